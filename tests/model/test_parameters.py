@@ -12,7 +12,7 @@ from torch.nn.utils import parameters_to_vector
 from torch.utils.data import DataLoader, TensorDataset
 
 import offbeat as ob
-from offbeat.model.block_parameters import COLUMNS, _fingerprint
+from offbeat.model.block_parameters import COLUMNS, fingerprint
 from offbeat.model.parameters import Parameters
 
 pytestmark = [pytest.mark.quick, pytest.mark.portable]
@@ -31,7 +31,7 @@ def vector(module: nn.Module) -> Tensor:
 def test_a_fingerprint_is_that_of_the_tensor_with_zeros_after_it(size: int) -> None:
     t = torch.arange(1.0, size + 1)
     rows = torch.cat([t, torch.zeros(6 * COLUMNS - size)]).view(torch.int64).view(-1, COLUMNS)
-    assert torch.equal(_fingerprint(t), rows.sum(0))
+    assert torch.equal(fingerprint(t), rows.sum(0))
 
 
 def test_a_gradient_is_detached_from_its_graph() -> None:

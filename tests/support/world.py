@@ -12,6 +12,7 @@ import contextlib
 import heapq
 import math
 from collections.abc import Callable, Hashable
+from concurrent.futures import Executor, Future
 from itertools import count
 from random import Random
 from types import SimpleNamespace
@@ -385,6 +386,18 @@ class Flag:
         return self.process.wait(self.is_set, self.process.world.now + timeout)
 
 
+class AtOnce(Executor):
+    """Computations take no time, so each is done when it is submitted."""
+
+    def submit(self, work: Callable[[], Any]) -> Future[Any]:
+        future = Future[Any]()
+        try:
+            future.set_result(work())
+        except Exception as error:
+            future.set_exception(error)
+        return future
+
+
 class NoMeter:
     """Replaces `offbeat.runtime.meter.Meter`, which measures the real machine, and measures nothing."""
 
@@ -494,6 +507,9 @@ class Process:
 
     def thread(self, name: str, run: Callable[[], Any]) -> Thread:
         return Thread(self, name, run)
+
+    def executor(self, name: str) -> Executor:
+        return AtOnce()
 
     def event(self) -> Flag:
         return Flag(self)

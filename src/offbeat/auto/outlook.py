@@ -12,6 +12,9 @@ from collections.abc import Mapping
 from ..core.clocked import Costs, Standby
 from ..methods.added_moves.plan import CROWDED
 from ..methods.added_moves.times import Bottleneck
+from ..shared_steps.buckets import BUCKETS
+from ..shared_steps.choice import accumulation_advice
+from ..shared_steps.plan import BACKWARD, FORWARD, WorkerSpeed
 from ..trace import Event
 
 ROUNDS, SECONDS = 5, 10.0
@@ -30,6 +33,8 @@ SLOW_STEPS = 2.0
 """A worker whose steps take this many times as long as the fastest one's is told that it stands by because of them."""
 THE_REST = "The speed-up at the same loss is usually lower: to measure it, compare with shorter runs of one worker"
 WHY_WHOLE = "They take whole steps, because shared ones need gradient accumulation, and in your own loop share_steps()"
+SHORTEST = 1.65, 4.1
+"""The bits for each parameter in the shortest move and gradient of a shared step."""
 SHARED = ", but they share cores, so one alone would be faster than it is here"
 FEWER, LARGER = "train fewer parameters (as with LoRA)", "use larger minibatches"
 OWN_CORES = "give each worker a core of its own"
@@ -54,6 +59,7 @@ class Outlook:
         self._forecast_exchange = QUICK  # the seconds that the last forecast has named
         self._costs: dict[int, Costs] = {}  # of each worker's last message; the newest comes last
         self._may_share = False  # whether the script has offered micro-batches, so that the run has named its way
+        self._batch = 0  # the examples in a step of one minibatch, if they are known
         self._crowding = 0.0  # the last `Costs.crowding` that was known
         self._began: dict[int, float] = {}  # when each worker's first exchange began
 
@@ -62,6 +68,8 @@ class Outlook:
         current pass ``in_pass``, if these are known. A pass ends with an exchange that does not overlap with steps."""
         figures, overall = event.extra, event.extra.get("worth", 0.0)
         self._may_share |= "micro_batches" in figures
+        if 0 < figures.get("batch", 0) < 1e9:
+            self._batch = int(figures["batch"])
         if figures.get("exchange", math.nan) >= 0:
             self._began.setdefault(event.worker, event.seconds - figures["exchange"])
         if figures.get("cost_crowding", 0.0) > 0:
@@ -90,7 +98,21 @@ class Outlook:
         self._gains, self._forecast_exchange = seen[1], max(figures["exchange"], QUICK)
         figures["crowding"] = self._crowding
         text = f"{_facts(figures)}; {_verdict(figures, overall, shortest, event.compute, *self._advice(figures))}"
-        return f"{text}. {WHY_WHOLE}" if is_first and not self._may_share else text
+        if not is_first or self._may_share:
+            return text
+        return ". ".join(filter(None, [text, WHY_WHOLE, self._how_to_share(figures, event.compute)]))
+
+    def _how_to_share(self, figures: Mapping[str, float], step: float) -> str:
+        """How to divide the script's batch, if shared steps of these seconds would pay; else empty."""
+        helpers = int(figures["planned"]) - 1
+        if not (self._batch and step > 0 and figures["size"] > 1 and figures["bits"] > 0):
+            return ""
+        wire = max((costs.wire for costs in self._costs.values()), default=0.0)
+        bit = wire / (2 * figures["bits"] * helpers)  # seconds for one bit of each parameter
+        down, up = (bit * bits for bits in SHORTEST)
+        pace, delay = step * helpers / (figures["size"] - 1), max(0.0, figures["exchange"] - wire)
+        speed = WorkerSpeed(pace, 0.0, delay, down, up, FORWARD, BACKWARD, BUCKETS)
+        return accumulation_advice(self._batch, step, helpers, speed)
 
     def _advice(self, figures: Mapping[str, float]) -> tuple[str, list[str]]:
         """A clause that names the bottleneck of the exchanges, empty if it is unknown, and the cures."""

@@ -16,13 +16,13 @@ from tyro.conf import arg
 
 from .._base.log import STAMPED, Lines, lines_to
 from .._base.token import read_token
-from ..auto.sharing.choice import Wish
 from ..core.values import brief, refuse, require, require_count
 from ..experiment import warmed
 from ..names import load, method_of
 from ..runtime.host.model_file import MODEL, unite_files
 from ..runtime.rendezvous import refuse_on_windows
 from ..runtime.shutdown import grace
+from ..shared_steps.choice import Wish
 from ..simulator.faults import Fault, Straggler
 from ..simulator.speed import Speed
 from ..trace import file_in

@@ -155,18 +155,18 @@ class ClockedMethod(ServerMethod):
         """Whether the worker has nothing left to send. One that leaves sends messages until then: see `parting`."""
         return self.is_sent(w)
 
-    @abstractmethod
-    def leading(self, w: Any, codec: int | None) -> Any:
-        """The state of a lone worker whose model helpers follow: see `auto.sharing`. It sends only when it is `hurried`,
-        and with this ``codec``. None: nobody follows it."""
+    def detached(self, w: Any) -> Any:
+        """The state of a worker in a run with shared steps. It sends no message, keeps no vector for one, and steps as
+        if it were alone."""
+        return w
 
-    @abstractmethod
-    def relaying(self, s: Any, relays: bool) -> Any:
-        """The shared state of a server that publishes such a worker's moves as they come, if it ``relays``."""
+    def adopted(self, s: Any, x: Tensor, steps: int) -> Any:
+        """The state of a server without workers in its next `round`, whose model is ``x`` [d] after further ``steps``."""
+        return self.restored(self.saved(s) | {"x": x, "version": self.round(s) + 1})
 
     @abstractmethod
     def following(self, w: Any, reply: Message) -> Any:
-        """The state of a helper with the model of a `completed` first ``reply``. It takes no step from there."""
+        """The state of a worker that continues from the model of a `completed` first ``reply``, with its optimizer."""
 
     @abstractmethod
     def may_stand_by(self, w: Any) -> bool:

@@ -7,37 +7,34 @@ receivers get the bytes of one sender. Quantized numbers are decoded by the loop
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from typing import Any
 
-import numba
 import numpy as np
 from llvmlite import ir
 from numba import carray, types
 from numba.extending import intrinsic
 
-from .cache import compiled
+from .numbers import (
+    MAGNITUDE,
+    TINY,
+    Array,
+    F,
+    I,
+    Kernel,
+    U,
+    compiled_kernel,
+    get_bfloat16,
+    inlined,
+    largest_bits,
+    put_bfloat16,
+)
 
-F: Any = np.float32
-I: Any = np.int32  # noqa: E741
-U: Any = np.uint64
-Array = Any
-Kernel = Callable[[Any, Any], int]
-
-OPTIONS = {"fastmath": {"reassoc", "nsz"}, "error_model": "numpy"}
-"""Sums may be reordered, which vector instructions need. NaN and inf keep their meaning."""
-MAGNITUDE = 0x7FFFFFFF
-"""The bits of a float32 without its sign. As integers they are ordered like the magnitudes, and NaN comes last."""
-TINY = float(np.finfo(F).tiny)
-
-inlined = numba.njit(inline="always", **OPTIONS)
 _kernels: dict[str, Any] = {}
 
 
 def kernel(function: Kernel) -> Kernel:
     """Compile ``function(pointers, numbers)``. Its words are the input, the output, the count of numbers, and options."""
-    signature = types.int64(types.CPointer(types.voidptr), types.CPointer(types.int64))
-    _kernels[function.__name__] = compiled(function, signature, **OPTIONS)
+    _kernels[function.__name__] = compiled_kernel(function)
     return function
 
 
@@ -54,26 +51,6 @@ def load_word(_: Any, data: Any, at: Any) -> Any:
         return builder.load(builder.bitcast(builder.gep(first, [args[1]]), ir.IntType(64).as_pointer()), align=1)
 
     return types.uint64(data, types.int64), generate
-
-
-@inlined
-def put_bfloat16(data: Array, at: int, number: Any) -> None:
-    bits = F(number).view(np.uint32)
-    rounded = (bits + 0x7FFF + (bits >> 16 & 1)) >> 16 if number == number else 0x7FC0
-    data[at], data[at + 1] = rounded & 255, rounded >> 8
-
-
-@inlined
-def get_bfloat16(data: Array, at: int) -> Any:
-    return np.uint32(np.uint32(data[at]) << 16 | np.uint32(data[at + 1]) << 24).view(F)
-
-
-@inlined
-def largest_bits(bits: Array) -> Any:
-    largest = I(0)
-    for i in range(len(bits)):
-        largest = max(largest, I(bits[i] & MAGNITUDE))
-    return I(largest)
 
 
 @kernel

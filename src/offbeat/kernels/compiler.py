@@ -3,7 +3,7 @@
 A kernel is a function of the processor that takes an array of words of 64 bits, and returns 0 unless its data are
 malformed. It gets the array's address twice, so that numba can read it as pointers and as numbers.
 
-The kernels of `codecs` are Python, which numba compiles once and keeps on disk. A `fusion.Loop` goes straight to numba's
+The kernels of `codecs` and `tiles` are Python, which numba compiles once and keeps on disk. A `fusion.Loop` goes straight to numba's
 own back end, llvmlite. That takes milliseconds where numba takes seconds with the GIL, so a graph that first appears in
 the middle of a run does not stall it. Neither library is imported before a large vector needs it.
 """
@@ -152,6 +152,13 @@ def codec_kernels() -> dict[str, int] | None:
     if compiler() is None:
         return None
     return _loaded("codecs", lambda: importlib.import_module(f"{__package__}.codecs").addresses())
+
+
+def tile_kernels() -> dict[str, int] | None:
+    """Likewise for `tiles`."""
+    if compiler() is None:
+        return None
+    return _loaded("tiles", lambda: importlib.import_module(f"{__package__}.tiles").addresses())
 
 
 def is_loaded() -> bool:

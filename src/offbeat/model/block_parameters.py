@@ -164,14 +164,14 @@ class BlockParameters(Parameters):
         """int64 [parameters, COLUMNS]. Many small tensors that outlive a step would fragment the gradients' heap."""
         rows = torch.zeros(len(self.tensors), COLUMNS, dtype=torch.int64, device=self._tensor(0).device)
         for k in range(len(rows)):
-            rows[k] = _fingerprint(self._tensor(k))
+            rows[k] = fingerprint(self._tensor(k))
         return rows
 
     def _tensor(self, k: int) -> Tensor:
         return local(self.tensors[k].detach())
 
 
-def _fingerprint(t: Tensor) -> Tensor:
+def fingerprint(t: Tensor) -> Tensor:
     """A checksum that changes if ``t`` does, and is as fast as reading ``t`` on its device. int64 [COLUMNS]"""
     flat = t.reshape(-1)
     row = COLUMNS * 8 // flat.element_size()

@@ -6,7 +6,8 @@ import ctypes
 import math
 import os
 from collections import defaultdict
-from collections.abc import Container, Iterable, Sequence
+from collections.abc import Container, Iterable, Iterator, Sequence
+from contextlib import contextmanager
 from functools import reduce
 from itertools import starmap
 from operator import attrgetter
@@ -17,7 +18,6 @@ from torch._utils import _flatten_dense_tensors, _unflatten_dense_tensors
 
 from ..kernels.home import Home
 from ..kernels.rounding import rounded
-from ..kernels.vector import Vector
 from .layout import local, trainable
 
 SHORT = 1 << 14
@@ -153,10 +153,10 @@ class Parameters:
         """Whether the gradients after ``backward()`` are finite."""
         return has_finite_gradients(self.tensors)
 
-    def _dense_gradients(self) -> list[Tensor | None]:
-        """This process's part of each gradient; None for a parameter without one."""
+    def _dense_gradients(self, indices: range | None = None) -> list[Tensor | None]:
+        """This process's part of each gradient, or of those with these ``indices``; None for a parameter without one."""
         parts = []
-        for p in self.tensors:
+        for p in self.tensors if indices is None else self.tensors[indices.start : indices.stop]:
             if (g := p.grad) is not None:
                 g = g if self.whole else local(g)
                 g = g.detach() if g.requires_grad else g  # after `backward(create_graph=True)`
@@ -177,19 +177,30 @@ class Parameters:
         """Set the gradients to ``g`` [d], copied and dense; None for a parameter that was frozen since."""
         torch._foreach_copy_(self._gradient_targets(), self._views(g))
 
-    @torch.no_grad()
-    def add_gradient(self, g: Tensor, absent: Container[int]) -> None:
-        """Add ``g`` [d] to the gradients. The parameters with the ``absent`` indices get none if they have none."""
-        rows = zip(self.tensors, self._dense_gradients(), strict=True)
-        sums = [torch.zeros_like(p) if own is None else own for p, own in rows]
-        home = Home(sums.__getitem__, self.sizes, self.dtype)
-        home.write(Vector.of(home.lend() + g), move=True)
-        home.sync()
-        for k, (p, total) in enumerate(zip(self.tensors, sums, strict=True)):
-            if p.grad is not None and p.grad.is_sparse:
-                p.grad = total.to_sparse(p.grad.sparse_dim())
-            elif p.grad is None and p.requires_grad and k not in absent:
+    def gradients_of(self, indices: range) -> list[Tensor | None]:
+        """A dense gradient for each parameter; None if it has none, or is not among the ``indices``."""
+        gradients: list[Tensor | None] = [None] * len(self.tensors)
+        gradients[indices.start : indices.stop] = self._dense_gradients(indices)
+        return gradients
+
+    @contextmanager
+    def adding_gradients(self, absent: Container[int]) -> Iterator[list[Tensor | None]]:
+        """Yields a dense gradient for each parameter, to add to. None for a frozen one, and for the ``absent`` indices."""
+        rows = enumerate(zip(self.tensors, self._dense_gradients(), strict=True))
+        sums = [
+            None
+            if k in absent or (own is None and not p.requires_grad)
+            else torch.zeros_like(p)
+            if own is None
+            else own
+            for k, (p, own) in rows
+        ]
+        yield sums
+        for p, total in zip(self.tensors, sums, strict=True):
+            if total is not None and p.grad is None:
                 p.grad = total
+            elif total is not None and p.grad is not None and p.grad.is_sparse:
+                p.grad = total.to_sparse(p.grad.sparse_dim())
 
     def gradient_length(self) -> float:
         """The Euclidean length of `gradient`."""

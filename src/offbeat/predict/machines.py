@@ -11,15 +11,16 @@ from typing import NamedTuple
 import torch
 
 from ..auto.choice import Automatic
-from ..auto.sharing.choice import pays
-from ..auto.sharing.codings import codings
-from ..auto.sharing.plan import WorkerSpeed, shared_speedup
 from ..core.descent import SGD, Adam, Rule
 from ..core.method import Local
 from ..core.problem import Problem
 from ..core.rates import local_rule, rate_of
 from ..errors import Failure
 from ..names import read
+from ..shared_steps.buckets import Buckets
+from ..shared_steps.choice import Prospect
+from ..shared_steps.codings import Packers
+from ..shared_steps.plan import BACKWARD, FORWARD, WorkerSpeed
 from ..simulator.cluster import Cluster
 from ..simulator.simulation import Simulation, against_alone
 from ..simulator.speedup import Alone, Speedup, recipe_of
@@ -91,10 +92,12 @@ def estimated_throughput(fit: Fit, workers: int, preset: Preset = None) -> float
 def estimated_sharing(fit: Fit, micro_batches: int, workers: int, preset: Preset = None) -> tuple[float, bool]:
     """The speed-up of shared steps of ``micro_batches`` parts, and whether the automatic mode would choose them."""
     network = machines_like(fit, workers, preset).network
-    wire = codings(fit.parameters, torch.float32)[-1].bytes / network.bandwidth
-    pace, sizes = fit.alone / micro_batches, [1.0] * micro_batches
-    speeds = dict(enumerate([WorkerSpeed(pace), *[WorkerSpeed(pace, 2 * network.latency, wire)] * (workers - 1)]))
-    return shared_speedup(sizes, speeds), pays(sizes, speeds)
+    coding = Packers.of(Buckets([(fit.parameters,)], [torch.float32])).codings()[-1]
+    down, up = (size / network.bandwidth for size in (coding.move_bytes, coding.gradient_bytes))
+    pace = fit.alone / micro_batches
+    helper = WorkerSpeed(pace, 0.0, 2 * network.latency, down, up, FORWARD, BACKWARD, coding.pieces)
+    prospect = Prospect([[1.0] * micro_batches], dict(enumerate([WorkerSpeed(pace), *[helper] * (workers - 1)])))
+    return prospect.shared, not prospect.favours_whole()
 
 
 def useful_machines(fit: Fit, most: int, preset: Preset = None) -> tuple[int, int]:

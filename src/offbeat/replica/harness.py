@@ -14,8 +14,8 @@ from torch import Tensor
 
 from ..runtime.protocol.accounts.done import Tally
 from ..runtime.protocol.accounts.requests import AskTally
+from ..runtime.worker.clocked_worker import ClockedWorker
 from ..runtime.worker.rehearsals import Rehearsals
-from ..runtime.worker.sharing_worker import SharingWorker
 from .data.passes import PassPlan
 from .data.reduction import may_wait
 from .data.run_length import RunLength
@@ -177,7 +177,7 @@ class Harness:
 
     def expect_waits(self, in_any_step: bool = False) -> None:
         """The script may wait for all workers in its first step of a pass, or ``in_any_step``: see `Rehearsals`."""
-        if isinstance(self._worker, SharingWorker):
+        if isinstance(self._worker, ClockedWorker):
             self._worker.rehearsals = Rehearsals(in_any_step)
 
     def act_as_plain_optimizer(self) -> None:

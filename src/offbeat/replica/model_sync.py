@@ -13,7 +13,6 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Callable, Iterator
-from typing import TypeVar
 
 import torch
 from torch import Tensor
@@ -26,7 +25,7 @@ from ..kernels import background, pages
 from ..kernels.vector import is_large, vectors
 from ..model.block_parameters import BlockParameters
 from ..model.parameters import Parameters
-from ..runtime.protocol.accounts.jobs import Role
+from ..runtime.protocol.accounts.jobs import HelperJob, Role
 from ..runtime.protocol.accounts.requests import AskEpoch
 from ..runtime.protocol.tensors.values import Values
 from ..runtime.worker.driver import Driver
@@ -37,8 +36,6 @@ from .edits import cannot_follow
 from .exit import ExitGuard
 from .last_values import LastValues
 from .optim.optimizer import OptimizerBinding
-
-T = TypeVar("T")
 
 
 class ModelSync:
@@ -164,6 +161,11 @@ class ModelSync:
         return self.guard.steps == 1 or self._last.expects_edit or is_last
 
     @property
+    def expects_edit(self) -> bool:
+        """Whether the script has lately changed its weights between two steps."""
+        return self._last.expects_edit
+
+    @property
     def _needs_copy(self) -> bool:
         """Whether a constraint may follow for the last time, so that the run must learn which weights it sets."""
         return self._last.is_constrained and self.worker.may_be_last
@@ -274,14 +276,26 @@ class ModelSync:
         self.show_own(steps=True)
         self.pass_edits()
 
-    def follow(self, ask: Callable[[], T]) -> T:
-        """The result of ``ask``, with which a helper gets the run's model. That replaces whatever the model holds."""
+    def follow(self, ask: Callable[[], HelperJob | None]) -> HelperJob | None:
+        """The job for which a helper ``ask``s. The run's model replaces whatever its own holds. For a job that is no
+        rehearsal, its engine does that while the script computes, until `end_job`."""
         with self.guard.driving():
-            answer = ask()
+            job = ask()
             self._last.forget()
             self.custody.record_edits(are_training=True)
-            self.load()
-        return answer
+            if job is None or not job.number:
+                self.load()
+            else:
+                assert isinstance(self.flat, BlockParameters)
+                self.flat.move_in(self.flat.read(), watch=False)
+                self.flat.spend_gradients()
+                self._joins, self.custody.written = self.worker.joins, Contents.TRAINING
+        return job
+
+    def end_job(self) -> None:
+        """Record that the weights are the run's, and none of them an edit of the script."""
+        self.custody.record(Contents.TRAINING)
+        self._last.mark()
 
     def read_shipped(self, has_pass_ended: bool) -> Tensor:
         """`master` with the script's edits. If a pass has ended, `show_flushed` comes first."""

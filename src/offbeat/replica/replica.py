@@ -554,6 +554,7 @@ class Replica(Optimizer):
             with self.worker.waiting():
                 if ended and not passes.running:  # the pass ended before this step: its data were read ahead
                     self._sync.show_shipped(has_trained=True)
+                self._sharing.after_step()
                 self._kept.after_step()
                 if self._files is not None:
                     self._files.after_step()

@@ -15,7 +15,7 @@ from .run_pictures import WIDTH
 from .theme import COLOURS, canvas
 
 SHARE = re.compile(r"share_(\d+)")
-OTHER_FIGURES = "micro_batches", "spared", "latency", "byte_seconds"
+OTHER_FIGURES = "batch", "micro_batches", "spared", "latency", "byte_seconds"
 POINTS = 100
 
 

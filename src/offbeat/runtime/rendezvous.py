@@ -19,8 +19,8 @@ from .._base.files import replace_text
 from .._base.json import dumps
 from .._base.log import WORKER
 from .._base.token import SECRET, is_exposed, is_loopback, key, unpadded
-from ..auto.sharing.choice import Wish, checked_wish
 from ..errors import LinkLost
+from ..shared_steps.choice import Wish, checked_wish
 from .io.system import SYSTEM, System
 from .jobs import Job, find_job
 

@@ -23,8 +23,6 @@ from .._base.log import SIMULATOR
 from .._base.provenance import versions
 from ..auto.choice import Automatic
 from ..auto.pilot import Pilot
-from ..auto.sharing.choice import Wish, checked_wish
-from ..auto.sharing.plan import MAIN
 from ..core.clocked import ClockedMethod
 from ..core.gossip import PairGossipMethod
 from ..core.loops import (
@@ -51,6 +49,8 @@ from ..core.rounds import StepTimes
 from ..core.tree import version
 from ..core.values import refuse
 from ..errors import Deadlock, Failure, WorkerLost
+from ..shared_steps.choice import Wish, checked_wish
+from ..shared_steps.plan import MAIN
 from ..trace import Event, Incident, Trace, Traffic
 from .clock import Clock
 from .clocked_visits import ClockedVisits, Surroundings
@@ -65,7 +65,7 @@ from .recorder import Recorder
 from .reductions import Reductions
 from .run import Run
 from .server_visits import ServerVisits
-from .shared_steps import JobStage, SharedStepsEngine, shareable
+from .shared_steps import JobStage, SharedStepsEngine, SimulatedChoice, shareable
 from .speedup import Alone, Speedup, fastest_step, recipe_of, speedup_at, stretched
 from .timed_rounds import TimedRounds
 from .timing_only import run_server, stand_in, timing_only
@@ -218,6 +218,8 @@ class Simulation:
         self.is_sharing_forced = checked_wish("share_steps", share_steps) == "always"
         self.accumulated = shareable(method, problem, share_steps) if changes or cluster.workers > 1 else None
         self.shared: SharedStepsEngine | None = None  # while the workers share their steps
+        self.choice: SimulatedChoice | None = None  # from then on
+        self.called: dict[int, Node] = {}  # the workers that hand in their whole steps, to share again
         size = getattr(problem, "parameters", None)  # of a problem that only takes time: x0 represents them
         problem = problem if size else widened(problem)
         self.problem, self.cluster, self.gradients, self.seed = problem, cluster, gradients, seed
@@ -383,7 +385,8 @@ class Simulation:
             return
         if (shared := self.shared) is not None:
             shared.close()
-        present = sorted(n for n, w in self.workers.items() if w.returning or not w.leaving)
+        present = sorted({n for n, w in self.workers.items() if w.returning or not w.leaving} | self.called.keys())
+        self.called = {}
         for worker in list(self.workers.values()):
             self._end_loop(worker)
             if worker.node.id not in present:
@@ -402,16 +405,19 @@ class Simulation:
 
     # shared steps
 
-    def _share(self, helpers: Iterable[int]) -> None:
-        """Let worker 0 take all steps from now on."""
+    def _share(self, helpers: Iterable[int], main: Node | None = None) -> None:
+        """Let worker 0 take all steps from now on. It keeps its optimizer if it has been the node ``main``."""
         assert self.accumulated is not None
         assert isinstance(self.population, ServerPopulation)
-        node = Node(MAIN, self.method)
-        self.population.begin([node])
+        assert isinstance(self.method, ClockedMethod)
+        server = self.population.server
+        if main is None:
+            self.population.begin([main := Node(MAIN, self.method)])
+        else:
+            main.state = self.method.following(main.state, server.join(MAIN))
         stage = JobStage(
             self.accumulated,
             self.gradients,
-            self.is_sharing_forced,
             self.transport,
             self.recorder,
             self._step_time,
@@ -419,7 +425,27 @@ class Simulation:
             self._record_shared,
             self._take_whole_steps,
         )
-        self.shared = SharedStepsEngine(stage, self.population.server, self._new_worker(node), helpers)
+        self.choice = self.choice or SimulatedChoice(stage, server.x(), self.method.most_bits, self.is_sharing_forced)
+        self.shared = SharedStepsEngine(stage, self.choice, server, self._new_worker(main), helpers)
+
+    def _call_back(self) -> None:
+        """Let all workers hand in their whole steps, so that they can share again."""
+        for number, worker in self.workers.items():
+            if not worker.leaving:
+                self.called[number], worker.leaving = worker.node, True
+        if self.visits:
+            self.visits.review()
+
+    def _share_if_called(self) -> None:
+        """Share the steps again, once no worker takes whole ones."""
+        if not self.called or self.workers:
+            return
+        called, self.called = self.called, {}
+        if MAIN in called:
+            self._share(called.keys() - {MAIN}, called[MAIN])
+        else:
+            for number in called:
+                self._enter(number)
 
     def _record_shared(self, main: SimulatedWorker, computed: Computed, g: Tensor) -> bool:
         self.steps[MAIN] = main.steps
@@ -490,6 +516,12 @@ class Simulation:
             return
         if self.shared is not None:
             self._take_whole_steps()
+        is_away = event.worker not in self.workers
+        if self.called.pop(event.worker, None) is not None and is_away:
+            self.trace.note(Incident(self.clock.now, event.worker, "left" if isinstance(event, Leave) else "crashed"))
+            return
+        if self.choice is not None and not isinstance(event, Join):
+            self.choice.dealer.leave(event.worker)
         if isinstance(event, Join) and event.worker in self.workers:  # it still computes its last gradient
             self.workers[event.worker].returning = True
         elif isinstance(event, Join):
@@ -536,7 +568,8 @@ class Simulation:
         if self.visits:
             self.visits.catch_up()
         self._end_loop(worker)
-        self.trace.note(Incident(self.clock.now, worker.node.id, what, lost, undone))
+        if worker.node.id not in self.called:
+            self.trace.note(Incident(self.clock.now, worker.node.id, what, lost, undone))
         orderly = what == "left"
         self.one_way.return_all(worker, orderly)
         replies = self.population.leave(worker.node, orderly)
@@ -553,6 +586,7 @@ class Simulation:
             self._start(newcomer, newcomer.id)
         if worker.returning:
             self._on_member(Join(worker.node.id, self.clock.now))
+        self._share_if_called()
 
     def _end_loop(self, worker: SimulatedWorker) -> None:
         del self.workers[worker.node.id]
@@ -700,6 +734,11 @@ class Simulation:
                 self.trace.note(load)
         if self.pilot.change is not None:
             self.clock.at(self.clock.now, 0, self._change_method)
+        elif self.choice is not None and self.shared is None:
+            shares = self.choice.favours_sharing(worker.node.id, computed)
+            is_led = MAIN in self.called or (MAIN in self.workers and not self.workers[MAIN].leaving)
+            if shares and is_led and self.granted < self.gradients:
+                self._call_back()
         if self.watch:
             self.watch(event)
 

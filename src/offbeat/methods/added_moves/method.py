@@ -169,18 +169,26 @@ class AddedMoves(ClockedMethod):
     def most_bits(self) -> float | None:
         return self.bits
 
-    def leading(self, w: Mover, codec: int | None) -> Mover:
-        if codec is None:
-            return w._replace(leads=False)
-        if w.report.steps > 1:  # what a ternary move drops of a long round would take many steps to follow
-            codec = min(codec, FOUR_BITS)
-        return w._replace(leads=True, orders=w.orders._replace(codec=codec))
+    def detached(self, w: Mover) -> Mover:
+        return w.detached()
 
-    def relaying(self, s: Hub, relays: bool) -> Hub:
-        return s if relays == s.relays else s._replace(relays=relays)
+    def adopted(self, s: Hub, x: Tensor, steps: int) -> Hub:
+        return s.adopted(x, steps)
 
     def following(self, w: Mover, reply: Update) -> Mover:
         return Mover.holding(reply, w.rule)
+
+    def leading(self, w: Mover, codec: int | None) -> Mover:
+        """The state of a worker that sends only when it is `hurried`, and with this ``codec``; None: by its clock again.
+        No engine uses this, but programs for 0.8 may."""
+        if codec is None:
+            return w._replace(leads=False)
+        codec = min(codec, FOUR_BITS) if w.report.steps > 1 else codec
+        return w._replace(leads=True, orders=w.orders._replace(codec=codec))
+
+    def relaying(self, s: Hub, relays: bool) -> Hub:
+        """The state of a server whose updates have the codec of its last message, if it ``relays``. See `leading`."""
+        return s if relays == s.relays else s._replace(relays=relays)
 
     # the server
 

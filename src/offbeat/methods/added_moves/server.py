@@ -109,7 +109,7 @@ class Hub(NamedTuple):
     flushes: bool = False  # whether the update of this round is to be dense
     flushed: float = 0.0  # when the last such round ended, in seconds of the run
     is_read: bool = False  # whether a script has ever asked for the model after a pass
-    relays: bool = False  # see `ClockedMethod.relaying`
+    relays: bool = False  # see `AddedMoves.relaying`
     last_codec: int = DENSE  # of the last message
 
     @classmethod
@@ -139,6 +139,12 @@ class Hub(NamedTuple):
         """The server after a worker has left. After the last one, the model gets all that is owed."""
         s = self._replace(timetable=self.timetable.left(own.place))
         return s.ended() if s.log.is_lossy and not s.was_own and not s.timetable.rows else s
+
+    def adopted(self, x: Tensor, steps: int) -> Hub:
+        """See `ClockedMethod.adopted`."""
+        timetable = replace(self.timetable, version=self.timetable.version + 1)
+        situation = self.situation._replace(position=Steps(self.situation.position + steps))
+        return self._replace(descent=Descent.at(x), log=UpdateLog.empty(x), timetable=timetable, situation=situation)
 
     def _start(self) -> Tensor:
         """`Member.start` for a worker that gets its orders now."""

@@ -11,12 +11,15 @@ from torch import Tensor
 
 from ...core.clocked import Action, Ahead
 from ...core.descent import Rule, count
+from ...core.tree import unused
 from .codecs import DENSE, decode, encode, no_bytes
 from .leaving import refinements_after
 from .messages import Move, Orders, Report, UnpackedUpdate, Update, header_of
 
 OVERRUN = 3
 """A worker waits for its reply after this multiple of the steps that were expected until then."""
+RESERVE = 32
+"""The steps that count as a round of a worker without a server. It leases the minibatches for a part of them at once."""
 
 
 class Packed(NamedTuple):
@@ -44,7 +47,7 @@ class Mover(NamedTuple):
     has_base: bool = True  # whether `base` is the server's model
     awaits: bool = False  # whether a reply is due
     refinements: int = 0  # that are due for what compression has held back in `x`: see `leaving.REFINEMENTS`
-    leads: bool = False  # see `ClockedMethod.leading`
+    leads: bool = False  # see `AddedMoves.leading`
 
     @classmethod
     def first(cls, rule: Rule, start: Update) -> Mover:
@@ -75,6 +78,14 @@ class Mover(NamedTuple):
     def reporting(self, **changes: Any) -> Mover:
         """The worker with these ``changes`` in its report."""
         return self._replace(report=self.report._replace(**changes))
+
+    def detached(self) -> Mover:
+        """See `ClockedMethod.detached`."""
+        orders, nothing = Orders(position=self.orders.position, steps=RESERVE), unused(self.x)
+        report = Report(fresh_steps=self.report.fresh_steps)
+        return Mover(
+            self.x, self.rule, nothing, nothing, Packed(no_bytes(self.x)), self.x.new_zeros(0), orders, report, False
+        )
 
     def _at(self, rule: Rule, exact: Tensor) -> Mover:
         """The worker with the parameters ``exact`` [d], as far as its weights can hold them."""

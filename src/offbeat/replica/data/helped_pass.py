@@ -2,22 +2,36 @@
 
 The main worker takes the steps in their order. So a helper loads the next one before it has its job, and a loader with
 processes reads ahead as it does alone. A step for which no job comes is passed over.
+
+If loading takes longer than a job, a helper that began to load only for its job would stay behind for ever. So it gives
+such a job back, and loads the step after it.
 """
 
 from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Iterator
-from typing import Any
+from typing import Any, NamedTuple
 
 from ...runtime.protocol.accounts.jobs import HelperJob
 from .sources import DataSource
 
+SLOW = 0.25
+"""Seconds from which loading a step may count as slow."""
+
+
+class JobSource(NamedTuple):
+    """What a helper does with its host."""
+
+    ask: Callable[[], HelperJob | None]
+    decline: Callable[[HelperJob], None]
+    now: Callable[[], float]
+
 
 def helped_steps(
-    source: DataSource, indices_of: Callable[[int], list[Any] | int], ask: Callable[[], HelperJob | None]
+    source: DataSource, indices_of: Callable[[int], list[Any] | int], jobs: JobSource
 ) -> Iterator[tuple[HelperJob, list[Any]]]:
-    """Each job that ``ask`` returns before None, with all micro-batches of its step.
+    """Each of the ``jobs`` before the first None, with all micro-batches of its step.
 
     ``indices_of`` returns the indices of a step in ``source``, or a number beyond the end of the pass.
     """
@@ -31,20 +45,33 @@ def helped_steps(
             following += 1
             yield indices
 
-    job = ask()
+    job, computing = jobs.ask(), 0.0
     while job is not None:
         first = job
         following = job.lease.minibatch
         drawn.clear()
+        began = jobs.now()
         for micro_batches in source.load(guesses()):
-            loaded = drawn.popleft()
-            if (job := job or ask()) is None:
+            loaded, loading, was_awaited = drawn.popleft(), jobs.now() - began, job is not None
+            job = job or jobs.ask()
+            is_slow = loading > max(SLOW, computing)
+            while is_slow and job is not None and job.number and job.lease.minibatch + 1 == loaded:
+                jobs.decline(job)
+                job = jobs.ask()
+            if job is None:
                 return
-            if loaded == job.lease.minibatch:
+            if loaded == (step := job.lease.minibatch):
+                began = jobs.now()
                 if max(job.indices) < len(micro_batches):
                     yield job, micro_batches
-                job = None
-            elif job.lease.minibatch not in drawn:
-                following = job.lease.minibatch
+                job, computing = None, jobs.now() - began
+                if was_awaited and loading > max(SLOW, computing):  # the main worker has a start on the next step
+                    following = max(following, step + 2)
+            elif step not in drawn and is_slow and job.number and step > loaded:
+                jobs.decline(job)
+                job, following = None, step + 1
+            elif step not in drawn:
+                following = step
+            began = jobs.now()
         if job is None or job is first:  # else it came after the loader had drawn the last step
-            job = ask()
+            job = jobs.ask()

@@ -17,9 +17,9 @@ from ...core.seeds import derive
 from ...runtime.protocol.accounts.jobs import HelperJob
 from ...runtime.protocol.accounts.minibatches import UNOPENED, Lease, Opening, PassKey
 from ...runtime.protocol.accounts.requests import AskPlace, CheckIn, CompareData, EndPass, SkipFirst
+from ...runtime.worker.clocked_worker import ClockedWorker
 from ...runtime.worker.lease_book import Share, Stage, Ticket
-from ...runtime.worker.sharing_worker import SharingWorker
-from .helped_pass import helped_steps
+from .helped_pass import JobSource, helped_steps
 from .orders import Order, preserved
 from .passes import Passes, PassPlan
 from .sources import AccumulatedSource, DataSource
@@ -166,7 +166,10 @@ class LeasedPass:
     def _helped(self) -> Iterator[Any]:
         """The steps of the worker's jobs, until the pass is over or it is to take whole steps."""
         self._give_back()
-        for job, micro_batches in helped_steps(self.source, self._own_indices, self._ask_job):
+        worker = self.worker
+        assert isinstance(worker, ClockedWorker)
+        jobs = JobSource(self._ask_job, worker.decline, worker.now)
+        for job, micro_batches in helped_steps(self.source, self._own_indices, jobs):
             self.job = job
             self._served = True
             self.done = max(self.done, job.lease.minibatch + 1)
@@ -179,13 +182,13 @@ class LeasedPass:
         worker = self.worker
         if worker.left:
             return None
-        assert isinstance(worker, SharingWorker)
+        assert isinstance(worker, ClockedWorker)
         self.passes.remind_host()
         job = self.passes.model.follow(lambda: worker.ask_job(self.opening, self._micro_batches or 0))
         if job is None and self._is_to_help and self._rehearses and not self._served:
             self._rehearses = False
             if not self.passes.stopped() and self.opening.limit != 0:
-                return HelperJob(0, Lease(*self.opening.key, 0), self.first + 1, [0], is_dense=True)
+                return HelperJob(0, Lease(*self.opening.key, 0), self.first + 1, [0])
         return job
 
     def _give_back(self) -> None:

@@ -167,6 +167,9 @@ class Shard(Generic[T]):
                 first = current.first if length is None or plan.first is not None else key.number * length
                 passes.note_beginning(key, first, length, skip, plan.is_whole_run)
             items = current.items(skip, share)
+            if self._sharing is not None and is_training and isinstance(source, DataSource):
+                batching = source.batching if (self._accumulate or 1) == 1 else None
+                self._sharing.batch = 0 if batching is None else batching.size
             if self._sharing is not None and self._sharing.is_enabled and self._accumulate is not None:
                 items = self._as_steps(self._sharing, items, share, is_training and torch.is_grad_enabled())
             with closing(items):
@@ -207,9 +210,11 @@ class Shard(Generic[T]):
                 sharing.rule_out("their batch sizes differ")
                 micro_batches = 0
             current.allow_jobs(micro_batches, rehearses=self._is_watched or self._plan.needs_step)
+            began = (now := self._passes.worker.now)()
             for item in items:
-                with sharing.step(item, current.job, share) as step:
+                with sharing.step(item, current.job, share, now() - began) as step:
                     yield step
+                began = now()
 
 
 def _source(data: Any, accumulate: int | None, most: int | None, passes: Passes) -> DataSource | StreamSource:

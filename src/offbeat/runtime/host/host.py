@@ -39,12 +39,12 @@ from ..io.actor import Actor
 from ..io.system import SYSTEM, System
 from ..protocol.accounts.course import End
 from ..protocol.accounts.note_table import OUTPUT
+from ..protocol.clocked_server import ClockedServerMachine
 from ..protocol.config import RunConfig
 from ..protocol.coordinator import CoordinatorMachine
 from ..protocol.hosting.admission import Parse
 from ..protocol.hosting.needs import MIN_STAGING
 from ..protocol.server import ServerMachine
-from ..protocol.sharing_server import SharingServerMachine
 from ..protocol.wire.events import Effect, Event, Link, Received, Record, Save, Transmit
 from ..protocol.wire.frames import Frame, Guest, Hello, Model, Push
 from ..shutdown import SAME_SIGNAL, SIGNAL_SKEW
@@ -865,7 +865,7 @@ def machine_kind(method: Method | None) -> type[CoordinatorMachine | ServerMachi
     """The class of the machine that hosts a run with ``method``; a server's for None, if the first worker is to name
     it."""
     if isinstance(method, ClockedMethod | Automatic):
-        return SharingServerMachine
+        return ClockedServerMachine
     return CoordinatorMachine if isinstance(method, GossipMethod | PeriodicMethod) else ServerMachine
 
 

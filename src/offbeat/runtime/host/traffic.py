@@ -46,7 +46,7 @@ def carried(payload: Payload) -> int:
 def _subject(frame: f.Frame) -> str:
     """`Traffic.what` for the payload of a frame."""
     match frame:
-        case f.Reply():
+        case f.Reply() | f.MovePiece():
             return "replies"
         case f.Model() | f.SetValues():
             return "models"

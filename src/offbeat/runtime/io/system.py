@@ -6,6 +6,7 @@ import atexit
 import threading
 import time
 from collections.abc import Callable
+from concurrent.futures import Executor, ThreadPoolExecutor
 
 from ..meter import Meter
 from .network import ProcessNetwork
@@ -21,6 +22,10 @@ class System:
         """Call ``run`` in a new thread, which does not keep the process alive."""
         (thread := threading.Thread(target=run, name=name, daemon=True)).start()
         return thread
+
+    def executor(self, name: str) -> Executor:
+        """One that makes its calls in their order, in a thread of its own."""
+        return ThreadPoolExecutor(1, name)
 
     def at_exit(self, function: Callable[..., object], *args: object) -> None:
         atexit.register(function, *args)

@@ -3,6 +3,9 @@
 Beyond what any server does, it tells the method what each exchange has cost, records the plan of each round, hurries a
 long round for a newcomer, tells workers whether to stand by, sends replies in `Turns`, and outlines the run for guests at
 the end of a round. Its method can also measure a compressed update for the `Screen`.
+
+With shared steps, the method's server has no workers. The main worker owns the model, and the server's is a copy that
+takes each complete move. `SharedHost` handles the frames of such a run.
 """
 
 from __future__ import annotations
@@ -20,14 +23,18 @@ from ...core.server import NotFinite
 from ...core.tree import leaves
 from ...core.units import Minibatches
 from ...kernels.vector import is_large
+from ...shared_steps.times import Transit
 from ...trace import Decision, Notice, Operations
 from .accounts.requests import AskStandby
 from .config import RunConfig
+from .host import OUTLINE_INTERVAL
 from .hosting.admission import Parse, Refusal
-from .hosting.outlines import Entries, entries_of
+from .hosting.outlines import OLD_COPY, Entries, entries_of
 from .hosting.sessions import State
+from .hosting.shared_host import ArrivedMove, MethodServer, SharedHost, is_near
 from .hosting.turns import Turns
 from .server import ServerMachine, Visit, WorkerSession
+from .tensors.parcel import Payload
 from .wire import frames as f
 from .wire.events import INFO
 
@@ -37,8 +44,6 @@ SHORT_ROUND = 1.0
 """The least seconds between two outlines of a small model's rounds."""
 LONG_WAIT = 5.0
 """Seconds of a round that a newcomer does not wait for. The rounds of a worker that is alone last up to minutes."""
-OLD_COPY = 480.0
-"""Seconds after its last outline at which a worker that stands by fetches the model, if it keeps a copy of the run."""
 FORCING = "To use it anyway, add --use-all to offbeat join, or set OFFBEAT_USE_ALL=1 on its machine"
 
 
@@ -57,6 +62,15 @@ class ClockedServerMachine(ServerMachine):
         self._queued: dict[WorkerSession, tuple[float, Message]] = {}  # replies, each with the time of its turn
         self._recorded = 0  # the last round whose plan is in the trace
         self._benched: set[int] = set()  # the workers of which the log has last said that they stand by
+        server = MethodServer(
+            lambda: self.started,
+            self._join_server,
+            self._leave_server,
+            self._send_reply,
+            self._adopt,
+            self._outline_now,
+        )
+        self.shared = SharedHost(self.records, self.sessions, self.admission, server, self._emit, lambda: self.now)
 
     @property
     def method(self) -> ClockedMethod:
@@ -76,21 +90,33 @@ class ClockedServerMachine(ServerMachine):
         super()._begin_run(x)
 
     def _is_near(self, session: WorkerSession) -> bool:
-        """Whether a worker shares memory with this host."""
-        return session.is_local and self.config.transport != "tcp"
+        return is_near(session, self.config)
 
     def _first_reply(self, session: WorkerSession, version: int | None) -> Message:
-        is_near = self._is_near(session)
+        if self.shared.admits_as_helper(session):
+            return self.started.model_since(version)
+        return self._join_server(session, version)
+
+    def _join_server(self, session: WorkerSession, version: int | None) -> Message:
+        near = self._is_near(session)
         invites = self.config.has_invitation
-        if is_near:
+        if near:
             operations = [["near"], ["invites"]] if invites else [["near"]]
             self.records.trace(Operations(session.worker, session.incarnation, operations))
-        reply = self.started.join(session.worker, version, is_near, invites)
+        reply = self.started.join(session.worker, version, near, invites)
         self._note_standby()
         return reply
 
     def _on_leave(self, session: WorkerSession, orderly: bool) -> None:
-        holds_back = self.method.applied(self.started.own[session.worker]) == "part"
+        self.shared.remove(session)
+        self._leave_server(session, keeps_rest=False)
+
+    def _leave_server(self, session: WorkerSession, keeps_rest: bool) -> None:
+        """Take a worker out of the method's server, if it is in. If it ``keeps_rest``, it will still send what
+        compression has held back."""
+        if session.worker not in self.started.own:
+            return
+        holds_back = self.method.applied(self.started.own[session.worker]) == "part" and not keeps_rest
         if holds_back and self.change is None and not session.is_refused:
             text = (
                 f"{self.dispatcher.name_of(session.worker)} is gone before it has sent what compression had held back: "
@@ -100,7 +126,41 @@ class ClockedServerMachine(ServerMachine):
             self.records.announce(Notice(self.seconds, self.gradients, "incomplete", text))
         self._queued.pop(session, None)
         self._benched.discard(session.worker)
-        super()._on_leave(session, orderly)
+        super()._on_leave(session, True)
+
+    # shared steps
+
+    def _payload_size(self, session: WorkerSession, frame: f.Frame) -> int:
+        is_member = session.worker in self.started.own
+        session.require(is_member or not isinstance(frame, f.Push), "sends Push in a run with shared steps")
+        return self.shared.payload_size(session, frame) or super()._payload_size(session, frame)
+
+    def _on_worker_frame(self, session: WorkerSession, frame: f.Frame, payload: Payload) -> None:
+        if not self.shared.handles(session, frame, payload):
+            super()._on_worker_frame(session, frame, payload)
+
+    def _adopt(self, session: WorkerSession, move: ArrivedMove) -> None:
+        """Let the server's model follow the main worker's ``move``, and record its steps. Raises `Refusal`."""
+        server, publish, report = self.started, move.publish, move.report
+        if move.x is None:
+            visit = Visit(f.Push(publish.step, publish.gradients), None, report, move.bytes)
+            raise self._not_finite(session, visit, NotFinite("the model would no longer be finite"))
+        server.state = self.method.adopted(server.state, move.x, publish.gradients)
+        server.version += 1
+        self._recorded = self.method.round(server.state)
+        self._round_outline, self._round_version = None, server.version
+        session.visits, session.last_length, session.lag = session.visits + 1, publish.gradients, 0
+        if publish.gradients:
+            self.records.add_gradients(session, publish.step, publish.gradients, report, {})
+        else:
+            self.records.add_leases(session, report)
+
+    def _outline_now(self, session: WorkerSession) -> None:
+        """Send a helper the outline for the present model, if it keeps a copy of the run and one is due. It has to copy
+        its model for each."""
+        interval = OUTLINE_INTERVAL if is_large(self.admission.parameters) else SHORT_ROUND
+        if session.keeps_copy and self.now >= session.outlined_at + interval and self.started.due == math.inf:
+            self._send_outline(session, entries_of(self.outline()), self.method.round(self.started.state))
 
     # standing by
 
@@ -195,6 +255,7 @@ class ClockedServerMachine(ServerMachine):
         wire = report.wire + session.wire
         if not self._is_near(session):
             self._turns.observe(session.reply_bytes, report.wire)
+        self.shared.sharing.note_round(session.worker, report, Transit(size, min(max(0.0, wire), 1e9)))
         crowding = 0.0 if report.load is None else report.load.crowding
         usage = self.records.usage_with(session.worker, report, visit.push.gradients)
         costs = Costs(
@@ -247,9 +308,11 @@ class ClockedServerMachine(ServerMachine):
 
     @property
     def deadline(self) -> float:
-        return min([super().deadline, *(turn for turn, _ in self._queued.values())])
+        return min([super().deadline, self.shared.deadline, *(turn for turn, _ in self._queued.values())])
 
     def _after_event(self) -> None:
+        if self.server is not None:
+            self.shared.after_event()
         for session, (turn, reply) in list(self._queued.items()):
             if turn <= self.now:
                 del self._queued[session]

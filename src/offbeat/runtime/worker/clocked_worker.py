@@ -1,24 +1,50 @@
-"""The worker of a `ClockedMethod`: it ends its rounds by its own clock, and may train on during an exchange."""
+"""The worker of a `ClockedMethod`: it ends its rounds by its own clock, and may train on during an exchange.
+
+In a run with shared steps, it has an *engine* in place of the method's loop: `Leading` or `Helping`. It takes one, or
+gives it up, between two steps.
+"""
 
 from __future__ import annotations
 
 import math
+from collections.abc import Sequence
+from functools import cached_property
+from typing import Any
 
+import torch
 from torch import Tensor
 
 from ...core.clocked import ClockedMethod
 from ...core.descent import Tempo
-from ...core.loops import Loop, flushing_loop, hurried_loop, returning_loop
+from ...core.loops import Gradient, Loop, flushing_loop, hurried_loop, loop, returning_loop
 from ...core.method import Message
 from ...core.tree import leaves
 from ...errors import Diverged, LinkLost
+from ...kernels.vector import Vector, dense
+from ...shared_steps.codecs import Bits
+from ...shared_steps.codings import Coding, Packers
+from ...shared_steps.messages import Mirror, devices_of
+from ...shared_steps.pieces import Tensors
+from ...shared_steps.times import Timing
+from ..protocol.accounts.jobs import HelperJob, Role
 from ..protocol.accounts.minibatches import Opening
-from ..protocol.accounts.requests import AskStandby, Grant, LeaseRequest, Noted
+from ..protocol.accounts.requests import AskJob, AskStandby, Assignment, Grant, Handback, Lead, LeaseRequest, Noted
+from ..protocol.hosting.shared_host import packers_for
+from ..protocol.wire import frames as f
 from ..protocol.wire.frames import Progress
+from .coder import Coder
+from .driver import Driver, Farewell, Terms, raise_refusal
+from .exchange import RemoteServer
+from .helping import Helping
+from .host_link import HostLink
+from .leading import Leading
 from .lease_book import Stage
+from .rehearsals import Rehearsals
 from .standalone import StandaloneServer
 from .worker import Worker
 
+RESERVE = 3
+"""The steps for which a worker that leads has minibatches. So it need not wait for the answer to its last move."""
 LONG = 1_000_000
 """Bytes of a last message from which the log announces it."""
 
@@ -27,8 +53,14 @@ class ClockedWorker(Worker):
     """Runs the loop of a `ClockedMethod`. That loop has no state, so it is replaced whenever a round must end early."""
 
     method: ClockedMethod
+    engine: Leading | Helping | None = None
+    rehearsals: Rehearsals | None = None
     _per_step = 1  # minibatches in the last step
     _answered = 0  # the last incarnation that has had a reply to a message, by its `joins`
+
+    def _begin_incarnation(self, terms: Terms) -> None:
+        self._drop_engine()
+        super()._begin_incarnation(terms)
 
     # steps
 
@@ -40,6 +72,10 @@ class ClockedWorker(Worker):
                 raise
             return
         self._per_step, joins = max(1, len(self.book.stepped)), self.joins
+        if self.engine is not None:
+            self.node.step += 1
+            self._stand_at(self.method.local(self.node.state, g))
+            return
         state = self.method.spent(self.node.state, self.report.compute[-1], self.report.waited[-1])
         self.node.state = self.method.insisting(state, self._must_take_part)
         self._run_to_gradient(self._send(g))
@@ -54,10 +90,10 @@ class ClockedWorker(Worker):
     def _is_hurried(self) -> bool:
         return self._unanswered is None and self.exchange.is_hurried()
 
-    def _switch_to(self, loop: Loop) -> None:
+    def _switch_to(self, new: Loop) -> None:
         """Replace the loop, which waits for a gradient, and run the new one until it does."""
-        self.loop = loop
-        self._run_to_gradient(next(loop))
+        self.loop = new
+        self._run_to_gradient(next(new))
 
     def _reload_after(self, diverged: Diverged) -> bool:
         """Let the server decide on a divergence. Returns whether the worker has joined again."""
@@ -77,7 +113,11 @@ class ClockedWorker(Worker):
 
     def _take_reply(self) -> Message:
         self._answered = self.joins
-        return super()._take_reply()
+        if not isinstance(self.engine, Leading):
+            return super()._take_reply()
+        self._commit(self._remote.grant())
+        self.engine.is_confirmed = True
+        return None
 
     # standing by
 
@@ -124,11 +164,29 @@ class ClockedWorker(Worker):
         if self.left:
             return super().master()
         with self.waiting():  # a download would lack the steps of this round
-            self._switch_to(hurried_loop(self.method, self.node))
+            if isinstance(self.engine, Helping):
+                self.engine.await_weights(len(self.engine.buckets))
+            elif self.engine is not None:
+                if self.report.losses or self.engine.is_edited:
+                    self.publish(self.engine.bits or self.codings[0].move)
+                self._after_reply(lambda: None)
+            else:
+                self._switch_to(hurried_loop(self.method, self.node))
         return self.x
 
+    def accept_edit(self, x: Tensor, before: Tensor | None) -> bool:
+        if isinstance(self.engine, Leading):
+            self.engine.is_edited = True
+            return Driver.accept_edit(self, x, before)
+        if self.role is not Role.HELPS:
+            return super().accept_edit(x, before)
+        self._stand_at(self.method.moved(self.node.state, x, True))  # it lasts until the next job
+        return True
+
     def would_flush(self, is_read: bool) -> bool:
-        return not self.left and self.method.action(self.method.flushing(self.node.state, is_read)) == "push"
+        if self.left or self.engine is not None:
+            return False
+        return self.method.action(self.method.flushing(self.node.state, is_read)) == "push"
 
     def flush(self, is_read: bool) -> None:
         if self.would_flush(is_read):
@@ -182,7 +240,18 @@ class ClockedWorker(Worker):
     def _hands_in(self) -> bool:
         return True  # the run of a task too, because it is simulated with its last messages
 
+    def _leave(self, farewell: Farewell) -> None:
+        try:
+            super()._leave(farewell)
+        finally:
+            if self.engine is not None:  # its mirror may still spare a download of the result
+                self.engine.close()
+
     def _hand_in(self) -> None:
+        if isinstance(self.engine, Leading):
+            self._hand_in_model(self.engine)
+        if self.engine is not None or self.role is Role.HELPS:
+            return
         if self._early_reply is not None:
             self.node.state, self._early_reply = self.method.arrived(self.node.state, self._early_reply), None
         super()._hand_in()
@@ -191,3 +260,204 @@ class ClockedWorker(Worker):
         if not report.losses and (size := sum(t.nbytes for t in leaves(msg))) >= LONG:
             self.log.info(f"worker {self.terms.worker} sends what compression has held back: {size / 1e6:,.0f} MB")
         super()._push_last(msg, report)
+
+    # shared steps
+
+    @property
+    def can_share(self) -> bool:
+        """Whether its host is another process."""
+        return isinstance(self.exchange, RemoteServer)
+
+    @property
+    def _remote(self) -> RemoteServer:
+        assert isinstance(self.exchange, RemoteServer)
+        return self.exchange
+
+    @property
+    def host(self) -> HostLink:
+        return self._remote.host
+
+    @cached_property
+    def packers(self) -> Packers:
+        introduction = self._remote.applicant.introduction
+        return packers_for(introduction["layout"], introduction["description"].dtypes, self.x.dtype)
+
+    @property
+    def codings(self) -> list[Coding]:
+        return self.packers.codings(self.method.most_bits)
+
+    @property
+    def devices(self) -> list[torch.device]:
+        """Where each bucket is coded."""
+        return devices_of(self.packers.moves, self.packers.buckets.tensors(self._remote.model.read()))
+
+    def held(self) -> tuple[int, Tensor] | None:
+        if isinstance(engine := self.engine, Leading):
+            return (engine.version, engine.mirror.vector()) if engine.is_confirmed else None
+        return super().held() if engine is None else engine.held()
+
+    def copy_of(self, version: int | None) -> Tensor | None:
+        if isinstance(self.engine, Helping) and version is not None:
+            return self.engine.copy_of(version)
+        return super().copy_of(version) if self.engine is None else None
+
+    def _stand_at(self, state: Any) -> None:
+        """Let a worker with an engine take its next gradient in this ``state``."""
+        self.node.state = state
+        self.request = Gradient(self.method.params(state), not self.report.losses)
+
+    def _new_coder(self, x: Tensor) -> tuple[Mirror, Coder]:
+        """What an engine needs to begin at the host's model ``x`` [d]. The method's state gives up its vectors."""
+        with self.exclusive():
+            mirror = Mirror(self.packers.moves, x, self.devices)
+        self.loop.close()
+        self._stand_at(self.method.detached(self.node.state))
+        return mirror, Coder(self.conduct.system, mirror.devices)
+
+    def _drop_engine(self) -> None:
+        if self.engine is not None:
+            self.engine.close()
+        self.engine = None
+
+    def _own_copy(self) -> Tensor:
+        """End the engine. Returns its mirror [d], in main memory."""
+        assert self.engine is not None
+        self.held()
+        x = Vector.of(dense(self.engine.mirror.vector()))
+        self._drop_engine()
+        return x
+
+    # the main worker
+
+    def lead(self) -> None:
+        """Take the engine `Leading`, if the host grants that. The steps of the present round go into its first move."""
+
+        def ask() -> None:
+            if self._early_reply is not None:
+                self.node.state, self._early_reply = self.method.arrived(self.node.state, self._early_reply), None
+            if (held := self.held()) is None or not self._ask_now(Lead(True, held[0])).has_model:
+                self._switch_to(loop(self.method, self.node))
+                return
+            reply = self._remote.receive_model()(held[1])
+            version, x = self._version_of(reply)
+            if version != held[0]:  # others have handed in their last steps
+                self.node.state = self.method.arrived(self.node.state, reply)
+            mirror, coder = self._new_coder(x)
+            self.engine = Leading(self.host, self.packers, mirror, version, coder)
+
+        self._after_reply(ask)
+
+    def _version_of(self, reply: Message) -> tuple[int, Tensor]:
+        held = self.method.held(self.method.following(self.node.state, reply))
+        assert held is not None
+        return held
+
+    def resign(self) -> None:
+        """Give up the engine `Leading`. What its moves have dropped goes into the next round."""
+
+        def ask() -> None:
+            if isinstance(self.engine, Leading) and self._ask_now(Lead(False, self.engine.version)).has_model:
+                completed, x = self._remote.receive_model(), self.x
+                state = self.method.following(self.node.state, completed(self._own_copy()))
+                self.node.state = self.method.moved(state, x, True)
+                self._switch_to(loop(self.method, self.node))
+
+        self.master()
+        self._after_reply(ask)
+
+    def publish(self, bits: Bits, audience: Sequence[int] = (), weights: Tensors | None = None) -> None:
+        """Send the move since the last one, and wait for no answer. The script's ``weights`` spare a look at `x`."""
+        engine = self.engine
+        self._after_reply(lambda: self._publish(bits, audience, weights) if self.engine is engine else None)
+
+    def _publish(self, bits: Bits, audience: Sequence[int] = (), weights: Tensors | None = None) -> None:
+        assert isinstance(self.engine, Leading)
+        wanted = math.ceil(self._minibatches(RESERVE)) - self.book.undrawn if self.book.wants_reserve else 0
+        leases = LeaseRequest(minibatches=max(0, wanted), this_pass_only=True, ahead=True)
+        report = self._take_report()
+        report.load = self.meter.read(self.node.step)
+        self._unanswered = count = len(report.losses)
+        frame = f.Publish(
+            self.node.step - count, count, bits, list(audience), leases.carrying(Handback(self.book.take(Stage.VOID)))
+        )
+        self.engine.publish(frame, report, self.packers.buckets.tensors(self.x) if weights is None else weights)
+        self._stand_at(self.node.state)
+
+    def await_news(self, until: float) -> None:
+        """Wait until there is news about a helper, or for the time ``until``."""
+        host = self.host
+        host.network.wait(lambda: bool(host.news), until)
+
+    def _hand_in_model(self, engine: Leading) -> None:
+        """Give the host the exact weights. The last steps go first with a short move, in case the worker is cut off."""
+        if self.report.losses and engine.bits not in (None, Bits.DENSE):
+            self.sending = "its last steps"
+            self._publish(engine.bits)
+            self._await_reply()
+        weights = self.packers.buckets.tensors(self.x)
+        if self.report.losses or engine.bits is not Bits.DENSE or not engine.has_published(weights):
+            self.sending = "the rest of its updates"
+            self._publish(Bits.DENSE, (), weights)
+            self._await_reply()
+        self.sending = ""
+
+    # a helper
+
+    def ask_job(self, opening: Opening, micro_batches: int) -> HelperJob | None:
+        """Wait for a job in a pass. None: the pass is over, or `role` has changed, and `x` is the run's model.
+
+        Raises ``ValueError`` if the host refuses this worker, and `LinkLost` if that is asked to stop.
+        """
+        self.book.open_pass(None)
+        answer = self.patiently(lambda: self._after_reply(lambda: self._ask_job(opening, micro_batches)))
+        raise_refusal(answer.bulletin.refused)
+        return answer.job
+
+    def _ask_job(self, opening: Opening, micro_batches: int) -> Assignment:
+        self._hand_in()
+        self.book.advance(Stage.SENT, Stage.COMMITTED)
+        evaluated = self.book.advance(Stage.BEGUN, Stage.COMMITTED)
+        report, self.report = self.report, Progress()
+        if evaluated or report.warnings:
+            self.host.send(Progress(used=evaluated, warnings=report.warnings))
+        if not isinstance(engine := self.engine, Helping):
+            version, x = self.held() or (None, self.x)
+            mirror, coder = self._new_coder(x)
+            engine = self.engine = Helping(self.host, self.packers, mirror, version, coder, self.conduct.system.event())
+        while True:
+            answer = self._ask_now(AskJob(opening, micro_batches, engine.version))
+            self.failures = 0
+            self.learn(answer.bulletin)
+            self._follow(engine, answer)
+            if self.rehearsals is not None:
+                answer.job = self.rehearsals.job(opening, answer, self.now())
+            is_idle = self.role is Role.HELPS and answer.job is None and not (answer.is_over or answer.bulletin.refused)
+            answer.bulletin.waits |= is_idle and self.conduct.is_stopped()
+            if answer.bulletin.waits or not is_idle:
+                return answer
+
+    def _follow(self, engine: Helping, answer: Assignment) -> None:
+        """Take the model that comes with an ``answer``. A helper that is released takes whole steps from there."""
+        self.terms = self.terms._replace(step=self.node.step)
+        if answer.has_model and self.role is not Role.HELPS:
+            self._start_loop(self._remote.receive_model()(self._own_copy()))
+        else:
+            if answer.has_model:
+                began, completed = self.now(), self._remote.receive_model()
+                engine.load(lambda x: self._version_of(completed(x)))
+                engine.downloaded += self.now() - began
+            elif answer.job is None:
+                engine.held()
+            self._stand_at(self.method.moved(self.node.state, engine.mirror.vector(), True))
+        self._begin_gradient()
+
+    def decline(self, job: HelperJob) -> None:
+        """Give a job back before it has begun."""
+        with self.lock:
+            self.host.send(f.JobDone(job.number, Timing({})))
+
+    def end_job(self, engine: Helping, done: f.JobDone) -> None:
+        """See `Helping.end`."""
+        engine.end(done)
+        if engine is self.engine:
+            self.conduct.after_step(self)

@@ -17,9 +17,10 @@ from ...auto.watchdog import Objective
 from ...core.clocked import ClockedMethod
 from ...core.descent import Tempo
 from ...core.loops import Begin, Gradient, Node
-from ...core.method import Message, Method
+from ...core.method import Message, Method, ServerMethod
 from ...core.tree import leaves, rebuild
 from ...errors import Diverged, LinkLost, MessageRejected, UpdateRefused
+from ...kernels.vector import Vector
 from ...trace import Trace
 from ..io.system import SYSTEM, System
 from ..protocol.accounts.done import Tally
@@ -134,6 +135,7 @@ class Driver(ABC):
         self.front: Lease | None = None  # the last `Bulletin.front`
         self.role = Role.STEPS  # its `Bulletin.role`
         self.run_round = RunRound()  # and its `Bulletin.round`
+        self.minibatches_left: int | None = None  # the last `Bulletin.left`
         self.slips = 0  # the most `Bulletin.slips` in this incarnation
         self.shared_rates: SharedRates | None = None  # see `Progress.shared_rates`
         self.nonfinite = 0  # how many gradients in a row were not finite
@@ -269,6 +271,7 @@ class Driver(ABC):
         """Keep what an answer says about the run."""
         self.learn_rates(bulletin.shared_rates)
         self.role = bulletin.role or self.role
+        self.minibatches_left = self.minibatches_left if bulletin.left is None else bulletin.left
         self.slips = max(self.slips, bulletin.slips)
         self.wants_sample |= bulletin.wants_sample
         if bulletin.front is not None:
@@ -454,6 +457,19 @@ class Driver(ABC):
     def flush(self, is_read: bool) -> None:
         """After a pass and `master`, exchange what compression has held back: see `ClockedMethod.flushing`."""
         return
+
+    def held(self) -> tuple[int, Tensor] | None:
+        """See `ServerMethod.held`."""
+        method = self.node.method
+        return method.held(self.node.state) if isinstance(method, ServerMethod) else None
+
+    def copy_of(self, version: int | None) -> Tensor | None:
+        """The `held` model [d] if it has this ``version``, or for None the worker's own. It never changes."""
+        held = (None, self.x) if version is None else self.held()
+        if held is None or held[0] != version:
+            return None
+        with self.exclusive():
+            return held[1].alias() if isinstance(held[1], Vector) else held[1].to("cpu", copy=True)
 
     def caught_up(self, host: HostLink) -> Tensor | None:
         """The model [d] that ``host`` would ship now, if the method gets it as a difference from what this worker holds.

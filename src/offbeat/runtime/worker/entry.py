@@ -33,7 +33,6 @@ from .own_model import OwnModel
 from .peer import Peer
 from .ranks import RankGroup
 from .run_copy import RunCopy
-from .sharing_worker import SharingWorker
 from .standalone import StandalonePeer, StandaloneServer
 from .worker import Worker
 
@@ -159,8 +158,7 @@ def join_server(
 ) -> Worker:
     """Join a run with a server. Returns a worker of the class that its method needs. See `enter` for the rest."""
     terms = exchange.join()
-    clocked = SharingWorker if isinstance(exchange, RemoteServer) else ClockedWorker
-    return (clocked if terms.is_clocked else Worker)(exchange, terms, log, adapt, conduct)
+    return (ClockedWorker if terms.is_clocked else Worker)(exchange, terms, log, adapt, conduct)
 
 
 def _copying(driver: Driver, copy: RunCopy | None) -> Driver:

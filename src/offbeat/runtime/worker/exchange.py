@@ -29,7 +29,7 @@ from ..protocol.tensors.values import Values
 from ..protocol.wire import frames as f
 from ..protocol.wire.form import Form
 from .driver import Terms
-from .host_link import HostLink, exclusive
+from .host_link import HostLink, checked_answer, exclusive
 from .joining import Applicant
 from .ranks import RankGroup
 
@@ -386,12 +386,26 @@ class RemoteServer(Exchange):
         self._require_joined()
         return self.servers[0].host
 
-    def receive_model(self, x: Tensor) -> Message:
-        """The `ServerMethod.completed` first reply that the server has announced, for a worker that holds ``x`` [d]."""
-        self._has_handed_in = False
+    def grant(self) -> Grant:
+        """Wait for the answer to a `Publish`. Raises as `reply`."""
         with self._translated_errors():
-            _, payload, form = self._receive_reply(self.host, "the model", self.servers[0].forms.first_reply)
-            return self._completed(self.host, form.unpack(payload, self.model.state_device), x)
+            answer = self.host.receive(f.HostAnswer, "the answer to its move")[0].answer
+        return checked_answer(LeaseRequest(), answer, self.host.name)
+
+    def receive_model(self) -> Callable[[Tensor], Message]:
+        """Receive a first reply that the server has announced. Returns a function that takes the model [d] which the
+        worker holds, and returns that reply `ServerMethod.completed`."""
+        self._has_handed_in, host = False, self.host
+        with self._translated_errors():
+            frame, payload, form = self._receive_reply(host, "the model", self.servers[0].forms.first_reply)
+            reply = form.unpack(payload, self.model.state_device)
+        self.servers[0].step = frame.step
+
+        def completed(x: Tensor) -> Message:
+            with self._translated_errors():
+                return self._completed(host, reply, x)
+
+        return completed
 
     def master(self) -> Tensor:
         shares, held, self.held = [], self.held, None

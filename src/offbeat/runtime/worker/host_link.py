@@ -10,7 +10,7 @@ from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager
 from functools import partial
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple, Protocol, TypeVar
 
 from torch import Tensor
 
@@ -53,8 +53,17 @@ class HelperNews(NamedTuple):
     """A frame about a helper, as it has reached the main worker."""
 
     frame: AboutHelper
-    payload: Payload
     arrival: float
+
+
+class PieceTaker(Protocol):
+    """The engine of a worker that shares steps. The thread that serves the connection calls it."""
+
+    def piece_size(self, frame: f.MovePiece | f.GradientPiece) -> int:
+        """The bytes that must follow a frame; -1 if it is not due."""
+
+    def take_piece(self, frame: f.MovePiece | f.GradientPiece, data: Tensor, wire: float) -> None:
+        """``wire`` is `Received.wire`."""
 
 
 class HostLink:
@@ -81,6 +90,8 @@ class HostLink:
         self.ends_round = False  # `Heartbeat.ends_round`, since the last reply
         self.outlines: deque[f.Outline] = deque(maxlen=0)  # a `RunCopy` puts its own here
         self.news: deque[HelperNews] = deque()
+        self.whole_steps: dict[int, f.WholeSteps] = {}  # the last about each worker, until it is taken
+        self.pieces: PieceTaker | None = None  # without one, pieces are dropped
         self.jobs_given = self.jobs_done = 0
         self.lengths: list[int] = []  # `Reply.lengths` of the last reply that has begun to arrive
         self.wire = 0.0  # `Received.wire` of the last reply
@@ -120,7 +131,12 @@ class HostLink:
                 elif isinstance(frame, f.Outline):
                     self.outlines.append(frame)
                 elif isinstance(frame, AboutHelper):
-                    self.news.append(HelperNews(frame, payload, now))
+                    self.news.append(HelperNews(frame, now))
+                elif isinstance(frame, f.WholeSteps):
+                    self.whole_steps[frame.worker % MAX_NEWS] = frame
+                elif isinstance(frame, f.MovePiece | f.GradientPiece):
+                    if self.pieces is not None and isinstance(payload, Tensor):
+                        self._take_piece(self.pieces, frame, payload, wire)
                 elif not isinstance(frame, f.Heartbeat):
                     self.frames.append((frame, payload))
             case PartReceived():
@@ -137,7 +153,7 @@ class HostLink:
                     self.has_stepped = False
 
     def admit(self, link: Link, frame: f.Frame, length: int) -> None:
-        allowed = self.max_payload if isinstance(frame, f.Reply | f.Model | f.JobDone) else 0
+        allowed = self.max_payload if isinstance(frame, f.Reply | f.Model | f.MovePiece | f.GradientPiece) else 0
         if isinstance(frame, f.StateTensor):
             size = self.entry_sizes[frame.number] if frame.number < len(self.entry_sizes) else -1
             allowed = part_size(size, frame.offset) if frame.offset in offsets(size) else -1
@@ -154,6 +170,13 @@ class HostLink:
             raise f.Corrupt(
                 f"{self.name} sends {type(frame).__name__} with {length:,} bytes, where {allowed:,} are due"
             )
+
+    def _take_piece(self, taker: PieceTaker, frame: f.MovePiece | f.GradientPiece, data: Tensor, wire: float) -> None:
+        if len(data) == taker.piece_size(frame):
+            taker.take_piece(frame, data, wire)
+        else:
+            self.link.close()
+            self.lost = Closed(self.link, f"{self.name} sends a {type(frame).__name__} that is not due")
 
     def _admit_news(self, frame: AboutHelper) -> None:
         if isinstance(frame, f.JobDone | f.JobDropped):

@@ -44,4 +44,4 @@ class Rehearsals:
             may_repeat = self._in_any_step and opening.length is not None  # a stream would be read again
             if not may_repeat or self._last.minibatch >= index:
                 return None
-        return HelperJob(0, step, opening.first + index + 1, [0], is_dense=True)
+        return HelperJob(0, step, opening.first + index + 1, [0])

@@ -16,8 +16,6 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor
 
-from ...core.method import ServerMethod
-from ...kernels.vector import Vector
 from ..protocol.hosting.outlines import Entries, decode_changes, outline_of
 from ..protocol.tensors.description import StateAccount
 from ..protocol.tensors.model_state import ModelState
@@ -91,17 +89,11 @@ class RunCopy:
             self._entries |= decode_changes(self._last.data)
         if self._last is None or self._host is None:
             return
-        x, method = driver.x, driver.node.method
-        if self._last.version is not None:
-            held = method.held(driver.node.state) if isinstance(method, ServerMethod) else None
-            if held is None or held[0] != self._last.version:
-                return
-            x = held[1]
+        if (x := driver.copy_of(self._last.version)) is None:
+            return
         now, self._last = self._host.network.now(), None
         if self._frozen is not None and now >= self._looked + BUFFER_INTERVAL:
             self._changed, self._looked = _changes(self._frozen), now
-        with driver.exclusive():
-            x = x.alias() if isinstance(x, Vector) else x.to("cpu", copy=True)
         self.moment = Moment(outline_of(self._entries) | {"x": x, "changed": self._changed}, now, driver.joins)
 
 

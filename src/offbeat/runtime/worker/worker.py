@@ -135,12 +135,16 @@ class Worker(Driver):
     def _take_reply(self) -> Message:
         """The reply to the last message. Its leases are stored."""
         reply, grant = self.exchange.reply()
+        self._commit(grant)
+        return reply
+
+    def _commit(self, grant: Grant) -> None:
+        """Record that the host has the last message, and has answered it with this ``grant``."""
         self._unanswered, self.failures = None, 0
         self.book.advance(Stage.SENT, Stage.COMMITTED)
         if isinstance(self.method, GradientServer):
             self.nonfinite = 0
         self._add_grant(grant)
-        return reply
 
     def step(self, g: Tensor, loss: SupportsFloat, remarks: Remarks = NO_REMARKS) -> None:
         is_finite = isinstance(self.method, GradientServer) or finite(g)
@@ -221,13 +225,13 @@ class Worker(Driver):
     def master(self) -> Tensor:
         def call() -> Tensor:
             self._await_reply()
-            self.exchange.hold(self.method.held(self.node.state))
+            self.exchange.hold(self.held())
             return self.exchange.master()
 
         return self._retry(call)
 
     def caught_up(self, host: HostLink) -> Tensor | None:
-        held = self.method.held(self.node.state)
+        held = self.held()
         return None if held is None else self.exchange.caught_up(host, *held)
 
     def _leave(self, farewell: Farewell) -> None:
@@ -290,7 +294,7 @@ class Worker(Driver):
         except LinkLost:
             self.exchange.leave(False, Progress())
             raise
-        self.exchange.hold(None if isinstance(lost, UpdateRefused) else self.method.held(self.node.state))
+        self.exchange.hold(None if isinstance(lost, UpdateRefused) else self.held())
         terms = self.exchange.join()
         if terms.is_clocked != self.is_clocked:
             self.exchange.leave(False, Progress())

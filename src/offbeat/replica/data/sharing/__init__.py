@@ -1,4 +1,4 @@
-"""Shared steps in a script: `Replica.share_steps`. `auto.sharing` has the decisions, and explains the terms.
+"""Shared steps in a script: `Replica.share_steps`. `shared_steps` has the decisions, and explains the terms.
 
 All workers run the same loop, and load all micro-batches of a step, so that each can count its tokens. The loop over a
 step's `MicroBatches` yields only the worker's own. When it ends, the main worker has the whole gradient, and a helper
@@ -8,5 +8,8 @@ has sent its part. `Replica.step` then does nothing at a helper.
     steps.py          a worker's role, from pass to pass
     leader.py         a step at the main worker
     helper.py         a step at a helper
+    arrivals.py       lets its forward pass begin while the weights arrive
+    backward.py       lets its gradient leave during the backward pass
+    buffers.py        finds buffers that cannot be shared
     statistics.py     the running statistics of batch norm
 """

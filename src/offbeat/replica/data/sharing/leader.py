@@ -2,39 +2,62 @@
 
 from __future__ import annotations
 
-import contextlib
 import math
 from collections.abc import Callable, Mapping, Sequence
+from functools import cache
 from typing import Any
 
 from torch import Tensor
 
-from ....auto.sharing.codings import unpacked
-from ....auto.sharing.dealer import STRIKES, Add, Compute, Deal, Dealer, Wait
-from ....auto.sharing.times import Timing
-from ....core.sketch import sketch
 from ....runtime.protocol.accounts.jobs import HelperJob
-from ....runtime.protocol.tensors.parcel import Payload
 from ....runtime.protocol.wire import frames as f
-from ....runtime.worker.sharing_worker import SharingWorker
+from ....runtime.worker.clocked_worker import ClockedWorker
+from ....runtime.worker.leading import Leading
+from ....shared_steps.dealer import STRIKES, Add, Compute, Deal, Dealer, Wait
 from ..passes import Passes
 from .micro_batches import StepPart
 from .statistics import Statistics
 
 
+def take_news(worker: ClockedWorker, dealer: Dealer) -> dict[int, f.JobDone]:
+    """Tell the ``dealer`` what has arrived about the other workers. Returns the jobs that it needs, by helper."""
+    host, done = worker.host, {}
+    while host.whole_steps:
+        _, times = host.whole_steps.popitem()
+        dealer.measures.add_whole_step(dealer.step, times.worker, times.seconds, times.transit)
+    while host.news:
+        frame, arrival = host.news.popleft()
+        match frame:
+            case f.HelperJoined(helper, is_near):
+                dealer.join(helper, is_near)
+            case f.HelperLeft(helper, stays):
+                dealer.leave(helper, stays)
+            case f.JobDropped(helper, step):
+                dealer.report(helper, step, None, arrival)
+            case f.JobDone(step, timing):
+                if isinstance(worker.engine, Leading):
+                    timing = timing._replace(main_in=worker.engine.transit(frame.worker))
+                if dealer.report(frame.worker, step, timing, arrival):
+                    done[frame.worker] = frame
+    return done
+
+
+def publish(worker: ClockedWorker, dealer: Dealer, passes: Passes, audience: Sequence[int]) -> None:
+    """Send the move to the weights that the script's model has."""
+    sync, joins, began = passes.model, worker.joins, worker.now()
+    with sync.exchanging():
+        worker.publish(dealer.move_bits(len(worker.report.losses)), audience, sync.flat.tensors)
+    if joins == worker.joins:
+        dealer.note_move(audience, began, worker.now())
+
+
 class LeaderPart(StepPart):
-    """The main worker's part of a step with these ``micro_batches``. ``scale`` is that of its scaler, if it has one."""
+    """The main worker's part of the step that its ``dealer`` has begun. ``scale`` is that of its scaler, if it has one."""
 
     is_shared = True
 
     def __init__(
-        self,
-        micro_batches: Sequence[Any],
-        scale: float | None,
-        dealer: Dealer,
-        worker: SharingWorker,
-        passes: Passes,
-        statistics: Statistics,
+        self, scale: float | None, dealer: Dealer, worker: ClockedWorker, passes: Passes, statistics: Statistics
     ) -> None:
         super().__init__(0)
         self.on_end: Callable[[], None] = lambda: None
@@ -48,83 +71,80 @@ class LeaderPart(StepPart):
         self._passes = passes
         self._flat = passes.model.flat
         self._statistics = statistics
-        self._arrived: dict[int, tuple[f.JobDone, Payload]] = {}  # by helper
-        self._own_length: float | None = None  # of the gradient, before any was added
+        self._engine: Leading | None = None  # from the first deal on
+        self._arrived: dict[int, f.JobDone] = {}  # by helper
+        self._accepted: dict[int, f.JobDone] = {}
+        self._own_length = cache(self._flat.gradient_length)
         self._present: int | None = None  # the micro-batch that the script has
-        self._is_dealt = False
-        dealer.begin([max(1, _size(micro_batch)) for micro_batch in micro_batches])
 
     @property
     def has_queued(self) -> bool:
         return self._dealer.has_queued
 
     def _next(self) -> int | None:
-        if self._is_dealt and self._present is not None:
+        if self._dealer.helpers and self._present is not None:
             self._flat.synchronize()
+        if self._engine is not None and self._present is not None:
             self._statistics.note(self._present)
         with self._passes.guard.driving():
             self._present = self._run_dealer()
-        if self._is_dealt and self._present is None:
-            self._statistics.end()
-            self.on_end()
+            if self._present is None:
+                self._end()
         return self._present
 
     def _run_dealer(self) -> int | None:
+        worker = self._worker
         while True:
-            self._take_news()
-            match self._dealer.next(self._worker.now()):
+            self._arrived |= take_news(worker, self._dealer)
+            match self._dealer.next(worker.now()):
                 case Compute(index):
                     return index
                 case Deal(jobs):
                     self._deal(jobs)
                 case Wait(until):
-                    self._length()  # while there is time
-                    self._worker.await_news(until)
+                    with worker.waiting():
+                        worker.await_news(until)
                 case Add(helper):
-                    with self._worker.waiting():
+                    with worker.waiting():
                         self._add(helper)
                 case None:
                     return None
 
-    def _take_news(self) -> None:
-        dealer = self._dealer
-        for frame, payload, arrival in self._worker.take_news():
-            match frame:
-                case f.HelperJoined(helper, is_near):
-                    dealer.join(helper, is_near)
-                case f.HelperLeft(helper):
-                    dealer.leave(helper)
-                case f.JobDropped(helper, step):
-                    dealer.report(helper, step, None)
-                case f.JobDone():
-                    if dealer.report(frame.worker, frame.number, Timing(arrival, frame.computed, frame.wire)):
-                        self._arrived[frame.worker] = frame, payload
-
     def _deal(self, shares: Mapping[int, list[int]]) -> None:
-        sync, coding = self._passes.model, self._dealer.coding
-        job = HelperJob(self._dealer.step, self._lease, self._passes.position, [], coding.is_dense, self._scale)
-        if not self._is_dealt:
-            self._is_dealt = True
-            self._statistics.begin()
-            sync.settle()
-            self._worker.lead(coding.move)
-        self._worker.give_out({helper: job._replace(indices=indices) for helper, indices in shares.items()})
-        sync.master()
+        worker, dealer = self._worker, self._dealer
+        with worker.waiting():
+            if self._engine is None:
+                self._begin(list(shares))
+        if (engine := self._engine) is None or engine is not worker.engine:
+            for helper in shares:
+                dealer.report(helper, dealer.step, None, worker.now())
+            return
+        job = HelperJob(
+            dealer.step, self._lease, self._passes.position, [], engine.version, dealer.coding.gradient, self._scale
+        )
+        engine.give_out({helper: job._replace(indices=indices) for helper, indices in shares.items()})
 
-    def _length(self) -> float:
-        if self._own_length is None:
-            self._own_length = self._flat.gradient_length()
-        return self._own_length
+    def _begin(self, helpers: Sequence[int]) -> None:
+        """Make sure that the last move leads to the model as it is, with any edits of the script."""
+        worker, sync = self._worker, self._passes.model
+        sync.settle()
+        if worker.engine is None:
+            joins = worker.joins
+            with sync.exchanging():
+                worker.lead()
+                if joins == worker.joins:
+                    sync.load(keep_gradients=True)
+        if isinstance(engine := worker.engine, Leading):
+            if not engine.has_published(self._flat.tensors):
+                publish(worker, self._dealer, self._passes, [*{*helpers, *self._dealer.audience()}])
+            self._engine = engine
+            self._statistics.begin()
 
     def _add(self, helper: int) -> None:
-        frame, payload = self._arrived.pop(helper)
-        length = math.nan
-        with contextlib.suppress(f.Corrupt):
-            gradient = unpacked(self._worker.unpack(frame, payload), self._worker.x)
-            if self._statistics.are_sound(frame.statistics):
-                length = float(sketch(gradient).norm())
-        if self._dealer.accepts(helper, length, self._length()):
-            self._flat.add_gradient(gradient, set(frame.absent))
+        frame, engine = self._arrived.pop(helper), self._engine
+        is_sound = engine is not None and engine is self._worker.engine and self._statistics.are_sound(frame.statistics)
+        if self._dealer.accepts(helper, engine.length(helper) if engine and is_sound else math.nan, self._own_length):
+            self._accepted[helper] = frame
             self._statistics.add(frame.statistics)
             for name, numbers in frame.records.items():
                 self.received[name] += numbers
@@ -135,11 +155,21 @@ class LeaderPart(StepPart):
                 "and has computed them itself: test that worker's card and its memory",
             )
 
+    def _end(self) -> None:
+        if (engine := self._engine) is not None and engine is self._worker.engine:  # else the step is void
+            absent = [set(frame.absent) for frame in self._accepted.values()]
+            unused = set.intersection(*absent) if absent else range(len(self._flat.tensors))
+            with self._worker.waiting(), self._flat.adding_gradients(unused) as gradients:
+                engine.end_step(gradients, list(self._accepted))
+            self._statistics.end()
+            self.on_end()
+        self._dealer.end(self._worker.now())
 
-def _size(item: Any) -> int:
+
+def size_of(item: Any) -> int:
     """The elements of all tensors in a micro-batch. For padded texts, that is in proportion to their tokens."""
     if isinstance(item, Tensor):
         return item.numel()
     if isinstance(item, Mapping):
-        return sum(map(_size, item.values()))
-    return sum(map(_size, item)) if isinstance(item, list | tuple) else 0
+        return sum(map(size_of, item.values()))
+    return sum(map(size_of, item)) if isinstance(item, list | tuple) else 0

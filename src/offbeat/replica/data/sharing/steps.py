@@ -5,21 +5,24 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import contextmanager
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any, TypeVar, cast
 
 from torch import nn
 
-from ....auto.sharing.choice import Wish, whole_steps
-from ....auto.sharing.dealer import Dealer
-from ....auto.sharing.plan import MAIN
 from ....runtime.protocol.accounts.jobs import HelperJob, Role
 from ....runtime.protocol.accounts.requests import ShareSteps
+from ....runtime.worker.clocked_worker import ClockedWorker
+from ....runtime.worker.leading import Leading
 from ....runtime.worker.lease_book import Share, Stage
-from ....runtime.worker.sharing_worker import SharingWorker
+from ....shared_steps.choice import Wish, whole_steps
+from ....shared_steps.dealer import Dealer
+from ....shared_steps.plan import MAIN
 from ..passes import Passes
+from .arrivals import Arrivals
+from .backward import BackwardWatch
 from .buffers import buffer_sums, warning_of_changes
-from .helper import HelperPart
-from .leader import LeaderPart
+from .helper import HelperPart, Overlap, Rehearsal
+from .leader import LeaderPart, publish, size_of, take_news
 from .micro_batches import MicroBatches, StepPart
 from .statistics import Statistics
 
@@ -46,10 +49,13 @@ class SharedSteps:
         """Whether the script expects `MicroBatches`."""
         self.deals = True
         """Whether the main worker may give out jobs. An integration may first watch a step."""
+        self.batch = 0
+        """The examples in a step of the last pass for training, if that has one minibatch; else 0."""
         self._passes = passes
         self._wish = wish
         worker = passes.worker
-        self._worker = worker if isinstance(worker, SharingWorker) and worker.terms.has_several else None
+        may_share = isinstance(worker, ClockedWorker) and worker.can_share and worker.terms.has_several
+        self._worker = cast(ClockedWorker, worker) if may_share else None
         self._is_main = worker.terms.worker == MAIN
         self._model = model
         self._statistics = Statistics(model)
@@ -58,7 +64,9 @@ class SharedSteps:
         self._obstacle = "--share-steps never says so" if wish == "never" and self._is_main else ""
         self._micro_batches = 0  # in a step of the last pass
         self._dealer: Dealer | None = None
-        self._joins = 0  # of the worker, when the dealer was made
+        self._declared: tuple[int, bool] | None = None  # the worker's `joins`, and whether it has then asked to share
+        self._overlap: Overlap | None = None  # of a helper
+        self._has_told_batch = False
         self._part: StepPart | None = None  # of the present step
 
     def enable(self, scaler: Any) -> None:
@@ -72,12 +80,16 @@ class SharedSteps:
         """Let all workers take whole steps. The ``obstacle`` follows the word "since" on the terminal."""
         if not self._obstacle:
             self._obstacle = obstacle
-            self._declare()
+            if not isinstance(self._part, LeaderPart):  # else its jobs are to be completed first
+                self._declare()
 
     # passes
 
     def begin_pass(self, micro_batches: int) -> int:
         """Begin a pass for training, whose steps have ``micro_batches`` parts. Returns `AskJob.micro_batches`."""
+        if self._worker is not None and micro_batches > 1 and not self._obstacle:
+            with self._worker.waiting():  # else the first job would count the compiler's time
+                self._worker.packers.moves.kernels(self._worker.devices[0])
         if micro_batches != self._micro_batches:
             self._micro_batches = micro_batches
             self._declare()
@@ -91,50 +103,77 @@ class SharedSteps:
         if worker is None or worker.left or not self._is_main or self._micro_batches < 2:
             return
         is_forced = self._wish == "always"
-        if self._obstacle:
-            self._passes.request(ShareSteps(0, is_forced, whole_steps(self._obstacle)))
-            return
-        self._passes.request(ShareSteps(self._micro_batches, is_forced, text))
-        if self._joins != worker.joins:  # a new connection knows no helper
-            self._joins = worker.joins
+        if self._dealer is None and not self._obstacle:
             self._dealer = Dealer(worker.codings, is_forced)
+        shares = not self._obstacle and self._dealer is not None and self._dealer.judge.shares
+        if not shares and worker.engine is not None:
+            with self._passes.model.exchanging():
+                joins = worker.joins
+                worker.resign()
+                if joins == worker.joins:
+                    self._passes.model.load(keep_gradients=True)
+        text = whole_steps(self._obstacle) if self._obstacle else text
+        self._passes.request(ShareSteps(self._micro_batches * shares, is_forced, text, not (shares or self._obstacle)))
+        if self._dealer is not None and self._declared and self._declared[0] != worker.joins:
+            for helper in list(self._dealer.measures.helpers):  # a new connection knows none
+                self._dealer.leave(helper)
+        self._declared = worker.joins, shares
 
     # steps
 
     @contextmanager
-    def step(self, micro_batches: list[T], job: HelperJob | None, share: Share) -> Iterator[MicroBatches[T]]:
-        """Inside of ``with``, the script has this step of the pass of ``share``. At a helper it has a ``job``."""
-        part = self._part = self._leader_part(micro_batches) if job is None else self._helper_part(job)
+    def step(
+        self, micro_batches: list[T], job: HelperJob | None, share: Share, loading: float
+    ) -> Iterator[MicroBatches[T]]:
+        """Inside of ``with``, the script has this step of the pass of ``share``, which has taken ``loading`` seconds to
+        come. At a helper it has a ``job``."""
+        part = self._part = self._leader_part(micro_batches, loading) if job is None else self._helper_part(job)
         try:
             yield MicroBatches(micro_batches, part)
         finally:
             self._part = None
             part.is_past = True
+            if isinstance(part, HelperPart):
+                part.close()
             if job is not None and not job.number:
                 share.strays += 1
             elif part.is_shared:
                 share.minibatches += part.taken / len(micro_batches) - (job is None)  # a lease has counted as a whole
 
-    def _leader_part(self, micro_batches: list[Any]) -> StepPart:
-        worker = self._worker
-        if worker is None or self._dealer is None:
+    def _leader_part(self, micro_batches: list[Any], loading: float) -> StepPart:
+        worker, dealer = self._worker, self._dealer
+        if self._overlap is not None:
+            self._overlap.backward.close()
+        if worker is None or dealer is None or worker.left:
             return StepPart(len(micro_batches))
-        worker.lead(None)
-        if self._joins != worker.joins and not self._obstacle:
+        if self._declared != (worker.joins, dealer.judge.shares and not self._obstacle):
             self._declare()
-        if worker.role is Role.LEADS and (verdict := self._dealer.verdict()) is not None:
-            if verdict.shares:
-                self._declare(verdict.text)
-            else:
-                self._passes.request(ShareSteps(0, text=verdict.text))
+        take_news(worker, dealer)
+        if not self._obstacle and (verdict := dealer.verdict(worker.now(), worker.minibatches_left)) is not None:
+            self._declare(verdict.text)
+        dealer.begin([max(1, size_of(micro_batch)) for micro_batch in micro_batches], worker.now(), loading)
         if worker.role is not Role.LEADS or not self.deals or worker.book.last_begun is None:
             return StepPart(len(micro_batches))
-        scale = self._scaler and self._scaler.get_scale()
-        part = LeaderPart(micro_batches, scale, self._dealer, worker, self._passes, self._statistics)
-        if self._dealer.helpers and not self._has_watched_buffers:
+        part = LeaderPart(self._scaler and self._scaler.get_scale(), dealer, worker, self._passes, self._statistics)
+        if dealer.helpers and not self._has_watched_buffers:
             self._has_watched_buffers = True
             part.on_end = partial(self._compare_buffers, buffer_sums(self._model))
         return part
+
+    def after_step(self) -> None:
+        """Publish the move of the step that this worker has just taken, if it leads."""
+        worker, dealer = self._worker, self._dealer
+        if (
+            worker is None
+            or dealer is None
+            or not isinstance(engine := worker.engine, Leading)
+            or not worker.report.losses
+        ):
+            return
+        take_news(worker, dealer)
+        audience = [] if self._passes.model.expects_edit else dealer.audience()  # else the move waits for the edit
+        if audience or dealer.is_move_due(worker.now() - engine.published_at):
+            publish(worker, dealer, self._passes, audience)
 
     def _compare_buffers(self, before: dict[str, float]) -> None:
         if warning := warning_of_changes(before, buffer_sums(self._model)):
@@ -150,7 +189,12 @@ class SharedSteps:
             raise ValueError(f"worker {self._worker.terms.worker} cannot share steps, because {reason}")
         if job.scale is not None:
             self._scaler.load_state_dict(self._scaler.state_dict() | {"scale": job.scale})
-        return HelperPart(job, self._worker, sync, self._statistics)
+        if not job.number:
+            return Rehearsal(job)
+        if self._overlap is None:
+            weights, buckets, now = sync.flat.tensors, self._worker.packers.buckets, self._worker.now
+            self._overlap = Overlap(Arrivals(weights, buckets.last_of, now), BackwardWatch(weights, buckets, now))
+        return HelperPart(job, self._worker, sync, self._statistics, self._overlap)
 
     def takes_step(self, scaler: Any = None, has_closure: bool = False) -> bool:
         """Whether this worker is to take the step that its script asks for, with this ``scaler``. A helper is not.
@@ -166,18 +210,19 @@ class SharedSteps:
             self.rule_out("the script does not loop over the micro-batches that it is given")
         if self._wish == "always" and self._is_main and self._dealer is None and not self._obstacle:
             self._passes.warn_host("share steps", NO_EFFECT)
-        if worker is not None and self._is_main and not isinstance(part, LeaderPart):
-            worker.lead(None)
         if worker is None or not worker.is_to_help:
-            return not isinstance(part, HelperPart)
+            return not isinstance(part, Rehearsal)
         if part is None and (opening := worker.book.current_pass) is not None:  # its step cannot be shared
             worker.book.advance(Stage.BEGUN, Stage.VOID)
             self._passes.model.follow(lambda: worker.ask_job(opening, 0))
             return False
-        return worker.role is Role.CALLED and not isinstance(part, HelperPart)
+        return worker.role is Role.CALLED and not isinstance(part, Rehearsal)
 
     def figures(self) -> dict[str, float]:
         """Of the present step, for the trace."""
         if isinstance(self._part, LeaderPart) and self._dealer is not None:
             return self._dealer.figures()
-        return {"micro_batches": float(self._micro_batches)} if self._micro_batches > 1 else {}
+        if self._micro_batches > 1:
+            return {"micro_batches": float(self._micro_batches)}
+        is_new, self._has_told_batch = self._worker is not None and not self._has_told_batch, True
+        return {"batch": float(self.batch)} if is_new and self.batch > 1 else {}

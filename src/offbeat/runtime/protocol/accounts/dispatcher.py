@@ -151,7 +151,7 @@ class Dispatcher:
                 return r.SumSoFar(self.sums.add(worker, part, leases.not_beyond(part.key)))
             case r.AskTally():
                 return r.OwnTally(self.tallies.of(worker))
-            case r.AskJob():
+            case r.AskJob() | r.Lead():
                 return r.Assignment()
             case r.CheckIn() | r.AskStandby() | r.Tell() | r.ShareSteps():
                 pass
@@ -168,6 +168,8 @@ class Dispatcher:
         bulletin.front = self.leases.front(worker)
         if bulletin.front is not None:
             bulletin.round = self.leases.round(worker)
+        if worker == MAIN and (total := self.leases.foreseen) is not None:
+            bulletin.left = max(0, total - self.leases.used)
         bulletin.slips = self.tether.slips
         bulletin.role = self.role_of(worker)
         bulletin.is_doubted = self.samples.is_pending(worker, self.leases.roster.present)

@@ -7,6 +7,7 @@ from typing import Annotated, NamedTuple
 
 from msgspec import Meta
 
+from ....shared_steps.codecs import Bits
 from ..fields import Count
 from .minibatches import Lease
 
@@ -27,5 +28,6 @@ class HelperJob(NamedTuple):
     lease: Lease  # of the step
     position: Count  # of the step in the run
     indices: Annotated[list[Count], Meta(min_length=1)]  # of the micro-batches within the step
-    is_dense: bool  # whether the gradient is to be. Otherwise it has 4 bits.
+    version: Count = 0  # of the model at which they are computed
+    bits: Bits = Bits.DENSE  # of the gradient
     scale: float | None = None  # of the main worker's ``GradScaler``

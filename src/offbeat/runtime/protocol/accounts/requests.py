@@ -60,6 +60,8 @@ class Bulletin(msgspec.Struct, array_like=True):
     """By which the worker knows how far beyond the `front` the others may be."""
     role: Role | None = None
     """That of the worker; None: the answer does not say."""
+    left: Count | None = None
+    """For worker 0: the minibatches that the run has yet to use; None: unknown."""
     slips: Count = 0
     """Grows whenever other workers have gone far beyond the main one, and the `Tether` has not held them."""
 
@@ -195,10 +197,13 @@ class ShareSteps(HostRequest[Noted]):
     """Whether the user has asked for shared steps."""
     text: Short = ""
     """The reason, for the terminals."""
+    may_return: bool = False
+    """Whether whole steps are its own choice, so that it wants `WholeSteps` frames to review that."""
 
 
 class Assignment(Response):
-    """What a helper does next. Without a job or an end, it asks again, unless its role has changed."""
+    """What a helper does next. Without a job or an end, it asks again, unless its role has changed. With a job or an
+    end, the moves that it lacks follow."""
 
     job: HelperJob | None = None
     is_over: bool = False
@@ -210,10 +215,19 @@ class Assignment(Response):
 
 
 class AskJob(PassRequest[Assignment]):
-    """Requests a job. A worker that is `Role.CALLED` becomes a helper by it. Only a `SharingServerMachine` has any."""
+    """Requests a job. A worker that is `Role.CALLED` becomes a helper by it. Only a `ClockedServerMachine` has any."""
 
     micro_batches: Count
     """In a step of this worker; 0: it cannot share its steps."""
+    version: Count | None = None
+    """Of the server's model that it holds. A helper's host knows that from its second request on."""
+
+
+class Lead(HostRequest[Assignment]):
+    """Requests that the main worker own the run's model from now on, or without ``leads`` that it join the method's
+    server again. If that is granted, a `Reply` follows."""
+
+    leads: bool
     version: Count | None = None
     """Of the server's model that it holds."""
 
@@ -333,6 +347,6 @@ class AskTally(HostRequest[OwnTally]):
 AnyRequest = (
     CheckIn | LeaseRequest | AskPlace | EndPass | SkipFirst | KeepLast | CompareData | AskEpoch | StopRun | AskDone
     | ContinueFrom | ReadNote | WriteNote | ShareRates | AddPart | AskTally | AskStandby | Tell | ShareSteps | AskJob
-    | StayNear
+    | StayNear | Lead
 )  # fmt: skip
 AnyResponse = Noted | Grant | PassPlace | RunEpoch | DoneSoFar | NoteText | SumSoFar | OwnTally | Assignment

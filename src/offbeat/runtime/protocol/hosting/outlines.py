@@ -14,6 +14,8 @@ from torch import Tensor
 
 from ..wire.frames import Corrupt
 
+OLD_COPY = 480.0
+"""Seconds after its last outline at which a worker without work fetches the model, if it keeps a copy of the run."""
 Entries = dict[tuple[str, ...], Any]
 """The entries of an outline, by their path. Those of the minibatches are apart, since the notes seldom change."""
 MOST_NUMBERS = 1 << 16

@@ -77,6 +77,11 @@ class Records:
         self.is_suspect: Callable[[int], bool] = lambda worker: False  # see `Screen.is_suspect`
         self._duplicates = DuplicateDetector()
 
+    @property
+    def seconds(self) -> float:
+        """Of the run so far."""
+        return self._clock()
+
     def add_worker(self, session: Session) -> None:
         """Record that a worker has joined. A warning that several workers have is announced once, unless they may be
         guests, who each must learn that it is theirs."""

@@ -29,6 +29,7 @@ class State(Enum):
     CALLING = "waits for another peer to take its call"
     # workers of a server
     COMPUTING = "computes"
+    PUBLISHING = "sends its move"
     HELD = "has not asked for the sums of its message"
     SUMMING = "adds up the sums of all servers"
     WAITING = "waits for its reply"
@@ -49,6 +50,7 @@ KEPT = 50
 """How many `moments` of a session give its pace."""
 ANYTIME: Kinds = frozenset({f.Heartbeat, f.Refused})
 JOINED: Kinds = ANYTIME | {f.Progress, f.Leaving, f.StateTensor, f.SetValues}
+SHARED: Kinds = frozenset({f.Publish, f.PieceTaken, f.Jobs, f.GradientPiece, f.JobDone})
 DUE: dict[State, Kinds] = {
     State.CONNECTED: ANYTIME | {f.Hello, f.AskBuffers, f.OfferState, f.StateTensor, f.AwaitEnd, f.AskRelay, f.TakeCall},
     State.STAYING: ANYTIME,
@@ -57,10 +59,11 @@ DUE: dict[State, Kinds] = {
     State.SUPPLYING: ANYTIME | {f.StateTensor},
     State.ENDING: ANYTIME | {f.AwaitEnd, f.AskModel, f.AskHost, f.SetValues},
     State.CALLING: frozenset(),
-    State.COMPUTING: JOINED | {f.Push, f.AskModel, f.AskHost, f.Model, f.Jobs, f.JobDone},
+    State.COMPUTING: JOINED | SHARED | {f.Push, f.AskModel, f.AskHost, f.Model},
+    State.PUBLISHING: ANYTIME | {f.MovePiece},
     State.HELD: ANYTIME | {f.AskSums},
     State.SUMMING: ANYTIME | {f.Sums},
-    State.WAITING: ANYTIME,
+    State.WAITING: ANYTIME | {f.PieceTaken},
     State.ENTERING: JOINED | {f.Enter},
     State.FOUNDING: JOINED | {f.BeginRound, f.DonorLost},
     State.STARTING: JOINED | {f.BeginRound, f.DonorLost},

@@ -1,6 +1,6 @@
 """`Sharing`: the host's part in shared steps. It knows each worker's `Role`, and passes jobs and gradients on.
 
-The main worker says whether steps are shared, and makes all plans: see `auto.sharing`. The host guarantees it one answer
+The main worker says whether steps are shared, and makes all plans: see `shared_steps`. The host guarantees it one answer
 to each job: the helper's `JobDone`, or a `JobDropped`, or a `HelperLeft`. No job is in the run's accounts, since the
 lease of its step stays with the main worker.
 """
@@ -9,18 +9,23 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
+from statistics import median_low
 
-from ....auto.sharing.choice import whole_steps
-from ....auto.sharing.plan import MAIN
+from msgspec.structs import replace
+from torch import Tensor
+
+from ....shared_steps.choice import whole_steps
+from ....shared_steps.plan import MAIN
+from ....shared_steps.times import Transit, TransitMeter
 from ..accounts.jobs import HelperJob, Role
 from ..accounts.minibatches import PassKey
 from ..accounts.note_table import SHARING
 from ..accounts.note_values import Unshared
 from ..accounts.requests import AskJob, ShareSteps
-from ..tensors.parcel import Payload
 from ..wire import frames as f
 from ..wire.events import Effect, Transmit
+from .moves import MoveRelay
 from .records import Records
 from .sessions import Session
 
@@ -37,24 +42,37 @@ class HostedHelper:
 
     is_introduced: bool = False  # whether the main worker knows it
     offered: HelperJob | None = None  # until it asks
+    offered_at: float = 0.0
     taken: HelperJob | None = None  # until it reports
+    late: float = 0.0  # seconds between the two
+    meter: TransitMeter = field(default_factory=TransitMeter)  # of its gradient
 
 
 class Sharing:
-    """Of a run with these ``records`` and ``sessions``. ``emit`` takes effects."""
+    """Of a run with these ``records`` and ``sessions``. ``emit`` takes effects, and ``now`` returns the time."""
 
-    def __init__(self, records: Records, sessions: Mapping[int, Session], emit: Callable[[Effect], None]) -> None:
+    def __init__(
+        self,
+        records: Records,
+        sessions: Mapping[int, Session],
+        emit: Callable[[Effect], None],
+        now: Callable[[], float],
+    ) -> None:
         self.helpers: dict[int, HostedHelper] = {}
+        self.moves = MoveRelay(lambda worker, frame, piece: emit(Transmit(sessions[worker].link, frame, piece)), now)
+        self.main_out = Transit()
+        """How the last move has reached the host."""
         self._records = records
         self._sessions = sessions
         self._emit = emit
+        self._now = now
         self._leases = records.leases
         self._notes = records.dispatcher.notes
         self._is_forced = False
-        self._is_led = False  # whether the main worker has sent `ShareSteps` since it joined
+        self._is_led = False  # whether the main worker has said since it joined that it shares its steps
+        self._may_return = False  # see `ShareSteps`
         self._away_since = math.inf  # of the main worker
         self._is_suspended = False  # because that has lasted too long
-        self._awaits_move = False  # whether the offered jobs are for a model that has not arrived
         self._summed: PassKey | None = None  # the last pass after which the main worker has asked for a sum
 
     # roles
@@ -72,36 +90,35 @@ class Sharing:
         return Role.LEADS if worker == MAIN else Role.CALLED
 
     def lead(self, request: ShareSteps, is_automatic: bool) -> None:
-        """Follow the main worker's choice. Only a user's wish brings back a run that has given up sharing."""
+        """Follow the main worker's choice."""
         self._is_forced = request.is_forced
         if not (request.is_forced or is_automatic):
             return
-        if not request.micro_batches:
-            self._give_up(request.text)
-        elif request.is_forced or self._notes.value(SHARING) is not Unshared.WHOLE:
-            self._notes.set(SHARING, request.micro_batches)
-            self._is_led = True
-            self._is_suspended = False
+        self._is_led, self._may_return = bool(request.micro_batches), request.may_return
+        self._is_suspended = False
+        if request.micro_batches or self._notes.value(SHARING) is not Unshared.WHOLE:
             self._records.announce_choice(request.text)
+        self._notes.set(SHARING, request.micro_batches or Unshared.WHOLE)
 
-    def require_fit(self, worker: int, request: AskJob) -> None:
-        """Give up sharing unless a worker divides a step as the main one does. Raises ``ValueError`` if it is forced."""
+    def fits(self, worker: int, request: AskJob) -> bool:
+        """Whether a helper divides a step as the main worker does. If not, it stands by, and the terminals say why.
+        Raises ``ValueError`` instead if the user has asked for shared steps."""
         due = self._notes.value(SHARING)
         main = self._leases.roster.stay(MAIN).current
         is_elsewhere = main is None or main.key != request.opening.key  # a script may accumulate more in later epochs
-        if not self.is_on or request.micro_batches == due or (is_elsewhere and request.micro_batches):
-            return
+        if request.micro_batches == due or (is_elsewhere and request.micro_batches):
+            return True
         cause = f"{self._records.dispatcher.name_of(worker)} does not divide a step into the same {due} micro-batches"
+        cure = "give it the same batch size and accumulation"
         if self._is_forced:
-            raise ValueError(
-                f"{cause}: give it the same batch size and accumulation, or leave out --share-steps always"
-            )
-        self._give_up(whole_steps(cause))
-
-    def _give_up(self, text: str) -> None:
-        if self._notes.value(SHARING) is not Unshared.WHOLE:
-            self._notes.set(SHARING, Unshared.WHOLE)
-            self._records.announce_choice(text)
+            raise ValueError(f"{cause}: {cure}, or leave out --share-steps always")
+        self._records.announce_once(
+            f"{cause}, so it stands by. To use it, {cure}, or launch with --share-steps never for whole steps"
+        )
+        if self.helpers[worker].is_introduced:
+            self.helpers[worker] = HostedHelper()
+            self._tell_main(f.HelperLeft(worker))
+        return False
 
     def watch_main(self, now: float) -> None:
         """Let the helpers take whole steps if the main worker has been away for too long."""
@@ -122,38 +139,47 @@ class Sharing:
                 "they take whole steps until it is back"
             )
 
-    def remove(self, worker: int) -> None:
-        """Forget a worker that has left, or that takes whole steps again."""
+    def remove(self, worker: int, stays: bool) -> None:
+        """Forget a worker that has left, or that ``stays`` to take whole steps."""
         if worker == MAIN:
-            self._is_led = self._awaits_move = False
+            self._is_led = self._may_return = False
             self._summed = None
             self.helpers.update({other: HostedHelper() for other in self.helpers})
-        elif self.helpers.pop(worker, HostedHelper()).is_introduced:
-            self._tell_main(f.HelperLeft(worker))
+            self.moves.abort()
+            return
+        self.moves.followers.pop(worker, None)
+        if self.helpers.pop(worker, HostedHelper()).is_introduced or (self._may_return and not stays):
+            self._tell_main(f.HelperLeft(worker, stays))
+
+    def note_round(self, worker: int, report: f.Progress, transit: Transit) -> None:
+        """Tell the main worker the times of a round of whole steps, if it may return to shared ones."""
+        if self._may_return and (seconds := [each for each in report.compute if 0 < each < 1e9]):
+            self._tell_main(f.WholeSteps(worker, median_low(seconds), transit))
 
     # jobs
 
+    @property
+    def is_ready(self) -> bool:
+        """Whether the main worker shares its steps, and no other worker takes any."""
+        return self._is_led and self._sessions.keys() - self.helpers.keys() == {MAIN}
+
     def introduce(self, worker: int, is_near: bool) -> None:
-        """Tell the main worker of a helper that asks for a job, once no other worker takes steps."""
+        """Tell the main worker of a helper that asks for a job, once the run `is_ready`."""
         helper = self.helpers[worker]
-        is_ready = self._is_led and self._sessions.keys() - self.helpers.keys() == {MAIN}
-        if is_ready and not helper.is_introduced:
+        if self.is_ready and not helper.is_introduced:
             helper.is_introduced = True
             self._tell_main(f.HelperJoined(worker, is_near))
 
     def offer(self, frame: f.Jobs) -> None:
-        """Keep the main worker's jobs until their helpers ask. Those that nobody has taken are out of date."""
-        if frame.is_before_move:
-            self._awaits_move = True
-            for worker in self.helpers:
-                self._drop_offer(worker)
+        """Keep the main worker's jobs until their helpers ask."""
         for worker, job in frame.jobs.items():
-            if self.helpers.get(worker, HostedHelper()).is_introduced:  # else a `HelperLeft` is on its way
-                self.helpers[worker].offered = job
+            if (helper := self.helpers.get(worker)) and helper.is_introduced:  # else a `HelperLeft` is on its way
+                helper.offered, helper.offered_at = job, self._now()
 
-    def note_move(self) -> None:
-        """Record that the model has the main worker's last message."""
-        self._awaits_move = False
+    def drop_offers(self) -> None:
+        """Drop the jobs that nobody has taken, because a move makes them out of date."""
+        for worker in self.helpers:
+            self._drop_offer(worker)
 
     def note_sum(self, key: PassKey) -> None:
         """Record that the main worker waits for a sum over a pass, which it may have left early."""
@@ -165,22 +191,27 @@ class Sharing:
         if helper.taken is not None:  # its script has left the step
             self._tell_main(f.JobDropped(worker, helper.taken.number))
             helper.taken = None
-        if helper.offered is None or self._awaits_move:
+        if helper.offered is None:
             return None
         if helper.offered.lease.key == request.opening.key:
             helper.taken, helper.offered = helper.offered, None
+            helper.late, helper.meter = self._now() - helper.offered_at, TransitMeter()
         elif not self.is_over(request.opening.key):
             self._drop_offer(worker)
         return helper.taken
 
-    def pass_on(self, session: Session, frame: f.JobDone, payload: Payload) -> None:
-        """Send a helper's gradient to the main worker, unless that has left since it gave the job."""
-        helper = self.helpers.get(session.worker)
-        if helper is not None and helper.taken is not None and helper.taken.number == frame.number:
+    def pass_on(self, session: Session, frame: f.GradientPiece | f.JobDone, piece: Tensor) -> None:
+        """Send a part of a helper's answer to the main worker, unless that has left since it gave the job."""
+        helper, worker = self.helpers.get(session.worker), session.worker
+        if helper is None or helper.taken is None or helper.taken.number != frame.number:
+            return
+        if isinstance(frame, f.GradientPiece):
+            helper.meter.add(frame.sent, self._now(), session.wire, len(piece))
+            self._tell_main(replace(frame, worker=worker, sent=self._now()), piece)
+        else:
             helper.taken = None
-            frame.worker = session.worker
-            frame.wire = session.wire
-            self._tell_main(frame, payload)
+            timing = frame.timing._replace(late=helper.late, up=helper.meter.take(), main_out=self.main_out)
+            self._tell_main(replace(frame, worker=worker, timing=timing))
 
     def is_led_in(self, key: PassKey) -> bool:
         """Whether the main worker has steps of a pass."""
@@ -203,5 +234,5 @@ class Sharing:
             self._tell_main(f.JobDropped(worker, helper.offered.number))
             helper.offered = None
 
-    def _tell_main(self, frame: f.Frame, payload: Payload | None = None) -> None:
+    def _tell_main(self, frame: f.Frame, payload: Tensor | None = None) -> None:
         self._emit(Transmit(self._sessions[MAIN].link, frame, payload))

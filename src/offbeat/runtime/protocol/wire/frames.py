@@ -25,6 +25,8 @@ from msgspec import Meta
 
 from ...._base.log import printable
 from ....model.layout import ParameterEntry
+from ....shared_steps.codecs import Bits
+from ....shared_steps.times import Seconds, Timing, Transit
 from ....trace import Load
 from ..accounts.jobs import HelperJob
 from ..accounts.minibatches import Lease, Opening
@@ -233,7 +235,7 @@ class AskModel(Frame, tag=9):
 
 BY_GRADIENT, LATEST = Meta(extra={"merge": "by gradient"}), Meta(extra={"merge": "latest"})
 """Mark a field of `Progress` that has indices of gradients, and a list that a later one replaces."""
-Figure = Annotated[str, Meta(pattern=r"\A(micro_batches|spared|latency|byte_seconds|share_[0-9]{1,9})\Z")]
+Figure = Annotated[str, Meta(pattern=r"\A(batch|micro_batches|spared|latency|byte_seconds|share_[0-9]{1,9})\Z")]
 """The name of one of `Dealer.figures`."""
 
 
@@ -819,19 +821,24 @@ class Outline(Frame, tag=62):
 
 # shared steps
 
+Instant = Annotated[float, Meta(ge=-1e12, le=1e12)]
+"""A time in seconds."""
+
 
 class HelperJoined(Frame, tag=63):
     """Host to the main worker, at any time: a helper is ready for jobs."""
 
     worker: Count
     is_near: bool
-    """Whether it is on the host's machine."""
+    """Whether both are on the host's machine."""
 
 
 class HelperLeft(Frame, tag=64):
-    """Host to the main worker, at any time: a helper has left, or takes whole steps. Its job will not be done."""
+    """Host to the main worker, at any time: a worker has left, or no longer helps. Its job will not be done."""
 
     worker: Count
+    stays: bool = False
+    """Whether it takes whole steps."""
 
 
 class Jobs(Frame, tag=65):
@@ -839,19 +846,16 @@ class Jobs(Frame, tag=65):
 
     jobs: dict[Count, HelperJob]
     """By helper."""
-    is_before_move: bool
-    """Whether they are for the model after the `Push` that follows."""
 
 
 class JobDone(Frame, tag=66):
-    """Helper to host, and host to the main worker at any time: the result of a job. Payload: the sum of its gradients."""
+    """Helper to host, and host to the main worker at any time: the `GradientPiece` frames of a job are complete. A
+    bucket without one has no gradient."""
 
     number: Count
     """`HelperJob.number`."""
-    is_dense: bool
-    """`HelperJob.is_dense`."""
-    computed: Annotated[float, Meta(ge=0, le=1e9)]
-    """The seconds of its micro-batches."""
+    timing: Timing
+    """It names the micro-batches that are in the gradient. The host adds what it has measured."""
     absent: list[Count] = []
     """The parameters without a gradient, as indices into `Hello.layout`."""
     records: dict[Short, list[float]] = {}
@@ -859,9 +863,7 @@ class JobDone(Frame, tag=66):
     statistics: dict[Count, bytes] = {}
     """By the index of a micro-batch: what it has done to the running statistics of batch norm."""
     worker: Count = 0
-    """The helper. The host sets it, and ``wire``."""
-    wire: Annotated[float, Meta(ge=0, le=1e9)] = 0.0
-    """`Received.wire` of the payload at the host."""
+    """The helper. The host sets it."""
 
 
 class JobDropped(Frame, tag=67):
@@ -870,6 +872,62 @@ class JobDropped(Frame, tag=67):
     worker: Count
     number: Count
     """`HelperJob.number`."""
+
+
+class Publish(Frame, tag=68):
+    """Main worker to host, while it leads: a move follows, as one `MovePiece` for each bucket in their order.
+    Answer, after the last one: `HostAnswer` with the next minibatches."""
+
+    step: Count
+    """As in `Push`; likewise ``gradients``."""
+    gradients: Annotated[int, Meta(ge=0, le=1_000_000)]
+    bits: Bits
+    audience: list[Count]
+    """The helpers to which the host passes the pieces on at once. Others get them with their next job."""
+    leases: LeaseRequest = msgspec.field(default_factory=LeaseRequest)
+
+
+class MovePiece(Frame, tag=69):
+    """Main worker to host, and host to a helper at any time: a bucket of a move. Payload: the piece."""
+
+    version: Count
+    """Of the model after the move."""
+    bucket: Count
+    bits: Bits
+    sent: Instant
+    """When, on the sender's clock."""
+    is_finite: bool = True
+    """Of the main worker: whether its weights are. The host does not read the piece."""
+    wants_receipt: bool = False
+    """Of the host: whether the helper is to answer with `PieceTaken`."""
+
+
+class PieceTaken(Frame, tag=70):
+    """Helper to host, at any time: a `MovePiece` has arrived, so that the host may send another one."""
+
+
+class GradientPiece(Frame, tag=71):
+    """Helper to host, and host to the main worker at any time: a bucket of a job's gradient. It replaces an earlier one
+    for the same bucket. Payload: the piece."""
+
+    number: Count
+    """`HelperJob.number`."""
+    bucket: Count
+    bits: Bits
+    sent: Instant
+    """As in `MovePiece`."""
+    worker: Count = 0
+    """The helper. The host sets it."""
+
+
+class WholeSteps(Frame, tag=72):
+    """Host to the main worker, at any time after the run has chosen whole steps: the times in a worker's last round."""
+
+    worker: Count
+    seconds: Seconds
+    """Of a step."""
+    transit: Transit
+    """Of its message and of the reply before."""
 
 
 KINDS: tuple[type[Frame], ...] = tuple(

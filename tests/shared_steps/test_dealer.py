@@ -6,10 +6,10 @@ from random import Random
 import pytest
 import torch
 
-from offbeat.auto.sharing.codings import codings
-from offbeat.auto.sharing.dealer import Add, Compute, Deal, Dealer, Wait
-from offbeat.auto.sharing.plan import WorkerSpeed, split
-from offbeat.auto.sharing.times import Timing
+from offbeat.shared_steps.codings import codings
+from offbeat.shared_steps.dealer import Add, Compute, Deal, Dealer, Wait
+from offbeat.shared_steps.plan import WorkerSpeed, split
+from offbeat.shared_steps.times import Timing
 
 EIGHT = dict.fromkeys(range(8), 1.0)
 

@@ -1,0 +1,233 @@
+"""Kernels for the messages of shared steps, on float32. `shared_steps.codecs` defines the format, and tests compare the two.
+
+Each call works on one tile, which stays in the processor's cache between its passes. Only `compiler.tile_kernels`
+imports this module.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+import numpy as np
+from numba import carray
+
+from ..core.tiles import FINEST_SCALE, GROUP, OCTAVE, ROUNDED_UP, TERNARY_BITS
+from .numbers import TINY, Array, F, I, compiled_kernel, get_bfloat16, inlined, largest_bits, put_bfloat16
+
+SCALES = (2.0 ** (-np.arange(256) / OCTAVE)).astype(F)
+SIGNS = (np.arange(256)[:, None] // 3 ** np.arange(8) % 3 - 1).astype(F)
+"""The five signs that a byte stands for, and three more numbers, so that a row is one vector instruction."""
+LANES = 32
+
+
+@inlined
+def code_bytes(n: int, bits: int) -> int:
+    return -(-n // 5) if bits == TERNARY_BITS else -(-n * bits // 8)
+
+
+@inlined
+def round_group(values: Array, n: int, bits: int, levels: Array, codes: Array, steps: Array) -> None:
+    """Write the codes and the step of the first ``n`` of the ``values`` [GROUP], and round these as the codes do."""
+    for i in range(n, GROUP):
+        values[i] = 0
+    if bits == TERNARY_BITS:
+        total, nonzero, kept_total, kept = F(0), F(0), F(0), F(0)
+        for i in range(GROUP):
+            total += abs(values[i])
+            nonzero += F(1) if values[i] != 0 else F(0)
+        limit = F(0.75) * (total / max(nonzero, F(1)))
+        for i in range(GROUP):
+            sign = (F(1) if values[i] > limit else F(0)) - (F(1) if values[i] < -limit else F(0))
+            kept_total += sign * values[i]
+            kept += abs(sign)
+            levels[i] = I(sign) + I(1)
+        put_bfloat16(steps, 0, kept_total / max(kept, F(1)))
+        step = get_bfloat16(steps, 0)
+        for i in range(GROUP):
+            values[i] = F(levels[i] - I(1)) * step
+        for i in range(len(codes)):
+            k = 5 * i
+            codes[i] = levels[k] + 3 * (levels[k + 1] + 3 * (levels[k + 2] + 3 * (levels[k + 3] + 3 * levels[k + 4])))
+        return
+    most = F((1 << bits - 1) - 1)
+    put_bfloat16(steps, 0, largest_bits(values.view(I)).view(F) * (F(ROUNDED_UP) / most))
+    step = get_bfloat16(steps, 0)
+    inverse = F(1) / (step if step >= TINY else F(TINY))
+    for i in range(GROUP):
+        level = np.rint(values[i] * inverse)
+        level = level if level > -most else -most
+        level = level if level < most else most
+        values[i], levels[i] = level * step, I(level + most)
+    if bits == 4:
+        for i in range(len(codes)):
+            codes[i] = levels[2 * i] | levels[2 * i + 1] << 4
+    elif bits == 8:
+        for i in range(len(codes)):
+            codes[i] = levels[i]
+    else:
+        for i in range(n):
+            codes[2 * i], codes[2 * i + 1] = levels[i] & 255, levels[i] >> 8
+
+
+@inlined
+def decode_group(codes: Array, bits: int, step: Any, values: Array) -> None:
+    """Put the numbers of a group into ``values`` [GROUP + 8]."""
+    if bits == TERNARY_BITS:
+        for i in range(len(codes)):
+            for k in range(8):
+                values[5 * i + k] = SIGNS[codes[i], k] * step
+    elif bits == 4:
+        for i in range(len(codes)):
+            values[2 * i], values[2 * i + 1] = F(I(codes[i] & 15) - I(7)) * step, F(I(codes[i] >> 4) - I(7)) * step
+    elif bits == 8:
+        for i in range(len(codes)):
+            values[i] = F(I(codes[i]) - I(127)) * step
+    else:
+        for i in range(len(codes) // 2):
+            values[i] = F(I(codes[2 * i] | I(codes[2 * i + 1]) << 8) - I(32767)) * step
+
+
+@inlined
+def write_scales(sizes: Array, codes: Array) -> None:
+    """Write the code of each of the ``sizes``, relative to the largest, and replace it by the scale of that code."""
+    largest = max(largest_bits(sizes.view(I)).view(F), F(TINY))
+    as_bits = sizes.view(I)
+    for i in range(len(sizes)):
+        sizes[i] /= largest
+    for i in range(len(codes)):  # the bits of a float are nearly its logarithm
+        code = (I(0x3F800000) - as_bits[i] + I((1 << 22) // OCTAVE)) // I((1 << 23) // OCTAVE)
+        codes[i] = min(max(code, 0), FINEST_SCALE)
+    read_scales(codes, sizes)
+
+
+@inlined
+def read_scales(codes: Array, scales: Array) -> None:
+    """Without ``codes``, all ``scales`` are 1."""
+    for i in range(len(codes)):
+        scales[i] = SCALES[codes[i]]
+    for i in range(len(codes), len(scales)):
+        scales[i] = 1
+
+
+@inlined
+def group_scales(rows: Array, columns: Array, start: int, n: int, scales: Array) -> None:
+    """The ``scales`` of ``n`` numbers of a tile, from ``start`` on."""
+    row, column, done = start // len(columns), start % len(columns), 0
+    while done < n:
+        count = min(n - done, len(columns) - column)
+        into, source, scale = scales[done : done + count], columns[column : column + count], rows[row]
+        for i in range(count):
+            into[i] = scale * source[i]
+        row, column, done = row + 1, 0, done + count
+
+
+def pack_move(pointers: Any, numbers: Any) -> int:
+    """Words: the weights, their mirror, the bytes, the count of numbers, and the bits."""
+    size, bits = numbers[3], numbers[4]
+    length, groups, stride = code_bytes(size, bits), -(-size // GROUP), code_bytes(GROUP, bits)
+    weights, mirror = carray(pointers[0], size, F), carray(pointers[1], size, F)
+    data, values, levels = carray(pointers[2], length + 2 * groups, np.uint8), np.empty(GROUP, F), np.empty(GROUP, I)
+    for g in range(groups):
+        new, old = weights[g * GROUP : (g + 1) * GROUP], mirror[g * GROUP : (g + 1) * GROUP]
+        for i in range(len(new)):
+            values[i] = new[i] - old[i]
+        codes = data[g * stride : min(length, (g + 1) * stride)]
+        round_group(values, len(new), bits, levels, codes, data[length + 2 * g :])
+        for i in range(len(new)):
+            old[i] += values[i]
+    return 0
+
+
+def pack_gradient(pointers: Any, numbers: Any) -> int:
+    """Words: the gradient, its remainder, the bytes, the count of numbers, the bits, the columns, and the counts of the
+    rows' and of the columns' scales."""
+    size, bits, width, row_codes, column_codes = numbers[3], numbers[4], numbers[5], numbers[6], numbers[7]
+    length, groups, stride = code_bytes(size, bits), -(-size // GROUP), code_bytes(GROUP, bits)
+    gradient, rest, at = carray(pointers[0], size, F), carray(pointers[1], size, F), length + 2 * groups
+    data = carray(pointers[2], at + row_codes + column_codes, np.uint8)
+    new, old = F(0), F(0)
+    for i in range(size):
+        new += abs(gradient[i])
+        old += abs(rest[i])
+    kept = F(1) if old <= new else new / old
+    if not kept > 0:  # also if either is not finite
+        kept, rest[:] = F(0), 0
+    rows, columns = np.empty(size // width, F), np.zeros(width if row_codes or column_codes else 0, F)
+    for r in range(len(rows)):
+        own, given, total = rest[r * width : (r + 1) * width], gradient[r * width : (r + 1) * width], F(0)
+        for i in range(width):
+            own[i] = given[i] + kept * own[i]
+            total += abs(own[i])
+        rows[r], inverse = total, F(1) / max(total, F(TINY)) if row_codes else F(1)
+        for i in range(column_codes):
+            columns[i] += abs(own[i]) * inverse
+    write_scales(rows, data[at : at + row_codes])
+    write_scales(columns, data[at + row_codes :])
+    values, levels, scales = np.empty(GROUP, F), np.empty(GROUP, I), np.ones(GROUP, F)
+    for g in range(groups):
+        own = rest[g * GROUP : (g + 1) * GROUP]
+        if len(columns):
+            group_scales(rows, columns, g * GROUP, len(own), scales)
+        for i in range(len(own)):
+            values[i] = own[i] / scales[i]
+        codes = data[g * stride : min(length, (g + 1) * stride)]
+        round_group(values, len(own), bits, levels, codes, data[length + 2 * g :])
+        for i in range(len(own)):
+            own[i] -= values[i] * scales[i]
+    return 0
+
+
+def unpack(pointers: Any, numbers: Any) -> int:
+    """Words: the target, what to add to or 0, and six as in `pack_gradient`. Then the first number and the end of those
+    that the target stands for, and a float64 to which their squares are added."""
+    size, bits, width, row_codes, column_codes = numbers[3], numbers[4], numbers[5], numbers[6], numbers[7]
+    length, groups, stride = code_bytes(size, bits), -(-size // GROUP), code_bytes(GROUP, bits)
+    start, stop, at = numbers[8], numbers[9], length + 2 * groups
+    target, source = carray(pointers[0], stop - start, F), carray(pointers[1], stop - start, F)
+    data, squares = carray(pointers[2], at + row_codes + column_codes, np.uint8), carray(pointers[10], 1, np.float64)
+    rows, columns = np.empty(size // width, F), np.empty(width if row_codes or column_codes else 0, F)
+    read_scales(data[at : at + row_codes], rows)
+    read_scales(data[at + row_codes :], columns)
+    values, scales = np.empty(GROUP + 8, F), np.empty(GROUP, F)
+    for g in range(start // GROUP, -(-stop // GROUP)):
+        first, n = g * GROUP, min(GROUP, size - g * GROUP)
+        decode_group(data[g * stride : min(length, (g + 1) * stride)], bits, get_bfloat16(data, length + 2 * g), values)
+        if len(columns):
+            group_scales(rows, columns, first, n, scales)
+            for i in range(n):
+                values[i] *= scales[i]
+        low, high = max(first, start), min(first + n, stop)
+        own, into, total = values[low - first : high - first], target[low - start : high - start], F(0)
+        for i in range(len(own)):
+            total += own[i] * own[i]
+        squares[0] += total
+        if not numbers[1]:
+            for i in range(len(own)):
+                into[i] = own[i]
+        elif numbers[1] == numbers[0]:  # a loop over two arrays that overlap would not be vectorised
+            for i in range(len(own)):
+                into[i] += own[i]
+        else:
+            base = source[low - start : high - start]
+            for i in range(len(own)):
+                into[i] = base[i] + own[i]
+    return 0
+
+
+def fingerprint(pointers: Any, numbers: Any) -> int:
+    """Words: the numbers, their count, and an int64 that becomes a checksum of itself and of them."""
+    words, result = carray(pointers[0], numbers[1], np.uint32), carray(pointers[2], 1, np.uint64)
+    sums, weighted = np.zeros(LANES, np.uint32), np.zeros(LANES, np.uint32)
+    for start in range(0, len(words), LANES):
+        row = words[start : start + LANES]
+        for i in range(len(row)):
+            sums[i] += row[i] ^ row[i] >> np.uint32(15)  # else two changes of sign would cancel
+            weighted[i] += sums[i]
+    for i in range(LANES):
+        result[0] = result[0] * np.uint64(0x9E3779B97F4A7C15) + (np.uint64(sums[i]) << np.uint64(32) | weighted[i])
+    return 0
+
+
+def addresses() -> dict[str, int]:
+    kernels = pack_move, pack_gradient, unpack, fingerprint
+    return {each.__name__: compiled_kernel(each).address for each in kernels}

@@ -1,0 +1,112 @@
+"""`Leading`: the engine of a main worker that owns the run's model. It publishes moves, and collects gradients."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Collection, Mapping
+from functools import partial
+
+import torch
+from torch import Tensor
+
+from ...shared_steps.codecs import Bits
+from ...shared_steps.codings import Packers
+from ...shared_steps.messages import GradientSum, Mirror, Piece
+from ...shared_steps.pieces import Tensors
+from ...shared_steps.times import Transit, TransitMeter
+from ..protocol.accounts.jobs import HelperJob
+from ..protocol.wire import frames as f
+from .coder import Coder
+from .host_link import HostLink
+
+
+class Leading:
+    """Begins at the ``mirror``, which is this ``version`` of the model of the ``host``."""
+
+    def __init__(self, host: HostLink, packers: Packers, mirror: Mirror, version: int, coder: Coder) -> None:
+        self.mirror = mirror
+        self.version = version
+        self.bits: Bits | None = None
+        """Of the last move; None before the first one."""
+        self.published_at = host.network.now()
+        self.is_edited = False
+        """Whether the script is known to have changed its weights since the last move."""
+        self.is_confirmed = True
+        """Whether the host is known to have the last move."""
+        self._host = host
+        self._packers = packers
+        self._coder = coder
+        self._fingerprints: list[Tensor] = []  # of the weights at the last move, by bucket
+        self._sum = GradientSum(packers.gradients, mirror.devices)
+        self._number = 0  # of the jobs whose pieces are added to it
+        self._meters = defaultdict[int, TransitMeter](TransitMeter)
+        host.pieces = self
+
+    def close(self) -> None:
+        self._host.pieces = None
+        self._coder.close()
+
+    # moves
+
+    def publish(self, frame: f.Publish, report: f.Progress, weights: Tensors) -> None:
+        """Send the move to these ``weights``, each piece as soon as it is made."""
+        host, packer = self._host, self._packers.moves
+        self.version, self.bits, self.is_edited, self._fingerprints = self.version + 1, frame.bits, False, []
+        self.is_confirmed = False
+        with host.network.locked():
+            host.send(report)
+            host.send(frame)
+        for index, device in enumerate(self.mirror.devices):
+            piece = self.mirror.publish(index, frame.bits, weights)
+            is_finite = packer.is_finite(index, *piece)
+            host.send(f.MovePiece(self.version, index, frame.bits, host.network.now(), is_finite), piece.data)
+            self._fingerprints.append(packer.fingerprint(index, weights, device))
+        self.published_at = host.network.now()
+
+    def has_published(self, weights: Tensors) -> bool:
+        """Whether the last move was made of these ``weights``. It reads them all, since a script may edit ``.data``."""
+        if self.is_edited or not self._fingerprints:
+            return False
+        now = [self._packers.moves.fingerprint(k, weights, device) for k, device in enumerate(self.mirror.devices)]
+        changes = [(old != new).any().to(now[0].device) for old, new in zip(self._fingerprints, now, strict=True)]
+        return not torch.stack(changes).any()
+
+    # gradients
+
+    def give_out(self, jobs: Mapping[int, HelperJob]) -> None:
+        """Send ``jobs`` of one step, by helper."""
+        self._coder.later(partial(self._expect, next(iter(jobs.values())).number))
+        self._host.jobs_given += len(jobs)
+        self._host.send(f.Jobs(dict(jobs)))
+
+    def _expect(self, number: int) -> None:
+        if number != self._number:
+            self._number = number
+            self._sum.clear()
+
+    def piece_size(self, frame: f.MovePiece | f.GradientPiece) -> int:
+        is_due = isinstance(frame, f.GradientPiece) and frame.bucket < len(self._packers.buckets)
+        return self._packers.gradients.bytes(frame.bits, frame.bucket) if is_due else -1
+
+    def take_piece(self, frame: f.MovePiece | f.GradientPiece, data: Tensor, wire: float) -> None:
+        assert isinstance(frame, f.GradientPiece)
+        self._meters[frame.worker].add(frame.sent, self._host.network.now(), wire, len(data))
+        self._coder.later(partial(self._add, frame, data))
+
+    def _add(self, frame: f.GradientPiece, data: Tensor) -> None:
+        if frame.number == self._number:
+            self._sum.add(frame.worker, frame.bucket, Piece(frame.bits, data))
+
+    def transit(self, helper: int) -> Transit:
+        """How the gradient that a ``helper`` has just completed has come from the host."""
+        return self._meters[helper].take()
+
+    def length(self, helper: int) -> float:
+        """The Euclidean length of that gradient."""
+        return self._coder.call(partial(self._sum.length, helper))
+
+    def end_step(self, gradients: Tensors, helpers: Collection[int]) -> None:
+        """Add the gradients of these ``helpers`` to ``gradients``. Whatever else arrives for the step is dropped."""
+        if helpers:
+            self._coder.call(partial(self._sum.add_to, gradients, helpers))
+        self._coder.later(partial(self._expect, 0))

@@ -1,0 +1,23 @@
+"""Shared steps: the workers divide the micro-batches of each step, and only the main one has an optimizer.
+
+The main worker owns the model. After each step it *publishes* its move, which the host passes on to the other workers.
+These are *helpers*. They get *jobs*: some micro-batches of the main worker's present step, for which they return one
+gradient. A helper holds nothing that the run could lose. Both messages travel in pieces, while the workers compute.
+
+The decisions:
+
+    plan.py      who computes which micro-batch
+    times.py     what the main worker has measured of workers and links
+    dealer.py    the main worker's decisions during a step
+    choice.py    whether sharing pays, and what limits it
+
+The messages:
+
+    buckets.py   how a model is cut into pieces
+    codecs.py    the format of a tile
+    codings.py   the codecs that a step can choose from
+    pieces.py    makes and reads one piece, on any device
+    messages.py  what workers keep between pieces
+
+Nothing here has a clock, a thread or a connection, so the simulator and the runtime use the same code.
+"""

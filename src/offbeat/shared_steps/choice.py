@@ -1,0 +1,226 @@
+"""Shared steps or whole ones: which are faster at the same loss, what limits them, and the lines that tell the user."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Mapping, Sequence
+from typing import Literal, NamedTuple, get_args
+
+from .codings import Coding
+from .plan import MAIN, WorkerSpeed, split
+from .times import total_computing
+
+Wish = Literal["auto", "always", "never"]
+"""Whether a user wants steps to be shared."""
+ADDED_POWER, ADDED_MOST = 0.6, 1.7
+"""See `Prospect.whole`. `docs/decisions/shared-steps.md` has the reasons."""
+CLEAR, CLOSE = 1.25, 1.1
+"""Whole steps must seem `CLEAR` times as fast as shared ones to be chosen. The run returns below `CLOSE` times."""
+LASTING_STEPS, LASTING_SECONDS = 24, 30.0
+"""For how long they must seem so. Both double whenever the run has returned."""
+SHORT_RUN = 100
+"""With fewer steps left, whole ones do not make up for their warm-up and their last round."""
+LOST_EXCHANGES = 3
+"""The exchanges that whole steps cannot hide: at their start and at the run's end."""
+NOTABLE = 1.15
+"""The factor by which a cure must speed up the run to be named, and by which a speed-up must change to be told again."""
+STEADY = 8
+"""Steps for which such a change must last."""
+
+
+class StepChoice(NamedTuple):
+    """Which way the run takes, and a line that says so."""
+
+    shares: bool
+    text: str
+
+
+def checked_wish(name: str, value: object) -> Wish:
+    """``value``, which the user has given as ``name``. Raises ``ValueError`` unless it is a `Wish`."""
+    wishes: tuple[Wish, ...] = get_args(Wish)
+    if value not in wishes:
+        raise ValueError(f"{name} = {value!r}: must be auto, always or never")
+    return wishes[wishes.index(value)]
+
+
+def whole_steps(cause: str) -> str:
+    """The line that says why a run does not share its steps."""
+    return f"the workers take whole steps and add their updates, since {cause}"
+
+
+class Prospect(NamedTuple):
+    """All that the speed of a run follows from. Times are seconds for each step, and speed-ups are relative to the
+    script alone on the fastest worker."""
+
+    steps: Sequence[Sequence[float]]  # the sizes of some steps' micro-batches
+    speeds: Mapping[int, WorkerSpeed]
+    loading: float = 0.0  # which each worker does for all micro-batches
+    serial: float = 0.0  # for the optimizer, and the rest of the script
+    coding: float = 0.0  # by the main worker, while it does not compute
+
+    def alone(self, worker: int) -> float:
+        """Of a step that this ``worker`` takes alone."""
+        return total_computing(self.speeds[worker], self.steps) / len(self.steps) + self.loading + self.serial
+
+    @property
+    def fastest(self) -> int:
+        return min(self.speeds, key=self.alone)
+
+    @property
+    def seconds(self) -> float:
+        """Of a shared step. The main worker does not deal if it is faster alone."""
+        dealt = sum(split(dict(enumerate(sizes)), self.speeds).seconds for sizes in self.steps) / len(self.steps)
+        return min(dealt + self.coding + self.loading + self.serial, self.alone(MAIN))
+
+    @property
+    def shared(self) -> float:
+        """The speed-up of shared steps."""
+        return self.alone(self.fastest) / self.seconds
+
+    def whole(self, steps_left: float = math.inf) -> float:
+        """The speed-up at the same loss that whole steps can expect in the rest of the run, if a step's batch is large."""
+        step = self.alone(self.fastest)
+        throughput = sum(step / self.alone(worker) for worker in self.speeds)
+        exchange = max(speed.delay + (len(self.speeds) - 1) * (speed.down + speed.up) for speed in self.speeds.values())
+        lost = LOST_EXCHANGES * exchange / (max(1.0, steps_left) * step)
+        return float(1 / (1 / min(throughput**ADDED_POWER, ADDED_MOST) + lost))
+
+    def favours_whole(self, steps_left: float = math.inf) -> bool:
+        return steps_left >= SHORT_RUN and self.whole(steps_left) >= CLEAR * self.shared
+
+    def with_speeds(self, change: Callable[[int, WorkerSpeed], WorkerSpeed]) -> Prospect:
+        return self._replace(speeds={worker: change(worker, speed) for worker, speed in self.speeds.items()})
+
+
+class Limit(NamedTuple):
+    """Something that may hold a run back."""
+
+    cause: str
+    cure: str
+    without: Prospect  # the run after that cure
+
+
+def limits(prospect: Prospect) -> list[Limit]:
+    """Those that follow from a ``prospect`` alone. Its measurer knows the parts of each `WorkerSpeed.delay`."""
+    speeds, fastest, count = prospect.speeds, prospect.fastest, len(prospect.steps[-1])
+    swapped = {MAIN: speeds[fastest], fastest: speeds[MAIN]}
+    halves = [[size / 2 for size in sizes for _ in range(2)] for sizes in prospect.steps]
+    return [
+        Limit(
+            f"worker {fastest} is faster than worker 0, which computes a part of every step",
+            f"launch on the machine of worker {fastest}",
+            prospect.with_speeds(lambda w, s: s._replace(pace=swapped.get(w, s).pace, floor=swapped.get(w, s).floor)),
+        ),
+        Limit(
+            f"{count} micro-batches are too few for these workers",
+            "halve the batch size and double the accumulation",
+            prospect._replace(steps=halves).with_speeds(_with_lower_floor(halves)),
+        ),
+    ]
+
+
+def _with_lower_floor(steps: Sequence[Sequence[float]]) -> Callable[[int, WorkerSpeed], WorkerSpeed]:
+    """A floor that is just the time of the smallest micro-batches so far need not hold for smaller ones."""
+    smallest = 2 * min(map(min, steps))
+    return lambda _, speed: speed if speed.floor > NOTABLE * smallest * speed.pace else speed._replace(floor=0.0)
+
+
+def worst_of(prospect: Prospect, candidates: Sequence[Limit]) -> Limit | None:
+    """The limit whose cure gains most; None if none gains much."""
+    worst = min(candidates, key=lambda limit: limit.without.seconds)
+    return worst if NOTABLE * worst.without.seconds <= prospect.seconds else None
+
+
+class Evidence(NamedTuple):
+    """What the main worker knows before a step."""
+
+    prospect: Prospect
+    coding: Coding
+    is_known: bool  # whether all helpers have had enough jobs
+    limit: Callable[[], Limit | None]
+
+
+class Judge:
+    """Chooses the way of a run, again at each step. If it ``is_forced``, the run shares its steps in any case."""
+
+    def __init__(self, is_forced: bool) -> None:
+        self.shares = True
+        self._is_forced = is_forced
+        self._patience = 1  # the factor of `LASTING_STEPS` and `LASTING_SECONDS`
+        self._against: tuple[int, float] | None = None  # the step and the time since which the other way seems better
+        self._told = 0, 0.0  # the workers and the speed-up in the last line
+        self._changed: int | None = None  # the step since which that speed-up seems wrong
+
+    def judge(self, evidence: Evidence | None, step: int, now: float, steps_left: float) -> StepChoice | None:
+        """The choice for this ``step`` if there is something to tell. Without ``evidence``, no helper is timed."""
+        if evidence is None:
+            self._against = None
+            return None if self.shares else self._turn(StepChoice(True, ""))
+        prospect = evidence.prospect
+        if not self.shares:
+            is_over = prospect.whole() < CLOSE * prospect.shared
+            if self._has_lasted(is_over, step, now, STEADY / LASTING_STEPS):
+                self._patience *= 2
+                return self._turn(StepChoice(True, "the workers share their steps again, since that is now as fast"))
+            return None
+        is_better = not self._is_forced and prospect.favours_whole(steps_left)
+        if self._has_lasted(is_better, step, now, self._patience):
+            return self._turn(StepChoice(False, _against_sharing(prospect, evidence.limit())))
+        return self._news(evidence, step) if evidence.is_known else None
+
+    def _has_lasted(self, holds: bool, step: int, now: float, factor: float) -> bool:
+        self._against = (self._against or (step, now)) if holds else None
+        since = self._against or (math.inf, math.inf)
+        return step - since[0] >= factor * LASTING_STEPS and now - since[1] >= factor * LASTING_SECONDS
+
+    def _turn(self, choice: StepChoice) -> StepChoice:
+        self.shares, self._against, self._told = choice.shares, None, (0, 0.0)
+        return choice
+
+    def _news(self, evidence: Evidence, step: int) -> StepChoice | None:
+        """The line for shared steps: for each further helper, and after a lasting change."""
+        workers, speedup = len(evidence.prospect.speeds), evidence.prospect.shared
+        has_changed = max(speedup, self._told[1]) > NOTABLE**2 * min(speedup, self._told[1])
+        self._changed = (self._changed or step) if has_changed else None
+        if workers <= self._told[0] and step < (self._changed or step) + STEADY:
+            return None
+        self._told, self._changed = (workers, speedup), None
+        return StepChoice(True, _for_sharing(evidence, self._is_forced))
+
+
+def _for_sharing(evidence: Evidence, is_forced: bool) -> str:
+    prospect, limit = evidence.prospect, evidence.limit()
+    if prospect.seconds >= prospect.alone(MAIN):
+        text = "worker 0 takes its steps alone, since sharing them would be no faster. The others are tried again later"
+    else:
+        text = (
+            f"{len(prospect.speeds)} workers share the {len(prospect.steps[-1])} micro-batches of each step, with "
+            f"{evidence.coding}{', as requested' if is_forced else ''}. The script trains as it would alone, up to "
+            f"{prospect.shared:.1f} times as fast as on the fastest one"
+        )
+    return text if limit is None else f"{text}. The limit is that {limit.cause}: to gain more, {limit.cure}"
+
+
+def _against_sharing(prospect: Prospect, limit: Limit | None) -> str:
+    cause = "sharing them gains little" if limit is None else limit.cause
+    text = (
+        f"{whole_steps(cause)}. Shared steps (--share-steps always) would give the model of one worker, "
+        f"{prospect.shared:.1f} times as fast. The run returns to them when they pay"
+    )
+    return text if limit is None else f"{text}: for that, {limit.cure}"
+
+
+def accumulation_advice(batch: int, step: float, helpers: int, helper: WorkerSpeed) -> str:
+    """For a script whose ``step`` of these seconds has one ``batch``: how to share it with ``helpers``, each with the
+    speed of ``helper`` for a whole step. Empty if that would not pay."""
+    count = next((count for count in (4, 3, 2, 5) if batch % count == 0), 0)
+    if not count:
+        return ""
+    speeds = {MAIN: WorkerSpeed(step)} | dict.fromkeys(range(1, helpers + 1), helper)
+    prospect = Prospect([[1 / count] * count], speeds)
+    if prospect.shared < NOTABLE or prospect.favours_whole():
+        return ""
+    return (
+        f"To get the model of one worker up to {prospect.shared:.1f} times as fast, turn the batch of {batch} into "
+        f"{batch // count} x {count}: a batch size of {batch // count}, and a gradient accumulation of {count}"
+    )

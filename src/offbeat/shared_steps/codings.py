@@ -1,0 +1,67 @@
+"""The pairs of codecs that a shared step can use for its gradients and its move."""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+from .buckets import Buckets
+from .codecs import Bits
+from .pieces import Packer
+
+PAIRS = (
+    (Bits.DENSE, Bits.DENSE),
+    (Bits.SIXTEEN, Bits.SIXTEEN),
+    (Bits.EIGHT, Bits.EIGHT),
+    (Bits.EIGHT, Bits.FOUR),
+    (Bits.FOUR, Bits.FOUR),
+    (Bits.FOUR, Bits.TERNARY),
+)
+"""The finest first. The rounding of a gradient changes the result more than that of a move, so the move gives way first."""
+SMALLEST = 256
+"""A model with fewer parameters is never compressed."""
+
+
+class Coding(NamedTuple):
+    """The codecs of a shared step, and the bytes of their messages."""
+
+    gradient: Bits
+    move: Bits
+    gradient_bytes: float
+    move_bytes: float
+    pieces: int  # in a message
+
+    @property
+    def bytes(self) -> float:
+        return self.gradient_bytes + self.move_bytes
+
+    def __str__(self) -> str:
+        if self.gradient is self.move:
+            return f"{self.move} messages"
+        return f"{self.gradient} gradients and {self.move} moves"
+
+
+class Packers(NamedTuple):
+    """All that a process needs to code the messages of a model."""
+
+    moves: Packer
+    gradients: Packer
+
+    @classmethod
+    def of(cls, buckets: Buckets) -> Packers:
+        return cls(Packer(buckets, is_gradient=False), Packer(buckets, is_gradient=True))
+
+    @property
+    def buckets(self) -> Buckets:
+        return self.moves.buckets
+
+    def codings(self, bits: float | None = None) -> list[Coding]:
+        """Those that are shorter than all finer ones, the finest first. ``bits`` is a user's limit, and leaves one."""
+        found: list[Coding] = []
+        for up, down in PAIRS if self.buckets.size >= SMALLEST else PAIRS[:1]:
+            coding = Coding(up, down, self.gradients.bytes(up), self.moves.bytes(down), len(self.buckets))
+            if not found or coding.bytes < found[-1].bytes:
+                found.append(coding)
+        if bits is None:
+            return found
+        dense_bits = 8 * found[0].move_bytes / self.buckets.size
+        return [found[0] if bits >= min(dense_bits, 32) else next((c for c in found if c.gradient <= bits), found[-1])]

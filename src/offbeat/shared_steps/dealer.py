@@ -1,0 +1,358 @@
+"""`Dealer`: the main worker's decisions during a shared step.
+
+An engine calls `Dealer.begin`, and carries out what `Dealer.next` returns until that is None. Each micro-batch is in
+one place at any time: in the main worker's queue, in a job that is awaited, or in the gradient. A job that is overdue,
+lost or bad goes back to the queue, and whatever arrives for it later is only timed. After the optimizer's step, the
+engine publishes the move for the `Dealer.audience`.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import Counter, deque
+from collections.abc import Callable, Iterable, Sequence
+from dataclasses import dataclass
+from statistics import median_low
+from typing import NamedTuple
+
+from .choice import Judge, StepChoice
+from .codecs import Bits
+from .codings import Coding
+from .measures import EVIDENCE, Measures
+from .plan import MAIN, split
+from .times import INSTANT, KEPT, HelperTimes, Timing, total_computing
+
+LEAST_PATIENCE = 0.05
+"""Seconds by which any job may be late."""
+FIRST_REST, LONGEST_REST = 4, 256
+"""Steps after which a helper that gets no jobs is tried again. They double with each trial."""
+FOLLOWS = 3
+"""Steps after its last job for which a helper still gets each move. Later it catches up when it has a job."""
+LOSING, FIRST_BREAK = 8, 16
+"""If most of the last `LOSING` steps were slower than those of the main worker alone, it takes `FIRST_BREAK` steps
+alone. That number doubles each time."""
+ABSURD = 100.0
+"""A gradient is bad if it is this many times as long, for each micro-batch, as any of the main worker's last ones."""
+STRIKES = 3
+"""Bad gradients in a row after which a helper gets only trials."""
+UNHEARD, UNHEARD_SHARE = 2.0, 0.02
+"""Moves that no helper needs are at least `UNHEARD` seconds apart, and take at most this share of the time."""
+REVIEWED = 4
+"""Once all helpers are known, the coding and the way of the run are chosen again after this many steps."""
+
+
+class Deal(NamedTuple):
+    """Give out jobs, each with the indices of its micro-batches. Publish the model first, if it has changed."""
+
+    jobs: dict[int, list[int]]
+
+
+class Compute(NamedTuple):
+    """Add the gradient of a micro-batch."""
+
+    micro_batch: int
+
+
+class Add(NamedTuple):
+    """Count the gradient that a helper has sent, if `Dealer.accepts` it."""
+
+    helper: int
+
+
+class Wait(NamedTuple):
+    """Wait until a helper reports or leaves, but no longer than ``until``."""
+
+    until: float
+
+
+Action = Deal | Compute | Add | Wait
+
+
+@dataclass
+class OpenJob:
+    """Some micro-batches that a helper has."""
+
+    sizes: dict[int, float]  # by index
+    coding: Coding
+    followers: int  # helpers that have got its move
+    senders: int  # and jobs with it
+    began: float
+    expected: float  # when its gradient is; for a trial, when it began
+    has_arrived: bool = False
+
+
+@dataclass
+class Helper:
+    """What the main worker knows of a helper, apart from its times."""
+
+    is_near: bool  # whether it is on the host's machine, and the main worker too
+    job: OpenJob | None = None  # until it reports, even if that is no longer awaited
+    last_step: int = 0  # in which it has got a job
+    rest: int = FIRST_REST
+    strikes: int = 0
+    drops: int = 0  # jobs in a row that it has given up
+
+
+class Dealer:
+    """Shares the steps of one main worker, with one of these ``codings``. ``is_forced``: even if whole steps are faster."""
+
+    def __init__(self, codings: Sequence[Coding], is_forced: bool) -> None:
+        self.helpers: dict[int, Helper] = {}
+        self.measures = Measures(codings)
+        self.judge = Judge(is_forced)
+        self.step = 0
+        """The number of the present step, from 1 on."""
+        self.coding = codings[0]
+        """That of the last move, and of the jobs that follow it."""
+        self._codings = codings
+        self._chosen = -math.inf  # the step at which that was chosen
+        self._lengths: deque[float] = deque(maxlen=KEPT)  # of the main worker's last gradients
+        self._gains: deque[float] = deque(maxlen=LOSING)  # the seconds that each of the last shared steps has saved
+        self._alone_until, self._break = 0, FIRST_BREAK  # see `LOSING`
+        self._followers: set[int] = set()  # of the last move
+        self._published = self._ended = math.nan  # when the last move and the last gradient were complete
+        self._coded = 0.0  # seconds since then
+        self._reset((), 0.0)
+
+    def _reset(self, sizes: Sequence[float], now: float) -> None:
+        self._sizes = sizes
+        self._began = now
+        self._queue = list(range(len(sizes)))
+        self._awaited: dict[int, OpenJob] = {}
+        self._considered: set[int] = set()  # helpers that a deal of this step has taken into account
+        self._counted: Counter[int] = Counter()  # the micro-batches in the gradient, by worker
+        self._own_seconds = 0.0
+        self._has_dealt = self._has_planned = False  # any job, and one that is no trial
+        self._free = math.inf  # since when the main worker has done its own share
+        self._last: tuple[Action | None, float] = None, 0.0  # with its time
+
+    # events
+
+    def join(self, worker: int, is_near: bool) -> None:
+        self.leave(worker)
+        self.helpers[worker] = Helper(is_near, last_step=self.step)
+        self.measures.helpers[worker] = HelperTimes()
+        self._alone_until, self._chosen = 0, -math.inf
+
+    def leave(self, worker: int, stays_in_run: bool = False) -> None:
+        """Remove a helper. One that ``stays_in_run`` takes whole steps, and its times still count for the choice."""
+        self._take_back(worker)
+        self.helpers.pop(worker, None)
+        if not stays_in_run:
+            self.measures.helpers.pop(worker, None)
+
+    def report(self, worker: int, step: int, timing: Timing | None, now: float) -> bool:
+        """Record that a helper's gradient for a ``step`` is complete ``now``, or with None that it will not be. Returns
+        whether that gradient is needed. Micro-batches that it lacks go back to the queue."""
+        helper = self.helpers.get(worker)
+        if helper is None or helper.job is None or helper.last_step != step:
+            return False
+        job, helper.job = helper.job, None
+        if timing is None or not timing.computed or not timing.computed.keys() <= job.sizes.keys():
+            helper.drops += 1
+            self._take_back(worker)
+            return False
+        helper.drops = 0
+        times, link = self.measures.helpers[worker], self.measures.link
+        if helper.rest > FIRST_REST:
+            times.forget()
+        for index, seconds in timing.computed.items():
+            times.compute.add(job.sizes[index], seconds)
+        times.add(step, timing, now - job.began, job.coding, job.followers, job.senders)
+        link.out.add(step, job.coding.move_bytes, timing.main_out, 1)
+        link.back.add(step, job.coding.gradient_bytes, timing.main_in, job.senders)
+        if worker in self._awaited:
+            self._queue += [index for index in job.sizes if index not in timing.computed]
+            job.sizes, job.has_arrived = {index: job.sizes[index] for index in timing.computed}, True
+        return job.has_arrived
+
+    def accepts(self, worker: int, length: float, own_length: Callable[[], float]) -> bool:
+        """After `Add`, whether a gradient of this ``length`` counts. Otherwise the main worker computes it again, so a
+        false alarm only costs time. ``own_length`` returns that of its own gradient so far, and is rarely called."""
+        helper, count = self.helpers[worker], len(self._awaited[worker].sizes)
+        is_own_finite = True
+        if self.step % KEPT == 0 or not length <= ABSURD * count * max(self._lengths, default=0.0):
+            is_own_finite = math.isfinite(own := own_length())
+            self._lengths.extend([own] * is_own_finite)
+        if not length <= ABSURD * count * max(self._lengths, default=0.0):
+            helper.strikes += is_own_finite  # else the step is to blame, or a scaler
+            self._take_back(worker)
+            return False
+        helper.strikes = 0
+        self._counted[worker] += count
+        del self._awaited[worker]
+        return True
+
+    # a step
+
+    def begin(self, sizes: Sequence[float], now: float, loading: float = 0.0) -> None:
+        """Begin a step whose micro-batches have these ``sizes``, each above 0. They have taken ``loading`` seconds."""
+        self.step += 1
+        measures = self.measures
+        measures.add_step(sizes)
+        measures.loading.append(loading)
+        if self._ended <= now:
+            measures.serial.append(max(0.0, now - self._ended - loading - self._coded))
+        if self._published <= now:
+            measures.head_start.append(now - self._published + self._coded / 2)
+        self._published = self._ended = math.nan
+        self._reset(sizes, now)
+
+    @property
+    def has_queued(self) -> bool:
+        """Whether the main worker is sure to compute another micro-batch of this step."""
+        return bool(self._queue)
+
+    def next(self, now: float) -> Action | None:
+        """What the main worker does ``now`` that its last action is done; None: the gradient is complete."""
+        match self._last:
+            case Compute(index), began:
+                self.measures.own.add(self._sizes[index], now - began)
+                self._own_seconds += max(now - began, INSTANT)
+                self._counted[MAIN] += 1
+            case Deal() | Add(), began:
+                self._coded += now - began
+        action = self._deal(now) or self._proceed(now)
+        self._last = action, now
+        return action
+
+    def _proceed(self, now: float) -> Action | None:
+        while not self._queue:
+            if not self._awaited:
+                return None
+            self._free = min(self._free, now)
+            if arrived := [worker for worker, job in self._awaited.items() if job.has_arrived]:
+                return Add(arrived[0])
+            until, worker = min((self._deadline(job), worker) for worker, job in self._awaited.items())
+            if now < until:
+                return Wait(until)
+            self._take_back(worker)
+        return Compute(self._queue.pop(0))
+
+    def _deadline(self, job: OpenJob) -> float:
+        """A job may be late for as long as the main worker would need for it. That at most doubles what it costs."""
+        return max(self._free, job.expected) + max(self._own_time(job.sizes.values()), LEAST_PATIENCE)
+
+    def _own_time(self, sizes: Iterable[float]) -> float:
+        return total_computing(self.measures.speeds((), self.coding)[MAIN], [list(sizes)])
+
+    def _take_back(self, worker: int) -> None:
+        if (job := self._awaited.pop(worker, None)) is not None:
+            self._queue += job.sizes
+
+    def end(self, now: float) -> None:
+        """Record that the main worker has the step's whole gradient ``now``."""
+        coded, self._coded, self._ended = self._coded + now - self._last[1], 0.0, now
+        if not self._has_planned:
+            return
+        self.measures.coding.append(coded)
+        self._gains.append(self._own_time(self._sizes) - (self._last[1] - self._began) - coded)
+        if len(self._gains) == LOSING and sorted(self._gains)[LOSING // 2] < 0:
+            self._alone_until, self._break = self.step + self._break, min(2 * self._break, LONGEST_REST)
+            self._gains.clear()
+
+    # dealing
+
+    def _deal(self, now: float) -> Deal | None:
+        """Share the queue with the helpers that are idle. One that joins or reports during a step gets a part of its
+        rest."""
+        if len(self._queue) < 2 or self._free < math.inf or self.step <= self._alone_until:
+            return None
+        idle = [worker for worker, each in self.helpers.items() if each.job is None and worker not in self._considered]
+        if not idle:
+            return None
+        self._considered.update(idle)
+        if not self._has_dealt:
+            self._choose_coding()
+        jobs = self._jobs(idle, now)
+        self._has_dealt |= bool(jobs)
+        return Deal(jobs) if jobs else None
+
+    def _jobs(self, idle: Sequence[int], now: float) -> dict[int, list[int]]:
+        trusted = [worker for worker in idle if self.helpers[worker].strikes < STRIKES]
+        speeds = self.measures.speeds(trusted, self.coding)
+        planned = split({index: self._sizes[index] for index in self._queue}, speeds).shares
+        self._queue = planned.pop(MAIN)
+        jobs = planned | self._trials(worker for worker in idle if worker not in planned)
+        followers = len(self._followers | jobs.keys())
+        for worker, indices in jobs.items():
+            helper, sizes, expected = self.helpers[worker], {index: self._sizes[index] for index in indices}, now
+            if worker in planned and self.measures.helpers[worker].jobs:
+                expected += speeds[worker].seconds(list(sizes.values()), len(jobs))
+                helper.rest, self._has_planned = FIRST_REST, True
+            helper.job = self._awaited[worker] = OpenJob(sizes, self.coding, followers, len(jobs), now, expected)
+            helper.last_step = self.step
+        return jobs
+
+    def _trials(self, unused: Iterable[int]) -> dict[int, list[int]]:
+        """The smallest micro-batch for each of the ``unused`` helpers that may be faster than it seems."""
+        trials = {}
+        for worker in unused:
+            helper = self.helpers[worker]
+            is_known = self.measures.helpers[worker].jobs + helper.drops >= EVIDENCE
+            # one that loads slowly drops a job that it has not expected, to be ready for the next step
+            is_resting = is_known and self.step < helper.last_step + helper.rest and helper.drops % EVIDENCE == 0
+            if len(self._queue) > 1 and not is_resting:
+                trials[worker] = [min(reversed(self._queue), key=self._sizes.__getitem__)]
+                self._queue.remove(trials[worker][0])
+                if helper.drops % EVIDENCE == 0:
+                    helper.rest = min(2 * helper.rest, LONGEST_REST) if is_known else FIRST_REST
+        return trials
+
+    def _choose_coding(self) -> None:
+        is_settled = all(times.jobs > EVIDENCE for times in self.measures.helpers.values())
+        if self.step >= self._chosen + (REVIEWED if is_settled else 1):
+            are_near = all(helper.is_near for helper in self.helpers.values())
+            self.coding, self._chosen = self.measures.coding_for(list(self.helpers), are_near), self.step
+
+    # after a step
+
+    def audience(self) -> list[int]:
+        """The helpers that should get the move of the step that has ended. If there are none, it need not be published.
+
+        One that still has an old job is left out, so that no moves queue up for a slow link.
+        """
+        if self.step < self._alone_until:
+            return []
+        return [w for w, each in self.helpers.items() if each.job is None and self.step < each.last_step + FOLLOWS]
+
+    def is_move_due(self, seconds: float) -> bool:
+        """Whether to publish for the host's snapshots alone, so many ``seconds`` after the last move."""
+        cost = self.measures.coding.usual() + self.measures.link.out.seconds(self.coding.move_bytes)
+        return seconds >= max(UNHEARD, cost / UNHEARD_SHARE)
+
+    def move_bits(self, steps: int) -> Bits:
+        """The codec for a move of this many ``steps``. Helpers would follow a long one too slowly with few bits."""
+        self._choose_coding()
+        if steps > 1 and self.coding.move < Bits.EIGHT:
+            return Bits.FOUR if self.coding.move is Bits.TERNARY else Bits.EIGHT
+        return self.coding.move
+
+    def note_move(self, audience: Iterable[int], began: float, now: float) -> None:
+        """Record that the main worker has published a move between two steps."""
+        self._followers, self._published, self._coded = set(audience), now, self._coded + now - began
+
+    def figures(self) -> dict[str, float]:
+        """The step, for a trace. ``spared`` are the seconds by which the fastest worker alone would have computed
+        longer than the main one has, and ``share_N`` is the fraction that worker N has contributed. The others
+        describe a helper's usual link."""
+        figures = {"micro_batches": float(len(self._sizes))}
+        if not (self.helpers or len(self._counted) > 1):
+            return figures
+        speeds = self.measures.speeds(self.measures.timed, self.coding)
+        fastest = min(total_computing(speed, [self._sizes]) for speed in speeds.values())
+        figures["spared"] = fastest - self._own_seconds
+        figures |= {f"share_{worker}": n / len(self._sizes) for worker, n in self._counted.items() if worker != MAIN}
+        if links := [speed for worker, speed in speeds.items() if worker != MAIN]:
+            figures["latency"] = median_low(speed.delay for speed in links) / 2
+            figures["byte_seconds"] = median_low(speed.down + speed.up for speed in links) / self.coding.bytes
+        return figures
+
+    def verdict(self, now: float, steps_left: float | None) -> StepChoice | None:
+        """The way of the run, if there is something to tell. Call it before each step, also before a whole one. A run
+        of unknown length is expected to last as long again."""
+        is_settled = all(times.jobs > EVIDENCE for times in self.measures.helpers.values())
+        if is_settled and self.step % REVIEWED:
+            return None
+        left = self.step if steps_left is None else steps_left
+        return self.judge.judge(self.measures.evidence(self.coding), self.step, now, left)

@@ -1,0 +1,158 @@
+"""`Measures`: the times of all workers as the main worker knows them, and what follows from them for the next steps."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable, Iterable, Sequence
+from functools import partial
+from statistics import fmean
+
+from .choice import Evidence, Limit, Prospect, limits, worst_of
+from .codecs import Bits
+from .codings import Coding
+from .plan import MAIN, WorkerSpeed, split, timed
+from .times import INSTANT, ComputeTimes, HelperTimes, LinkTimes, MainLink, Recent, Transit
+
+NEARLY_FREE, FREE_SECONDS = 0.015, 0.002
+"""A finer coding is chosen if it lengthens a step by at most this fraction, or by these seconds."""
+SHORT_MESSAGE = 1 << 18
+"""Bytes up to which a message is dense even before its link is timed."""
+HEAVY = 20_000_000
+"""The bytes of a dense message from which a codec may pay even on one machine, where it has at least 8 bits."""
+EVIDENCE = 3
+"""Jobs after which a helper's speed counts as known. The first ones compile and allocate."""
+TYPICAL = 4
+"""How many of the last steps stand for those to come."""
+FEWER = "train fewer parameters (as with LoRA)"
+
+
+class Measures:
+    """Of a run that can use these ``codings``."""
+
+    def __init__(self, codings: Sequence[Coding]) -> None:
+        self.helpers: dict[int, HelperTimes] = {}
+        self.own = ComputeTimes()
+        self.link = MainLink(LinkTimes(), LinkTimes())
+        self.loading, self.serial, self.coding = Recent(), Recent(), Recent()  # see `Prospect`
+        self.head_start = Recent()  # see `WorkerSpeed`
+        self._codings = codings
+        self._steps: deque[Sequence[float]] = deque(maxlen=TYPICAL)
+
+    def add_step(self, sizes: Sequence[float]) -> None:
+        """Add the ``sizes`` of a step's micro-batches. The short last step of an epoch is not typical."""
+        if not self._steps or len(sizes) >= len(self._steps[-1]):
+            self._steps.append(sizes)
+
+    def add_whole_step(self, step: int, worker: int, seconds: float, transit: Transit) -> None:
+        """Add what the host has seen of a ``worker`` that takes whole steps: their ``seconds``, and its exchange."""
+        if not self._steps:
+            return
+        times = self.helpers.setdefault(worker, HelperTimes()) if worker != MAIN else None
+        compute, sizes = self.own if times is None else times.compute, self._steps[-1]
+        compute.samples.clear()
+        compute.add(fmean(sizes), max(INSTANT, seconds - self.loading.usual() - self.serial.usual()) / len(sizes))
+        for link in self.link if times is None else (times.down, times.up):
+            link.add(step, transit.bytes, transit, 1 if times is None else len(self.helpers))
+        if times is not None:
+            times.jobs += 1
+
+    @property
+    def timed(self) -> list[int]:
+        return [worker for worker, times in self.helpers.items() if times.jobs]
+
+    def speeds(self, helpers: Iterable[int], coding: Coding, with_main_link: bool = True) -> dict[int, WorkerSpeed]:
+        """Those of the main worker and these ``helpers``. One that is not timed yet is taken to be as fast."""
+        own = self.own.speed(WorkerSpeed(1.0))
+        speeds, link = {MAIN: own}, self.link if with_main_link else None
+        for worker in helpers:
+            times = self.helpers[worker]
+            computing = times.compute.speed(own)
+            speeds[worker] = times.speed(computing, coding, link, self.head_start.usual()) if times.jobs else own
+        return speeds
+
+    def coding_for(self, helpers: Sequence[int], are_near: bool) -> Coding:
+        """The finest coding that the computations of these ``helpers`` hide. ``are_near``: all are on the host's machine."""
+        codings = self._codings
+        if are_near and len(codings) > 1:
+            is_heavy = codings[0].gradient_bytes >= HEAVY
+            codings = [coding for coding in codings if coding.move >= Bits.EIGHT] if is_heavy else codings[:1]
+        known = [worker for worker in helpers if self.helpers[worker].jobs]
+        if len(codings) == 1 or not (known and self._steps):
+            is_short = codings[0].gradient_bytes <= SHORT_MESSAGE
+            return codings[0] if is_short else [c for c in codings if c.move >= Bits.FOUR or c is codings[0]][-1]
+        steps, shortest = [dict(enumerate(sizes)) for sizes in self._steps], self.speeds(known, codings[-1])
+        splits = [split(sizes, shortest) for sizes in steps]
+        limit = sum(max((1 + NEARLY_FREE) * each.seconds, each.seconds + FREE_SECONDS) for each in splits)
+        for coding in codings[:-1]:
+            speeds = self.speeds(known, coding)
+            if all(len(each.shares) == 1 for each in splits):  # only trials are given out
+                if max(speed.down + speed.up for speed in speeds.values()) <= FREE_SECONDS:
+                    return coding
+            elif sum(timed(e.shares, sizes, speeds).seconds for e, sizes in zip(splits, steps, strict=True)) <= limit:
+                return coding
+        return codings[-1]
+
+    def evidence(self, coding: Coding) -> Evidence | None:
+        """For the choice of a run that now has this ``coding``. None if no helper is timed."""
+        if not ((helpers := self.timed) and self._steps and self.own.samples):
+            return None
+        times = self.loading.usual(), self.serial.usual(), self.coding.usual()
+        prospect = Prospect(list(self._steps), self.speeds(helpers, self._codings[-1]), *times)
+        is_known = all(self.helpers[worker].jobs >= EVIDENCE for worker in helpers)
+        return Evidence(prospect, coding, is_known, partial(self._limit, prospect))
+
+    def _limit(self, prospect: Prospect) -> Limit | None:
+        shortest, helpers = self._codings[-1], prospect.speeds.keys() - {MAIN}
+
+        def sooner(part: Callable[[HelperTimes], Recent]) -> Prospect:
+            """The prospect without one ``part`` of each helper's delay."""
+            return prospect.with_speeds(
+                lambda w, s: s if w == MAIN else s._replace(delay=max(0.0, s.delay - part(self.helpers[w]).usual()))
+            )
+
+        def share(seconds: float) -> str:
+            return f"{100 * seconds / prospect.seconds:.0f} % of a step's time"
+
+        slowest = max(max(self.helpers[w].down.seconds(1), self.helpers[w].up.seconds(1)) for w in helpers)
+        latency, coding = (max(part(self.helpers[w]).usual() for w in helpers) for part in (_latency, _coding))
+        with_main_link = max(self.link.back.seconds(shortest.gradient_bytes), 0.0)
+        candidates = [
+            Limit(
+                f"every worker loads all micro-batches, which takes {share(prospect.loading)}",
+                "add loader processes (num_workers, or dataloader_num_workers in a Trainer)",
+                sooner(lambda times: times.late)._replace(loading=0.0),
+            ),
+            Limit(
+                f"the links of the helpers carry {_rate(slowest)}",
+                f"use faster links, or {FEWER}",
+                prospect.with_speeds(lambda w, s: s if w == MAIN else s._replace(down=0.0, up=with_main_link)),
+            ),
+            Limit(
+                f"the link from worker 0 to the host carries {_rate(max(link.seconds(1) for link in self.link))}",
+                "run the host on the machine of worker 0",
+                prospect._replace(speeds=self.speeds(helpers, shortest, with_main_link=False)),
+            ),
+            Limit(
+                f"a job and its answer take {1000 * latency:,.0f} ms on their way",
+                "use machines that are closer to each other, or larger steps",
+                sooner(_latency),
+            ),
+            Limit(
+                f"coding the messages takes {share(prospect.coding + coding)}",
+                f"{FEWER}, or use larger steps",
+                sooner(_coding)._replace(coding=0.0),
+            ),
+        ]
+        return worst_of(prospect, [*candidates, *limits(prospect)])
+
+
+def _latency(times: HelperTimes) -> Recent:
+    return times.latency
+
+
+def _coding(times: HelperTimes) -> Recent:
+    return times.coding
+
+
+def _rate(byte_seconds: float) -> str:
+    return f"{float(f'{8e-6 / max(byte_seconds, INSTANT):.2g}'):,g} Mbit/s"

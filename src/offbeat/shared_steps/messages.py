@@ -1,0 +1,129 @@
+"""What the workers keep between the pieces of their messages. Each is a vector in buckets, on the model's devices.
+
+| who | keeps | because |
+|---|---|---|
+| every worker | a `Mirror` | a move is the difference from the model that the helpers have |
+| a helper | a `Remainder` | a gradient makes up for what rounding has dropped from the last one |
+| the main worker | a `GradientSum` | a helper's gradient is decoded as it arrives, but counts only when it is complete |
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Sequence
+from typing import NamedTuple
+
+import torch
+from torch import Tensor
+
+from ..kernels.blocks import CPU
+from ..kernels.home import Home
+from ..kernels.vector import dense
+from .codecs import Bits
+from .pieces import Packer, Tensors, coding_device, scatter
+
+
+class Piece(NamedTuple):
+    """A bucket of a message."""
+
+    bits: Bits
+    data: Tensor  # uint8, in main memory
+
+
+def devices_of(packer: Packer, tensors: Sequence[Tensor]) -> list[torch.device]:
+    """Where each bucket of a model with these ``tensors`` is coded."""
+    return [coding_device(tensors[bucket.tensors[0]]) for bucket in packer.buckets]
+
+
+class Mirror:
+    """The model as the moves have made it, from ``x`` [d] on. It has the same bits at all workers and at the host."""
+
+    def __init__(self, packer: Packer, x: Tensor, devices: Sequence[torch.device]) -> None:
+        self.packer = packer
+        self.devices = devices
+        rows = zip(packer.buckets, devices, strict=True)
+        self._parts = [torch.empty(bucket.size, dtype=packer.buckets.dtype, device=at) for bucket, at in rows]
+        self.load(x)
+
+    def load(self, x: Tensor) -> None:
+        """Continue from the model ``x`` [d], which may have been computed from `vector`."""
+        for bucket, part in zip(self.packer.buckets, self._parts, strict=True):
+            part.copy_(dense(x[bucket.start : bucket.start + bucket.size]))
+
+    def vector(self) -> Tensor:
+        """The model [d], without a copy. It changes with the mirror."""
+        return Home(self._parts.__getitem__, list(map(len, self._parts)), self.packer.buckets.dtype).lend()
+
+    def publish(self, index: int, bits: Bits, weights: Tensors) -> Piece:
+        """Move a bucket towards the main worker's ``weights``. Returns the piece with which others can `follow`."""
+        return Piece(bits, self.packer.pack(index, bits, weights, self._parts[index]))
+
+    def follow(self, index: int, piece: Piece) -> None:
+        self.packer.unpack(index, *piece, self._parts[index], adds=piece.bits is not Bits.DENSE)
+
+    def write(self, index: int, weights: Tensors) -> None:
+        """Copy a bucket into a helper's ``weights``."""
+        scatter(self.packer.buckets[index], self._parts[index], weights)
+
+
+class Remainder:
+    """What rounding has dropped from a helper's gradients. It takes no memory while they are dense."""
+
+    def __init__(self, packer: Packer, devices: Sequence[torch.device]) -> None:
+        self._packer = packer
+        self._devices = devices
+        self._parts: dict[int, Tensor] = {}
+
+    def pack(self, index: int, bits: Bits, gradients: Tensors) -> Piece:
+        """The piece for a bucket of ``gradients``."""
+        size = 0 if bits is Bits.DENSE else self._packer.buckets[index].size
+        if (part := self._parts.get(index)) is None or len(part) != size:
+            part = self._parts[index] = torch.zeros(size, dtype=self._packer.buckets.dtype, device=self._devices[index])
+        return Piece(bits, self._packer.pack(index, bits, gradients, part))
+
+
+class GradientSum:
+    """The helpers' gradients for one step, in one vector however many they are.
+
+    Each piece is added when it arrives, and is also kept as it came. If a helper fails, or sends a bucket again, the sums
+    that had its pieces are made anew from those that count.
+    """
+
+    def __init__(self, packer: Packer, devices: Sequence[torch.device]) -> None:
+        self._packer = packer
+        self._devices = devices
+        self._sums: dict[int, Tensor] = {}  # by bucket
+        self._added: dict[int, list[Piece]] = {}  # to each sum
+        self._pieces: dict[object, dict[int, tuple[Piece, Tensor]]] = {}  # by job and bucket, with their squares
+
+    def add(self, job: object, index: int, piece: Piece) -> None:
+        """Take a piece of a ``job``, in place of any earlier one for its bucket."""
+        self._pieces.setdefault(job, {})[index] = piece, self._decode(index, piece)
+
+    def _decode(self, index: int, piece: Piece) -> Tensor:
+        if index not in self._sums:
+            size, dtype = self._packer.buckets[index].size, self._packer.buckets.dtype
+            self._sums[index] = torch.empty(size, dtype=dtype, device=self._devices[index])
+        added = self._added.setdefault(index, [])
+        added.append(piece)
+        return self._packer.unpack(index, *piece, self._sums[index], adds=len(added) > 1)
+
+    def length(self, job: object) -> float:
+        """The Euclidean length of a job's gradient."""
+        squares = [each for _, each in self._pieces.get(job, {}).values()]
+        return float(torch.stack([each.to(squares[0].device) for each in squares]).sum().sqrt()) if squares else 0.0
+
+    def add_to(self, gradients: Tensors, jobs: Collection[object]) -> None:
+        """Add the gradients of these ``jobs`` to ``gradients``."""
+        for index, added in self._added.items():
+            due = [self._pieces[job][index][0] for job in jobs if index in self._pieces.get(job, ())]
+            if set(map(id, due)) != set(map(id, added)):
+                added.clear()
+                for piece in due:
+                    self._decode(index, piece)
+            if due:
+                scatter(self._packer.buckets[index], self._sums[index], gradients, adds=True)
+
+    def clear(self) -> None:
+        """Begin the next step. A device gets its memory back, while new main memory would be slow to touch."""
+        self._pieces, self._added = {}, {}
+        self._sums = {index: part for index, part in self._sums.items() if part.device == CPU}

@@ -1,0 +1,127 @@
+"""Plans a shared step from measured times. A micro-batch has a *size*, such as its number of tokens."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+from typing import NamedTuple
+
+MAIN = 0
+"""The number of the worker that takes the steps."""
+SEARCHED = 12
+"""The most micro-batches for which a split is improved by trying changes. With more, the first one is nearly the best."""
+FORWARD, BACKWARD = 1 / 3, 2 / 3
+"""The usual shares of a micro-batch's two passes."""
+Shares = dict[int, list[int]]
+"""The indices of each worker's micro-batches."""
+
+
+class WorkerSpeed(NamedTuple):
+    """How long a worker takes for its part of a step. Times are seconds."""
+
+    pace: float  # for each unit of size
+    floor: float = 0.0  # for a micro-batch of any size: a GPU cannot launch its kernels faster
+    delay: float = 0.0  # besides computing and the two messages
+    down: float = 0.0  # of its move, if that had the host's link to itself
+    up: float = 0.0  # likewise of its gradient
+    forward: float = 0.0  # the share of its first micro-batch during which its move may still arrive
+    backward: float = 0.0  # the share of its last one during which its gradient leaves
+    pieces: int = 1  # in a message. The first of a move and the last of a gradient are never hidden.
+    head_start: float = 0.0  # of its move before its job
+
+    def computing(self, size: float) -> float:
+        return max(self.floor, size * self.pace)
+
+    def exchange(self, first: float, last: float, helpers: int) -> float:
+        """The time that its ``first`` and its ``last`` micro-batch, by their sizes, do not hide, if this number of
+        ``helpers`` use the host's link."""
+        down, up = helpers * self.down, helpers * self.up
+        waits = max(down / self.pieces, down - self.forward * self.computing(first)) - self.head_start
+        return self.delay + max(0.0, waits) + max(up / self.pieces, up - self.backward * self.computing(last))
+
+    def seconds(self, sizes: Sequence[float], helpers: int) -> float:
+        """Until the main worker has its gradient for micro-batches of these ``sizes``, in this order."""
+        return sum(map(self.computing, sizes)) + self.exchange(sizes[0], sizes[-1], helpers) if sizes else 0.0
+
+
+class Split(NamedTuple):
+    """Each worker's micro-batches in their order, and the seconds until all gradients are there."""
+
+    shares: Shares
+    seconds: float
+
+
+def split(sizes: Mapping[int, float], speeds: Mapping[int, WorkerSpeed]) -> Split:
+    """Divide micro-batches with these ``sizes``, by index. A helper gets none if the step is no shorter with it.
+
+    The main worker gets at least one, because its script needs a loss of its own.
+    """
+    mean = sum(sizes.values()) / len(sizes)
+    helpers = sorted(speeds.keys() - {MAIN}, key=lambda worker: (speeds[worker].seconds([mean], 1), worker))
+    crews = ([MAIN, *helpers[:count]] for count in range(min(len(speeds), len(sizes))))
+    firsts = (_longest_first(sizes, {worker: speeds[worker] for worker in crew}) for crew in crews)
+    best = sorted((timed(shares, sizes, speeds) for shares in firsts), key=lambda each: each.seconds)
+    if len(sizes) > SEARCHED:
+        return best[0]
+    return min((_improved(each.shares, sizes, speeds) for each in best[:2]), key=_rank)
+
+
+def timed(shares: Shares, sizes: Mapping[int, float], speeds: Mapping[int, WorkerSpeed]) -> Split:
+    """The split with these ``shares``."""
+    ordered = {worker: _ordered(worker, share, sizes) for worker, share in shares.items() if share}
+    return Split(ordered, _ends(ordered, sizes, speeds)[0][0])
+
+
+def _rank(each: Split) -> tuple[float, int]:
+    return each.seconds, len(each.shares)
+
+
+def _ordered(worker: int, share: Sequence[int], sizes: Mapping[int, float]) -> list[int]:
+    """A helper ends with its largest micro-batch, and begins with the next one, since these two hide its messages."""
+    if worker == MAIN:
+        return sorted(share)
+    largest, *rest = sorted(share, key=lambda index: (-sizes[index], index))
+    return sorted(share) if sizes[largest] == sizes[share[0]] == min(sizes[k] for k in share) else [*rest, largest]
+
+
+def _ends(shares: Shares, sizes: Mapping[int, float], speeds: Mapping[int, WorkerSpeed]) -> list[tuple[float, int]]:
+    """When each worker is done, with its number, the last one first."""
+    helpers = sum(map(bool, shares.values())) - 1
+    ends = ((speeds[w].seconds([sizes[index] for index in share], helpers), w) for w, share in shares.items())
+    return sorted(ends, reverse=True)
+
+
+def _longest_first(sizes: Mapping[int, float], speeds: Mapping[int, WorkerSpeed]) -> Shares:
+    """Give each micro-batch, from the largest on, to the worker that would be done with it first."""
+    shares: Shares = {MAIN: []}
+    order, mean = sorted(sizes, key=sizes.__getitem__, reverse=True), sum(sizes.values()) / len(sizes)
+    ends = {worker: speed.exchange(mean, mean, len(speeds) - 1) for worker, speed in speeds.items()}
+    for index in order:
+        takers = speeds if shares[MAIN] or index != order[-1] else [MAIN]
+        end, worker = min((ends[each] + speeds[each].computing(sizes[index]), each) for each in takers)
+        ends[worker] = end
+        shares.setdefault(worker, []).append(index)
+    return shares
+
+
+def _improved(shares: Shares, sizes: Mapping[int, float], speeds: Mapping[int, WorkerSpeed]) -> Split:
+    """Relieve the worker that is done last, for as long as that helps."""
+    ends = _ends(shares, sizes, speeds)
+    while True:
+        for changed in _changes(shares, ends[0][1], sizes):
+            new = _ends(changed, sizes, speeds)
+            if [end for end, _ in new] < [end for end, _ in ends]:
+                shares, ends = changed, new
+                break
+        else:
+            return timed(shares, sizes, speeds)
+
+
+def _changes(shares: Shares, last: int, sizes: Mapping[int, float]) -> Iterator[Shares]:
+    """The shares after the worker ``last`` has given a micro-batch away, or has swapped it for another."""
+    for given in shares[last]:
+        kept = [index for index in shares[last] if index != given]
+        for other in sorted(shares.keys() - {last}):
+            for back in ([], *([index] for index in shares[other] if sizes[index] != sizes[given])):
+                own, theirs = kept + back, [given, *(index for index in shares[other] if index not in back)]
+                if own or last != MAIN:
+                    yield shares | {last: own and _ordered(last, own, sizes), other: _ordered(other, theirs, sizes)}

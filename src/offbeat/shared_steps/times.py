@@ -1,0 +1,183 @@
+"""What the main worker has measured: of computing, of each link in each direction, and of what else delays a job."""
+
+from __future__ import annotations
+
+import math
+from collections import deque
+from collections.abc import Iterable, Sequence
+from statistics import median_low
+from typing import Annotated, NamedTuple
+
+from msgspec import Meta
+
+from .codings import Coding
+from .plan import BACKWARD, FORWARD, WorkerSpeed
+
+KEPT = 5
+"""How many measurements an estimate rests on."""
+SAMPLES, FEWEST = 64, 6
+"""How many micro-batches show how a worker's time depends on their size: the most, and the fewest."""
+REMEMBERED = 64
+"""Steps for which a link counts as slow for long messages after one has shown that."""
+INSTANT = 1e-12
+"""The least seconds of a computation, so that paces have ratios."""
+Seconds = Annotated[float, Meta(ge=0, le=1e9)]
+
+
+class Transit(NamedTuple):
+    """How some pieces have crossed one link."""
+
+    bytes: Annotated[float, Meta(ge=0, le=1e18)] = 0.0
+    busy: Seconds = 0.0  # for which they have occupied it
+    lag: Seconds = 0.0  # for which the last one has waited behind the others
+
+
+class TransitMeter:
+    """Times the pieces that arrive over one link.
+
+    A sender may pause between pieces, so their arrivals alone say nothing about the link. But each has the time at
+    which it was sent. The clocks need not agree: the quickest piece shows their difference, together with the latency.
+    """
+
+    def __init__(self) -> None:
+        self._pieces: list[tuple[float, float, float, float]] = []
+
+    def add(self, sent: float, arrived: float, wire: float, size: float) -> None:
+        """``wire``: the seconds from the piece's first byte to its last, which miss whatever came in one burst."""
+        self._pieces.append((sent, arrived, wire, size))
+
+    def take(self) -> Transit:
+        """The pieces since the last call."""
+        pieces, self._pieces = self._pieces, []
+        if not pieces:
+            return Transit()
+        quickest = min(arrived - sent - wire for sent, arrived, wire, _ in pieces)
+        busy, free = 0.0, -math.inf
+        for sent, arrived, _, _ in pieces:
+            busy += max(0.0, arrived - max(free, sent + quickest))
+            free = arrived
+        return Transit(sum(size for *_, size in pieces), min(busy, 1e9), min(max(0.0, free - sent - quickest), 1e9))
+
+
+class Timing(NamedTuple):
+    """What an engine has measured of a job."""
+
+    computed: dict[int, Seconds]  # for each micro-batch that is in its gradient, by index
+    waited: Seconds = 0.0  # by the helper, for its move
+    forward: Annotated[float, Meta(ge=0, le=1)] = 0.0  # see `WorkerSpeed`
+    backward: Annotated[float, Meta(ge=0, le=1)] = 0.0
+    coding: Seconds = 0.0  # by the helper, after its last micro-batch
+    late: Seconds = 0.0  # until the helper has come for its job, because it was still loading
+    down: Transit = Transit()  # of the move, from the host to the helper
+    up: Transit = Transit()  # of the gradient, from the helper to the host
+    main_out: Transit = Transit()  # of the move, from the main worker to the host
+    main_in: Transit = Transit()  # of the gradient, from the host to the main worker
+
+
+class Recent(deque[float]):
+    """The last measurements of one thing."""
+
+    def __init__(self) -> None:
+        super().__init__(maxlen=KEPT)
+
+    def usual(self, default: float = 0.0) -> float:
+        return median_low(self) if self else default
+
+
+class ComputeTimes:
+    """The micro-batches of one worker."""
+
+    def __init__(self) -> None:
+        self.samples: deque[tuple[float, float]] = deque(maxlen=SAMPLES)  # sizes and seconds
+
+    def add(self, size: float, seconds: float) -> None:
+        self.samples.append((size, max(seconds, INSTANT)))
+
+    def speed(self, guess: WorkerSpeed) -> WorkerSpeed:
+        """Its pace and its floor. The last micro-batches give their level, and many give their ratio; until there are
+        enough, a ``guess`` does."""
+        if not (samples := list(self.samples)):
+            return guess
+        if len(samples) >= FEWEST:
+            by_size, quarter = sorted(samples, key=lambda sample: sample[0]), max(2, len(samples) // 4)
+            pace = median_low(seconds / size for size, seconds in by_size[-quarter:])
+            guess = WorkerSpeed(pace, median_low(seconds for _, seconds in by_size[:quarter]))
+        level = median_low(seconds / guess.computing(size) for size, seconds in samples[-KEPT:])
+        return WorkerSpeed(level * guess.pace, level * guess.floor)
+
+
+class LinkTimes:
+    """One direction of one link."""
+
+    def __init__(self) -> None:
+        self._recent = Recent()  # seconds for a byte
+        self._by_size: dict[
+            float, tuple[int, float]
+        ] = {}  # the step and the seconds for a byte of each kind of message
+        self._last = 0, 0.0  # the step and the size of the last one
+
+    def add(self, step: int, size: float, transit: Transit, users: int) -> None:
+        """Add messages of this ``size``, which have shared the link with those of other ``users``."""
+        if transit.bytes:
+            self._recent.append(transit.busy / transit.bytes / max(1, users))
+            self._by_size[size] = step, self._recent[-1]
+            self._last = step, size
+
+    def seconds(self, size: float) -> float:
+        """For a message of this ``size``. A short one may pass in one burst, and so says little about a long one."""
+        now, last = self._last
+        longer = (each for at, (step, each) in self._by_size.items() if last < at <= size and now < step + REMEMBERED)
+        own = [self._by_size[last][1]] if size > last > 0 else []
+        return size * max(self._recent.usual(), *longer, *own, 0.0)
+
+
+class MainLink(NamedTuple):
+    """The main worker's link to the host, which all messages cross."""
+
+    out: LinkTimes
+    back: LinkTimes
+
+
+class HelperTimes:
+    """The last jobs of a helper."""
+
+    def __init__(self) -> None:
+        self.jobs = 0
+        self.forget()
+
+    def forget(self) -> None:
+        """Let the next job decide, because the earlier ones are long ago."""
+        self.compute = ComputeTimes()
+        self.down, self.up = LinkTimes(), LinkTimes()
+        self.latency, self.coding, self.late = Recent(), Recent(), Recent()
+        self._hidden = FORWARD, BACKWARD
+
+    def add(self, step: int, timing: Timing, seconds: float, coding: Coding, followers: int, senders: int) -> None:
+        """Add a job that has taken these ``seconds``, apart from its `compute` times. Its move went to ``followers``
+        helpers, and ``senders`` of them had jobs."""
+        self.jobs += 1
+        self.down.add(step, coding.move_bytes, timing.down, followers)
+        self.up.add(step, coding.gradient_bytes, timing.up, senders)
+        self.coding.append(timing.coding)
+        self.late.append(timing.late)
+        known = sum(timing.computed.values()) + timing.waited + timing.coding + timing.late
+        self.latency.append(max(0.0, seconds - known - timing.up.lag - timing.main_in.lag - timing.main_out.lag))
+        if self.jobs > 1:  # in its first job, a helper only watches how the script uses its weights
+            self._hidden = timing.forward, timing.backward
+
+    def speed(self, computing: WorkerSpeed, coding: Coding, main: MainLink | None, head_start: float) -> WorkerSpeed:
+        """Its speed with this ``coding``, if it has that of ``computing``. Its job follows the move over the link of the
+        ``main`` worker, so nothing hides that part."""
+        out, back = (
+            (0.0, 0.0)
+            if main is None
+            else (main.out.seconds(coding.move_bytes), main.back.seconds(coding.gradient_bytes))
+        )
+        delay = self.latency.usual() + self.coding.usual() + self.late.usual() + max(0.0, out - head_start)
+        down, up = self.down.seconds(coding.move_bytes), max(back, self.up.seconds(coding.gradient_bytes))
+        return WorkerSpeed(*computing[:2], delay, down, up, *self._hidden, coding.pieces, max(head_start, out))
+
+
+def total_computing(speed: WorkerSpeed, steps: Iterable[Sequence[float]]) -> float:
+    """The seconds for all micro-batches of ``steps``, each of which has their sizes."""
+    return sum(speed.computing(size) for sizes in steps for size in sizes)
