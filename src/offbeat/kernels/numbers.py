@@ -24,6 +24,8 @@ MAGNITUDE = 0x7FFFFFFF
 TINY = float(np.finfo(F).tiny)
 
 inlined = numba.njit(inline="always", **OPTIONS)
+called = numba.njit(_nrt=False, **OPTIONS)
+"""For a function that several kernels use, and that is too long to compile for each. It counts no references."""
 
 
 def compiled_kernel(function: Kernel) -> Any:

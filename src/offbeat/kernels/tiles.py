@@ -9,15 +9,67 @@ from __future__ import annotations
 from typing import Any
 
 import numpy as np
-from numba import carray
+from llvmlite import ir
+from numba import carray, types
+from numba.extending import intrinsic
 
 from ..core.tiles import FINEST_SCALE, GROUP, OCTAVE, ROUNDED_UP, TERNARY_BITS
-from .numbers import TINY, Array, F, I, compiled_kernel, get_bfloat16, inlined, largest_bits, put_bfloat16
+from .numbers import MAGNITUDE, TINY, Array, F, I, U, called, compiled_kernel, get_bfloat16, inlined, largest_bits, put_bfloat16
 
 SCALES = (2.0 ** (-np.arange(256) / OCTAVE)).astype(F)
-SIGNS = (np.arange(256)[:, None] // 3 ** np.arange(8) % 3 - 1).astype(F)
-"""The five signs that a byte stands for, and three more numbers, so that a row is one vector instruction."""
 LANES = 32
+"""Sums in a fingerprint."""
+SPAN, WIDE = 8, 128
+"""Rows of fewer than `WIDE` numbers, as in an adapter, are too short for the compiler's own vector loops. They are worked
+through in vectors of `SPAN`."""
+DIGITS = (np.arange(256)[:, None] // 3 ** np.arange(SPAN) % 3).astype(F).flatten()
+"""The five ternary digits of each byte, padded to one vector."""
+
+
+def _span(context: Any, builder: Any, kind: Any, array: Any, at: Any) -> Any:
+    """The address of the vector at ``array[at]``."""
+    first = context.make_array(kind)(context, builder, array).data
+    return builder.bitcast(builder.gep(first, [at]), ir.VectorType(ir.FloatType(), SPAN).as_pointer())
+
+
+@intrinsic
+def scale_span(_: Any, into: Any, at: Any, source: Any, start: Any, scale: Any, adds: Any) -> Any:
+    """Write ``scale`` times the magnitudes of `SPAN` numbers of ``source`` to ``into``, or add them."""
+
+    def generate(context: Any, builder: Any, signature: Any, args: Any) -> Any:
+        target = _span(context, builder, signature.args[0], *args[:2])
+        numbers = builder.load(_span(context, builder, signature.args[2], *args[2:4]), align=4)
+        words, zeros = ir.VectorType(ir.IntType(32), SPAN), ir.Constant(numbers.type, [0.0] * SPAN)
+        sizes = builder.and_(builder.bitcast(numbers, words), ir.Constant(words, [MAGNITUDE] * SPAN))
+        first = builder.insert_element(zeros, args[4], ir.IntType(32)(0))
+        scales = builder.shuffle_vector(first, first, ir.Constant(words, [0] * SPAN))
+        old = builder.select(args[5], builder.load(target, align=4), zeros)
+        builder.store(builder.fadd(old, builder.fmul(builder.bitcast(sizes, numbers.type), scales)), target, align=4)
+
+    return types.void(into, types.int64, source, types.int64, types.float32, types.boolean), generate
+
+
+@inlined
+def scale_row(into: Array, at: int, source: Array, start: int, count: int, scale: Any, adds: bool) -> None:
+    """`scale_span` for any ``count`` of numbers."""
+    whole = count - count % SPAN
+    for i in range(0, whole, SPAN):
+        scale_span(into, at + i, source, start + i, scale, adds)
+    for i in range(whole, count):
+        into[U(at + i)] = (into[U(at + i)] if adds else F(0)) + scale * abs(source[U(start + i)])
+
+
+@inlined
+def row_size(numbers: Array, start: int, count: int, sums: Array) -> Any:
+    """The sum of the magnitudes in a row. It needs ``sums`` [SPAN]."""
+    total, whole = F(0), count - count % SPAN if count < WIDE else 0
+    for i in range(0, whole, SPAN):
+        scale_span(sums, 0, numbers, start + i, F(1), i > 0)
+    for i in range(SPAN if whole else 0):
+        total += sums[i]
+    for i in range(whole, count):
+        total += abs(numbers[U(start + i)])
+    return total
 
 
 @inlined
@@ -25,7 +77,7 @@ def code_bytes(n: int, bits: int) -> int:
     return -(-n // 5) if bits == TERNARY_BITS else -(-n * bits // 8)
 
 
-@inlined
+@called
 def round_group(values: Array, n: int, bits: int, levels: Array, codes: Array, steps: Array) -> None:
     """Write the codes and the step of the first ``n`` of the ``values`` [GROUP], and round these as the codes do."""
     for i in range(n, GROUP):
@@ -69,13 +121,14 @@ def round_group(values: Array, n: int, bits: int, levels: Array, codes: Array, s
             codes[2 * i], codes[2 * i + 1] = levels[i] & 255, levels[i] >> 8
 
 
-@inlined
+@called
 def decode_group(codes: Array, bits: int, step: Any, values: Array) -> None:
-    """Put the numbers of a group into ``values`` [GROUP + 8]."""
+    """Put the numbers of a group into ``values`` [GROUP + SPAN]."""
     if bits == TERNARY_BITS:
         for i in range(len(codes)):
-            for k in range(8):
-                values[5 * i + k] = SIGNS[codes[i], k] * step
+            scale_span(values, 5 * i, DIGITS, SPAN * codes[i], step, False)
+        for i in range(GROUP):
+            values[i] -= step
     elif bits == 4:
         for i in range(len(codes)):
             values[2 * i], values[2 * i + 1] = F(I(codes[i] & 15) - I(7)) * step, F(I(codes[i] >> 4) - I(7)) * step
@@ -87,7 +140,7 @@ def decode_group(codes: Array, bits: int, step: Any, values: Array) -> None:
             values[i] = F(I(codes[2 * i] | I(codes[2 * i + 1]) << 8) - I(32767)) * step
 
 
-@inlined
+@called
 def write_scales(sizes: Array, codes: Array) -> None:
     """Write the code of each of the ``sizes``, relative to the largest, and replace it by the scale of that code."""
     largest = max(largest_bits(sizes.view(I)).view(F), F(TINY))
@@ -100,7 +153,7 @@ def write_scales(sizes: Array, codes: Array) -> None:
     read_scales(codes, sizes)
 
 
-@inlined
+@called
 def read_scales(codes: Array, scales: Array) -> None:
     """Without ``codes``, all ``scales`` are 1."""
     for i in range(len(codes)):
@@ -109,15 +162,13 @@ def read_scales(codes: Array, scales: Array) -> None:
         scales[i] = 1
 
 
-@inlined
+@called
 def group_scales(rows: Array, columns: Array, start: int, n: int, scales: Array) -> None:
     """The ``scales`` of ``n`` numbers of a tile, from ``start`` on."""
     row, column, done = start // len(columns), start % len(columns), 0
     while done < n:
         count = min(n - done, len(columns) - column)
-        into, source, scale = scales[done : done + count], columns[column : column + count], rows[row]
-        for i in range(count):
-            into[i] = scale * source[i]
+        scale_row(scales, done, columns, column, count, rows[row], False)
         row, column, done = row + 1, 0, done + count
 
 
@@ -149,21 +200,18 @@ def pack_gradient(pointers: Any, numbers: Any) -> int:
     for i in range(size):
         new += abs(gradient[i])
         old += abs(rest[i])
-    kept = F(1) if old <= new else new / old
-    if not kept > 0:  # also if either is not finite
-        kept, rest[:] = F(0), 0
+        rest[i] += gradient[i]
+    if not old <= new:  # also if either is not finite
+        kept = new / old
+        for i in range(size):
+            rest[i] = gradient[i] + (kept * (rest[i] - gradient[i]) if kept > 0 else F(0))
     rows, columns = np.empty(size // width, F), np.zeros(width if row_codes or column_codes else 0, F)
-    for r in range(len(rows)):
-        own, given, total = rest[r * width : (r + 1) * width], gradient[r * width : (r + 1) * width], F(0)
-        for i in range(width):
-            own[i] = given[i] + kept * own[i]
-            total += abs(own[i])
-        rows[r], inverse = total, F(1) / max(total, F(TINY)) if row_codes else F(1)
-        for i in range(column_codes):
-            columns[i] += abs(own[i]) * inverse
+    values, levels, scales = np.empty(GROUP, F), np.empty(GROUP, I), np.ones(GROUP, F)
+    for r in range(len(rows) if len(columns) else 0):
+        rows[r] = row_size(rest, r * width, width, values) if row_codes else F(1)
+        scale_row(columns, 0, rest, r * width, column_codes, F(1) / max(rows[r], F(TINY)), True)
     write_scales(rows, data[at : at + row_codes])
     write_scales(columns, data[at + row_codes :])
-    values, levels, scales = np.empty(GROUP, F), np.empty(GROUP, I), np.ones(GROUP, F)
     for g in range(groups):
         own = rest[g * GROUP : (g + 1) * GROUP]
         if len(columns):
@@ -188,7 +236,7 @@ def unpack(pointers: Any, numbers: Any) -> int:
     rows, columns = np.empty(size // width, F), np.empty(width if row_codes or column_codes else 0, F)
     read_scales(data[at : at + row_codes], rows)
     read_scales(data[at + row_codes :], columns)
-    values, scales = np.empty(GROUP + 8, F), np.empty(GROUP, F)
+    values, scales = np.empty(GROUP + SPAN, F), np.empty(GROUP, F)
     for g in range(start // GROUP, -(-stop // GROUP)):
         first, n = g * GROUP, min(GROUP, size - g * GROUP)
         decode_group(data[g * stride : min(length, (g + 1) * stride)], bits, get_bfloat16(data, length + 2 * g), values)

@@ -135,8 +135,9 @@ class Dealer:
         self._alone_until, self._chosen = 0, -math.inf
 
     def leave(self, worker: int, stays_in_run: bool = False) -> None:
-        """Remove a helper. One that ``stays_in_run`` takes whole steps, and its times still count for the choice."""
-        self._take_back(worker)
+        """Remove a helper. A gradient that it has completed still counts. One that ``stays_in_run`` takes whole steps, and its times still count for the choice."""
+        if worker in self._awaited and not self._awaited[worker].has_arrived:
+            self._take_back(worker)
         self.helpers.pop(worker, None)
         if not stays_in_run:
             self.measures.helpers.pop(worker, None)
@@ -169,7 +170,7 @@ class Dealer:
     def accepts(self, worker: int, length: float, own_length: Callable[[], float]) -> bool:
         """After `Add`, whether a gradient of this ``length`` counts. Otherwise the main worker computes it again, so a
         false alarm only costs time. ``own_length`` returns that of its own gradient so far, and is rarely called."""
-        helper, count = self.helpers[worker], len(self._awaited[worker].sizes)
+        helper, count = self.helpers.get(worker, Helper(False)), len(self._awaited[worker].sizes)
         is_own_finite = True
         if self.step % KEPT == 0 or not length <= ABSURD * count * max(self._lengths, default=0.0):
             is_own_finite = math.isfinite(own := own_length())

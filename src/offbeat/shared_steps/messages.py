@@ -9,7 +9,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import NamedTuple
 
 import torch
@@ -34,6 +34,13 @@ def devices_of(packer: Packer, tensors: Sequence[Tensor]) -> list[torch.device]:
     return [coding_device(tensors[bucket.tensors[0]]) for bucket in packer.buckets]
 
 
+def _changed(packer: Packer, fingerprints: Mapping[int, Tensor], tensors: Tensors) -> list[int]:
+    """The buckets of ``tensors`` that no longer have their ``fingerprints``. It waits for their device once."""
+    differ = [(old != packer.fingerprint(index, tensors, old.device)).any() for index, old in fingerprints.items()]
+    flags = torch.stack([each.to(differ[0].device) for each in differ]).tolist() if differ else []
+    return [index for index, flag in zip(fingerprints, flags, strict=True) if flag]
+
+
 class Mirror:
     """The model as the moves have made it, from ``x`` [d] on. It has the same bits at all workers and at the host."""
 
@@ -42,6 +49,7 @@ class Mirror:
         self.devices = devices
         rows = zip(packer.buckets, devices, strict=True)
         self._parts = [torch.empty(bucket.size, dtype=packer.buckets.dtype, device=at) for bucket, at in rows]
+        self._published: dict[int, Tensor] = {}  # the fingerprints of the weights, by bucket
         self.load(x)
 
     def load(self, x: Tensor) -> None:
@@ -55,7 +63,12 @@ class Mirror:
 
     def publish(self, index: int, bits: Bits, weights: Tensors) -> Piece:
         """Move a bucket towards the main worker's ``weights``. Returns the piece with which others can `follow`."""
-        return Piece(bits, self.packer.pack(index, bits, weights, self._parts[index]))
+        data, self._published[index] = self.packer.pack(index, bits, weights, self._parts[index])
+        return Piece(bits, data)
+
+    def has_published(self, weights: Tensors) -> bool:
+        """Whether the last move was made of these ``weights``. It reads them all, since a script may edit ``.data``."""
+        return len(self._published) == len(self._parts) and not _changed(self.packer, self._published, weights)
 
     def follow(self, index: int, piece: Piece) -> None:
         self.packer.unpack(index, *piece, self._parts[index], adds=piece.bits is not Bits.DENSE)
@@ -72,13 +85,20 @@ class Remainder:
         self._packer = packer
         self._devices = devices
         self._parts: dict[int, Tensor] = {}
+        self.sent: dict[int, Tensor] = {}
+        """The fingerprints of the buckets that were packed since this was cleared."""
 
     def pack(self, index: int, bits: Bits, gradients: Tensors) -> Piece:
         """The piece for a bucket of ``gradients``."""
         size = 0 if bits is Bits.DENSE else self._packer.buckets[index].size
         if (part := self._parts.get(index)) is None or len(part) != size:
             part = self._parts[index] = torch.zeros(size, dtype=self._packer.buckets.dtype, device=self._devices[index])
-        return Piece(bits, self._packer.pack(index, bits, gradients, part))
+        data, self.sent[index] = self._packer.pack(index, bits, gradients, part)
+        return Piece(bits, data)
+
+    def changed(self, buckets: Iterable[int], gradients: Tensors) -> list[int]:
+        """Those of these ``buckets`` whose ``gradients`` are no longer the ones that were packed."""
+        return _changed(self._packer, {index: self.sent[index] for index in buckets}, gradients)
 
 
 class GradientSum:

@@ -54,8 +54,9 @@ class Packer:
     # making a piece
 
     @torch.no_grad()
-    def pack(self, index: int, bits: Bits, tensors: Tensors, state: Tensor) -> Tensor:
-        """The piece for a bucket of ``tensors``, in main memory. It updates the bucket's ``state`` [size].
+    def pack(self, index: int, bits: Bits, tensors: Tensors, state: Tensor) -> tuple[Tensor, Tensor]:
+        """The piece for a bucket of ``tensors``, in main memory, and their `fingerprint` from just before. It updates
+        the bucket's ``state`` [size].
 
         The state of a move is the mirror: the piece has the difference from it, and is then added to it. That of a
         gradient is its remainder: what rounding has dropped from the last one, which this piece makes up for. A
@@ -64,14 +65,15 @@ class Packer:
         """
         bucket, piece = self.buckets[index], pages.empty(self.bytes(bits, index), torch.uint8)
         if bits is not Bits.DENSE and (kernels := self.kernels(state.device)) is not None:
-            calls, alive = list[int](), list[Tensor]()
+            mark, calls, alive = torch.zeros(1, dtype=torch.int64, device=CPU), list[int](), list[Tensor]()
             kernel = kernels["pack_gradient" if self._is_gradient else "pack_move"]
             for form, tile, at in self._tiles(bucket, bits):
                 numbers = _address(tile, tensors, alive), state.data_ptr() + 4 * tile.offset
+                calls += kernels["fingerprint"], 3, numbers[0], form.shape.size, mark.data_ptr()
                 calls += kernel, 8, *numbers, piece.data_ptr() + at, *_words(form)
             _run(calls)
-            return piece
-        sections = []
+            return piece, mark
+        sections, mark = [], self.fingerprint(index, tensors, state.device)
         for form, tiles, at in self._sections(bucket, bits):
             if bits is Bits.DENSE and state.is_cpu:  # without a copy in between
                 data = piece[at : at + form.bytes * len(tiles)]
@@ -82,7 +84,7 @@ class Packer:
                 sections.append(data.flatten())
             if bits is Bits.DENSE and not self._is_gradient:
                 torch._foreach_copy_(_views(tiles, state), decode_tiles(form, data.view(len(tiles), -1)).unbind())
-        return piece.copy_(torch.cat(sections)) if sections else piece
+        return piece.copy_(torch.cat(sections)) if sections else piece, mark
 
     def _encode(self, form: TileFormat, x: Tensor, states: list[Tensor]) -> Tensor:
         if form.bits is Bits.DENSE:

@@ -15,8 +15,10 @@ from .plan import BACKWARD, FORWARD, WorkerSpeed
 
 KEPT = 5
 """How many measurements an estimate rests on."""
-SAMPLES, FEWEST = 64, 6
-"""How many micro-batches show how a worker's time depends on their size: the most, and the fewest."""
+SAMPLES = 64
+"""How many micro-batches show how a worker's time depends on their size."""
+FLAT = 1.2
+"""Times within this factor count as equal."""
 REMEMBERED = 64
 """Steps for which a link counts as slow for long messages after one has shown that."""
 INSTANT = 1e-12
@@ -94,14 +96,17 @@ class ComputeTimes:
         self.samples.append((size, max(seconds, INSTANT)))
 
     def speed(self, guess: WorkerSpeed) -> WorkerSpeed:
-        """Its pace and its floor. The last micro-batches give their level, and many give their ratio; until there are
-        enough, a ``guess`` does."""
+        """Its pace and its floor. The last micro-batches give their level, and all give their ratio. If all have taken
+        about the same time, its pace may be far better than they show, and is taken from the ``guess``."""
         if not (samples := list(self.samples)):
             return guess
-        if len(samples) >= FEWEST:
-            by_size, quarter = sorted(samples, key=lambda sample: sample[0]), max(2, len(samples) // 4)
-            pace = median_low(seconds / size for size, seconds in by_size[-quarter:])
-            guess = WorkerSpeed(pace, median_low(seconds for _, seconds in by_size[:quarter]))
+        by_size = sorted(samples, key=lambda sample: sample[0])
+        count = max(min(3, math.ceil(len(samples) / 2)), len(samples) // 4)
+        floor, top = (median_low(seconds for _, seconds in part) for part in (by_size[:count], by_size[-count:]))
+        pace = median_low(seconds / size for size, seconds in by_size[-count:])
+        if guess.floor and top < FLAT * floor:
+            pace = min(pace, guess.pace * max(1.0, floor / guess.floor))
+        guess = WorkerSpeed(pace, floor)
         level = median_low(seconds / guess.computing(size) for size, seconds in samples[-KEPT:])
         return WorkerSpeed(level * guess.pace, level * guess.floor)
 

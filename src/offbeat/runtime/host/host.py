@@ -44,6 +44,7 @@ from ..protocol.config import RunConfig
 from ..protocol.coordinator import CoordinatorMachine
 from ..protocol.hosting.admission import Parse
 from ..protocol.hosting.needs import MIN_STAGING
+from ..protocol.hosting.sessions import State
 from ..protocol.server import ServerMachine
 from ..protocol.wire.events import Effect, Event, Link, Received, Record, Save, Transmit
 from ..protocol.wire.frames import Frame, Guest, Hello, Model, Push
@@ -750,6 +751,12 @@ class Host(Actor[ServerMachine | CoordinatorMachine]):
             "versions": versions(),
         }
 
+    @property
+    def _sends_result(self) -> bool:
+        """Whether a script that has ended its loop is downloading the model, so that a launcher must not stop this host."""
+        links = self.machine.links.values()
+        return not self.machine.sessions and any(each.state is State.ENDING and each.link.pending for each in links)
+
     def status(self) -> dict[str, Any]:
         """The present state of the run and of each worker, for displays and for the launcher."""
         with self.lock:
@@ -791,7 +798,7 @@ class Host(Actor[ServerMachine | CoordinatorMachine]):
                 "is_done": machine.is_done,
                 "has_passed": self.has_passed,
                 "end": machine.end.value,
-                "ending": self.ending,
+                "ending": self.ending or ("sending the model" if self._sends_result else ""),
                 "output": machine.dispatcher.notes.value(OUTPUT) or "",
                 "shortage": machine.shortage,
                 "notices": self.board.notices(),

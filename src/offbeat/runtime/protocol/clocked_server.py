@@ -23,6 +23,7 @@ from ...core.server import NotFinite
 from ...core.tree import leaves
 from ...core.units import Minibatches
 from ...kernels.vector import is_large
+from ...shared_steps.codecs import Bits
 from ...shared_steps.times import Transit
 from ...trace import Decision, Notice, Operations
 from .accounts.requests import AskStandby
@@ -139,6 +140,10 @@ class ClockedServerMachine(ServerMachine):
         if not self.shared.handles(session, frame, payload):
             super()._on_worker_frame(session, frame, payload)
 
+    @property
+    def _collects(self) -> bool:
+        return self.shared.is_leading or super()._collects
+
     def _adopt(self, session: WorkerSession, move: ArrivedMove) -> None:
         """Let the server's model follow the main worker's ``move``, and record its steps. Raises `Refusal`."""
         server, publish, report = self.started, move.publish, move.report
@@ -147,6 +152,7 @@ class ClockedServerMachine(ServerMachine):
             raise self._not_finite(session, visit, NotFinite("the model would no longer be finite"))
         server.state = self.method.adopted(server.state, move.x, publish.gradients)
         server.version += 1
+        self._kept = 0.0 if publish.bits is Bits.DENSE else self._kept + move.bytes  # a dense one replaces all before
         self._recorded = self.method.round(server.state)
         self._round_outline, self._round_version = None, server.version
         session.visits, session.last_length, session.lag = session.visits + 1, publish.gradients, 0

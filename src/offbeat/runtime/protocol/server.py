@@ -529,6 +529,11 @@ class ServerMachine(HostMachine[WorkerSession]):
         """When the server's state next changes without a visit."""
         return math.inf if self.server is None else self.began + self.server.due
 
+    @property
+    def _collects(self) -> bool:
+        """Whether nobody needs the model at present, so that short messages can be kept: see `_kept`."""
+        return bool(self.started.waiting)
+
     def _after_event(self) -> None:
         server, replies, self._replies = self.server, self._replies, []
         if server is None:
@@ -539,7 +544,7 @@ class ServerMachine(HostMachine[WorkerSession]):
         self._answer_askers()
         if self.config.shard[1] > 1 and server.waiting:
             self._send_replies(server.unblock({worker: session.stamp for worker, session in self.sessions.items()}))
-        is_collecting = server.waiting and self._kept < self.model_form.bytes / 2 and server.method.compressed
+        is_collecting = self._collects and self._kept < self.model_form.bytes / 2 and server.method.compressed
         if is_large(self.admission.parameters) and not is_collecting:
             waiting, self._kept = [reply for _, reply in server.waiting.values()], 0.0
             states = vectors((server.state, server.own, waiting, replies))

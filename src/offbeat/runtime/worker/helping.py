@@ -11,7 +11,6 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from functools import partial
 
-import torch
 from torch import Tensor
 
 from ...errors import LinkLost
@@ -41,9 +40,6 @@ class JobState:
     weights: Tensors  # of the script
     written: list[Fence] = field(default_factory=list)  # one for each bucket that has reached them
     is_void: bool = False  # whether they cannot become those of its version
-    sent: dict[int, Tensor] = field(
-        default_factory=dict
-    )  # the fingerprint of each bucket of its gradient that has left
 
 
 class Helping:
@@ -192,10 +188,8 @@ class Helping:
         if (state := self._state) is not None:
             self._coder.later(partial(self._send, state, index, gradients), self._coder.fence())
 
-    def _send(self, state: JobState, index: int, gradients: Tensors, is_final: bool = False) -> None:
-        job, packer = state.job, self._packers.gradients
-        if not is_final:  # before the piece, so that any change from here on shows
-            state.sent[index] = packer.fingerprint(index, gradients, self.mirror.devices[index])
+    def _send(self, state: JobState, index: int, gradients: Tensors) -> None:
+        job = state.job
         piece = self._remainder.pack(index, job.bits, gradients)
         self._host.send(f.GradientPiece(job.number, index, job.bits, self._host.network.now()), piece.data)
 
@@ -205,14 +199,12 @@ class Helping:
         assert state is not None
 
         def work() -> list[int]:
+            early = set(self._remainder.sent)
             for index, bucket in reversed(list(enumerate(self.buckets))):
-                if index not in state.sent and any(gradients[k] is not None for k in bucket.tensors):
-                    self._send(state, index, gradients, is_final=True)
-            packer, devices = self._packers.gradients, self.mirror.devices
-            now = {index: packer.fingerprint(index, gradients, devices[index]) for index in state.sent}
-            changed = [index for index in now if not torch.equal(now[index], state.sent[index])]
-            for index in changed:
-                self._send(state, index, gradients, is_final=True)
+                if index not in early and any(gradients[k] is not None for k in bucket.tensors):
+                    self._send(state, index, gradients)
+            for index in (changed := self._remainder.changed(early, gradients)):
+                self._send(state, index, gradients)
             return changed
 
         return self._coder.call(work)
@@ -223,6 +215,7 @@ class Helping:
             self._state.is_void = True
             self._coder.drain()
         self._state = None
+        self._remainder.sent.clear()
         done.timing = done.timing._replace(down=self._meter.take(), waited=done.timing.waited + self.downloaded)
         self.downloaded = 0.0
         self._host.send(done)

@@ -6,7 +6,6 @@ from collections import defaultdict
 from collections.abc import Collection, Mapping
 from functools import partial
 
-import torch
 from torch import Tensor
 
 from ...shared_steps.codecs import Bits
@@ -36,7 +35,6 @@ class Leading:
         self._host = host
         self._packers = packers
         self._coder = coder
-        self._fingerprints: list[Tensor] = []  # of the weights at the last move, by bucket
         self._sum = GradientSum(packers.gradients, mirror.devices)
         self._number = 0  # of the jobs whose pieces are added to it
         self._meters = defaultdict[int, TransitMeter](TransitMeter)
@@ -51,25 +49,20 @@ class Leading:
     def publish(self, frame: f.Publish, report: f.Progress, weights: Tensors) -> None:
         """Send the move to these ``weights``, each piece as soon as it is made."""
         host, packer = self._host, self._packers.moves
-        self.version, self.bits, self.is_edited, self._fingerprints = self.version + 1, frame.bits, False, []
+        self.version, self.bits, self.is_edited = self.version + 1, frame.bits, False
         self.is_confirmed = False
         with host.network.locked():
             host.send(report)
             host.send(frame)
-        for index, device in enumerate(self.mirror.devices):
+        for index in range(len(packer.buckets)):
             piece = self.mirror.publish(index, frame.bits, weights)
             is_finite = packer.is_finite(index, *piece)
             host.send(f.MovePiece(self.version, index, frame.bits, host.network.now(), is_finite), piece.data)
-            self._fingerprints.append(packer.fingerprint(index, weights, device))
         self.published_at = host.network.now()
 
     def has_published(self, weights: Tensors) -> bool:
-        """Whether the last move was made of these ``weights``. It reads them all, since a script may edit ``.data``."""
-        if self.is_edited or not self._fingerprints:
-            return False
-        now = [self._packers.moves.fingerprint(k, weights, device) for k, device in enumerate(self.mirror.devices)]
-        changes = [(old != new).any().to(now[0].device) for old, new in zip(self._fingerprints, now, strict=True)]
-        return not torch.stack(changes).any()
+        """Whether the last move was made of these ``weights``."""
+        return not self.is_edited and self.mirror.has_published(weights)
 
     # gradients
 

@@ -148,7 +148,7 @@ class LeaderPart(StepPart):
             self._statistics.add(frame.statistics)
             for name, numbers in frame.records.items():
                 self.received[name] += numbers
-        elif self._dealer.helpers[helper].strikes == STRIKES:
+        elif helper in self._dealer.helpers and self._dealer.helpers[helper].strikes == STRIKES:
             self._passes.warn_host(
                 f"bad helper {helper}",
                 f"it has dropped {STRIKES} gradients of worker {helper} in a row, which were not finite or far too large, "

@@ -126,7 +126,8 @@ class SharedHost:
         return cast(ClockedMethod, server.method).round(server.state)
 
     @property
-    def _is_leading(self) -> bool:
+    def is_leading(self) -> bool:
+        """Whether the main worker owns the model."""
         return MAIN in self._sessions and MAIN not in self._method.server().own
 
     # roles
@@ -159,7 +160,7 @@ class SharedHost:
 
     def _on_lead(self, session: Session, request: Lead) -> None:
         answer, reply = self._records.answer(session, request), None
-        if request.leads and self.sharing.is_ready and not self._is_leading:
+        if request.leads and self.sharing.is_ready and not self.is_leading:
             self._method.leave(session, True)
             reply = self._method.server().model_since(request.version)
             for other, asking in list(self._asking.items()):  # while the method still has the updates that they lack
@@ -168,7 +169,7 @@ class SharedHost:
                     and self._moves.followers[other.worker].version != self._version
                 ):
                     self._answer(other, asking.answer, needs_model=True)
-        elif not request.leads and self._is_leading:
+        elif not request.leads and self.is_leading:
             reply = self._method.join(session, request.version)
         self._send(session, answer, reply)
 
@@ -187,7 +188,7 @@ class SharedHost:
         is_main = session.worker == MAIN
         match frame:
             case f.AskHost(ShareSteps() as request):
-                session.require(is_main and bool(request.micro_batches or not self._is_leading), "sends ShareSteps")
+                session.require(is_main and bool(request.micro_batches or not self.is_leading), "sends ShareSteps")
                 self._on_share_steps(request)
                 return False
             case f.AskHost(AddPart(part)) if is_main:
@@ -206,7 +207,7 @@ class SharedHost:
             case f.PieceTaken():
                 self._moves.confirm(session.worker)
             case f.Jobs():
-                session.require(is_main and self._is_leading, "sends Jobs")
+                session.require(is_main and self.is_leading, "sends Jobs")
                 self.sharing.offer(frame)
             case f.GradientPiece() | f.JobDone():
                 self.sharing.pass_on(session, frame, cast(Tensor, payload))
@@ -217,7 +218,7 @@ class SharedHost:
     # moves
 
     def _on_publish(self, session: Session, publish: f.Publish) -> None:
-        is_due = session.worker == MAIN and self._is_leading
+        is_due = session.worker == MAIN and self.is_leading
         session.require(is_due and publish.step == self._records.steps.get(MAIN, 0), "sends Publish")
         self._arriving = ArrivingMove(publish, session.take_report(), RelayedMove(self._version + 1, publish.bits))
         self._moves.begin(self._arriving.move, len(self._packers.buckets), publish.audience)
