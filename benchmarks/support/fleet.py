@@ -45,15 +45,15 @@ class Fleet:
         self.size, self.folder, self._patience, self._began = size, folder, patience, time.perf_counter()
         self._processes: list[subprocess.Popen[bytes]] = []
 
-    def with_offbeat(self, script: Sequence[str]) -> list[dict[str, Any]]:
-        """Run ``offbeat launch --invite`` on the first machine and ``offbeat join`` on the others. Returns the result of
-        each ``script``."""
+    def with_offbeat(self, script: Sequence[str], flags: Sequence[str] = ()) -> list[dict[str, Any]]:
+        """Run ``offbeat launch --invite`` with further ``flags`` on the first machine, and ``offbeat join`` on the others.
+        Returns the result of each ``script``."""
 
         def command(name: str, rank: int) -> list[str]:
             pc = f"pc{rank}"
             return ["-m", "offbeat", name, "--name", pc, "--out", str(self.folder / pc), "--workers", "1"]
 
-        self._start([*command("launch", 0), "--invite", "--advertise", namespaces.HOST.format(1), *script])
+        self._start([*command("launch", 0), "--invite", "--advertise", namespaces.HOST.format(1), *flags, *script])
         self._wait((invitation := self.folder / "pc0" / "invitation").exists)
         for rank in range(1, self.size):
             words = [*command("join", rank), "--no-model", *script]
@@ -75,6 +75,10 @@ class Fleet:
     def trace(self) -> ob.Trace:
         """The trace of `with_offbeat`."""
         return ob.Trace.read(self.folder / "pc0" / "trace.jsonl")
+
+    def pids(self) -> list[int]:
+        """The ID of the command of each machine that has been started."""
+        return [process.pid for process in self._processes]
 
     def _start(self, words: Sequence[str], **variables: str) -> None:
         """Start ``python WORDS`` on the next machine."""

@@ -34,7 +34,7 @@ class Footprint:
     """The peak of their sum. Shared memory counts in each process that has used it, so this errs on the high side."""
 
     def sample(self, processes: Collection[int]) -> None:
-        now = {pid: sum(_fields(f"/proc/{pid}/status", "RssAnon", "RssShmem")) for pid in processes}
+        now = {pid: memory(pid) for pid in processes}
         self.each |= {pid: max(size, self.each.get(pid, 0)) for pid, size in now.items()}
         self.together = max(self.together, sum(now.values()))
 
@@ -86,6 +86,11 @@ def family(pid: int) -> list[int]:
         for thread in os.listdir(f"/proc/{pid}/task"):
             children += map(int, Path(f"/proc/{pid}/task/{thread}/children").read_text().split())
     return [pid, *(descendant for child in children for descendant in family(child))]
+
+
+def memory(pid: int) -> int:
+    """The bytes that a process has now; 0 if it has ended."""
+    return sum(_fields(f"/proc/{pid}/status", "RssAnon", "RssShmem"))
 
 
 def available() -> int:
