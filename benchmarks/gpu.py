@@ -4,11 +4,16 @@ The benchmark computes a few hundred gradients on random images of the same size
 the images. Without a GPU, its only row reports this. ``python -m benchmarks.gpu --whole`` trains for 160 epochs on the
 real images and prints the accuracy. With ``--report`` it runs the tests for a GPU and the benchmark, and ends with a table
 in Markdown.
+
+That report includes a run in which two workers share the steps of a small GPT, with dense messages and with 4 bits. It fails
+if the helper does no work, or if the weights are not those of the same script alone: up to rounding with dense messages, and
+roughly with 4 bits. ``--shared`` runs only this check, on the device in ``OFFBEAT_DEVICE``, which may be ``cpu``.
 """
 
 from __future__ import annotations
 
 import math
+import os
 import platform
 import subprocess
 import sys
@@ -27,6 +32,8 @@ from offbeat.tasks.recipe import OnDevice
 from offbeat.tasks.resnet import resnet20
 
 from .support.measure import Row, over, seconds
+from .support.systems import Failed
+from .support.twins import shared_steps
 from .support.visits import exchange_seconds
 
 WORKERS, GRADIENTS, REPEATS = 32, 400, 5
@@ -176,6 +183,22 @@ def tested() -> tuple[bool, str]:
     return not process.returncode, last
 
 
+def check_sharing(device: str) -> tuple[bool, list[str]]:
+    """Compare shared steps with the script alone. Returns whether they have passed, and their lines of the `table`."""
+    try:
+        return True, [line_of(row) for row in shared_steps(device)]
+    except Failed as error:
+        return False, [line_of_error("shared steps", error)]
+
+
+def line_of(row: Row) -> str:
+    return f"| {row.group}: {row.what} | {row.median:,.2f} {row.unit} |"
+
+
+def line_of_error(name: str, error: Exception) -> str:
+    return f"| {name} | {type(error).__name__}: {' '.join(str(error).replace('|', '/').split())[:200]} |"
+
+
 def table(machine: str, tests: str, measurements: dict[str, Callable[[], list[Row]]]) -> Iterator[str]:
     """The lines of a report in Markdown. A measurement that fails, as on a small card, has its error in the table."""
     yield from ("| what | result |", "|---|---|", f"| machine | {machine} |")
@@ -183,9 +206,9 @@ def table(machine: str, tests: str, measurements: dict[str, Callable[[], list[Ro
     yield f"| tests | {tests} |"
     for name, measure in measurements.items():
         try:
-            yield from (f"| {row.group}: {row.what} | {row.median:,.2f} {row.unit} |" for row in measure())
+            yield from map(line_of, measure())
         except Exception as error:
-            yield f"| {name} | {type(error).__name__}: {' '.join(str(error).replace('|', '/').split())[:200]} |"
+            yield line_of_error(name, error)
 
 
 def report() -> int:
@@ -195,8 +218,13 @@ def report() -> int:
     card = torch.cuda.get_device_properties(0)
     machine = f"{torch.cuda.device_count()} x {card.name}, {card.total_memory / 2**30:.0f} GiB; {platform.platform()}"
     print("measuring, which takes a few minutes", flush=True)
-    print("\nPlease paste this table into your report:\n", *table(machine, summary, parts("cuda")), sep="\n")
-    return int(not has_passed)
+    has_shared, shared = check_sharing(chosen_device())
+    print("\nPlease paste this table into your report:\n", *table(machine, summary, parts("cuda")), *shared, sep="\n")
+    return int(not (has_passed and has_shared))
+
+
+def chosen_device() -> str:
+    return os.environ.get("OFFBEAT_DEVICE") or "cuda"
 
 
 def train_fully() -> None:
@@ -212,9 +240,13 @@ def train_fully() -> None:
 
 
 if __name__ == "__main__":
-    if sys.argv[1:] not in (["--whole"], ["--report"]):
-        raise SystemExit("give --whole for 160 epochs, or --report; python -m benchmarks gpu is the benchmark")
-    if not torch.cuda.is_available():
+    if sys.argv[1:] not in (["--whole"], ["--report"], ["--shared"]):
+        raise SystemExit("give --whole for 160 epochs, --report or --shared; python -m benchmarks gpu is the benchmark")
+    if sys.argv[1] == "--shared":
+        has_passed, lines = check_sharing(chosen_device())
+        print(*lines, sep="\n")
+        sys.exit(int(not has_passed))
+    elif not torch.cuda.is_available():
         print("no GPU was found")
     elif sys.argv[1] == "--report":
         sys.exit(report())
