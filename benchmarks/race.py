@@ -1,6 +1,7 @@
 """Home PCs train one model together: how much sooner do they reach its loss than the fastest of them alone?
 
-    python -m benchmarks.race [--fleet NAME ...] [--case NAME ...] [--recipe NAME ...] [--steps N ...] [--no-baseline]
+    python -m benchmarks.race [--fleet NAME ...] [--case NAME ...] [--recipe NAME ...] [--steps N ...] [--seed N ...]
+                              [--no-baseline]
 
 Without the first four options, two and four PCs run two jobs that accumulate, two that do not, and a hard one.
 
@@ -19,7 +20,8 @@ A run's time lasts from its first step until a script has the final model. The *
 PC alone needs for the run's loss on held-out data, over the run's time. For that, the recipe is trained alone for several
 lengths, each with its whole schedule, and the logarithm of the time is interpolated. These losses are cached. A shorter
 run gets the better of the recipe's learning rate and half of it. The *throughput* is the run's steps in a second, in
-units of the fastest PC alone. The *time on gradients* is the share of the run's time that a PC's GPU would be busy.
+units of the fastest PC alone. If the case accumulates, the *worth* is the share of the run's steps with which that PC reaches
+its loss. The *time on gradients* is the share of the run's time that a PC's GPU would be busy.
 
 The baseline is a plain loop that averages over gloo with torch's `PeriodicModelAverager`, as `PostLocalSGDOptimizer`
 does, on the same links. It sends dense messages, and waits for them. Its period is four times as long as an average
@@ -101,7 +103,7 @@ class Race:
 
     @property
     def title(self) -> str:
-        return f"{self.setting}: {self.recipe}"
+        return f"{self.setting}: {self.recipe}" + (f", seed {self.seed}" if self.seed else "")
 
     @property
     def speeds(self) -> tuple[float, ...]:
@@ -174,6 +176,7 @@ def rows_of(race: Race, results: Sequence[dict[str, Any]]) -> list[Row]:
     return [
         Row("speed-up", "x", (needed * step / seconds,), note=note),
         Row("throughput", "x", (sum(each["steps"] for each in results) * step / seconds,), note=f"{seconds:.0f} s"),
+        *([Row("worth", "x", (needed / race.steps,), note=note)] if race.accumulates else []),
         Row("held-out loss", "loss", (last["loss"],), note=f"{alone:.4g} alone", less=True),
         Row("time on gradients", "%", (100 * fmean(each["computed"] for each in results) / seconds,)),
     ]
@@ -208,18 +211,19 @@ def measure(race: Race, baseline: bool = True, keep: Path | None = None) -> list
 
 
 def measure_all(races: Sequence[Race], baseline: bool = True, keep: Path | None = None) -> list[Row]:
-    """The rows of all ``races``, and then the mean and the worst speed-up of each setting that has several recipes."""
-    rows, speed_ups = list[Row](), defaultdict[tuple[str, str, bool], list[float]](list)
+    """The rows of all ``races``, and then the mean and the worst speed-up and worth of each setting that has several."""
+    rows, figures = list[Row](), defaultdict[tuple[str, str, bool], list[float]](list)
     for race in races:
-        for row in measure(race, baseline, keep and keep / f"{race.fleet}-{race.case}-{race.recipe}-{race.steps}"):
+        name = f"{race.fleet}-{race.case}-{race.recipe}-{race.steps}" + (f"-{race.seed}" if race.seed else "")
+        for row in measure(race, baseline, keep and keep / name):
             rows.append(row)
-            if row.what.endswith("speed-up"):
-                speed_ups[race.setting, row.what, row.peer].append(row.median)
-    for (setting, what, peer), values in speed_ups.items():
+            if row.what.endswith(("speed-up", "worth")):
+                figures[race.setting, row.what, row.peer].append(row.median)
+    for (setting, what, peer), values in figures.items():
         if len(values) > 1:
             worst = math.nan if math.isnan(mean := fmean(values)) else min(values)
             for name, value in {"mean": mean, "worst": worst}.items():
-                rows.append(Row(f"{what}, {name}", "x", (value,), f"{setting}: {len(values)} recipes", peer=peer))
+                rows.append(Row(f"{what}, {name}", "x", (value,), f"{setting}: {len(values)} races", peer=peer))
     return rows
 
 
@@ -235,7 +239,7 @@ def main(argv: Sequence[str] | None = None) -> None:
         parser.add_argument(f"--{name}", nargs="+", choices=known, help=f"default: {' '.join(UNNAMED[name])}")
     parser.add_argument("--steps", nargs="+", type=int, help=f"of all PCs together; default: {Race.steps}")
     parser.add_argument("--cores", type=float, default=Race.cores, help="see above; default: %(default)s")
-    parser.add_argument("--seed", type=int, default=Race.seed, help="default: %(default)s")
+    parser.add_argument("--seed", nargs="+", type=int, default=[Race.seed], help=f"default: {Race.seed}")
     parser.add_argument("--no-baseline", action="store_true", help="measure only offbeat")
     parser.add_argument("--keep", type=Path, metavar="FOLDER", help="for the logs, the trace and the page of each race")
     args = parser.parse_args(argv)
@@ -245,7 +249,7 @@ def main(argv: Sequence[str] | None = None) -> None:
             parser.error(f"--{name} {value}: must be at least 1")
     end_on_sigterm()
     races = [Race(*each) for each in product(*(UNNAMED | chosen).values())] if chosen else USUAL
-    races = [replace(race, cores=args.cores, seed=args.seed) for race in races]
+    races = [replace(race, cores=args.cores, seed=seed) for race in races for seed in args.seed]
     rows = partial(measure_all, races, not args.no_baseline, args.keep)
     report("race", __doc__, rows, races == USUAL and not args.no_baseline)
 
