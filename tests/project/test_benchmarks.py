@@ -12,13 +12,14 @@ import pytest
 import torch
 
 import offbeat as ob
-from benchmarks import automatic, gpu, internet, pace, race, real, straggler, worth
+from benchmarks import automatic, gpu, internet, median, pace, race, real, shared_cost, straggler, worth
 from benchmarks.__main__ import benchmarks, main
-from benchmarks.support import namespaces, page, recipes, stacks
+from benchmarks.support import namespaces, page, recipes, stacks, twins
 from benchmarks.support.alone import needed_alone, seconds_alone, speed_up
 from benchmarks.support.divided import derived_speed_up, share_of
 from benchmarks.support.jobs import JOBS, Characters, Job, Material
 from benchmarks.support.measure import Row, over
+from benchmarks.support.median_job import TEXTS
 from benchmarks.support.picture import draw
 from benchmarks.support.record import Record
 from offbeat.report import png
@@ -235,11 +236,77 @@ def test_workers_train_a_job_that_accumulates_on_the_examples_of_one_machine(tmp
     assert run.figures["loss"] == pytest.approx(worth.loss_alone("tiny", 0, 4), rel=1e-3)
 
 
+def test_the_median_texts_are_as_long_as_alpacas_with_any_seed() -> None:
+    first, second = ([len(text["input_ids"]) for text in TEXTS["alpaca"].examples(100, seed)] for seed in (0, 1))
+    assert first != second
+    assert sorted(first) == sorted(second)
+    assert sum(first) / len(first) == pytest.approx(200, rel=0.02)
+
+
+def test_the_median_job_has_a_speed_up_only_if_the_first_pc_takes_every_step() -> None:
+    def result(*pcs: tuple[range, int]) -> median.Result:
+        """Each PC has the ends of its steps, and its micro-batches in each."""
+        handed_in = [{"ends": [*ends], "passes": [end - 0.5 for end in ends] * n, "loss": 3.0} for ends, n in pcs]
+        return median.Result.of(handed_in, steps=10)
+
+    def figures(ours: median.Result) -> dict[str, float]:
+        results = {"alone": result((range(0, 60, 6), 4)), "offbeat": ours, "ddp": result((range(0, 40, 4), 2))}
+        return {row.what.removeprefix("offbeat: "): row.median for row in median.rows_of(results, "")}
+
+    shared = figures(result((range(0, 30, 3), 3), (range(0, 30, 3), 1)))
+    assert [shared[what] for what in ("speed-up", "steps are shared", "micro-batches at other PCs")] == [2, 1, 25]
+    assert shared["offbeat / DDP"] == pytest.approx(4 / 3)
+    whole = figures(result((range(0, 30, 6), 4), (range(3, 30, 6), 4)))
+    assert ("speed-up" in whole, whole["throughput of whole steps"], whole["steps are shared"]) == (False, 2, 0)
+    assert figures(result((range(0, 60, 6), 4), (range(0), 0)))["steps are shared"] == 0
+
+
+def test_the_scripts_own_arithmetic_is_no_part_of_an_exchange() -> None:
+    def run(seconds: dict[int, float], *counts: int) -> shared_cost.Run:
+        """Each process uses so many ``seconds`` in a step, and each worker computes so many micro-batches."""
+        meter = shared_cost.Meter()
+        meter.machines = {pid: pid % 2 for pid in seconds}
+        meter.samples = [(k, {pid: shared_cost.Use(k * s, 0, 0) for pid, s in seconds.items()}) for k in range(8)]
+        script = {"ends": range(8), "firsts": [1.0] * 8, "laters": [2.0] * 24, "parameters": 1, "tensors": 1}
+        return shared_cost.Run([script | {"pid": pid, "counts": [n] * 8} for pid, n in enumerate(counts)], meter)
+
+    alone, seconds = run({0: 1 + 3 * 2 + 5}, 4), {0: 1 + 2 + 5 + 0.5, 1: 1 + 2 + 1.0, 2: 1.5, 3: 0.0}
+    rows = shared_cost.time_rows(alone, run(seconds, 2, 2), [0.5])
+    assert [row.median for row in rows[:5]] == pytest.approx([6, 1, 2, 3, 0])
+    with pytest.raises(shared_cost.Failed, match="the helper has worked in only 0 of 3"):
+        shared_cost.time_rows(alone, run(seconds, 4, 0), [0.5])
+
+
+@pytest.mark.parametrize(
+    ("change", "error"),
+    [
+        ({}, None),
+        ({"helped": 0.0}, "the helper has done no work"),
+        ({"last": torch.full((3,), 1.001)}, "the weights are 0.001 of their way"),
+        ({"last": torch.full((3,), math.nan)}, "the weights are nan"),
+        ({"ends": [0.0]}, "has taken 1 of 6 steps"),
+    ],
+)
+def test_a_shared_run_on_a_device_must_equal_its_twin(change, error, monkeypatch: pytest.MonkeyPatch) -> None:
+    twin = twins.Trained(torch.zeros(3), torch.ones(3), [*range(6)], 0.0)
+    shared = twin._replace(**{"helped": 0.5} | change)
+    monkeypatch.setattr(twins, "train", lambda device, launcher=(): shared if launcher else twin)
+    has_passed, lines = gpu.check_sharing("cpu")
+    assert has_passed == (error is None)
+    assert (error or "distance from the lone weights") in lines[0]
+
+
 def test_all_scripts_exist_and_are_used() -> None:
     scripts = {automatic.SCRIPT, pace.SCRIPT, race.SCRIPT, real.TRAINER.name, real.LOOP.name, straggler.DDP.script}
     scripts |= {system.script for system in (*stacks.OTHERS, stacks.Launched.of(ob.methods.ASGD()))}
     shared = {"many_tensors.py", "finetuner.py", "stack.py", "starting_line.py", "torchft_manager.py"}
-    shared |= {"gradient_clock.py", race.ACCUMULATING_SCRIPT}
+    shared |= {
+        "gradient_clock.py",
+        race.ACCUMULATING_SCRIPT,
+        median.SCRIPT.name,
+        shared_cost.SCRIPT.name,
+        twins.SCRIPT.name,
+    }
     assert scripts | shared == {path.name for path in (ROOT / "benchmarks" / "peers").glob("*.py")}
 
 
