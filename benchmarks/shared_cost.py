@@ -19,6 +19,7 @@ the system, which includes that for the network.
 The memory is a process's peak over the whole run, in copies of the model. The main worker's is compared with the lone
 script's. So is the helper's, without the optimizer's two moments, which it does not need. The host's is compared with a process
 that has only imported torch and offbeat. The lone script has a replica too, and the last row says what creating that takes.
+Snapshots can raise the peaks, so measure the memory with `--every 20` too.
 
 This benchmark needs root, `ip` and `tc`, and 5 GB of memory.
 """
