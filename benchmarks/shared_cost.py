@@ -9,7 +9,7 @@ as a guest over an encrypted gigabit link. That run has `--share-steps always --
 The unit of time is a *bare encoding*: the compiled kernels make 4 bits of as many numbers, on one thread. A process's figure
 is its mean processor time in a step, less the script's own arithmetic. That arithmetic is timed in the lone run. There, the
 first micro-batch of a step is timed apart from the later ones, because it writes the gradients and they add to them. Each
-worker has such a first one, and only the main worker clips and steps.
+worker has such a first one and clips, but only the main worker steps.
 
 The first four steps and the last one do not count, nor does any in which the main worker computed all micro-batches. The
 run writes no periodic snapshots, unless `--every` asks for them. The script keeps the memory of freed tensors, so that it
@@ -161,7 +161,7 @@ def time_rows(alone: Run, shared: Run, encodings: Sequence[float]) -> list[Row]:
     dealt = fmean(ACCUMULATION - main["counts"][step] for step in helped)
     parts = {  # each with the seconds of the script's own arithmetic
         "the main worker": ([main["pid"]], step.seconds - dealt * later),
-        "the helper": ([helper["pid"]], first + (dealt - 1) * later),
+        "the helper": ([helper["pid"]], first + (dealt - 1) * later + fmean(lone["clips"][WARM_UP:])),
         "the host and its launcher": (shared.others(0), 0.0),
         "the guest's launcher": (shared.others(1), 0.0),
     }

@@ -67,7 +67,7 @@ def main() -> None:
     replica = ob.Replica(model, optimizer=optimizer, max_steps=args.steps)
     replica.share_steps()
     sizes = {"empty": empty, "replica": memory(os.getpid()) - plain}
-    ends, firsts, laters, counts = list[float](), list[float](), list[float](), list[float]()
+    ends, firsts, laters, clips, counts = (list[float]() for _ in range(5))
     wait_for_all()
     for micro_batches in replica.shard(range(args.steps * ACCUMULATION), accumulate=ACCUMULATION):
         took = list[float]()
@@ -77,7 +77,9 @@ def main() -> None:
             (loss := nn.functional.mse_loss(model(x), target) / ACCUMULATION).backward()
             took.append(time.process_time() - began)
             micro_batches.record(loss=loss.detach())
+        began = time.process_time()
         nn.utils.clip_grad_norm_(model.parameters(), CLIP)
+        clips.append(time.process_time() - began)
         replica.step(micro_batches.total("loss"))
         ends.append(time.perf_counter())
         counts.append(len(took))
@@ -85,7 +87,7 @@ def main() -> None:
         laters += took[1:]
     replica.finish()
     sizes |= {"parameters": sum(weight.numel() for weight in model.parameters()), "tensors": len([*model.parameters()])}
-    hand_in(pid=os.getpid(), ends=ends, counts=counts, firsts=firsts, laters=laters, **sizes)
+    hand_in(pid=os.getpid(), ends=ends, counts=counts, firsts=firsts, laters=laters, clips=clips, **sizes)
 
 
 if __name__ == "__main__":

@@ -14,7 +14,20 @@ from numba import carray, types
 from numba.extending import intrinsic
 
 from ..core.tiles import FINEST_SCALE, GROUP, OCTAVE, ROUNDED_UP, TERNARY_BITS
-from .numbers import MAGNITUDE, TINY, Array, F, I, U, called, compiled_kernel, get_bfloat16, inlined, largest_bits, put_bfloat16
+from .numbers import (
+    MAGNITUDE,
+    TINY,
+    Array,
+    F,
+    I,
+    U,
+    called,
+    compiled_kernel,
+    get_bfloat16,
+    inlined,
+    largest_bits,
+    put_bfloat16,
+)
 
 SCALES = (2.0 ** (-np.arange(256) / OCTAVE)).astype(F)
 LANES = 32
@@ -173,7 +186,7 @@ def group_scales(rows: Array, columns: Array, start: int, n: int, scales: Array)
 
 
 def pack_move(pointers: Any, numbers: Any) -> int:
-    """Words: the weights, their mirror, the bytes, the count of numbers, and the bits."""
+    """Words: the weights, their mirror, the bytes, the count of numbers, and the bits. It fails unless all are finite."""
     size, bits = numbers[3], numbers[4]
     length, groups, stride = code_bytes(size, bits), -(-size // GROUP), code_bytes(GROUP, bits)
     weights, mirror = carray(pointers[0], size, F), carray(pointers[1], size, F)
@@ -184,6 +197,8 @@ def pack_move(pointers: Any, numbers: Any) -> int:
             values[i] = new[i] - old[i]
         codes = data[g * stride : min(length, (g + 1) * stride)]
         round_group(values, len(new), bits, levels, codes, data[length + 2 * g :])
+        if not np.isfinite(get_bfloat16(data, length + 2 * g)):
+            return 1
         for i in range(len(new)):
             old[i] += values[i]
     return 0

@@ -19,7 +19,7 @@ from ..kernels.blocks import CPU
 from ..kernels.home import Home
 from ..kernels.vector import dense
 from .codecs import Bits
-from .pieces import Packer, Tensors, coding_device, scatter
+from .pieces import PackedPiece, Packer, Tensors, coding_device, scatter
 
 
 class Piece(NamedTuple):
@@ -61,10 +61,11 @@ class Mirror:
         """The model [d], without a copy. It changes with the mirror."""
         return Home(self._parts.__getitem__, list(map(len, self._parts)), self.packer.buckets.dtype).lend()
 
-    def publish(self, index: int, bits: Bits, weights: Tensors) -> Piece:
+    def publish(self, index: int, bits: Bits, weights: Tensors) -> PackedPiece:
         """Move a bucket towards the main worker's ``weights``. Returns the piece with which others can `follow`."""
-        data, self._published[index] = self.packer.pack(index, bits, weights, self._parts[index])
-        return Piece(bits, data)
+        packed = self.packer.pack(index, bits, weights, self._parts[index])
+        self._published[index] = packed.fingerprint
+        return packed
 
     def has_published(self, weights: Tensors) -> bool:
         """Whether the last move was made of these ``weights``. It reads them all, since a script may edit ``.data``."""
@@ -75,7 +76,8 @@ class Mirror:
 
     def write(self, index: int, weights: Tensors) -> None:
         """Copy a bucket into a helper's ``weights``."""
-        scatter(self.packer.buckets[index], self._parts[index], weights)
+        with torch._C.DisableTorchFunctionSubclass():  # by which the script waits for them
+            scatter(self.packer.buckets[index], self._parts[index], weights)
 
 
 class Remainder:
@@ -93,7 +95,7 @@ class Remainder:
         size = 0 if bits is Bits.DENSE else self._packer.buckets[index].size
         if (part := self._parts.get(index)) is None or len(part) != size:
             part = self._parts[index] = torch.zeros(size, dtype=self._packer.buckets.dtype, device=self._devices[index])
-        data, self.sent[index] = self._packer.pack(index, bits, gradients, part)
+        data, self.sent[index], _ = self._packer.pack(index, bits, gradients, part)
         return Piece(bits, data)
 
     def changed(self, buckets: Iterable[int], gradients: Tensors) -> list[int]:

@@ -5,8 +5,10 @@ Large float32 models in main memory use the kernels of `kernels.tiles`. All othe
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterator, Sequence
 from functools import partial
+from typing import NamedTuple
 
 import torch
 from torch import Tensor
@@ -22,6 +24,14 @@ from .codecs import Bits, TileFormat, decode_tiles, encode_tiles, tile_format
 
 Tensors = Sequence[Tensor | None]
 """The weights or the gradients of a model, by parameter. None stands for zeros."""
+
+
+class PackedPiece(NamedTuple):
+    """The result of `Packer.pack`."""
+
+    data: Tensor  # uint8, in main memory
+    fingerprint: Tensor  # of the tensors, from just before they were read
+    is_finite: bool  # of a move. If it is not, its data and the mirror are of no use.
 
 
 class Packer:
@@ -54,9 +64,8 @@ class Packer:
     # making a piece
 
     @torch.no_grad()
-    def pack(self, index: int, bits: Bits, tensors: Tensors, state: Tensor) -> tuple[Tensor, Tensor]:
-        """The piece for a bucket of ``tensors``, in main memory, and their `fingerprint` from just before. It updates
-        the bucket's ``state`` [size].
+    def pack(self, index: int, bits: Bits, tensors: Tensors, state: Tensor) -> PackedPiece:
+        """The piece for a bucket of ``tensors``. It updates the bucket's ``state`` [size].
 
         The state of a move is the mirror: the piece has the difference from it, and is then added to it. That of a
         gradient is its remainder: what rounding has dropped from the last one, which this piece makes up for. A
@@ -71,8 +80,7 @@ class Packer:
                 numbers = _address(tile, tensors, alive), state.data_ptr() + 4 * tile.offset
                 calls += kernels["fingerprint"], 3, numbers[0], form.shape.size, mark.data_ptr()
                 calls += kernel, 8, *numbers, piece.data_ptr() + at, *_words(form)
-            _run(calls)
-            return piece, mark
+            return PackedPiece(piece, mark, _run(calls))
         sections, mark = [], self.fingerprint(index, tensors, state.device)
         for form, tiles, at in self._sections(bucket, bits):
             if bits is Bits.DENSE and state.is_cpu:  # without a copy in between
@@ -84,7 +92,21 @@ class Packer:
                 sections.append(data.flatten())
             if bits is Bits.DENSE and not self._is_gradient:
                 torch._foreach_copy_(_views(tiles, state), decode_tiles(form, data.view(len(tiles), -1)).unbind())
-        return piece.copy_(torch.cat(sections)) if sections else piece, mark
+        if sections:
+            piece.copy_(torch.cat(sections))
+        return PackedPiece(piece, mark, self._is_gradient or self._is_finite(bucket, bits, piece))
+
+    def _is_finite(self, bucket: Bucket, bits: Bits, piece: Tensor) -> bool:
+        """Whether all numbers of a piece are. Unless it is dense, its steps tell."""
+        for form, tiles, at in self._sections(bucket, bits):
+            data = piece[at : at + form.bytes * len(tiles)].view(len(tiles), -1)
+            if bits is Bits.DENSE:
+                numbers = data.view(form.shape.dtype)
+            else:
+                numbers = data[:, form.codes : form.codes + form.steps].flatten().clone().view(torch.bfloat16)
+            if not (math.isfinite(numbers.sum()) or numbers.isfinite().all()):
+                return False
+        return True
 
     def _encode(self, form: TileFormat, x: Tensor, states: list[Tensor]) -> Tensor:
         if form.bits is Bits.DENSE:
@@ -120,18 +142,6 @@ class Packer:
         return result
 
     # reading a piece
-
-    def is_finite(self, index: int, bits: Bits, piece: Tensor) -> bool:
-        """Whether all numbers of a piece are. Unless it is dense, its steps tell."""
-        for form, tiles, at in self._sections(self.buckets[index], bits):
-            data = piece[at : at + form.bytes * len(tiles)].view(len(tiles), -1)
-            if bits is Bits.DENSE:
-                numbers = data.view(form.shape.dtype)
-            else:
-                numbers = data[:, form.codes : form.codes + form.steps].flatten().clone().view(torch.bfloat16)
-            if not (numbers.sum().isfinite() or numbers.isfinite().all()):
-                return False
-        return True
 
     @torch.no_grad()
     def unpack(self, index: int, bits: Bits, piece: Tensor, target: Tensor, adds: bool) -> Tensor:
@@ -240,6 +250,6 @@ def _words(form: TileFormat) -> tuple[int, ...]:
     return form.shape.size, form.bits, form.shape.columns, form.rows, form.columns
 
 
-def _run(calls: Sequence[int]) -> None:
-    if calls and (own := compiler()) is not None:
-        own.run(calls)
+def _run(calls: Sequence[int]) -> bool:
+    """See `Compiler.run`."""
+    return not calls or (own := compiler()) is None or own.run(calls)

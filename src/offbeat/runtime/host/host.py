@@ -39,6 +39,7 @@ from ..io.actor import Actor
 from ..io.system import SYSTEM, System
 from ..protocol.accounts.course import End
 from ..protocol.accounts.note_table import OUTPUT
+from ..protocol.accounts.requests import Lead
 from ..protocol.clocked_server import ClockedServerMachine
 from ..protocol.config import RunConfig
 from ..protocol.coordinator import CoordinatorMachine
@@ -47,7 +48,7 @@ from ..protocol.hosting.needs import MIN_STAGING
 from ..protocol.hosting.sessions import State
 from ..protocol.server import ServerMachine
 from ..protocol.wire.events import Effect, Event, Link, Received, Record, Save, Transmit
-from ..protocol.wire.frames import Frame, Guest, Hello, Model, Push
+from ..protocol.wire.frames import AskHost, Frame, Guest, Hello, Model, Push
 from ..shutdown import SAME_SIGNAL, SIGNAL_SKEW
 from . import snapshot
 from .archive import Archive
@@ -300,6 +301,8 @@ class Host(Actor[ServerMachine | CoordinatorMachine]):
             staging.entrance.open()
         elif isinstance(frame, Model):
             staging.entrance.close(self.config.timeout)
+        if isinstance(frame, AskHost) and isinstance(frame.request, Lead):
+            pages.trim()  # what `Computations.prepare` has got is for whole steps
         if isinstance(frame, Hello):
             staging.limit, staging.spare = max(MIN_STAGING, self.machine.staging_bytes), self.machine.spare_bytes
         has_several = self.config.workers > 1 or self.reception is not None

@@ -544,7 +544,8 @@ class ServerMachine(HostMachine[WorkerSession]):
         self._answer_askers()
         if self.config.shard[1] > 1 and server.waiting:
             self._send_replies(server.unblock({worker: session.stamp for worker, session in self.sessions.items()}))
-        is_collecting = self._collects and self._kept < self.model_form.bytes / 2 and server.method.compressed
+        is_short = self._kept < self.admission.parameters * self.admission.dtype.itemsize / 2
+        is_collecting = self._collects and is_short and server.method.compressed
         if is_large(self.admission.parameters) and not is_collecting:
             waiting, self._kept = [reply for _, reply in server.waiting.values()], 0.0
             states = vectors((server.state, server.own, waiting, replies))

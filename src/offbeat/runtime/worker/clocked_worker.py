@@ -20,7 +20,7 @@ from ...core.loops import Gradient, Loop, flushing_loop, hurried_loop, loop, ret
 from ...core.method import Message
 from ...core.tree import leaves
 from ...errors import Diverged, LinkLost
-from ...kernels.vector import Vector, dense
+from ...kernels import pages
 from ...shared_steps.codecs import Bits
 from ...shared_steps.codings import Coding, Packers
 from ...shared_steps.messages import Mirror, devices_of
@@ -34,7 +34,7 @@ from ..protocol.wire import frames as f
 from ..protocol.wire.frames import Progress
 from .coder import Coder
 from .driver import Driver, Farewell, Terms, raise_refusal
-from .exchange import RemoteServer
+from .exchange import RemoteServer, own_copy
 from .helping import Helping
 from .host_link import HostLink
 from .leading import Leading
@@ -296,6 +296,11 @@ class ClockedWorker(Worker):
             return (engine.version, engine.mirror.vector()) if engine.is_confirmed else None
         return super().held() if engine is None else engine.held()
 
+    def caught_up(self, host: HostLink) -> Tensor | None:
+        if self.engine is None or (held := self.held()) is None:
+            return super().caught_up(host)
+        return self.exchange.caught_up(host, *held)  # the mirror no longer changes
+
     def copy_of(self, version: int | None) -> Tensor | None:
         if isinstance(self.engine, Helping) and version is not None:
             return self.engine.copy_of(version)
@@ -308,10 +313,11 @@ class ClockedWorker(Worker):
 
     def _new_coder(self, x: Tensor) -> tuple[Mirror, Coder]:
         """What an engine needs to begin at the host's model ``x`` [d]. The method's state gives up its vectors."""
-        with self.exclusive():
-            mirror = Mirror(self.packers.moves, x, self.devices)
         self.loop.close()
         self._stand_at(self.method.detached(self.node.state))
+        pages.trim()
+        with self.exclusive():
+            mirror = Mirror(self.packers.moves, x, self.devices)
         return mirror, Coder(self.conduct.system, mirror.devices)
 
     def _drop_engine(self) -> None:
@@ -323,7 +329,7 @@ class ClockedWorker(Worker):
         """End the engine. Returns its mirror [d], in main memory."""
         assert self.engine is not None
         self.held()
-        x = Vector.of(dense(self.engine.mirror.vector()))
+        x = own_copy(self.engine.mirror.vector())
         self._drop_engine()
         return x
 
@@ -346,6 +352,7 @@ class ClockedWorker(Worker):
             self.engine = Leading(self.host, self.packers, mirror, version, coder)
 
         self._after_reply(ask)
+        pages.trim()
 
     def _version_of(self, reply: Message) -> tuple[int, Tensor]:
         held = self.method.held(self.method.following(self.node.state, reply))
@@ -380,7 +387,9 @@ class ClockedWorker(Worker):
         frame = f.Publish(
             self.node.step - count, count, bits, list(audience), leases.carrying(Handback(self.book.take(Stage.VOID)))
         )
-        self.engine.publish(frame, report, self.packers.buckets.tensors(self.x) if weights is None else weights)
+        self.engine.publish(
+            frame, report, self.packers.buckets.tensors(self.x) if weights is None else weights, self.left
+        )
         self._stand_at(self.node.state)
 
     def await_news(self, until: float) -> None:
@@ -420,10 +429,7 @@ class ClockedWorker(Worker):
         report, self.report = self.report, Progress()
         if evaluated or report.warnings:
             self.host.send(Progress(used=evaluated, warnings=report.warnings))
-        if not isinstance(engine := self.engine, Helping):
-            version, x = self.held() or (None, self.x)
-            mirror, coder = self._new_coder(x)
-            engine = self.engine = Helping(self.host, self.packers, mirror, version, coder, self.conduct.system.event())
+        engine = self.engine if isinstance(self.engine, Helping) else self._become_helper()
         while True:
             answer = self._ask_now(AskJob(opening, micro_batches, engine.version))
             self.failures = 0
@@ -435,6 +441,15 @@ class ClockedWorker(Worker):
             answer.bulletin.waits |= is_idle and self.conduct.is_stopped()
             if answer.bulletin.waits or not is_idle:
                 return answer
+
+    def _become_helper(self) -> Helping:
+        version, x = self.held() or (None, self.x)
+        mirror, coder = self._new_coder(x)
+        del x
+        self._stand_at(self.method.moved(self.node.state, mirror.vector(), True))
+        pages.trim()
+        self.engine = Helping(self.host, self.packers, mirror, version, coder, self.conduct.system.event())
+        return self.engine
 
     def _follow(self, engine: Helping, answer: Assignment) -> None:
         """Take the model that comes with an ``answer``. A helper that is released takes whole steps from there."""

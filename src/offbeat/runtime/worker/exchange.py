@@ -95,8 +95,8 @@ class Exchange(Protocol):
         ...
 
     def caught_up(self, host: HostLink, version: int, x: Tensor) -> Tensor | None:
-        """The point [d] of the server at ``host``, in memory of its own, from the changes since ``x`` [d], which is this
-        ``version``: see `ServerMethod.held`. The worker may have left. None: this exchange has no differences.
+        """The point [d] of the server at ``host``, from the changes since ``x`` [d], which is this ``version``: see
+        `ServerMethod.held`. It may refer to ``x``. The worker may have left. None: this exchange has no differences.
 
         Raises `LinkLost` and `Corrupt`.
         """
@@ -411,7 +411,7 @@ class RemoteServer(Exchange):
         shares, held, self.held = [], self.held, None
         with self._translated_errors():
             if held is not None:
-                return self.caught_up(self.servers[0].host, *held)
+                return own_copy(self.caught_up(self.servers[0].host, *held))
             for server in self.servers:
                 server.host.send(f.AskModel())
                 payload = server.host.receive(f.Model, "the model", server.model.bytes)[1]
@@ -426,7 +426,7 @@ class RemoteServer(Exchange):
         reply = self._completed(host, form.unpack(payload, self.model.state_device), x)
         held = self.method.held(self.method.init(reply))
         assert held is not None
-        return Vector.of(dense(held[1])) if isinstance(held[1], Vector) else held[1].clone()
+        return held[1]
 
     def offer_initial(self, x: Tensor) -> Message | None:
         server = self.servers[0]
@@ -489,6 +489,11 @@ class RemoteServer(Exchange):
         if self._incoming is not None:
             self._incoming.close()
         self.servers, self._incoming, self._has_handed_in = [], None, False
+
+
+def own_copy(x: Tensor) -> Tensor:
+    """``x`` [d] in memory of its own."""
+    return Vector.of(dense(x)) if isinstance(x, Vector) else x.clone()
 
 
 def _evaluated(unpack: Callable[[Message], Message], reply: Message) -> Message:

@@ -73,6 +73,7 @@ class Helping:
     def close(self) -> None:
         self._host.pieces = None
         self._coder.close()
+        self._remainder = Remainder(self._packers.gradients, self.mirror.devices)
         if self._state is not None:
             self._state.is_void = True
 

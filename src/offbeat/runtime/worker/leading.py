@@ -43,11 +43,13 @@ class Leading:
     def close(self) -> None:
         self._host.pieces = None
         self._coder.close()
+        self._sum = GradientSum(self._packers.gradients, self.mirror.devices)
 
     # moves
 
-    def publish(self, frame: f.Publish, report: f.Progress, weights: Tensors) -> None:
-        """Send the move to these ``weights``, each piece as soon as it is made."""
+    def publish(self, frame: f.Publish, report: f.Progress, weights: Tensors, is_last: bool) -> None:
+        """Send the move to these ``weights``, each piece as soon as it is made. If it ``is_last``, there is no hurry, and
+        each waits for the one before, since together they would be a further copy of the model."""
         host, packer = self._host, self._packers.moves
         self.version, self.bits, self.is_edited = self.version + 1, frame.bits, False
         self.is_confirmed = False
@@ -55,9 +57,10 @@ class Leading:
             host.send(report)
             host.send(frame)
         for index in range(len(packer.buckets)):
-            piece = self.mirror.publish(index, frame.bits, weights)
-            is_finite = packer.is_finite(index, *piece)
-            host.send(f.MovePiece(self.version, index, frame.bits, host.network.now(), is_finite), piece.data)
+            data, _, is_finite = self.mirror.publish(index, frame.bits, weights)
+            host.send(f.MovePiece(self.version, index, frame.bits, host.network.now(), is_finite), data)
+            if is_last:
+                host.flush()
         self.published_at = host.network.now()
 
     def has_published(self, weights: Tensors) -> bool:

@@ -18,7 +18,7 @@ from ...errors import LinkLost, UpdateRefused
 from ..protocol.accounts.requests import A, Grant, Handback, HostRequest, LeaseRequest, NoteText, WriteNote
 from ..protocol.wire.frames import Progress
 from .driver import NO_REMARKS, PLAIN, Conduct, Driver, Farewell, Remarks, T, Terms
-from .exchange import Exchange
+from .exchange import Exchange, own_copy
 from .host_link import HostLink
 from .lease_book import Stage
 from .standalone import StandaloneServer
@@ -232,7 +232,8 @@ class Worker(Driver):
 
     def caught_up(self, host: HostLink) -> Tensor | None:
         held = self.held()
-        return None if held is None else self.exchange.caught_up(host, *held)
+        x = None if held is None else self.exchange.caught_up(host, *held)
+        return None if x is None else own_copy(x)
 
     def _leave(self, farewell: Farewell) -> None:
         """Leave cleanly. If the connection is lost before the server knows that this worker is done, join again

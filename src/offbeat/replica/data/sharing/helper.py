@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from functools import partial
 from typing import NamedTuple
 
 from ....runtime.protocol.accounts.jobs import HelperJob
@@ -56,10 +57,7 @@ class HelperPart(Rehearsal):
         self._began = self._waited = 0.0  # of the present micro-batch, and `Arrivals.waited` then
         self._is_sound = True
         self._is_closed = False
-
-        def start() -> None:
-            engine.begin(job, [weight.detach() for weight in sync.flat.tensors])
-
+        start = partial(engine.begin, job, sync.flat.tensors)
         self._arrivals.begin(start, engine.await_weights, may_overlap=not sync.flat.keeps_gradients)
 
     def _next(self) -> int | None:
