@@ -1,7 +1,8 @@
 """`Replica.share_steps`: roles, codecs and mistakes. `tests.system.home.shared` has the failures."""
 
 from collections import Counter
-from contextlib import nullcontext
+from contextlib import nullcontext, suppress
+from functools import partial
 
 import pytest
 import torch
@@ -12,6 +13,8 @@ from offbeat.model.block_parameters import parameters_of
 from offbeat.runtime.protocol.config import RunConfig
 from offbeat.runtime.protocol.hosting import sharing
 from offbeat.runtime.rendezvous import Rendezvous
+from offbeat.shared_steps.buckets import Buckets
+from offbeat.shared_steps.pieces import scatter
 from offbeat.watch.status import RunStatus
 from tests.support.virtual_runs import compute
 from tests.system.disaster.schedule import small_blocks
@@ -65,6 +68,8 @@ class Team:
     [
         (32, torch.float32, True, 1e-6),
         (32, torch.bfloat16, False, 0.01),
+        (16, torch.float32, False, 1e-4),
+        (8, torch.float32, True, 0.004),
         (5, torch.float32, False, 0.04),
         (2, torch.float32, True, 0.04),
         (2, torch.bfloat16, False, 0.04),
@@ -83,22 +88,90 @@ def test_each_coding_ends_near_the_lone_weights(clock, bits, dtype, in_blocks, e
     assert sent < 26 * (820 * bits / 8 + 200) + 2 * 820 * 4
 
 
-@pytest.mark.parametrize(
-    ("options", "guest", "words"),
-    [
-        ({"wish": "never"}, {}, "since --share-steps never"),
-        ({"latency": 1.5}, {}, "since an exchange takes"),
-        ({}, {"accumulate": 2}, "does not divide a step into the same 4"),
-        ({}, {"shares": False}, "does not divide a step into the same 4"),
-    ],
-)
-def test_a_run_says_why_it_takes_whole_steps(clock, options, guest, words):
-    team, data = Team(clock, **options), DATA.repeat(2, 1, 1)
-    clock.together(lambda: team.train(0, data=data), lambda: team.train(1, **guest, data=data))
-    assert team.has_said(words)
+def test_a_user_can_ask_for_whole_steps(clock):
+    team = Team(clock, wish="never")
+    clock.map(team.train, range(2))
+    assert team.has_said("since --share-steps never")
     assert team.steps[1] > 0
-    assert not team.has_said("shared ones need")
-    assert team.steps[0] + team.steps[1] == team.run.machine.leases.used == 48
+    assert team.steps[0] + team.steps[1] == 24
+
+
+@pytest.mark.parametrize("in_blocks", [False, True])
+def test_a_long_run_takes_whole_steps_while_its_link_is_bad(clock, in_blocks):
+    with small_blocks(128) if in_blocks else nullcontext():
+        team = Team(clock, latency=1.5)
+        scripts = [clock.start(partial(team.train, data=DATA.repeat(9, 1, 1)), worker) for worker in range(2)]
+        clock.wait_until(lambda: team.steps.get(1, 0) >= 3, "steps of the guest", seconds=1200)
+        assert team.has_said("take whole steps and add their updates, since a job and its answer take")
+        clock.world.random_delay = lambda: 0.0002
+        main, guest = (script.result() for script in scripts)
+    assert team.has_said("share their steps again")
+    assert torch.equal(main, guest)
+    assert team.steps[0] + team.steps[1] == team.run.machine.leases.used == 216
+    assert team.steps[1] < 50
+
+
+def test_a_short_run_keeps_the_lone_model_on_a_bad_link(clock):
+    team = Team(clock, latency=3.0)
+    main, _ = clock.map(team.train, range(2))
+    torch.testing.assert_close(main, team.train(None))
+    assert team.has_said("takes its steps alone")
+    assert team.computed[1] < 10
+
+
+@pytest.mark.parametrize("misfit", [{"accumulate": 2}, {"accumulate": 1}, {"shares": False}])
+def test_a_guest_that_does_not_fit_stands_by_while_the_others_share(clock, misfit):
+    team = Team(clock)
+    others = [clock.start(team.train, worker) for worker in (0, 2)]
+    clock.sleep(5)
+    guests, main = [team.train(1, **misfit), others[1].result()], others[0].result()
+    assert team.has_said("does not divide a step into the same 4")
+    assert team.steps == {0: 24}
+    assert team.computed[2] > 40
+    assert all(torch.equal(main, guest) for guest in guests)
+    if "accumulate" in misfit:  # another script shows only at its first step, whose minibatch is then trained later
+        torch.testing.assert_close(main, team.train(None))
+
+
+def test_a_slow_loader_is_named_and_the_helper_keeps_up(clock):
+    class Slow(torch.utils.data.TensorDataset):
+        def __getitem__(self, index):
+            clock.sleep(1.0)
+            return self.tensors[0][index]
+
+    team = Team(clock)
+    main, _ = clock.map(lambda worker: team.train(worker, data=Slow(DATA)), range(2))
+    assert team.has_said("add loader processes")
+    assert team.computed[1] > 36
+    torch.testing.assert_close(main, team.train(None))
+
+
+@pytest.mark.parametrize("fails_in", ["forward", "backward"])
+def test_a_micro_batch_that_a_helper_skips_is_computed_elsewhere(clock, fails_in):
+    def fail(*_):
+        raise torch.OutOfMemoryError
+
+    def train(worker):
+        replica = team.replica(worker)
+        replica.share_steps()
+        model = replica.model
+        for micro_batches in replica.shard(DATA, epoch=0, accumulate=4):
+            for x in micro_batches:
+                compute(replica, 1.0)
+                is_too_large = worker == 1 and x[0, 0] > 0.5
+                with suppress(torch.OutOfMemoryError):
+                    hidden = x @ model.weight.T if fails_in == "backward" or not is_too_large else fail()
+                    if is_too_large:
+                        hidden.register_hook(fail)  # after the bias has its gradient
+                    ((hidden + model.bias).square().mean() / 4).backward()
+            replica.step()
+        replica.finish()
+        return model.weight.detach()
+
+    team = Team(clock)
+    main, _ = clock.map(train, range(2))
+    torch.testing.assert_close(main, train(None))
+    assert RunStatus(team.run.server.status()).shares[1] > 0.1
 
 
 @pytest.mark.parametrize("script", [{"accumulate": 1}, {"shares": False}])
@@ -106,6 +179,7 @@ def test_a_run_without_micro_batches_to_share_says_so(clock, script):
     team = Team(clock)
     clock.map(lambda worker: team.train(worker, **script, data=DATA.repeat(2, 1, 1)), range(2))
     assert team.has_said("They take whole steps, because shared ones need gradient accumulation")
+    assert team.has_said("turn the batch of 4 into 1 x 4") == ("accumulate" in script)
 
 
 @pytest.mark.parametrize("change", [0.0, 1.0])
@@ -183,7 +257,8 @@ def test_mistakes_that_would_give_a_wrong_gradient_are_errors(clock):
 def test_an_added_gradient_keeps_the_layouts_and_the_absence_of_others():
     model = nn.ParameterList([torch.zeros(2, 2), torch.zeros(2, 2).t(), torch.zeros(1), torch.zeros(1)])
     model[0].grad, model[1].grad = torch.eye(2).to_sparse(1), torch.ones(2, 2).t()
-    parameters_of(model, borrows=True).add_gradient(torch.arange(10.0), absent={3})
+    with parameters_of(model, borrows=True).adding_gradients(absent={3}) as gradients:
+        scatter(Buckets([p.shape for p in model], [torch.float32] * 4)[0], torch.arange(10.0), gradients, adds=True)
     assert model[0].grad.is_sparse
     assert [p.grad.to_dense().flatten().tolist() for p in model[:3]] == [[1, 1, 2, 4], [5, 6, 7, 8], [8]]
     assert model[3].grad is None

@@ -1,29 +1,33 @@
 """The plan of a shared step, and the main worker's decisions during it."""
 
+import itertools
 import math
 from random import Random
 
 import pytest
 import torch
 
-from offbeat.shared_steps.codings import codings
+from offbeat.shared_steps.buckets import Buckets
+from offbeat.shared_steps.codings import Packers
 from offbeat.shared_steps.dealer import Add, Compute, Deal, Dealer, Wait
-from offbeat.shared_steps.plan import WorkerSpeed, split
-from offbeat.shared_steps.times import Timing
+from offbeat.shared_steps.plan import WorkerSpeed, split, timed
+from offbeat.shared_steps.times import ComputeTimes, Timing, Transit, TransitMeter
 
 EIGHT = dict.fromkeys(range(8), 1.0)
+STREAMING = {"forward": 1 / 3, "backward": 2 / 3, "pieces": 32}
 
 
 @pytest.mark.parametrize(
     ("helpers", "counts"),
     [
         ([WorkerSpeed(1)], [4, 4]),
-        ([WorkerSpeed(2, 0.1)], [6, 2]),
-        ([WorkerSpeed(1, wire=2)], [5, 3]),
+        ([WorkerSpeed(2, delay=0.1)], [6, 2]),
+        ([WorkerSpeed(1, down=0.5, up=1.5)], [5, 3]),
+        ([WorkerSpeed(1, down=0.5, up=1.2, **STREAMING)], [4, 4]),
         ([WorkerSpeed(9)], [8]),
         ([WorkerSpeed(0.01)], [1, 7]),
         ([WorkerSpeed(1)] * 20, [1] * 8),
-        ([WorkerSpeed(1, wire=3)] * 3, [6, 2]),
+        ([WorkerSpeed(1, up=3)] * 3, [6, 2]),
     ],
 )
 def test_shares_follow_speeds_and_links(helpers, counts):
@@ -32,24 +36,94 @@ def test_shares_follow_speeds_and_links(helpers, counts):
 
 
 def test_shares_follow_the_lengths_of_texts():
-    assert split(dict(enumerate([1, 1, 3, 1])), {0: WorkerSpeed(1), 1: WorkerSpeed(1)}) == ({0: [0, 1, 3], 1: [2]}, 3)
+    found = split(dict(enumerate([1, 1, 3, 1])), {0: WorkerSpeed(1), 1: WorkerSpeed(1, delay=0.1)})
+    assert found == ({0: [2], 1: [0, 1, 3]}, 3.1)
+    streaming = WorkerSpeed(1, down=0.2, up=0.5, **STREAMING)
+    assert split(dict(enumerate([2, 3, 7, 1])), {0: WorkerSpeed(1), 1: streaming}).shares[1] == [0, 3, 1]
+
+
+def test_a_split_is_nearly_the_best_of_all():
+    rng, ratios = Random(0), []
+    for _ in range(40):
+        sizes = {index: rng.uniform(50, 1000) for index in range(4)}
+        link = rng.uniform(0, 300)
+        speeds = {w: WorkerSpeed(rng.choice([1, 1, 2.5]), 250, 10, link / 3, link, **STREAMING) for w in (1, 2)}
+        speeds[0] = WorkerSpeed(1, 250)
+        everyone = (owners for owners in itertools.product(range(3), repeat=4) if 0 in owners)
+        shares = ({w: [k for k in sizes if owners[k] == w] for w in speeds} for owners in everyone)
+        ratios.append(split(sizes, speeds).seconds / min(timed(each, sizes, speeds).seconds for each in shares))
+    assert sum(ratios) / len(ratios) < 1.01
+
+
+def test_a_floor_is_learnt_and_small_micro_batches_do_not_make_a_helper_seem_fast_or_slow():
+    main, helper = ComputeTimes(), ComputeTimes()
+    for size in 900, 700, 1200, 800, 1000, 600:
+        main.add(size, size / 1000)
+    helper.add(80, 0.25)
+    assert helper.speed(main.speed(WorkerSpeed(1.0))).computing(1000) == pytest.approx(1.0)
+    for size in 100, 900, 50, 700, 120, 800:
+        helper.add(size, max(0.25, size / 400))
+    assert helper.speed(main.speed(WorkerSpeed(1.0)))[:2] == pytest.approx((1 / 400, 0.25))
+
+
+@pytest.mark.parametrize("pause", [0.0, 0.05, 1.0])
+def test_a_link_is_timed_whatever_the_clocks_and_the_pauses_of_its_sender(pause):
+    meter, free = TransitMeter(), 0.0
+    for k in range(10):
+        free = max(free, k * pause) + 0.1
+        meter.add(k * pause + 500, free + 0.03, 0.1, 1000)
+    assert meter.take() == pytest.approx(Transit(10_000, 1.0, free - 9 * pause))
 
 
 def with_helpers(count):
-    dealer = Dealer(codings(1000, torch.float32), is_forced=False)
+    dealer = Dealer(Packers.of(Buckets([(1000,)], [torch.float32])).codings(), is_forced=False)
     for worker in range(1, count + 1):
         dealer.join(worker, is_near=False)
     return dealer
 
 
-def test_a_silent_helper_costs_one_wait_as_long_as_its_share():
+def test_a_silent_helper_costs_one_wait_as_long_as_its_share_and_gets_no_moves():
     dealer, now = with_helpers(1), 0.0
     for _ in range(3):
-        dealer.begin([1.0] * 8)
+        dealer.begin([1.0] * 8, now)
         while (action := dealer.next(now)) is not None:
             now = action.until if isinstance(action, Wait) else now + isinstance(action, Compute)
+        dealer.end(now)
+        assert not dealer.audience()
     assert now == 3 * 8 + 4
-    assert dealer.verdict() is None
+    assert dealer.verdict(now, 1000) is None
+
+
+def test_a_complete_gradient_counts_although_its_helper_has_left():
+    dealer = with_helpers(1)
+    dealer.begin([1.0] * 2, 0.0)
+    (index,) = dealer.next(0.0).jobs[1]
+    assert isinstance(dealer.next(0.0), Compute)
+    assert dealer.report(1, 1, Timing({index: 1.0}), 1.0)
+    dealer.leave(1)
+    assert dealer.next(2.0) == Add(1)
+    assert dealer.accepts(1, 1.0, lambda: 1.0)
+    assert dealer.next(2.0) is None
+
+
+@pytest.mark.parametrize(("coding", "stops"), [(0.5, False), (3.0, True)])
+def test_a_run_that_is_slower_than_its_main_worker_alone_stops_dealing(coding, stops):
+    dealer, now, dealt = with_helpers(1), 0.0, 0
+    for _ in range(100):
+        dealer.begin([1.0] * 4, now)
+        while (action := dealer.next(now)) is not None:
+            match action:
+                case Deal(jobs):
+                    dealt += 1
+                    dealer.report(1, dealer.step, Timing(dict.fromkeys(jobs[1], 1.0)), now + len(jobs[1]))
+                case Add():
+                    assert dealer.accepts(1, 1.0, lambda: 1.0)
+                case Compute():
+                    now += 1
+        dealer.end(now)
+        if audience := dealer.audience():
+            dealer.note_move(audience, now, now := now + coding)
+    assert dealt < 35 if stops else dealt == 100
 
 
 @pytest.mark.parametrize("seed", range(10))
@@ -57,7 +131,7 @@ def test_each_micro_batch_counts_once_whatever_the_helpers_do(seed):
     rng, dealer, now, jobs, added = Random(seed), with_helpers(3), 0.0, {}, 0
     for _ in range(100):
         counted, arrived, count = [], {}, rng.randint(1, 9)
-        dealer.begin([rng.uniform(1, 3) for _ in range(count)])
+        dealer.begin([rng.uniform(1, 3) for _ in range(count)], now)
         while (action := dealer.next(now)) is not None:
             now += rng.random()
             match action:
@@ -67,7 +141,7 @@ def test_each_micro_batch_counts_once_whatever_the_helpers_do(seed):
                     assert not new.keys() & jobs.keys()
                     jobs |= {worker: (dealer.step, indices) for worker, indices in new.items()}
                 case Add(worker):
-                    if dealer.accepts(worker, length := rng.choice([1.0, 1.0, 1.0, 1e9, math.nan]), 1.0):
+                    if dealer.accepts(worker, length := rng.choice([1.0, 1.0, 1.0, 1e9, math.nan]), lambda: 1.0):
                         assert length == 1
                         counted += arrived[worker]
                         added += 1
@@ -77,8 +151,10 @@ def test_each_micro_batch_counts_once_whatever_the_helpers_do(seed):
                 dealer.leave(worker) if chance < 0.03 else dealer.join(worker, is_near=False)
             elif worker in jobs:
                 step, indices = jobs.pop(worker)
-                if dealer.report(worker, step, Timing(now, 0.1, 0.0) if chance < 0.9 else None):
+                done = [index for index in indices if rng.random() < 0.9]
+                if dealer.report(worker, step, Timing(dict.fromkeys(done, 0.1)) if chance < 0.9 else None, now):
                     assert step == dealer.step
-                    arrived[worker] = indices
+                    arrived[worker] = done
+        dealer.end(now)
         assert sorted(counted) == list(range(count))
     assert added > 10

@@ -6,13 +6,17 @@ import torch
 import offbeat as ob
 from offbeat.cli.predict import _with_shared_steps
 from offbeat.predict.fit import fit
+from offbeat.shared_steps import buckets
 
 SMALL = ob.Accumulated(ob.tasks.Quadratic(), 8, clip=1.0)
 METHOD = ob.Automatic(ob.SGD(0.05, momentum=0.9))
 
 
 class Wide:
-    """A bowl whose dense messages are not short."""
+    """A bowl whose dense messages are not short, and have several pieces."""
+
+    def __init__(self):
+        self.shapes = {f"layer{k}": (50, 100) for k in range(14)}
 
     def x0(self):
         return torch.linspace(1, 200, 70_000).sin()
@@ -22,6 +26,11 @@ class Wide:
 
     def evaluate(self, x):
         return {"loss": float(x.square().mean())}
+
+
+@pytest.fixture(autouse=True)
+def small_buckets(monkeypatch):
+    monkeypatch.setattr(buckets, "SMALLEST", 5000)
 
 
 def on_link(steps, gradients=12, **options):
@@ -49,16 +58,25 @@ def test_the_weights_are_those_of_one_machine(trouble):
 
 
 @pytest.mark.parametrize(
-    ("link", "words"),
-    [(0.002, "dense messages"), (0.05, "4-bit messages"), (0.5, "ternary moves"), (7, "take whole steps")],
+    ("link", "words"), [(0.002, "dense messages"), (0.06, "16-bit"), (0.12, "8-bit"), (0.5, "ternary moves")]
 )
-def test_the_link_decides_the_codecs_and_the_way(link, words):
+def test_the_link_decides_the_coding(link, words):
     run = on_link(link)
     assert words in run.trace.notices[0].text
-    assert (1 in run.trace.column("worker")) == (link == 7)
-    if link < 7:
-        assert run.figures["loss"] == pytest.approx(0.5 * 0.95**24, rel=0.02)
-        assert run.summary()["relative_work"] == pytest.approx(12 / run.seconds, rel=0.03)
+    assert 1 not in run.trace.column("worker")
+    assert run.figures["loss"] == pytest.approx(0.5 * 0.95**24, rel=0.02)
+    assert run.summary()["relative_work"] == pytest.approx(12 / run.seconds, rel=0.03)
+
+
+@pytest.mark.parametrize("steps", [60, 200])
+def test_only_a_long_run_on_a_bad_link_takes_whole_steps(steps):
+    run = on_link(7, gradients=steps)
+    assert (
+        (1 in run.trace.column("worker"))
+        == any("take whole steps" in n.text for n in run.trace.notices)
+        == (steps > 100)
+    )
+    assert run.seconds < 1.05 * steps
 
 
 def test_a_user_can_force_either_way():
@@ -72,10 +90,14 @@ def test_a_user_can_force_either_way():
         ob.simulate(ob.ASGD(), SMALL, gradients=8, share_steps="always")
 
 
-def test_the_others_take_whole_steps_when_worker_0_is_gone():
-    run = ob.simulate(METHOD, SMALL, ob.Cluster(3, events=(ob.Crash(0, 3.0),)), gradients=40)
-    assert len(run.trace) == 40
-    assert set(run.trace.column("worker")[-10:].tolist()) == {1, 2}
+@pytest.mark.parametrize("returns", [False, True])
+def test_the_others_take_whole_steps_while_worker_0_is_gone(returns):
+    events = ob.Crash(0, 3.0), *[ob.Join(0, 8.0)] * returns
+    run = ob.simulate(METHOD, SMALL, ob.Cluster(3, events=events), gradients=80)
+    workers = run.trace.column("worker").tolist()
+    assert len(workers) == 80
+    assert {1, 2} < set(workers)
+    assert set(workers[-10:]) == ({0} if returns else {1, 2})
 
 
 def test_advise_repeats_the_speed_up_of_a_record_with_shared_steps():

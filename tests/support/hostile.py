@@ -18,10 +18,11 @@ from offbeat.runtime.protocol.wire import frames as f
 from offbeat.runtime.protocol.wire.events import Closed, DeadlinePassed, Opened, Received
 from offbeat.runtime.protocol.wire.frames import Corrupt
 from offbeat.runtime.protocol.wire.framing import NOTHING, Decoder, PayloadPlace
+from offbeat.shared_steps.codecs import Bits
+from offbeat.shared_steps.times import Timing, Transit
 from tests.support.host_machine import HostHarness, decode_frames, frame_bytes
 
 TEXTS = ["", "7", "DanaZero()", "__import__('os').mkdir('mine')", "(" * 50, "\0", "ü" * 9, "x" * 3000, "127.0.0.1:1"]
-
 
 PEER = f.PeerInfo(1, 1, "10.0.0.1:1", 0, "in")
 EXAMPLES = (
@@ -36,7 +37,9 @@ EXAMPLES = (
     f.AskRelay(0, "it", 1, 1), f.Call(1, 1), f.TakeCall(0, "it", 1, 1), f.Relayed(),
     f.Guest("pc", 1, Program("1.0", "train.py", "digest", options_of(["--lr", "1"]))), f.News("pc", 1, 30.0, "{}"), f.AskResult(0),
     f.ResultPart(b"part"), f.SetValues(True), f.Outline(b"entries", 1),
-    f.HelperJoined(1, False), f.HelperLeft(1), f.Jobs({}, False), f.JobDone(1, True, 0.1), f.JobDropped(1, 1),
+    f.HelperJoined(1, False), f.HelperLeft(1), f.Jobs({}), f.JobDone(1, Timing({0: 0.1})), f.JobDropped(1, 1),
+    f.Publish(0, 1, Bits.FOUR, [1]), f.MovePiece(1, 0, Bits.FOUR, 1.0), f.PieceTaken(), f.GradientPiece(1, 0, Bits.FOUR, 1.0),
+    f.WholeSteps(1, 0.5, Transit()),
 )  # fmt: skip
 """One valid frame of each kind."""
 assert [type(frame) for frame in EXAMPLES] == list(f.KINDS)

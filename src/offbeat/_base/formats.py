@@ -18,7 +18,7 @@ COMPARISON = "offbeat comparison 1"
 SNAPSHOT = "offbeat snapshot 7"
 WORKER = "offbeat worker 1"
 """The files in which a worker keeps its optimizer's state and its moving average."""
-PROTOCOL = "offbeat protocol 8"
+PROTOCOL = "offbeat protocol 9"
 
 
 class OtherVersion(ValueError):

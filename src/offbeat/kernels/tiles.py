@@ -213,11 +213,11 @@ def pack_gradient(pointers: Any, numbers: Any) -> int:
     data = carray(pointers[2], at + row_codes + column_codes, np.uint8)
     new, old = F(0), F(0)
     for i in range(size):
-        new += abs(gradient[i])
-        old += abs(rest[i])
+        new += gradient[i] * gradient[i]
+        old += rest[i] * rest[i]
         rest[i] += gradient[i]
     if not old <= new:  # also if either is not finite
-        kept = new / old
+        kept = np.sqrt(new / old)
         for i in range(size):
             rest[i] = gradient[i] + (kept * (rest[i] - gradient[i]) if kept > 0 else F(0))
     rows, columns = np.empty(size // width, F), np.zeros(width if row_codes or column_codes else 0, F)

@@ -17,7 +17,7 @@ from ..core.problem import Problem
 from ..core.rates import local_rule, rate_of
 from ..errors import Failure
 from ..names import read
-from ..shared_steps.buckets import Buckets
+from ..shared_steps.buckets import BUCKETS, Buckets
 from ..shared_steps.choice import Prospect
 from ..shared_steps.codings import Packers
 from ..shared_steps.plan import BACKWARD, FORWARD, WorkerSpeed
@@ -92,7 +92,8 @@ def estimated_throughput(fit: Fit, workers: int, preset: Preset = None) -> float
 def estimated_sharing(fit: Fit, micro_batches: int, workers: int, preset: Preset = None) -> tuple[float, bool]:
     """The speed-up of shared steps of ``micro_batches`` parts, and whether the automatic mode would choose them."""
     network = machines_like(fit, workers, preset).network
-    coding = Packers.of(Buckets([(fit.parameters,)], [torch.float32])).codings()[-1]
+    shapes = [(math.ceil(fit.parameters / BUCKETS),)] * BUCKETS  # a record does not have the real ones
+    coding = Packers.of(Buckets(shapes, [torch.float32] * BUCKETS)).codings()[-1]
     down, up = (size / network.bandwidth for size in (coding.move_bytes, coding.gradient_bytes))
     pace = fit.alone / micro_batches
     helper = WorkerSpeed(pace, 0.0, 2 * network.latency, down, up, FORWARD, BACKWARD, coding.pieces)

@@ -75,9 +75,12 @@ class Mirror:
         self.packer.unpack(index, *piece, self._parts[index], adds=piece.bits is not Bits.DENSE)
 
     def write(self, index: int, weights: Tensors) -> None:
-        """Copy a bucket into a helper's ``weights``."""
+        """Copy a bucket into a helper's ``weights``. Their versions stay, so a pass that is under way cannot fail."""
+        bucket, targets = self.packer.buckets[index], list(weights)
         with torch._C.DisableTorchFunctionSubclass():  # by which the script waits for them
-            scatter(self.packer.buckets[index], self._parts[index], weights)
+            for k in bucket.tensors:
+                targets[k] = None if (weight := weights[k]) is None else weight.data
+        scatter(bucket, self._parts[index], targets)
 
 
 class Remainder:

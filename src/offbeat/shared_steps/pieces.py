@@ -69,7 +69,7 @@ class Packer:
 
         The state of a move is the mirror: the piece has the difference from it, and is then added to it. That of a
         gradient is its remainder: what rounding has dropped from the last one, which this piece makes up for. A
-        remainder that is larger than its gradient is shrunk to that size, because it comes from a spike that the main
+        remainder that is longer than its gradient is shrunk to that length, because it comes from a spike that the main
         worker has clipped. A dense gradient has no state.
         """
         bucket, piece = self.buckets[index], pages.empty(self.bytes(bits, index), torch.uint8)
@@ -116,7 +116,7 @@ class Packer:
             data = encode_tiles(form, x.sub_(old))
             torch._foreach_add_(states, decode_tiles(form, data).to(x.dtype).unbind())
             return data
-        kept = (x.abs().sum(1) / old.abs().sum(1)).clamp_(max=1).nan_to_num_()
+        kept = (x.norm(dim=1) / old.norm(dim=1)).clamp_(max=1).nan_to_num_()
         data = encode_tiles(form, x.addcmul_(old.nan_to_num_(0, 0, 0), kept[:, None]))
         torch._foreach_copy_(states, x.sub_(decode_tiles(form, data)).unbind())
         return data

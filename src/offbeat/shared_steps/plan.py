@@ -7,8 +7,8 @@ from typing import NamedTuple
 
 MAIN = 0
 """The number of the worker that takes the steps."""
-SEARCHED = 12
-"""The most micro-batches for which a split is improved by trying changes. With more, the first one is nearly the best."""
+SEARCHED, STARTS = 12, 2
+"""Up to `SEARCHED` micro-batches, the best `STARTS` splits are improved by trying changes. With more, there is little to gain."""
 FORWARD, BACKWARD = 1 / 3, 2 / 3
 """The usual shares of a micro-batch's two passes."""
 Shares = dict[int, list[int]]
@@ -62,7 +62,8 @@ def split(sizes: Mapping[int, float], speeds: Mapping[int, WorkerSpeed]) -> Spli
     best = sorted((timed(shares, sizes, speeds) for shares in firsts), key=lambda each: each.seconds)
     if len(sizes) > SEARCHED:
         return best[0]
-    return min((_improved(each.shares, sizes, speeds) for each in best[:2]), key=_rank)
+    idle: Shares = {worker: [] for worker in helpers[: len(sizes) - 1]}
+    return min((_improved(idle | each.shares, sizes, speeds) for each in best[:STARTS]), key=_rank)
 
 
 def timed(shares: Shares, sizes: Mapping[int, float], speeds: Mapping[int, WorkerSpeed]) -> Split:
@@ -117,7 +118,10 @@ def _improved(shares: Shares, sizes: Mapping[int, float], speeds: Mapping[int, W
 
 
 def _changes(shares: Shares, last: int, sizes: Mapping[int, float]) -> Iterator[Shares]:
-    """The shares after the worker ``last`` has given a micro-batch away, or has swapped it for another."""
+    """The shares after the worker ``last`` has swapped its share, or has given a micro-batch away or swapped that."""
+    for other in sorted(shares.keys() - {last}):
+        if shares[other]:
+            yield shares | {last: _ordered(last, shares[other], sizes), other: _ordered(other, shares[last], sizes)}
     for given in shares[last]:
         kept = [index for index in shares[last] if index != given]
         for other in sorted(shares.keys() - {last}):

@@ -18,6 +18,8 @@ from offbeat.runtime.protocol.hosting.sessions import DUE, State
 from offbeat.runtime.protocol.wire import frames as f
 from offbeat.runtime.protocol.wire.events import Closed, Received
 from offbeat.runtime.protocol.wire.form import Form
+from offbeat.shared_steps.codecs import Bits
+from offbeat.shared_steps.times import Timing
 from tests.support.peer_machines import NOTHING, TIMEOUT, X0, End, Peer, World
 
 pytestmark = pytest.mark.quick
@@ -225,7 +227,8 @@ FRAMES = [
     f.Hello("a process", 2, 1), f.StateTensor(0), f.Model(), f.AskModel(), f.Progress(), f.Push(0, 1), f.AskHost(LeaseRequest()),
     f.AskBuffers(0, "first", []), f.Leaving(True), f.Enter(0), f.DonorLost(0, 0), f.BeginRound(0), f.AskAverage(0, 0, []), f.StepsEnded(0), f.Averaged(0, 0), f.Heartbeat(), f.Refused("lost"),
     f.SetValues(True), f.StateTaken(), f.OfferState(1), f.AskSums(), f.Sums([]), f.AwaitEnd(0, "now"), f.AskRelay(2, "a process", 0, 0), f.TakeCall(2, "a process", 0, 0),
-    f.Jobs({}, False), f.JobDone(1, True, 0.1),
+    f.Jobs({}), f.JobDone(1, Timing({})), f.Publish(0, 1, Bits.FOUR, []), f.MovePiece(1, 0, Bits.FOUR, 0.0), f.PieceTaken(),
+    f.GradientPiece(1, 0, Bits.FOUR, 0.0),
 ]  # fmt: skip
 """One frame of each kind that a worker may send in some state."""
 STATES = [State.ENTERING, State.FOUNDING, State.STARTING, State.TRAINING, State.AVERAGING, State.DONE]

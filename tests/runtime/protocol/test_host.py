@@ -10,8 +10,8 @@ import torch
 import offbeat as ob
 from offbeat.runtime.protocol.accounts.minibatches import COUNTED, Lease, Opening
 from offbeat.runtime.protocol.accounts.requests import LeaseRequest
-from offbeat.runtime.protocol.server import ServerMachine
 from offbeat.runtime.protocol.clocked_server import ClockedServerMachine
+from offbeat.runtime.protocol.server import ServerMachine
 from offbeat.runtime.protocol.wire import frames as f
 from offbeat.runtime.protocol.wire.framing import DTYPES
 from offbeat.trace import Notice, Operations

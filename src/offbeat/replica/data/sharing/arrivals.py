@@ -21,20 +21,8 @@ import torch
 from torch import Tensor, nn
 from torch.utils._pytree import tree_leaves
 
-_ATTRIBUTES = (
-    "shape",
-    "dtype",
-    "device",
-    "layout",
-    "ndim",
-    "requires_grad",
-    "grad",
-    "is_cuda",
-    "is_cpu",
-    "is_meta",
-    "_version",
-)
-_METHODS = "size", "dim", "numel", "element_size", "is_floating_point", "__len__"
+_ATTRIBUTES = "shape", "dtype", "device", "layout", "ndim", "requires_grad", "grad", "is_cuda", "is_cpu", "_version"
+_METHODS = "size", "dim", "numel", "element_size", "is_floating_point", "__len__", "register_post_accumulate_grad_hook"
 WITHOUT_NUMBERS = {getattr(Tensor, name) for name in _METHODS} | {
     getattr(getattr(Tensor, name), access) for name in _ATTRIBUTES for access in ("__get__", "__set__")
 }
@@ -56,7 +44,7 @@ class AwaitedWeight(nn.Parameter):
         for argument in tree_leaves((args, kwargs)):
             if isinstance(argument, nn.Parameter) and argument.__class__ is cls:
                 _waits.get(id(argument), lambda: None)()  # a deep copy has this class too
-                argument.__class__ = nn.Parameter
+                argument.__class__ = nn.Parameter  # type: ignore[assignment]
         return function(*args, **kwargs or {})
 
 
@@ -71,7 +59,8 @@ class Arrivals:
         self._weights = weights
         self._last_of = last_of
         self._now = now
-        self._unseen: set[int] | None = None  # the weights that may be read unseen; None before the first job
+        self._watched: set[int] = set()  # the weights whose first use a job has watched
+        self._unseen: set[int] = set()  # those that may be read unseen
         self._await: Callable[[int], bool] = lambda buckets: True
         self._ready = self._at_start = 0  # the buckets that are known to be there
         self._holders: dict[int, int] = {}  # of each awaited weight, by index: C++'s references to it
@@ -82,16 +71,17 @@ class Arrivals:
         many buckets, and returns False if they will not come."""
         self._await, self._is_sound, self.waited, self._ready = await_buckets, True, 0.0, 0
         may_overlap = may_overlap and not _has_compiled()
-        plain = [k for k, weight in enumerate(self._weights) if may_overlap and _is_only_way_in(weight)]
-        early = set(range(len(self._weights))) - (set() if self._unseen is None else set(plain) - self._unseen)
+        plain = {k for k, weight in enumerate(self._weights) if may_overlap and _is_only_way_in(weight)} - self._unseen
+        early = set(range(len(self._weights))) - (plain & self._watched)
+        torch.autograd.graph.increment_version(self._weights)  # as an optimizer's step does
         start()
         self._wait_for(max((self._last_of[k] + 1 for k in early), default=0))
         self._at_start, self.last_wait = self._ready, self._now() - self.waited
-        for k in plain if self._unseen is None else set(plain) - early:
+        for k in plain:
             weight = self._weights[k]
             self._holders[k], _waits[id(weight)] = _holders(weight), partial(self._first_use, k)
             weight.__class__ = AwaitedWeight
-        self._unseen = self._unseen or set()
+        self._watched |= plain
         if self._holders and (dynamo := sys.modules.get("torch._dynamo")) is not None:
             dynamo.callback_handler.register_start_callback(self._before_compiling)
 
@@ -114,7 +104,6 @@ class Arrivals:
         return self._holders.pop(k)
 
     def _note_unseen(self, k: int, is_read: bool) -> None:
-        assert self._unseen is not None
         self._unseen.add(k)
         self._is_sound &= self._last_of[k] < (self._at_start if is_read else self._ready)
 

@@ -1,0 +1,112 @@
+"""Whether a run shares its steps, which coding it takes, and which limit it names."""
+
+import pytest
+import torch
+
+from offbeat.shared_steps.buckets import Buckets
+from offbeat.shared_steps.choice import LASTING_STEPS, Judge, accumulation_advice
+from offbeat.shared_steps.codings import Packers
+from offbeat.shared_steps.measures import Measures
+from offbeat.shared_steps.plan import WorkerSpeed
+from offbeat.shared_steps.times import HelperTimes, Timing, Transit
+
+CODINGS = Packers.of(Buckets([(16, 4096)] * 640, [torch.float32] * 640)).codings()
+SHORTEST = CODINGS[-1]
+
+
+def measured(mbit=1000.0, main_mbit=1e9, pace=1.0, count=4, loading=0.0, latency=0.0, coding=0.0):
+    """Of two workers. The main one needs 2.4 s for a step of ``count`` micro-batches."""
+    measures, seconds = Measures(CODINGS), 2.4 / count
+    times = measures.helpers[1] = HelperTimes()
+    link, main_link = (Transit(1e6, 8 / rate) for rate in (mbit, main_mbit))
+    for step in range(1, 6):
+        measures.add_step([1.0] * count)
+        measures.own.add(1.0, seconds)
+        times.compute.add(1.0, pace * seconds)
+        times.add(step, Timing({}, forward=1 / 3, backward=2 / 3, down=link, up=link), latency, SHORTEST, 1, 1)
+        measures.link.out.add(step, SHORTEST.move_bytes, main_link, 1)
+        measures.link.back.add(step, SHORTEST.gradient_bytes, main_link, 1)
+    measures.loading.append(loading)
+    measures.coding.append(coding)
+    return measures
+
+
+@pytest.mark.parametrize(
+    ("links", "words"),
+    [
+        ({"mbit": 25_000}, "dense messages"),
+        ({"mbit": 5000}, "16-bit messages"),
+        ({"mbit": 2500}, "8-bit messages"),
+        ({"mbit": 1100}, "8-bit gradients and 4-bit moves"),
+        ({"mbit": 500}, "4-bit gradients and ternary moves"),
+        ({"mbit": 25_000, "main_mbit": 500}, "4-bit gradients and ternary moves"),
+    ],
+)
+def test_the_coding_is_the_finest_that_the_passes_hide_on_both_links(links, words):
+    assert str(measured(**links).coding_for([1], are_near=False)) == words
+
+
+def test_workers_on_one_machine_keep_at_least_eight_bits():
+    assert str(measured(mbit=200).coding_for([1], are_near=True)) == "8-bit messages"
+
+
+@pytest.mark.parametrize(
+    ("situation", "words"),
+    [
+        ({}, None),
+        ({"mbit": 100}, "the links of the helpers carry 100 Mbit/s"),
+        ({"main_mbit": 100}, "run the host on the machine of worker 0"),
+        ({"loading": 5.0}, "add loader processes"),
+        ({"latency": 0.9}, "closer to each other"),
+        ({"coding": 0.5}, "coding the messages takes"),
+        ({"pace": 0.2, "count": 2}, "launch on the machine of worker 1"),
+        ({"pace": 2.0, "count": 2}, "halve the batch size and double the accumulation"),
+    ],
+)
+def test_the_real_limit_is_named(situation, words):
+    limit = measured(**situation).evidence(SHORTEST).limit()
+    assert limit is None if words is None else words in f"{limit.cause}: {limit.cure}"
+
+
+def choices(judge, phases, steps_left=10_000, seconds=2.0):
+    """Each turn of the run, with its step. A phase has a number of steps and the `Measures` in them."""
+    found, shares, step = [], True, 0
+    for steps, measures in phases:
+        evidence = measures and measures.evidence(SHORTEST)
+        for step in range(step + 1, step + steps + 1):  # noqa: B020
+            judge.judge(evidence, step, seconds * step, steps_left)
+            found += [(step, judge.shares)] * (judge.shares != shares)
+            shares = judge.shares
+    return found
+
+
+def test_whole_steps_need_lasting_evidence_of_a_clear_gain_in_a_long_run():
+    bad, good = measured(mbit=50), measured()
+    assert choices(Judge(False), [(100, bad)]) == [(LASTING_STEPS + 1, False)]
+    assert not choices(Judge(False), [(20, bad), (1, good)] * 5)
+    assert not choices(Judge(False), [(100, bad)], seconds=0.1)
+    assert not choices(Judge(False), [(100, bad)], steps_left=60)
+    assert not choices(Judge(False), [(100, measured(mbit=0.05))], steps_left=1000)
+    assert not choices(Judge(True), [(100, bad)])
+    assert 1.25 < measured(mbit=200).evidence(SHORTEST).prospect.shared < 1.5
+    assert not choices(Judge(False), [(100, measured(mbit=200))])
+
+
+def test_a_run_returns_when_the_cause_has_gone_and_is_then_slower_to_give_up():
+    bad = measured(mbit=50)
+    assert choices(Judge(False), [(40, bad), (20, measured()), (60, bad), (1, None)]) == [
+        (25, False), (49, True), (109, False), (121, True)
+    ]  # fmt: skip
+
+
+def test_a_speed_up_is_told_once_and_again_after_a_lasting_change():
+    judge, slow, fast = Judge(True), measured(pace=9).evidence(SHORTEST), measured().evidence(SHORTEST)
+    phases = [slow] * 5 + [fast] * 3 + [slow] * 5 + [fast] * 30
+    told = [choice.text for step, each in enumerate(phases, 1) if (choice := judge.judge(each, step, step, 1000))]
+    assert [text[:30] for text in told] == ["worker 0 takes its steps alone", "2 workers share the 4 micro-ba"]
+
+
+def test_a_script_without_accumulation_is_told_how_to_share_if_that_would_pay():
+    assert "turn the batch of 8 into 2 x 4" in accumulation_advice(8, 2.0, 1, WorkerSpeed(2.0, up=0.1))
+    assert not accumulation_advice(8, 2.0, 1, WorkerSpeed(2.0, up=5.0))
+    assert not accumulation_advice(1, 2.0, 1, WorkerSpeed(2.0))
