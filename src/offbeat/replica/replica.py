@@ -641,8 +641,8 @@ class Replica(Optimizer):
         as it would alone, and the others compute some of its gradients. Their `step` does nothing, and their optimizers
         need no memory. Micro-batches must not depend on each other.
 
-        The automatic mode goes back to whole steps if the links are too slow for that, and says so. The same loop works
-        then, and also alone.
+        The automatic mode takes whole steps while these are clearly faster, and says so. The same loop works then, and
+        also alone.
         """
         self._sharing.enable(scaler)
 

@@ -8,6 +8,7 @@ The decisions:
 
     plan.py      who computes which micro-batch
     times.py     what the main worker has measured of workers and links
+    measures.py  what follows from that for the next steps
     dealer.py    the main worker's decisions during a step
     choice.py    whether sharing pays, and what limits it
 

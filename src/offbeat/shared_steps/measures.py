@@ -36,6 +36,7 @@ class Measures:
         self.loading, self.serial, self.coding = Recent(), Recent(), Recent()  # see `Prospect`
         self.head_start = Recent()  # see `WorkerSpeed`
         self._codings = codings
+        self._own_latency = 0.0  # of the main worker's last exchange in whole steps
         self._steps: deque[Sequence[float]] = deque(maxlen=TYPICAL)
 
     def add_step(self, sizes: Sequence[float]) -> None:
@@ -43,7 +44,7 @@ class Measures:
         if not self._steps or len(sizes) >= len(self._steps[-1]):
             self._steps.append(sizes)
 
-    def add_whole_step(self, step: int, worker: int, seconds: float, transit: Transit) -> None:
+    def add_whole_step(self, step: int, worker: int, seconds: float, transit: Transit, latency: float) -> None:
         """Add what the host has seen of a ``worker`` that takes whole steps: their ``seconds``, and its exchange."""
         if not self._steps:
             return
@@ -53,8 +54,11 @@ class Measures:
         compute.add(fmean(sizes), max(INSTANT, seconds - self.loading.usual() - self.serial.usual()) / len(sizes))
         for link in self.link if times is None else (times.down, times.up):
             link.add(step, transit.bytes, transit, 1 if times is None else len(self.helpers))
-        if times is not None:
+        if times is None:
+            self._own_latency = latency
+        else:
             times.jobs += 1
+            times.latency.append(latency + self._own_latency)
 
     @property
     def timed(self) -> list[int]:

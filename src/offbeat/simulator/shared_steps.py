@@ -85,7 +85,8 @@ class SimulatedChoice:
         """Record a whole step of a ``worker``. Returns whether the run is to share its steps."""
         if (costs := computed.costs) is not None:
             transit = Transit(costs.bytes / self._stage.transport.scale, costs.wire) if worker != MAIN else Transit()
-            self.dealer.measures.add_whole_step(self.dealer.step, worker, computed.compute, transit)
+            latency = 2 * self._stage.transport.traffic.latency(SERVER, worker) * (worker != MAIN)
+            self.dealer.measures.add_whole_step(self.dealer.step, worker, computed.compute, transit, latency)
         if worker == MAIN:
             self.begin_step()
         return self.dealer.judge.shares

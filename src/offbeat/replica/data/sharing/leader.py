@@ -24,7 +24,7 @@ def take_news(worker: ClockedWorker, dealer: Dealer) -> dict[int, f.JobDone]:
     host, done = worker.host, {}
     while host.whole_steps:
         _, times = host.whole_steps.popitem()
-        dealer.measures.add_whole_step(dealer.step, times.worker, times.seconds, times.transit)
+        dealer.measures.add_whole_step(dealer.step, times.worker, times.seconds, times.transit, times.latency)
     while host.news:
         frame, arrival = host.news.popleft()
         match frame:

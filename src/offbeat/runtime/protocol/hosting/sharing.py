@@ -151,10 +151,10 @@ class Sharing:
         if self.helpers.pop(worker, HostedHelper()).is_introduced or (self._may_return and not stays):
             self._tell_main(f.HelperLeft(worker, stays))
 
-    def note_round(self, worker: int, report: f.Progress, transit: Transit) -> None:
+    def note_round(self, worker: int, report: f.Progress, transit: Transit, latency: float) -> None:
         """Tell the main worker the times of a round of whole steps, if it may return to shared ones."""
         if self._may_return and (seconds := [each for each in report.compute if 0 < each < 1e9]):
-            self._tell_main(f.WholeSteps(worker, median_low(seconds), transit))
+            self._tell_main(f.WholeSteps(worker, median_low(seconds), transit, min(latency, 1e9)))
 
     # jobs
 

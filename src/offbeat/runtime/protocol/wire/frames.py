@@ -928,6 +928,8 @@ class WholeSteps(Frame, tag=72):
     """Of a step."""
     transit: Transit
     """Of its message and of the reply before."""
+    latency: Seconds = 0.0
+    """Of both together."""
 
 
 KINDS: tuple[type[Frame], ...] = tuple(
