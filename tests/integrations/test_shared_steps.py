@@ -5,6 +5,7 @@ from __future__ import annotations
 import copy
 from collections import Counter
 from functools import partial
+from random import Random
 
 import pytest
 import torch
@@ -75,6 +76,12 @@ def pcs(clock, monkeypatch):
     monkeypatch.setattr(rank_zero_only, "rank", 0)
     yield PCs(clock)
     AcceleratorState._reset_state(True)
+
+
+@pytest.fixture
+def uneven(monkeypatch):
+    """The micro-batches seem to have different sizes, so that a worker gets any of them, in any order."""
+    monkeypatch.setattr("offbeat.replica.data.sharing.steps.size_of", lambda _, rng=Random(0): rng.randrange(90, 110))
 
 
 def assert_same(*models, atol=2e-6):
@@ -202,7 +209,7 @@ def accelerated(rendezvous, paced, backwards=1, has_scaler=False):
 
 
 @STALLS
-def test_accelerate_has_the_weights_and_logs_of_the_plain_script(pcs, stalls):
+def test_accelerate_has_the_weights_and_logs_of_the_plain_script(pcs, stalls, uneven):
     pcs.stalls = stalls
     (alone, due), (main, logs), (guest, _) = pcs.train(partial(accelerated, has_scaler=bool(stalls)))
     assert pcs.have_shared()
@@ -236,7 +243,7 @@ class Module(L.LightningModule):
 
 
 @STALLS
-def test_lightning_has_the_weights_norms_and_validations_of_the_plain_trainer(pcs, stalls):
+def test_lightning_has_the_weights_norms_and_validations_of_the_plain_trainer(pcs, stalls, uneven):
     def program(rendezvous, paced):
         L.Trainer(
             strategy=OffbeatStrategy(rendezvous=rendezvous) if rendezvous else "auto", accelerator="cpu", max_epochs=2,

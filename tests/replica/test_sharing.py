@@ -133,6 +133,27 @@ def test_a_guest_that_does_not_fit_stands_by_while_the_others_share(clock, misfi
         torch.testing.assert_close(main, team.train(None))
 
 
+@pytest.mark.parametrize("wish", ["auto", "always"])
+def test_a_run_follows_a_change_of_the_accumulation(clock, wish):
+    def train(worker):
+        replica = team.replica(worker)
+        replica.share_steps()
+        for epoch in replica.epochs(3):
+            for micro_batches in replica.shard(DATA[:32], accumulate=[4, 1, 2][epoch]):
+                for x in micro_batches:
+                    team.computed[worker, epoch] += 1
+                    compute(replica, 1.0)
+                    replica.model(x).square().mean().backward()
+                replica.step()
+        replica.finish()
+
+    team = Team(clock, wish=wish)
+    clock.map(train, range(2))
+    assert team.has_said("since a step now has only one micro-batch")
+    assert all(team.computed[1, epoch] > 8 for epoch in range(3))
+    assert team.steps[1] == team.computed[1, 1]
+
+
 def test_a_slow_loader_is_named_and_the_helper_keeps_up(clock):
     class Slow(torch.utils.data.TensorDataset):
         def __getitem__(self, index):

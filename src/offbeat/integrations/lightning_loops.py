@@ -508,6 +508,14 @@ class _Optimization(OptimizationBase):
 
         return _Followed(closure, lambda: epoch.complete_step(compute))
 
+    def _make_zero_grad_fn(self, batch_idx: int, optimizer: Any) -> Any:
+        """In a shared step, a worker clears its gradients with its own first micro-batch, whatever its index."""
+        epoch = self.trainer.fit_loop.epoch_loop._offbeat
+        if epoch is None or epoch.step is None or not epoch.step.part.is_shared:
+            return super()._make_zero_grad_fn(batch_idx, optimizer)
+        first = batch_idx - batch_idx % epoch.accumulate
+        return super()._make_zero_grad_fn(first, optimizer) if epoch.step.part.taken == 1 else None
+
 
 class _Followed:
     """A ``closure`` of Lightning, after each call of which ``then`` is called."""

@@ -97,23 +97,28 @@ class SharedSteps:
             self._passes.run_epoch()  # waits for the main worker's choice, and brings this one's role
         return 0 if self._obstacle else micro_batches
 
+    @property
+    def _may_share(self) -> bool:
+        return self._micro_batches > 1 and not self._obstacle
+
     def _declare(self, text: str = "") -> None:
         """At the main worker, tell the host whether steps are shared."""
         worker = self._worker
-        if worker is None or worker.left or not self._is_main or self._micro_batches < 2:
+        has_parts = self._micro_batches > 1
+        if worker is None or worker.left or not self._is_main or not (has_parts or self._declared):
             return
         is_forced = self._wish == "always"
         if self._dealer is None and not self._obstacle:
             self._dealer = Dealer(worker.codings, is_forced)
-        shares = not self._obstacle and self._dealer is not None and self._dealer.judge.shares
+        shares = self._may_share and self._dealer is not None and self._dealer.judge.shares
         if not shares and worker.engine is not None:
             with self._passes.model.exchanging():
                 joins = worker.joins
                 worker.resign()
                 if joins == worker.joins:
                     self._passes.model.load(keep_gradients=True)
-        text = whole_steps(self._obstacle) if self._obstacle else text
-        self._passes.request(ShareSteps(self._micro_batches * shares, is_forced, text, not (shares or self._obstacle)))
+        text = text if self._may_share else whole_steps(self._obstacle or "a step now has only one micro-batch")
+        self._passes.request(ShareSteps(self._micro_batches * shares, is_forced, text, self._may_share and not shares))
         if self._dealer is not None and self._declared and self._declared[0] != worker.joins:
             for helper in list(self._dealer.measures.helpers):  # a new connection knows none
                 self._dealer.leave(helper)
@@ -146,10 +151,10 @@ class SharedSteps:
             self._overlap.backward.close()
         if worker is None or dealer is None or worker.left:
             return StepPart(len(micro_batches))
-        if self._declared != (worker.joins, dealer.judge.shares and not self._obstacle):
+        if self._declared != (worker.joins, dealer.judge.shares and self._may_share):
             self._declare()
         take_news(worker, dealer)
-        if not self._obstacle and (verdict := dealer.verdict(worker.now(), worker.minibatches_left)) is not None:
+        if self._may_share and (verdict := dealer.verdict(worker.now(), worker.minibatches_left)) is not None:
             self._declare(verdict.text)
         dealer.begin([max(1, size_of(micro_batch)) for micro_batch in micro_batches], worker.now(), loading)
         if worker.role is not Role.LEADS or not self.deals or worker.book.last_begun is None:
