@@ -81,7 +81,8 @@ def pcs(clock, monkeypatch):
 @pytest.fixture
 def uneven(monkeypatch):
     """The micro-batches seem to have different sizes, so that a worker gets any of them, in any order."""
-    monkeypatch.setattr("offbeat.replica.data.sharing.steps.size_of", lambda _, rng=Random(0): rng.randrange(90, 110))
+    rng = Random(0)
+    monkeypatch.setattr("offbeat.replica.data.sharing.steps.size_of", lambda _: rng.randrange(90, 110))
 
 
 def assert_same(*models, atol=2e-6):

@@ -267,10 +267,11 @@ def test_the_scripts_own_arithmetic_is_no_part_of_an_exchange() -> None:
         meter = shared_cost.Meter()
         meter.machines = {pid: pid % 2 for pid in seconds}
         meter.samples = [(k, {pid: shared_cost.Use(k * s, 0, 0) for pid, s in seconds.items()}) for k in range(8)]
-        script = {"ends": range(8), "firsts": [1.0] * 8, "laters": [2.0] * 24, "parameters": 1, "tensors": 1}
+        script = {"ends": range(8), "firsts": [1.0] * 8, "laters": [2.0] * 24, "clips": [0.25] * 8}
+        script |= {"parameters": 1, "tensors": 1}
         return shared_cost.Run([script | {"pid": pid, "counts": [n] * 8} for pid, n in enumerate(counts)], meter)
 
-    alone, seconds = run({0: 1 + 3 * 2 + 5}, 4), {0: 1 + 2 + 5 + 0.5, 1: 1 + 2 + 1.0, 2: 1.5, 3: 0.0}
+    alone, seconds = run({0: 1 + 3 * 2 + 5}, 4), {0: 1 + 2 + 5 + 0.5, 1: 1 + 2 + 0.25 + 1.0, 2: 1.5, 3: 0.0}
     rows = shared_cost.time_rows(alone, run(seconds, 2, 2), [0.5])
     assert [row.median for row in rows[:5]] == pytest.approx([6, 1, 2, 3, 0])
     with pytest.raises(shared_cost.Failed, match="the helper has worked in only 0 of 3"):

@@ -263,7 +263,7 @@ def test_optimizer_states_are_averaged_entry_by_entry(name: str, clock: Clock) -
 
 
 def test_the_averaged_entries_do_not_depend_on_the_steps_so_far() -> None:
-    """So all workers send messages of the same form. Finding the entries takes no step and leaves no state."""
+    """So all workers send messages of the same form. AuditResult the entries takes no step and leaves no state."""
     for make in OPTIMIZERS.values():
         model = UnevenModel()
         optimizer = make(model)

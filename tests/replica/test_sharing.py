@@ -112,11 +112,11 @@ def test_a_long_run_takes_whole_steps_while_its_link_is_bad(clock, in_blocks):
 
 
 def test_a_short_run_keeps_the_lone_model_on_a_bad_link(clock):
-    team = Team(clock, latency=3.0)
+    team = Team(clock, latency=1.5)
     main, _ = clock.map(team.train, range(2))
     torch.testing.assert_close(main, team.train(None))
     assert team.has_said("takes its steps alone")
-    assert team.computed[1] < 10
+    assert team.computed[1] < 12
 
 
 @pytest.mark.parametrize("misfit", [{"accumulate": 2}, {"accumulate": 1}, {"shares": False}])

@@ -113,7 +113,7 @@ def test_a_run_that_is_slower_than_its_main_worker_alone_stops_dealing(coding, s
         dealer.begin([1.0] * 4, now)
         while (action := dealer.next(now)) is not None:
             match action:
-                case Deal(jobs):
+                case Deal(jobs, _):
                     dealt += 1
                     dealer.report(1, dealer.step, Timing(dict.fromkeys(jobs[1], 1.0)), now + len(jobs[1]))
                 case Add():

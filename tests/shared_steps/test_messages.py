@@ -12,7 +12,7 @@ from offbeat.shared_steps import buckets
 from offbeat.shared_steps.buckets import Buckets
 from offbeat.shared_steps.codecs import Bits
 from offbeat.shared_steps.codings import Packers
-from offbeat.shared_steps.messages import GradientSum, Mirror, Piece, Remainder
+from offbeat.shared_steps.messages import BucketPiece, GradientSum, Mirror, Remainder
 
 SHAPES = [(16, 70), (70, 16), (33,), (), (0, 4), (3, 5, 2, 2), (90, 41), (2, 3000), (16, 70), (20, 130)]
 ERRORS = {Bits.DENSE: 0.0, Bits.SIXTEEN: 5e-5, Bits.EIGHT: 0.01, Bits.FOUR: 0.16, Bits.TERNARY: 0.5}
@@ -115,7 +115,7 @@ def test_main_worker_helper_and_host_have_the_same_bits_after_moves(bits, dtype,
         hosts = [packer.moved(x, bits, pieces) for x in hosts]
         monkeypatch.setattr(blocks, "LARGE", 1 << 20 if step % 2 else 8)
         for index, piece in enumerate(pieces):
-            helper.follow(index, Piece(bits, piece))
+            helper.follow(index, BucketPiece(bits, piece))
     x = dense(main.vector())
     assert all(torch.equal(dense(other), x) for other in (helper.vector(), *hosts))
     assert (x - flat(weights)).norm() <= (ERRORS[bits] ** 3 + 1e-7) * (start - flat(weights)).norm()

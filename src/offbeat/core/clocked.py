@@ -139,10 +139,6 @@ class ClockedMethod(ServerMethod):
         """The shared state with the ``costs`` of the worker whose message is served next."""
         return s
 
-    def latency(self, s: Any, own: Any) -> float:
-        """The seconds of a worker's exchanges that neither bytes nor processors explain; 0: none, or unknown."""
-        return 0.0
-
     def applied(self, own: Any) -> Applied:
         """What `serve` has applied of the steps in this worker's last message.
 

@@ -18,7 +18,7 @@ import copy
 import functools
 import os
 import sys
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from itertools import chain, islice
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeVar
@@ -43,7 +43,7 @@ from .huggingface_checkpoints import (
     start_at,
 )
 from .huggingface_flow import RunHandler
-from .huggingface_sharing import SharedStep, obstacle
+from .huggingface_sharing import CARRIED, SharedStep, obstacle
 from .trainers import DATA_STATE, Steps, extend
 
 try:
@@ -173,7 +173,7 @@ if os.environ.get("OFFBEAT_SERVER"):
 class _Distributed(TrainerBase):
     """The mixin that `distribute` adds to a trainer."""
 
-    __added__ = "_offbeat", "replica"
+    __added__ = "_offbeat", "replica", "_take_micro_batch"
     args: Any
     state: Any
     control: Any
@@ -199,6 +199,11 @@ class _Distributed(TrainerBase):
             else:
                 kwargs["resume_from_checkpoint"] = run.resumable()
         with contextlib.ExitStack() as run.ending:
+            if (
+                wrapper := vars(self).get("training_step")
+            ) is not None:  # it must get the micro-batches that are computed
+                vars(self)["training_step"] = functools.partial(self._take_micro_batch, wrapper)
+                run.ending.callback(vars(self).update, training_step=wrapper)
             return super().train(*args, **kwargs)
 
     def hyperparameter_search(self, *args: Any, **kwargs: Any) -> Any:
@@ -255,6 +260,8 @@ class _Distributed(TrainerBase):
         if run.harness.has_several:
             _refuse_repeats(self.args)
         run.harness.replica.share_steps(self.accelerator.scaler)
+        run.harness.hide_loop()
+        run.harness.watch_state("trainer", self, CARRIED)
         if reason := obstacle(self):
             run.harness.keep_whole_steps(reason)
         prepared = super()._prepare_for_training(max_steps, loader, run.resumed)
@@ -263,7 +270,7 @@ class _Distributed(TrainerBase):
         name = type(self.lr_scheduler).__name__
         # these two step after the evaluations of worker 0, whose new learning rate becomes that of all workers
         if not (isinstance(self.lr_scheduler, torch.optim.lr_scheduler.ReduceLROnPlateau) or name == "GreedyLR"):
-            run.harness.follow(self.lr_scheduler, lambda: run.harness.position)
+            run.harness.follow(self.lr_scheduler, lambda: run.harness.position - run.flow.overflows)
         return prepared
 
     def _load_optimizer_and_scheduler(self, checkpoint: str | None) -> None:
@@ -334,7 +341,7 @@ class _Distributed(TrainerBase):
             return [], None
         steps, position = run.flow.steps, run.harness.position
         if follows(self.lr_scheduler):
-            advance(self.lr_scheduler, position - 1)  # by the steps of the other workers
+            advance(self.lr_scheduler, position - 1 - run.flow.overflows)  # by the steps of the other workers
         with run.process.complete():
             minibatches, items = super().get_batch_samples(iter(step.all), len(step), device)
         is_shared = step.part.is_shared and len(minibatches) == len(step)
@@ -345,13 +352,16 @@ class _Distributed(TrainerBase):
         return [FILLER] * run.flow.lacking + minibatches, items
 
     def training_step(self, model: Any, inputs: Any, *args: Any, **kwargs: Any) -> Any:
+        return self._take_micro_batch(super().training_step, model, inputs, *args, **kwargs)
+
+    def _take_micro_batch(self, compute: Callable[..., Any], model: Any, inputs: Any, *args: Any, **kwargs: Any) -> Any:
+        """The trainer's call of ``training_step``, which is ``compute`` without offbeat."""
         run = self._offbeat
         if inputs is FILLER:
             return torch.zeros((), device=self.args.device)
-        if not run.is_in_run:
-            return super().training_step(model, inputs, *args, **kwargs)
+        if not run.is_in_run or run.is_computing:
+            return compute(model, inputs, *args, **kwargs)
         self.current_gradient_accumulation_steps = run.step_length
-        compute = super().training_step
         with run.computing():
             if run.shared_step is None:
                 loss = compute(model, inputs, *args, **kwargs)

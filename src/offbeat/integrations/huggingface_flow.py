@@ -45,6 +45,7 @@ class RunHandler(HandlerBase):
 
     def on_optimizer_step(self, args: Any, state: Any, control: Any, **kwargs: Any) -> Any:
         if self._offbeat.trainer.accelerator.optimizer_step_was_skipped:
+            self._offbeat.overflows += self._offbeat.harness.takes_all_steps
             self._offbeat.harness.report_skipped_step()
         return super().on_optimizer_step(args, state, control, **kwargs)
 
@@ -65,6 +66,7 @@ class RunFlow:
     steps: Steps  # of the present epoch
     epoch_length: int  # its minibatches, as the trainer counts them
     lacking: int  # how many more minibatches than the present step a full one has
+    overflows = 0  # the steps that a scaler has skipped, and that hold the schedule as they do alone
 
     def __init__(
         self,

@@ -57,6 +57,7 @@ class TrainerRun:
         self.copies: EvaluatedCopies | None = None  # None unless the best model is needed, and the worker has a folder
         self.plan = PassPlan()
         self.shared_step: SharedStep | None = None  # the present step, if the workers share it
+        self.is_computing = False  # inside of `computing`
         self.step_length = 0  # the minibatches of the present step
         self.losses: list[Tensor] = []  # its parts of that step's loss
         self.ending = contextlib.ExitStack()
@@ -92,13 +93,18 @@ class TrainerRun:
         if self.trainer.is_in_train:
             self.process.note_own_minibatches(call, USE_EVALUATION)
 
-    def computing(self) -> contextlib.AbstractContextManager[None]:
+    @contextlib.contextmanager
+    def computing(self) -> Iterator[None]:
         """The context of a micro-batch. What TRL gathers in it goes into its metrics, which a `SharedStep` completes."""
-        if not type(self.trainer).compute_loss.__module__.startswith("trl."):
-            return contextlib.nullcontext()
-        if self.shared_step is None and self.harness.others.steps:
+        is_trl = type(self.trainer).compute_loss.__module__.startswith("trl.")
+        if is_trl and self.shared_step is None and self.harness.others.steps:
             self.process.note_own_minibatches("with whole steps, each metric that TRL gathers", USE_EVALUATION)
-        return self.process.complete()
+        self.is_computing = True
+        try:
+            with self.process.complete() if is_trl else contextlib.nullcontext():
+                yield
+        finally:
+            self.is_computing = False
 
     @property
     def logs(self) -> RunLogs:

@@ -17,6 +17,8 @@ from ..replica.data.sharing.micro_batches import MicroBatches
 
 LOSS, TOKENS, METRIC, COUNT = "loss", "tokens", "metric ", "count "
 """The names of the records of a micro-batch. The last two are prefixes."""
+CARRIED = "_metrics", "_total_train_tokens"
+"""The attributes of a trainer to which a `SharedStep` adds the helpers' micro-batches."""
 
 
 def obstacle(trainer: Any) -> str:
@@ -43,7 +45,12 @@ class SharedStep:
         is_last, part = self._calls == len(self._inputs), self._step.part
         loss = torch.zeros((), device=self._trainer.args.device)
         while (index := part.next()) is not None:
-            loss = loss + self._recorded(compute, self._inputs[index])
+            try:
+                loss = loss + self._recorded(compute, self._inputs[index])
+            except torch.OutOfMemoryError:
+                if not part.give_up():
+                    raise
+            part.end_micro_batch()
             if not is_last:
                 return loss
         if not is_last:

@@ -65,6 +65,8 @@ class ServerStatus:
     """The worker that has left last."""
     ended_guests: frozenset[int] = frozenset()
     """The workers of guests whose scripts have ended by themselves."""
+    has_helpers: bool = False
+    """Whether other workers share the steps of worker 0."""
 
     @classmethod
     def of(cls, content: Mapping[str, Any]) -> ServerStatus:
@@ -87,6 +89,7 @@ class ServerStatus:
             sent_away=frozenset(content.get("sent_away", ())),
             last_left=content.get("last_left"),
             ended_guests=frozenset().union(*ended),
+            has_helpers=content.get("has_helpers", False),
         )
 
 

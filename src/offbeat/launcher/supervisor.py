@@ -480,6 +480,11 @@ class Supervisor:
         if p.is_server:
             self._stop(now, RunOutcome.FAILED, f"{p.name} {p.outcome} {why}:{p.output}")
             return
+        if p.number == 0 and self._status.has_helpers:
+            self._abandon(p, f"{p.name} {p.outcome} {why}: it is not restarted:{p.output}")
+            cure = "mend its error, and continue with --resume"
+            self._stop(now, RunOutcome.FAILED, f"the other workers only help with the steps of {p.name}: {cure}")
+            return
         others = sum(worker.state is not ProcessState.ENDED for worker in self.workers if worker is not p)
         rest = (
             f"the run continues with {others} other worker{'' if others == 1 else 's'}"

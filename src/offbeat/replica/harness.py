@@ -6,13 +6,14 @@ reaches into a replica, and a test keeps the integrations away from its parts.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
 from typing import Any
 
 import torch
 from torch import Tensor
 
 from ..runtime.protocol.accounts.done import Tally
+from ..runtime.protocol.accounts.jobs import Role
 from ..runtime.protocol.accounts.requests import AskTally
 from ..runtime.worker.clocked_worker import ClockedWorker
 from ..runtime.worker.rehearsals import Rehearsals
@@ -174,6 +175,20 @@ class Harness:
     def give_out_jobs(self, gives: bool) -> None:
         """Say whether the main worker may give out micro-batches yet. Helpers wait meanwhile."""
         self._sharing.deals = gives
+
+    def hide_loop(self) -> None:
+        """Say that the program's hooks and sums do not show which micro-batches a worker computes. A helper may then get
+        a step's last one, and one more for an audit, which any other loop would count twice."""
+        self._sharing.is_loop_hidden = True
+
+    def watch_state(self, name: str, thing: object, carried: Collection[str] = ()) -> None:
+        """See `StateWatch.add`."""
+        self._sharing.state.add(name, thing, carried)
+
+    @property
+    def takes_all_steps(self) -> bool:
+        """Whether no other worker takes any, as in a run with shared steps."""
+        return not self.has_several or self._worker.role is Role.LEADS
 
     def expect_waits(self, in_any_step: bool = False) -> None:
         """The script may wait for all workers in its first step of a pass, or ``in_any_step``: see `Rehearsals`."""

@@ -58,6 +58,8 @@ class ModelSync:
         self._was_with_script = False  # whether the last `show_own` has left the model alone
         self.stepped = False
         """Whether the worker has taken a step."""
+        self.showings = 0
+        """How often the script has been given the shipped parameters, as for an evaluation."""
         self.steps_itself = binding.custom
         """Whether the script may step the model while that holds the shipped parameters."""
         self.values: Values | None = None
@@ -216,14 +218,16 @@ class ModelSync:
         if self.stepped and not (self.shipped or self.steps_itself):
             self._last.before_step(compares=self.guard.steps == 1)
 
-    def begin_step(self) -> None:
-        """Record that the worker takes a step. The script's edits have been passed on."""
+    def begin_step(self, leaves_gradients: bool = False) -> None:
+        """Record that the worker takes a step. The script's edits have been passed on. ``leaves_gradients``: a library
+        clears them."""
         self._last.forget()
         self.custody.record_edits(are_training=True)
         for masters in self.binding.masters if self.binding.direct is not None or self.stepped else ():
             masters.after_step()
         if isinstance(self.flat, BlockParameters) and self.binding.direct is not None:
-            self.flat.spend_gradients()  # an exchange needs their memory
+            if not (leaves_gradients and (self.worker.role is Role.LEADS or not self.worker.terms.has_several)):
+                self.flat.spend_gradients()  # an exchange of whole steps needs their memory
             self._stepped_at = self.worker.exchanges
         if not self.stepped:
             self.stepped = True
@@ -316,6 +320,7 @@ class ModelSync:
         ``has_trained``: the model comes from a step, or from a pass with steps. Else it may only be borrowed.
         """
         self.recover()
+        self.showings += 1
         if not has_trained and self._is_with_script():
             return
         self.keep_edits()

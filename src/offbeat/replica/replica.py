@@ -196,6 +196,7 @@ class Replica(Optimizer):
         self._buffers = BufferPolicy(buffers, module, self._frozen, rendezvous, ranks)
         self._scaler_reader = ScalerReader()
         self._evaluating = False  # whether `eval` has switched an optimizer
+        self._shippings = 0  # the open contexts of `shipped`
 
         # the run
         hello, is_alone = introduce(module, binding, wish, rendezvous), not rendezvous.servers
@@ -683,16 +684,18 @@ class Replica(Optimizer):
 
         On exit, it restores this worker's own parameters and gradients, and the optimizer's train or eval mode.
         """
-        sync, was_evaluating = self._sync, self._evaluating
+        sync, was_evaluating = self._sync, self._evaluating or self._shippings > 0  # only the outermost one restores it
         gradients, shows = [p.grad for p in self.flat.tensors], not (self.worker.left or sync.shipped)
         if shows:
             with self._guard.driving():
                 sync.show_shipped()
         elif self._is_after_pass:
             sync.show_flushed()
+        self._shippings += 1
         try:
             yield
         finally:
+            self._shippings -= 1
             if self._evaluating and not (was_evaluating or self.worker.left):
                 self.train()
                 sync.load(keep_gradients=True)  # switching modes changes the weights, but is not an edit

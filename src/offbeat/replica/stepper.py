@@ -59,7 +59,7 @@ class Stepper:
         self.passes, self.sync, self.rates = passes, sync, rates
         self.worker, self.flat, self.binding = sync.worker, sync.flat, sync.binding
         self.leaves_gradients = False
-        """Whether a small model keeps its gradients after a step, for a Trainer to clear."""
+        """Whether the model keeps its gradients after a step, for a Trainer to clear. In whole steps, only a small one does."""
         binding = self.binding
         adjusted = binding.optimizers if self.worker.is_clocked or not passes.alone else ()
         self._adjustments = [Adjustment(one, passes, lambda: binding.direct is not None, restored) for one in adjusted]
@@ -113,7 +113,8 @@ class Stepper:
         self.binding.monitor.take()
         self.passes.skips.before_step(is_own=True)
         self.passes.note_step()
-        self.flat.spend_gradients()
+        if not (self.leaves_gradients and self.worker.is_to_help):
+            self.flat.spend_gradients()
         return loss
 
     def close(self) -> None:
@@ -240,7 +241,7 @@ class Stepper:
         sync = self.sync
         with sync.exchanging():
             with self.worker.waiting():
-                sync.begin_step()
+                sync.begin_step(self.leaves_gradients and gradient is None)
             self.worker.step(IN_MODEL if gradient is None else gradient(), loss, remarks)
             self.passes.note_step()
             with self.worker.waiting():  # a script alone would not load parameters

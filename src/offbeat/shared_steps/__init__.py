@@ -10,6 +10,8 @@ The decisions:
     times.py     what the main worker has measured of workers and links
     measures.py  what follows from that for the next steps
     dealer.py    the main worker's decisions during a step
+    capacity.py  how large a micro-batch a helper can compute
+    audits.py    whether a helper computes the main worker's function
     choice.py    whether sharing pays, and what limits it
 
 The messages:

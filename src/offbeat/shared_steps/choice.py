@@ -138,6 +138,19 @@ class Evidence(NamedTuple):
     coding: Coding
     is_known: bool  # whether all helpers have had enough jobs
     limit: Callable[[], Limit | None]
+    advancing: str = ""  # state that follows only one worker's micro-batches
+    obstacle: str = ""  # why an audit cannot tell whether the workers compute the same function
+
+    @property
+    def promise(self) -> str:
+        """What the user may expect of the result, as the start of a sentence that goes on with the speed-up."""
+        if self.advancing:
+            return f"The result may differ from that of the script alone, because of {self.advancing}. It trains"
+        if self.obstacle:
+            return (
+                f"An audit cannot tell whether they compute the same function, since {self.obstacle}. The script trains"
+            )
+        return "The script trains as it would alone,"
 
 
 class Judge:
@@ -148,7 +161,7 @@ class Judge:
         self._is_forced = is_forced
         self._patience = 1  # the factor of `LASTING_STEPS` and `LASTING_SECONDS`
         self._against: tuple[int, float] | None = None  # the step and the time since which the other way seems better
-        self._told = 0, 0.0  # the workers and the speed-up in the last line
+        self._told = 0, 0.0, ""  # the workers, the speed-up and the promise in the last line
         self._changed: int | None = None  # the step since which that speed-up seems wrong
 
     def judge(self, evidence: Evidence | None, step: int, now: float, steps_left: float) -> StepChoice | None:
@@ -174,7 +187,7 @@ class Judge:
         return step - since[0] >= factor * LASTING_STEPS and now - since[1] >= factor * LASTING_SECONDS
 
     def _turn(self, choice: StepChoice) -> StepChoice:
-        self.shares, self._against, self._told = choice.shares, None, (0, 0.0)
+        self.shares, self._against, self._told = choice.shares, None, (0, 0.0, "")
         return choice
 
     def _news(self, evidence: Evidence, step: int) -> StepChoice | None:
@@ -182,9 +195,9 @@ class Judge:
         workers, speedup = len(evidence.prospect.speeds), evidence.prospect.shared
         has_changed = max(speedup, self._told[1]) > NOTABLE**2 * min(speedup, self._told[1])
         self._changed = (self._changed or step) if has_changed else None
-        if workers <= self._told[0] and step < (self._changed or step) + STEADY:
+        if workers <= self._told[0] and evidence.promise == self._told[2] and step < (self._changed or step) + STEADY:
             return None
-        self._told, self._changed = (workers, speedup), None
+        self._told, self._changed = (workers, speedup, evidence.promise), None
         return StepChoice(True, _for_sharing(evidence, self._is_forced))
 
 
@@ -195,7 +208,7 @@ def _for_sharing(evidence: Evidence, is_forced: bool) -> str:
     else:
         text = (
             f"{len(prospect.speeds)} workers share the {len(prospect.steps[-1])} micro-batches of each step, with "
-            f"{evidence.coding}{', as requested' if is_forced else ''}. The script trains as it would alone, up to "
+            f"{evidence.coding}{', as requested' if is_forced else ''}. {evidence.promise} up to "
             f"{prospect.shared:.1f} times as fast as on the fastest one"
         )
     return text if limit is None else f"{text}. The limit is that {limit.cause}: to gain more, {limit.cure}"

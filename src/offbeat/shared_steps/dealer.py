@@ -11,10 +11,11 @@ from __future__ import annotations
 import math
 from collections import Counter, deque
 from collections.abc import Callable, Iterable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from statistics import median_low
 from typing import NamedTuple
 
+from .audits import Audit, Auditor, AuditResult, Standing
 from .choice import Judge, StepChoice
 from .codecs import Bits
 from .codings import Coding
@@ -45,6 +46,7 @@ class Deal(NamedTuple):
     """Give out jobs, each with the indices of its micro-batches. Publish the model first, if it has changed."""
 
     jobs: dict[int, list[int]]
+    audits: dict[int, Audit]  # of some of those helpers, all on the main worker's next micro-batch
 
 
 class Compute(NamedTuple):
@@ -79,6 +81,8 @@ class OpenJob:
     began: float
     expected: float  # when its gradient is; for a trial, when it began
     has_arrived: bool = False
+    audited: dict[int, float] = field(default_factory=dict)  # the size of its `Audit.micro_batch`
+    audits: int = 0  # how often it computes that
 
 
 @dataclass
@@ -94,9 +98,19 @@ class Helper:
 
 
 class Dealer:
-    """Shares the steps of one main worker, with one of these ``codings``. ``is_forced``: even if whole steps are faster."""
+    """Shares the steps of one main worker, with one of these ``codings``. ``is_forced``: even if whole steps are faster.
 
-    def __init__(self, codings: Sequence[Coding], is_forced: bool) -> None:
+    Helpers are audited if there is an ``auditor``. With ``keeps_last``, the main worker computes each step's last
+    micro-batch, and does so last.
+    """
+
+    def __init__(
+        self, codings: Sequence[Coding], is_forced: bool, auditor: Auditor | None = None, keeps_last: bool = False
+    ) -> None:
+        self.auditor = auditor
+        self.too_small: list[int] = []
+        """The helpers that have just got a `Capacity.limit`. The engine removes those of which it has told the user."""
+        self._keeps_last = keeps_last
         self.helpers: dict[int, Helper] = {}
         self.measures = Measures(codings)
         self.judge = Judge(is_forced)
@@ -133,22 +147,31 @@ class Dealer:
         self.helpers[worker] = Helper(is_near, last_step=self.step)
         self.measures.helpers[worker] = HelperTimes()
         self._alone_until, self._chosen = 0, -math.inf
+        if self.auditor is not None:
+            self.auditor.standings[worker] = Standing()
 
     def leave(self, worker: int, stays_in_run: bool = False) -> None:
-        """Remove a helper. A gradient that it has completed still counts. One that ``stays_in_run`` takes whole steps, and its times still count for the choice."""
+        """Remove a helper. A gradient that it has completed still counts. One that ``stays_in_run`` takes whole steps,
+        and its times still count for the choice."""
         if worker in self._awaited and not self._awaited[worker].has_arrived:
             self._take_back(worker)
         self.helpers.pop(worker, None)
         if not stays_in_run:
             self.measures.helpers.pop(worker, None)
 
-    def report(self, worker: int, step: int, timing: Timing | None, now: float) -> bool:
+    def report(
+        self, worker: int, step: int, timing: Timing | None, now: float, finding: AuditResult | None = None
+    ) -> bool:
         """Record that a helper's gradient for a ``step`` is complete ``now``, or with None that it will not be. Returns
         whether that gradient is needed. Micro-batches that it lacks go back to the queue."""
         helper = self.helpers.get(worker)
         if helper is None or helper.job is None or helper.last_step != step:
             return False
         job, helper.job = helper.job, None
+        if timing is not None:
+            self._note_sizes(worker, job, timing)
+        if self.auditor is not None:
+            self.auditor.add(worker, finding)
         if timing is None or not timing.computed or not timing.computed.keys() <= job.sizes.keys():
             helper.drops += 1
             self._take_back(worker)
@@ -163,14 +186,29 @@ class Dealer:
         link.out.add(step, job.coding.move_bytes, timing.main_out, 1)
         link.back.add(step, job.coding.gradient_bytes, timing.main_in, job.senders)
         if worker in self._awaited:
-            self._queue += [index for index in job.sizes if index not in timing.computed]
+            self._requeue(index for index in job.sizes if index not in timing.computed)
             job.sizes, job.has_arrived = {index: job.sizes[index] for index in timing.computed}, True
         return job.has_arrived
+
+    def _note_sizes(self, worker: int, job: OpenJob, timing: Timing) -> None:
+        capacity, sizes = self.measures.capacities[worker], job.sizes | job.audited
+        capacity.largest = max([capacity.largest, *(sizes.get(index, 0.0) for index in timing.computed)])
+        if timing.failed and capacity.fail(min(sizes.get(index, 0.0) for index in timing.failed), self.step):
+            self.too_small.append(worker)
+
+    def distrust(self, worker: int) -> None:
+        """After `Add`, drop the gradient of a helper that computes another function. It then gets only trials."""
+        self._take_back(worker)
+        if worker in self.helpers:
+            self.helpers[worker].strikes = STRIKES + 1
 
     def accepts(self, worker: int, length: float, own_length: Callable[[], float]) -> bool:
         """After `Add`, whether a gradient of this ``length`` counts. Otherwise the main worker computes it again, so a
         false alarm only costs time. ``own_length`` returns that of its own gradient so far, and is rarely called."""
         helper, count = self.helpers.get(worker, Helper(False)), len(self._awaited[worker].sizes)
+        if self.auditor is not None and self.auditor.standings[worker].is_doubted:
+            self._take_back(worker)
+            return False
         is_own_finite = True
         if self.step % KEPT == 0 or not length <= ABSURD * count * max(self._lengths, default=0.0):
             is_own_finite = math.isfinite(own := own_length())
@@ -191,6 +229,8 @@ class Dealer:
         self.step += 1
         measures = self.measures
         measures.add_step(sizes)
+        for capacity in measures.capacities.values():
+            capacity.begin(self.step)
         measures.loading.append(loading)
         if self._ended <= now:
             measures.serial.append(max(0.0, now - self._ended - loading - self._coded))
@@ -232,14 +272,18 @@ class Dealer:
 
     def _deadline(self, job: OpenJob) -> float:
         """A job may be late for as long as the main worker would need for it. That at most doubles what it costs."""
-        return max(self._free, job.expected) + max(self._own_time(job.sizes.values()), LEAST_PATIENCE)
+        sizes = [*job.sizes.values(), *list(job.audited.values()) * job.audits]
+        return max(self._free, job.expected) + max(self._own_time(sizes), LEAST_PATIENCE)
 
     def _own_time(self, sizes: Iterable[float]) -> float:
         return total_computing(self.measures.speeds((), self.coding)[MAIN], [list(sizes)])
 
     def _take_back(self, worker: int) -> None:
         if (job := self._awaited.pop(worker, None)) is not None:
-            self._queue += job.sizes
+            self._requeue(job.sizes)
+
+    def _requeue(self, indices: Iterable[int]) -> None:
+        self._queue = sorted([*self._queue, *indices])
 
     def end(self, now: float) -> None:
         """Record that the main worker has the step's whole gradient ``now``."""
@@ -267,12 +311,30 @@ class Dealer:
             self._choose_coding()
         jobs = self._jobs(idle, now)
         self._has_dealt |= bool(jobs)
-        return Deal(jobs) if jobs else None
+        return Deal(jobs, self._audits(jobs)) if jobs else None
+
+    def _audits(self, workers: Iterable[int]) -> dict[int, Audit]:
+        audits, index = dict[int, Audit](), self._queue[0]
+        for worker in workers if self.auditor is not None else ():
+            limit, job = self.measures.capacities[worker].limit, self._awaited[worker]
+            if self.auditor and self._sizes[index] < limit and (audit := self.auditor.order(worker, self.step, index)):
+                audits[worker], job.audited = audit, {index: self._sizes[index]}
+                job.audits = audit.times
+        return audits
+
+    def _is_distrusted(self, worker: int) -> bool:
+        differs = self.auditor is not None and self.auditor.standings[worker].differs
+        return differs or self.helpers[worker].strikes >= STRIKES
+
+    @property
+    def _kept(self) -> int | None:
+        """The micro-batch in the queue that no helper may get."""
+        return self._queue[-1] if self._keeps_last and self._queue[-1] == len(self._sizes) - 1 else None
 
     def _jobs(self, idle: Sequence[int], now: float) -> dict[int, list[int]]:
-        trusted = [worker for worker in idle if self.helpers[worker].strikes < STRIKES]
+        trusted = [worker for worker in idle if not self._is_distrusted(worker)]
         speeds = self.measures.speeds(trusted, self.coding)
-        planned = split({index: self._sizes[index] for index in self._queue}, speeds).shares
+        planned = split({index: self._sizes[index] for index in self._queue}, speeds, self._kept).shares
         self._queue = planned.pop(MAIN)
         jobs = planned | self._trials(worker for worker in idle if worker not in planned)
         followers = len(self._followers | jobs.keys())
@@ -293,8 +355,10 @@ class Dealer:
             is_known = self.measures.helpers[worker].jobs + helper.drops >= EVIDENCE
             # one that loads slowly drops a job that it has not expected, to be ready for the next step
             is_resting = is_known and self.step < helper.last_step + helper.rest and helper.drops % EVIDENCE == 0
-            if len(self._queue) > 1 and not is_resting:
-                trials[worker] = [min(reversed(self._queue), key=self._sizes.__getitem__)]
+            limit = self.measures.capacities[worker].limit
+            fitting = [index for index in reversed(self._queue) if index != self._kept and self._sizes[index] < limit]
+            if len(self._queue) > 1 and fitting and not is_resting:
+                trials[worker] = [min(fitting, key=self._sizes.__getitem__)]
                 self._queue.remove(trials[worker][0])
                 if helper.drops % EVIDENCE == 0:
                     helper.rest = min(2 * helper.rest, LONGEST_REST) if is_known else FIRST_REST
@@ -325,6 +389,9 @@ class Dealer:
     def move_bits(self, steps: int) -> Bits:
         """The codec for a move of this many ``steps``. Helpers would follow a long one too slowly with few bits."""
         self._choose_coding()
+        active = (worker for worker, each in self.helpers.items() if self.step < each.last_step + FOLLOWS)
+        if self.auditor is not None and any(self.auditor.needs_fine_move(worker, self.step) for worker in active):
+            return max(self.coding.move, Bits.EIGHT)
         if steps > 1 and self.coding.move < Bits.EIGHT:
             return Bits.FOUR if self.coding.move is Bits.TERNARY else Bits.EIGHT
         return self.coding.move
@@ -349,11 +416,15 @@ class Dealer:
             figures["byte_seconds"] = median_low(speed.down + speed.up for speed in links) / self.coding.bytes
         return figures
 
-    def verdict(self, now: float, steps_left: float | None) -> StepChoice | None:
+    def verdict(self, now: float, steps_left: float | None, advancing: str = "") -> StepChoice | None:
         """The way of the run, if there is something to tell. Call it before each step, also before a whole one. A run
-        of unknown length is expected to last as long again."""
+        of unknown length is expected to last as long again. ``advancing``: see `Evidence`."""
         is_settled = all(times.jobs > EVIDENCE for times in self.measures.helpers.values())
         if is_settled and self.step % REVIEWED:
             return None
         left = self.step if steps_left is None else steps_left
-        return self.judge.judge(self.measures.evidence(self.coding), self.step, now, left)
+        evidence = self.measures.evidence(self.coding, list(filter(self._is_distrusted, self.helpers)))
+        obstacle = "" if self.auditor is None else self.auditor.obstacle(self.helpers)
+        return self.judge.judge(
+            evidence and evidence._replace(advancing=advancing, obstacle=obstacle), self.step, now, left
+        )

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-from collections import deque
-from collections.abc import Callable, Iterable, Sequence
+from collections import defaultdict, deque
+from collections.abc import Callable, Collection, Iterable, Sequence
 from functools import partial
 from statistics import fmean
 
+from .capacity import Capacity
 from .choice import Evidence, Limit, Prospect, limits, worst_of
 from .codecs import Bits
 from .codings import Coding
@@ -31,6 +32,7 @@ class Measures:
 
     def __init__(self, codings: Sequence[Coding]) -> None:
         self.helpers: dict[int, HelperTimes] = {}
+        self.capacities = defaultdict[int, Capacity](Capacity)
         self.own = ComputeTimes()
         self.link = MainLink(LinkTimes(), LinkTimes())
         self.loading, self.serial, self.coding = Recent(), Recent(), Recent()  # see `Prospect`
@@ -59,6 +61,7 @@ class Measures:
         else:
             times.jobs += 1
             times.latency.append(latency + self._own_latency)
+            times.late.append(min(times.late.usual(), self.loading.usual()))
 
     @property
     def timed(self) -> list[int]:
@@ -71,7 +74,8 @@ class Measures:
         for worker in helpers:
             times = self.helpers[worker]
             computing = times.compute.speed(own)
-            speeds[worker] = times.speed(computing, coding, link, self.head_start.usual()) if times.jobs else own
+            speed = times.speed(computing, coding, link, self.head_start.usual()) if times.jobs else own
+            speeds[worker] = speed._replace(limit=self.capacities[worker].limit)
         return speeds
 
     def coding_for(self, helpers: Sequence[int], are_near: bool) -> Coding:
@@ -96,9 +100,10 @@ class Measures:
                 return coding
         return codings[-1]
 
-    def evidence(self, coding: Coding) -> Evidence | None:
-        """For the choice of a run that now has this ``coding``. None if no helper is timed."""
-        if not ((helpers := self.timed) and self._steps and self.own.samples):
+    def evidence(self, coding: Coding, without: Collection[int] = ()) -> Evidence | None:
+        """For the choice of a run that now has this ``coding``, ``without`` some helpers. None if no other is timed."""
+        helpers = [worker for worker in self.timed if worker not in without]
+        if not (helpers and self._steps and self.own.samples):
             return None
         times = self.loading.usual(), self.serial.usual(), self.coding.usual()
         prospect = Prospect(list(self._steps), self.speeds(helpers, self._codings[-1]), *times)
@@ -108,23 +113,23 @@ class Measures:
     def _limit(self, prospect: Prospect) -> Limit | None:
         shortest, helpers = self._codings[-1], prospect.speeds.keys() - {MAIN}
 
-        def sooner(part: Callable[[HelperTimes], Recent]) -> Prospect:
+        def sooner(part: Callable[[HelperTimes], float]) -> Prospect:
             """The prospect without one ``part`` of each helper's delay."""
             return prospect.with_speeds(
-                lambda w, s: s if w == MAIN else s._replace(delay=max(0.0, s.delay - part(self.helpers[w]).usual()))
+                lambda w, s: s if w == MAIN else s._replace(delay=max(0.0, s.delay - part(self.helpers[w])))
             )
 
         def share(seconds: float) -> str:
             return f"{100 * seconds / prospect.seconds:.0f} % of a step's time"
 
         slowest = max(max(self.helpers[w].down.seconds(1), self.helpers[w].up.seconds(1)) for w in helpers)
-        latency, coding = (max(part(self.helpers[w]).usual() for w in helpers) for part in (_latency, _coding))
+        latency, coding = (max(part(self.helpers[w]) for w in helpers) for part in (_latency, _coding))
         with_main_link = max(self.link.back.seconds(shortest.gradient_bytes), 0.0)
         candidates = [
             Limit(
                 f"every worker loads all micro-batches, which takes {share(prospect.loading)}",
                 "add loader processes (num_workers, or dataloader_num_workers in a Trainer)",
-                sooner(lambda times: times.late)._replace(loading=0.0),
+                sooner(lambda times: times.late.usual())._replace(loading=0.0),
             ),
             Limit(
                 f"the links of the helpers carry {_rate(slowest)}",
@@ -150,12 +155,13 @@ class Measures:
         return worst_of(prospect, [*candidates, *limits(prospect)])
 
 
-def _latency(times: HelperTimes) -> Recent:
-    return times.latency
+def _latency(times: HelperTimes) -> float:
+    """Latency also makes a helper late, because its request for a job is on its way."""
+    return (latency := times.latency.usual()) + min(latency, times.late.usual())
 
 
-def _coding(times: HelperTimes) -> Recent:
-    return times.coding
+def _coding(times: HelperTimes) -> float:
+    return times.coding.usual()
 
 
 def _rate(byte_seconds: float) -> str:

@@ -22,7 +22,7 @@ from .codecs import Bits
 from .pieces import PackedPiece, Packer, Tensors, coding_device, scatter
 
 
-class Piece(NamedTuple):
+class BucketPiece(NamedTuple):
     """A bucket of a message."""
 
     bits: Bits
@@ -71,7 +71,7 @@ class Mirror:
         """Whether the last move was made of these ``weights``. It reads them all, since a script may edit ``.data``."""
         return len(self._published) == len(self._parts) and not _changed(self.packer, self._published, weights)
 
-    def follow(self, index: int, piece: Piece) -> None:
+    def follow(self, index: int, piece: BucketPiece) -> None:
         self.packer.unpack(index, *piece, self._parts[index], adds=piece.bits is not Bits.DENSE)
 
     def write(self, index: int, weights: Tensors) -> None:
@@ -93,13 +93,13 @@ class Remainder:
         self.sent: dict[int, Tensor] = {}
         """The fingerprints of the buckets that were packed since this was cleared."""
 
-    def pack(self, index: int, bits: Bits, gradients: Tensors) -> Piece:
+    def pack(self, index: int, bits: Bits, gradients: Tensors) -> BucketPiece:
         """The piece for a bucket of ``gradients``."""
         size = 0 if bits is Bits.DENSE else self._packer.buckets[index].size
         if (part := self._parts.get(index)) is None or len(part) != size:
             part = self._parts[index] = torch.zeros(size, dtype=self._packer.buckets.dtype, device=self._devices[index])
         data, self.sent[index], _ = self._packer.pack(index, bits, gradients, part)
-        return Piece(bits, data)
+        return BucketPiece(bits, data)
 
     def changed(self, buckets: Iterable[int], gradients: Tensors) -> list[int]:
         """Those of these ``buckets`` whose ``gradients`` are no longer the ones that were packed."""
@@ -117,14 +117,14 @@ class GradientSum:
         self._packer = packer
         self._devices = devices
         self._sums: dict[int, Tensor] = {}  # by bucket
-        self._added: dict[int, list[Piece]] = {}  # to each sum
-        self._pieces: dict[object, dict[int, tuple[Piece, Tensor]]] = {}  # by job and bucket, with their squares
+        self._added: dict[int, list[BucketPiece]] = {}  # to each sum
+        self._pieces: dict[object, dict[int, tuple[BucketPiece, Tensor]]] = {}  # by job and bucket, with their squares
 
-    def add(self, job: object, index: int, piece: Piece) -> None:
+    def add(self, job: object, index: int, piece: BucketPiece) -> None:
         """Take a piece of a ``job``, in place of any earlier one for its bucket."""
         self._pieces.setdefault(job, {})[index] = piece, self._decode(index, piece)
 
-    def _decode(self, index: int, piece: Piece) -> Tensor:
+    def _decode(self, index: int, piece: BucketPiece) -> Tensor:
         if index not in self._sums:
             size, dtype = self._packer.buckets[index].size, self._packer.buckets.dtype
             self._sums[index] = torch.empty(size, dtype=dtype, device=self._devices[index])

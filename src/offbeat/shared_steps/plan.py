@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterator, Mapping, Sequence
 from typing import NamedTuple
 
@@ -27,6 +28,7 @@ class WorkerSpeed(NamedTuple):
     backward: float = 0.0  # the share of its last one during which its gradient leaves
     pieces: int = 1  # in a message. The first of a move and the last of a gradient are never hidden.
     head_start: float = 0.0  # of its move before its job
+    limit: float = math.inf  # it can compute only smaller sizes
 
     def computing(self, size: float) -> float:
         return max(self.floor, size * self.pace)
@@ -40,7 +42,9 @@ class WorkerSpeed(NamedTuple):
 
     def seconds(self, sizes: Sequence[float], helpers: int) -> float:
         """Until the main worker has its gradient for micro-batches of these ``sizes``, in this order."""
-        return sum(map(self.computing, sizes)) + self.exchange(sizes[0], sizes[-1], helpers) if sizes else 0.0
+        if not sizes or max(sizes) >= self.limit:
+            return math.inf if sizes else 0.0
+        return sum(map(self.computing, sizes)) + self.exchange(sizes[0], sizes[-1], helpers)
 
 
 class Split(NamedTuple):
@@ -50,20 +54,20 @@ class Split(NamedTuple):
     seconds: float
 
 
-def split(sizes: Mapping[int, float], speeds: Mapping[int, WorkerSpeed]) -> Split:
+def split(sizes: Mapping[int, float], speeds: Mapping[int, WorkerSpeed], kept: int | None = None) -> Split:
     """Divide micro-batches with these ``sizes``, by index. A helper gets none if the step is no shorter with it.
 
-    The main worker gets at least one, because its script needs a loss of its own.
+    The main worker gets at least one, because its script needs a loss of its own. It also gets the index ``kept``.
     """
     mean = sum(sizes.values()) / len(sizes)
     helpers = sorted(speeds.keys() - {MAIN}, key=lambda worker: (speeds[worker].seconds([mean], 1), worker))
     crews = ([MAIN, *helpers[:count]] for count in range(min(len(speeds), len(sizes))))
-    firsts = (_longest_first(sizes, {worker: speeds[worker] for worker in crew}) for crew in crews)
+    firsts = (_longest_first(sizes, {worker: speeds[worker] for worker in crew}, kept) for crew in crews)
     best = sorted((timed(shares, sizes, speeds) for shares in firsts), key=lambda each: each.seconds)
     if len(sizes) > SEARCHED:
         return best[0]
     idle: Shares = {worker: [] for worker in helpers[: len(sizes) - 1]}
-    return min((_improved(idle | each.shares, sizes, speeds) for each in best[:STARTS]), key=_rank)
+    return min((_improved(idle | each.shares, sizes, speeds, kept) for each in best[:STARTS]), key=_rank)
 
 
 def timed(shares: Shares, sizes: Mapping[int, float], speeds: Mapping[int, WorkerSpeed]) -> Split:
@@ -91,24 +95,27 @@ def _ends(shares: Shares, sizes: Mapping[int, float], speeds: Mapping[int, Worke
     return sorted(ends, reverse=True)
 
 
-def _longest_first(sizes: Mapping[int, float], speeds: Mapping[int, WorkerSpeed]) -> Shares:
+def _longest_first(sizes: Mapping[int, float], speeds: Mapping[int, WorkerSpeed], kept: int | None) -> Shares:
     """Give each micro-batch, from the largest on, to the worker that would be done with it first."""
     shares: Shares = {MAIN: []}
-    order, mean = sorted(sizes, key=sizes.__getitem__, reverse=True), sum(sizes.values()) / len(sizes)
+    order, mean = sorted(sizes, key=lambda index: (index != kept, -sizes[index])), sum(sizes.values()) / len(sizes)
     ends = {worker: speed.exchange(mean, mean, len(speeds) - 1) for worker, speed in speeds.items()}
     for index in order:
-        takers = speeds if shares[MAIN] or index != order[-1] else [MAIN]
+        is_free = index != kept and (shares[MAIN] or index != order[-1])
+        takers = [each for each in speeds if sizes[index] < speeds[each].limit] if is_free else [MAIN]
         end, worker = min((ends[each] + speeds[each].computing(sizes[index]), each) for each in takers)
         ends[worker] = end
         shares.setdefault(worker, []).append(index)
     return shares
 
 
-def _improved(shares: Shares, sizes: Mapping[int, float], speeds: Mapping[int, WorkerSpeed]) -> Split:
+def _improved(shares: Shares, sizes: Mapping[int, float], speeds: Mapping[int, WorkerSpeed], kept: int | None) -> Split:
     """Relieve the worker that is done last, for as long as that helps."""
     ends = _ends(shares, sizes, speeds)
     while True:
         for changed in _changes(shares, ends[0][1], sizes):
+            if kept is not None and kept not in changed[MAIN]:
+                continue
             new = _ends(changed, sizes, speeds)
             if [end for end, _ in new] < [end for end, _ in ends]:
                 shares, ends = changed, new

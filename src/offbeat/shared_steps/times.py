@@ -74,6 +74,7 @@ class Timing(NamedTuple):
     up: Transit = Transit()  # of the gradient, from the helper to the host
     main_out: Transit = Transit()  # of the move, from the main worker to the host
     main_in: Transit = Transit()  # of the gradient, from the host to the main worker
+    failed: tuple[int, ...] = ()  # the micro-batches that the helper's script has skipped, or has left half-way
 
 
 class Recent(deque[float]):

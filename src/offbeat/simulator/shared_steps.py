@@ -28,7 +28,7 @@ from ..shared_steps.choice import StepChoice, Wish
 from ..shared_steps.codecs import Bits
 from ..shared_steps.codings import Packers
 from ..shared_steps.dealer import Add, Compute, Deal, Dealer, Wait
-from ..shared_steps.messages import GradientSum, Mirror, Piece, Remainder, devices_of
+from ..shared_steps.messages import BucketPiece, GradientSum, Mirror, Remainder, devices_of
 from ..shared_steps.plan import BACKWARD, FORWARD, MAIN
 from ..shared_steps.times import Timing, Transit, TransitMeter
 from ..trace import Notice
@@ -307,7 +307,7 @@ class SharedStepsEngine:
             waited += clock.now - due
         timing = Timing(seconds, waited, FORWARD, BACKWARD, down=helper.down.take())
 
-        def arrive(index: int, piece: Piece) -> None:
+        def arrive(index: int, piece: BucketPiece) -> None:
             if is_present() and number == self._dealer.step:
                 self._sum.add(worker, index, piece)
             if (

@@ -219,9 +219,6 @@ class AddedMoves(ClockedMethod):
     def informed(self, s: Hub, own: Member, costs: Costs) -> Hub:
         return s._replace(timetable=s.timetable.informed(own.place, costs))
 
-    def latency(self, s: Hub, own: Member) -> float:
-        return s.timetable.rows[own.place].pace.exchange.latency
-
     def probed(self, s: Hub, own: Member, step: float) -> Hub:
         return s._replace(timetable=s.timetable.probed(own.place, step))
 

@@ -799,6 +799,7 @@ class Host(Actor[ServerMachine | CoordinatorMachine]):
                 "sent_away": sorted(machine.records.sent_away),
                 "last_left": machine.last_left,
                 "is_done": machine.is_done,
+                "has_helpers": machine.records.leases.shares_steps and bool(machine.records.leases.helpers),
                 "has_passed": self.has_passed,
                 "end": machine.end.value,
                 "ending": self.ending or ("sending the model" if self._sends_result else ""),

@@ -261,7 +261,7 @@ class ClockedServerMachine(ServerMachine):
         wire = report.wire + session.wire
         if not self._is_near(session):
             self._turns.observe(session.reply_bytes, report.wire)
-        latency = self.method.latency(self.started.state, self.started.own[session.worker])
+        latency = max(0.0, session.reported_at - session.replied_at - report.since_reply - report.wire)
         self.shared.sharing.note_round(session.worker, report, Transit(size, min(max(0.0, wire), 1e9)), latency)
         crowding = 0.0 if report.load is None else report.load.crowding
         usage = self.records.usage_with(session.worker, report, visit.push.gradients)

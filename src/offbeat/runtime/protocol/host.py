@@ -184,7 +184,7 @@ class HostMachine(ABC, Generic[S]):
 
     def _on_progress(self, session: S, report: f.Progress) -> None:
         """Keep a worker's report until the frame arrives that it belongs to."""
-        session.report = report
+        session.report, session.reported_at = report, self.now
 
     @abstractmethod
     def _payload_size(self, session: S, frame: f.Frame) -> int:

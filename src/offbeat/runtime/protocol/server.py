@@ -109,6 +109,7 @@ class WorkerSession(Session):
     held: Visit | None = None  # the message that waits for these
     visits: int = 0
     reply_bytes: int = 0  # of its last reply
+    replied_at: float = 0.0  # when that was sent
     computed: float = 0.0  # `HostMachine.computed` at its last message, or when it joined
     stamp: int = -1  # `Push.stamp` of its last message; -1: it has sent none
 
@@ -583,7 +584,7 @@ class ServerMachine(HostMachine[WorkerSession]):
             point = method.params(method.init(reply))
             session.point = sample(point, GAP_SAMPLE) if is_large(point.numel()) else point
         session.state, session.length, session.reply_bytes = State.COMPUTING, self._next_length(reply), payload.numel()
-        grant, session.grant = session.grant, None
+        grant, session.grant, session.replied_at = session.grant, None, self.now
         step = self.records.steps.get(session.worker, 0)
         self._kept = math.inf
         self._outline_before(session, reply)

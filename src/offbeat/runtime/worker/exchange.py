@@ -302,6 +302,7 @@ class RemoteServer(Exchange):
                 form = form.with_lengths(push.lengths)
             # A script that trains on takes its snapshot next, which would wait for the encoding. It sends afterwards.
             with self._translated_errors(), self.network.locked() if self._incoming is None else self.network.lock:
+                report.since_reply = self.network.now() - server.host.replied_at
                 link.send(report)
                 link.send(push, payload := form.pack(part))
                 self._sent = payload if isinstance(payload, Parcel) else None

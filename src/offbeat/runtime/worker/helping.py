@@ -18,7 +18,7 @@ from ...kernels.devices import Fence
 from ...kernels.vector import Vector, dense
 from ...shared_steps.codecs import Bits
 from ...shared_steps.codings import Packers
-from ...shared_steps.messages import Mirror, Piece, Remainder
+from ...shared_steps.messages import BucketPiece, Mirror, Remainder
 from ...shared_steps.pieces import Tensors
 from ...shared_steps.times import TransitMeter
 from ..protocol.accounts.jobs import HelperJob
@@ -64,7 +64,7 @@ class Helping:
         self._coder = coder
         self._progress = event  # is set whenever a bucket was written
         self._remainder = Remainder(packers.gradients, mirror.devices)
-        self._moves: dict[int, list[Piece]] = {}  # by version, as far as they have arrived
+        self._moves: dict[int, list[BucketPiece]] = {}  # by version, as far as they have arrived
         self._taken = 0  # buckets of the next move that the mirror has
         self._state: JobState | None = None
         self._meter = TransitMeter()
@@ -94,7 +94,7 @@ class Helping:
         if not frame.bucket:
             self._moves[frame.version] = []
         if len(pieces := self._moves.get(frame.version, [])) == frame.bucket:
-            pieces.append(Piece(frame.bits, data))
+            pieces.append(BucketPiece(frame.bits, data))
         self._advance()
 
     def _next_version(self) -> int | None:

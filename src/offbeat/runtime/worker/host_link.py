@@ -95,6 +95,7 @@ class HostLink:
         self.jobs_given = self.jobs_done = 0
         self.lengths: list[int] = []  # `Reply.lengths` of the last reply that has begun to arrive
         self.wire = 0.0  # `Received.wire` of the last reply
+        self.replied_at = 0.0  # when that has arrived
         self.max_payload = 0  # bytes of the largest payload that is accepted in a `Reply` or `Model`
         self.entry_sizes: list[int] = []  # bytes of each frozen parameter and buffer of the model
         self.frozen: FrozenState | None = None  # the entries that the host may ask for
@@ -121,7 +122,7 @@ class HostLink:
             case Received(_, frame, payload, wire):
                 self.last_received = now
                 if isinstance(frame, f.Reply):
-                    self.wire, self.ends_round = wire, False
+                    self.wire, self.replied_at, self.ends_round = wire, now, False
                 if isinstance(frame, f.Heartbeat):
                     self.ends_round |= frame.ends_round
                 if isinstance(frame, f.Welcome):  # an `AskState` may follow before `receive` takes this frame

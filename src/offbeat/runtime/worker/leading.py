@@ -10,7 +10,7 @@ from torch import Tensor
 
 from ...shared_steps.codecs import Bits
 from ...shared_steps.codings import Packers
-from ...shared_steps.messages import GradientSum, Mirror, Piece
+from ...shared_steps.messages import BucketPiece, GradientSum, Mirror
 from ...shared_steps.pieces import Tensors
 from ...shared_steps.times import Transit, TransitMeter
 from ..protocol.accounts.jobs import HelperJob
@@ -91,7 +91,7 @@ class Leading:
 
     def _add(self, frame: f.GradientPiece, data: Tensor) -> None:
         if frame.number == self._number:
-            self._sum.add(frame.worker, frame.bucket, Piece(frame.bits, data))
+            self._sum.add(frame.worker, frame.bucket, BucketPiece(frame.bits, data))
 
     def transit(self, helper: int) -> Transit:
         """How the gradient that a ``helper`` has just completed has come from the host."""

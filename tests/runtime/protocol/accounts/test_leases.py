@@ -393,7 +393,7 @@ def test_a_run_whose_minibatches_are_used_up_stays_in_its_epoch() -> None:
     assert leases.epoch() == 1
     resumed.load(leases.state())
     resumed.join(0)
-    assert Dispatcher(resumed).answer(0, AskEpoch()) == RunEpoch(epoch=1, bulletin=Bulletin(role=Role.STEPS))
+    assert Dispatcher(resumed).answer(0, AskEpoch()) == RunEpoch(epoch=1, bulletin=Bulletin(role=Role.STEPS, left=6))
     assert draw(resumed, 0, pass_(1, series=0), 4) == [(1, 2), (1, 3)]
 
 

@@ -2,7 +2,7 @@
 
 import torch
 
-from offbeat.runtime.protocol.hosting.moves import WINDOW, Follower, MoveRelay, RelayedMove
+from offbeat.runtime.protocol.hosting.moves import WINDOW, FollowingHelper, MoveRelay, RelayedMove
 from offbeat.shared_steps.codecs import Bits
 
 PIECES = 5
@@ -12,7 +12,7 @@ class Relay(MoveRelay):
     def __init__(self, **versions):
         self.sent = {name: [] for name in versions}
         super().__init__(lambda name, frame, _: self.sent[name].append((frame.version, frame.bucket)), lambda: 0.0)
-        self.followers.update({name: Follower(version) for name, version in versions.items()})
+        self.followers.update({name: FollowingHelper(version) for name, version in versions.items()})
 
     def publish(self, version, audience=(), bits=Bits.FOUR, pieces=PIECES, most_bytes=1000):
         self.begin(RelayedMove(version, bits), PIECES, audience)

@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from functools import partial
-from typing import NamedTuple
+from typing import Any, NamedTuple
+
+import torch
 
 from ....runtime.protocol.accounts.jobs import HelperJob
 from ....runtime.protocol.wire.frames import JobDone
@@ -14,10 +17,11 @@ from ...model_sync import ModelSync
 from .arrivals import Arrivals
 from .backward import BackwardWatch
 from .micro_batches import StepPart
+from .probe import Probe
 from .statistics import Statistics
 
 
-class Overlap(NamedTuple):
+class ScriptHabits(NamedTuple):
     """What a helper learns about its script from job to job."""
 
     arrivals: Arrivals
@@ -35,12 +39,28 @@ class Rehearsal(StepPart):
 
 
 class HelperPart(Rehearsal):
-    """The micro-batches of a ``job``. It begins without a gradient, and must be closed."""
+    """Those of a step's ``micro_batches`` that a ``job`` names, after that of its audit. It begins without a gradient, and
+    must be closed. ``scale`` is that of this worker's scaler, or 1."""
 
     def __init__(
-        self, job: HelperJob, worker: ClockedWorker, sync: ModelSync, statistics: Statistics, overlap: Overlap
+        self,
+        job: HelperJob,
+        micro_batches: Sequence[Any],
+        scale: float,
+        worker: ClockedWorker,
+        sync: ModelSync,
+        statistics: Statistics,
+        overlap: ScriptHabits,
     ) -> None:
         super().__init__(job)
+        audit = job.audit if job.audit is not None and job.audit.micro_batch < len(micro_batches) else None
+        self._probe = None if audit is None else Probe(sync.flat, micro_batches[audit.micro_batch], scale)
+        self._audited = 0 if audit is None else audit.times  # how many micro-batches come before those of the job
+        self._queue[:0] = [] if audit is None else [audit.micro_batch] * audit.times
+        self._seed = 0 if audit is None else audit.seed
+        self._factor = (job.scale or 1.0) / scale  # for its gradient
+        self._present: int | None = None  # the micro-batch that the script has
+        self._failed: list[int] = []
         assert isinstance(worker.engine, Helping)
         self._job = job
         self._worker = worker
@@ -49,9 +69,7 @@ class HelperPart(Rehearsal):
         self._statistics = statistics
         self._arrivals, self._backward = overlap
         self._seconds: dict[int, float] = {}  # of each micro-batch so far
-        self._skipped: dict[
-            int, dict[str, range]
-        ] = {}  # those without a backward pass, with the places of their records
+        self._skipped: dict[int, dict[str, range]] = {}  # those without a backward pass: where their records are
         self._recorded: dict[str, int] = {}  # the lengths of the records before the present one
         self._timing = Timing({})
         self._began = self._waited = 0.0  # of the present micro-batch, and `Arrivals.waited` then
@@ -61,17 +79,22 @@ class HelperPart(Rehearsal):
         self._arrivals.begin(start, engine.await_weights, may_overlap=not sync.flat.keeps_gradients)
 
     def _next(self) -> int | None:
-        if self.taken:
-            self._end_micro_batch(self._job.indices[self.taken - 1])
-        else:
+        if self._is_closed:
+            return None
+        if self._present is not None:
+            self._end_micro_batch(self._present)
+        if self.taken == self._audited:
             self._statistics.begin()
         if not self._queue:
             self._send()
             return None
-        self._backward.begin(self._send_early if len(self._queue) == 1 else None)
+        self._backward.begin(self._send_early if len(self._queue) == 1 and self._factor == 1 else None)
         self._recorded = {name: len(numbers) for name, numbers in self.records.items()}
+        if self._probe is not None and self.taken < self._audited:
+            self._probe.begin(self._seed)
         self._began, self._waited = self._worker.now(), self._arrivals.waited
-        return super()._next()
+        self._present = super()._next()
+        return self._present
 
     def _send_early(self, index: int) -> None:
         self._engine.send_early(index, self._sync.flat.gradients_of(self._engine.buckets[index].tensors))
@@ -80,24 +103,44 @@ class HelperPart(Rehearsal):
         arrivals, has_backward = self._arrivals, self._backward.end()
         self._sync.flat.synchronize()
         now = self._worker.now()
-        self._seconds[index] = seconds = max(INSTANT, now - self._began - (arrivals.waited - self._waited))
+        self._present, seconds = None, max(INSTANT, now - self._began - (arrivals.waited - self._waited))
         if self.taken == 1:
             forward = (arrivals.last_wait - self._began + self._waited) / seconds
             self._timing = self._timing._replace(forward=min(max(0.0, forward), 1.0))
             self._is_sound &= arrivals.end()
         self._timing = self._timing._replace(backward=min((now - (self._backward.first_sent or now)) / seconds, 1.0))
+        self._failed += [index] * (not has_backward)
+        if self.taken <= self._audited:
+            self._end_audit(seconds, has_backward)
+            return
         self._is_sound &= has_backward is not None
+        self._seconds[index] = seconds
         self._statistics.note(index)
         if not has_backward:
             self._skipped[index] = {n: range(self._recorded.get(n, 0), len(each)) for n, each in self.records.items()}
 
+    def _end_audit(self, seconds: float, has_backward: bool | None) -> None:
+        """Keep nothing of the micro-batch but the sketch of its gradient."""
+        flat, began = self._sync.flat, self._worker.now()
+        if self._probe is not None:
+            self._probe.end()
+        if has_backward is None or not (has_backward or flat.has_gradients()):
+            self._probe = None
+        flat.zero_grad(set_to_none=not flat.keeps_gradients)
+        self.records.clear()
+        self._timing = self._timing._replace(waited=self._timing.waited + seconds + self._worker.now() - began)
+
     def _send(self) -> None:
         flat, began = self._sync.flat, self._worker.now()
-        if len(self._skipped) == len(self._seconds):  # the script may set its gradients itself
-            self._skipped = {}
-        if not (self._is_sound and flat.has_gradients()):
+        if len(self._skipped) == len(self._seconds) and flat.has_gradients() and self._is_sound:
+            self._skipped, self._failed = {}, []  # the script sets its gradients itself
+        has_overflowed = self._factor != 1 and not flat.has_finite_gradients()  # its own scaler will mend that
+        if has_overflowed or not (self._is_sound and flat.has_gradients()):
             self.close()
             return
+        if self._factor != 1:
+            with torch.no_grad():
+                torch._foreach_mul_([p.grad for p in flat.tensors if p.grad is not None], self._factor)
         with self._sync.guard.driving():
             self._backward.note_changes(self._engine.send_rest(flat.gradients_of(range(len(flat.tensors)))))
         records = {
@@ -110,18 +153,35 @@ class HelperPart(Rehearsal):
         }
         computed = {index: seconds for index, seconds in self._seconds.items() if index not in self._skipped}
         timing = self._timing._replace(
-            computed=computed, waited=self._arrivals.waited, coding=self._worker.now() - began
+            computed=computed,
+            waited=self._timing.waited + self._arrivals.waited,
+            failed=tuple(self._failed),
+            coding=self._worker.now() - began,
         )
         absent = [k for k, p in enumerate(flat.tensors) if p.grad is None]
         traces = {index: trace for index, trace in self._statistics.packed().items() if index in computed}
-        self.close(JobDone(self._job.number, timing, absent, records, traces))
+        frozen = [k for k, p in enumerate(flat.tensors) if not p.requires_grad]
+        finding = None if self._probe is None else self._probe.finding()
+        self._end(JobDone(self._job.number, timing, absent, records, traces, frozen, finding))
 
-    def close(self, done: JobDone | None = None) -> None:
-        """End the job, unless that has happened. Without ``done``, it is given up."""
+    def give_up(self) -> bool:
+        self.close()
+        self._queue.clear()
+        self._sync.flat.zero_grad(set_to_none=not self._sync.flat.keeps_gradients)
+        return True
+
+    def close(self) -> None:
+        """Give the job up, unless it has ended."""
+        failed = self._failed if self._present is None else [*self._failed, self._present]
+        self._end(JobDone(self._job.number, Timing({}, failed=tuple(failed))))
+
+    def _end(self, done: JobDone) -> None:
         if not self._is_closed:
             self._is_closed = True
+            if self._probe is not None:
+                self._probe.close()
             self._backward.end()
             self._arrivals.end()
             with self._worker.lock:
-                self._worker.end_job(self._engine, done or JobDone(self._job.number, Timing({})))
+                self._worker.end_job(self._engine, done)
                 self._sync.end_job()

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from functools import cache
-from typing import Any
+from typing import Any, NamedTuple
 
 from torch import Tensor
 
@@ -13,9 +13,13 @@ from ....runtime.protocol.accounts.jobs import HelperJob
 from ....runtime.protocol.wire import frames as f
 from ....runtime.worker.clocked_worker import ClockedWorker
 from ....runtime.worker.leading import Leading
+from ....shared_steps.audits import Audit
+from ....shared_steps.codecs import Bits
 from ....shared_steps.dealer import STRIKES, Add, Compute, Deal, Dealer, Wait
 from ..passes import Passes
 from .micro_batches import StepPart
+from .probe import Probe
+from .state import StateWatch
 from .statistics import Statistics
 
 
@@ -37,7 +41,7 @@ def take_news(worker: ClockedWorker, dealer: Dealer) -> dict[int, f.JobDone]:
             case f.JobDone(step, timing):
                 if isinstance(worker.engine, Leading):
                     timing = timing._replace(main_in=worker.engine.transit(frame.worker))
-                if dealer.report(frame.worker, step, timing, arrival):
+                if dealer.report(frame.worker, step, timing, arrival, frame.finding):
                     done[frame.worker] = frame
     return done
 
@@ -51,17 +55,44 @@ def publish(worker: ClockedWorker, dealer: Dealer, passes: Passes, audience: Seq
         dealer.note_move(audience, began, worker.now())
 
 
+def tell_of_helpers(dealer: Dealer, passes: Passes) -> None:
+    """Warn of what the ``dealer`` has found out."""
+    while dealer.auditor is not None and dealer.auditor.warnings:
+        helper, text = dealer.auditor.warnings.popitem()
+        passes.warn_host(f"audit {helper}", text)
+    while dealer.too_small:
+        helper = dealer.too_small.pop()
+        passes.warn_host(
+            f"small helper {helper}",
+            f"worker {helper} has failed on a larger micro-batch than any that it has computed, as when it runs out of "
+            "memory. It now gets only smaller ones, and nothing is lost",
+        )
+
+
+class Watchers(NamedTuple):
+    """What follows the script's state through its micro-batches."""
+
+    statistics: Statistics
+    state: StateWatch
+
+
 class LeaderPart(StepPart):
-    """The main worker's part of the step that its ``dealer`` has begun. ``scale`` is that of its scaler, if it has one."""
+    """The main worker's part of the step of ``micro_batches`` that its ``dealer`` has begun. ``scale`` is that of its
+    scaler, if it has one."""
 
     is_shared = True
 
     def __init__(
-        self, scale: float | None, dealer: Dealer, worker: ClockedWorker, passes: Passes, statistics: Statistics
+        self,
+        micro_batches: Sequence[Any],
+        scale: float | None,
+        dealer: Dealer,
+        worker: ClockedWorker,
+        passes: Passes,
+        watchers: Watchers,
     ) -> None:
         super().__init__(0)
-        self.on_end: Callable[[], None] = lambda: None
-        """Called when the gradient of a step with helpers is complete."""
+        self._micro_batches = micro_batches
         ticket = worker.book.last_begun
         assert ticket is not None
         self._lease = ticket.lease
@@ -70,7 +101,9 @@ class LeaderPart(StepPart):
         self._worker = worker
         self._passes = passes
         self._flat = passes.model.flat
-        self._statistics = statistics
+        self._statistics, self._state = watchers
+        self._audit: Audit | None = None  # of the present micro-batch, or of the next one
+        self._probe: Probe | None = None
         self._engine: Leading | None = None  # from the first deal on
         self._arrived: dict[int, f.JobDone] = {}  # by helper
         self._accepted: dict[int, f.JobDone] = {}
@@ -86,11 +119,38 @@ class LeaderPart(StepPart):
             self._flat.synchronize()
         if self._engine is not None and self._present is not None:
             self._statistics.note(self._present)
+        self._state.after()
+        self._end_audit()
         with self._passes.guard.driving():
             self._present = self._run_dealer()
             if self._present is None:
                 self._end()
+        if self._present is not None and self._engine is not None:
+            self._begin_micro_batch(self._present)
         return self._present
+
+    def _begin_micro_batch(self, index: int) -> None:
+        if self.has_queued or not self.taken:  # a step's last one may run what a script does once for each step
+            self._state.before()
+        if self._audit is not None and self._audit.micro_batch == index:
+            self._probe = Probe(self._flat, self._micro_batches[index], self._scale or 1.0)
+            self._probe.begin(self._audit.seed, adds=self.taken > 0)
+
+    def _end_audit(self) -> None:
+        audit, probe, auditor = self._audit, self._probe, self._dealer.auditor
+        if audit is None or probe is None or auditor is None or self._engine is None:
+            return
+        self._audit = self._probe = None
+        probe.end()
+        exact = Bits.DENSE if self.taken == 1 else Bits.SIXTEEN  # a sum has rounded the gradient of a later one
+        auditor.add_own(audit, probe.finding(), min(self._engine.bits or Bits.DENSE, exact))
+
+    def end_micro_batch(self) -> None:
+        self._state.after()
+
+    def close(self) -> None:
+        if self._probe is not None:
+            self._probe.close()
 
     def _run_dealer(self) -> int | None:
         worker = self._worker
@@ -99,8 +159,8 @@ class LeaderPart(StepPart):
             match self._dealer.next(worker.now()):
                 case Compute(index):
                     return index
-                case Deal(jobs):
-                    self._deal(jobs)
+                case Deal(jobs, audits):
+                    self._deal(jobs, audits)
                 case Wait(until):
                     with worker.waiting():
                         worker.await_news(until)
@@ -110,7 +170,7 @@ class LeaderPart(StepPart):
                 case None:
                     return None
 
-    def _deal(self, shares: Mapping[int, list[int]]) -> None:
+    def _deal(self, shares: Mapping[int, list[int]], audits: Mapping[int, Audit]) -> None:
         worker, dealer = self._worker, self._dealer
         with worker.waiting():
             if self._engine is None:
@@ -122,7 +182,8 @@ class LeaderPart(StepPart):
         job = HelperJob(
             dealer.step, self._lease, self._passes.position, [], engine.version, dealer.coding.gradient, self._scale
         )
-        engine.give_out({helper: job._replace(indices=indices) for helper, indices in shares.items()})
+        engine.give_out({helper: job._replace(indices=own, audit=audits.get(helper)) for helper, own in shares.items()})
+        self._audit = next(iter(audits.values()), self._audit)
 
     def _begin(self, helpers: Sequence[int]) -> None:
         """Make sure that the last move leads to the model as it is, with any edits of the script."""
@@ -142,6 +203,15 @@ class LeaderPart(StepPart):
 
     def _add(self, helper: int) -> None:
         frame, engine = self._arrived.pop(helper), self._engine
+        if differing := set(frame.frozen) ^ {k for k, p in enumerate(self._flat.tensors) if not p.requires_grad}:
+            self._dealer.distrust(helper)
+            self._passes.warn_host(
+                f"frozen {helper}",
+                f"worker {helper} trains other parameters than it does, so that worker does not help while they differ: "
+                f"requires_grad of {self._flat.names[min(*differing, len(self._flat.names) - 1)]} is set at only one of "
+                "them. Let all workers freeze the same ones. To draw those at random, seed a generator with the step",
+            )
+            return
         is_sound = engine is not None and engine is self._worker.engine and self._statistics.are_sound(frame.statistics)
         if self._dealer.accepts(helper, engine.length(helper) if engine and is_sound else math.nan, self._own_length):
             self._accepted[helper] = frame
@@ -162,7 +232,6 @@ class LeaderPart(StepPart):
             with self._worker.waiting(), self._flat.adding_gradients(unused) as gradients:
                 engine.end_step(gradients, list(self._accepted))
             self._statistics.end()
-            self.on_end()
         self._dealer.end(self._worker.now())
 
 

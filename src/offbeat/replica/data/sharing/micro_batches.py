@@ -45,6 +45,16 @@ class StepPart:
     def _next(self) -> int | None:
         return self._queue.pop(0) if self._queue else None
 
+    def end_micro_batch(self) -> None:
+        """Say that the present micro-batch's own code has ended, if other code runs before `next`."""
+
+    def give_up(self) -> bool:
+        """After an error in a micro-batch, leave the rest to the main worker. Returns False unless this is a helper."""
+        return False
+
+    def close(self) -> None:
+        """End the part, however far the script has come."""
+
 
 class MicroBatches(Generic[T]):
     """The micro-batches of one step, which `Replica.shard` yields after `Replica.share_steps`.

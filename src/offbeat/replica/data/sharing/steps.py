@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import contextmanager
-from functools import partial
 from typing import Any, TypeVar, cast
 
 from torch import nn
@@ -14,16 +13,17 @@ from ....runtime.protocol.accounts.requests import ShareSteps
 from ....runtime.worker.clocked_worker import ClockedWorker
 from ....runtime.worker.leading import Leading
 from ....runtime.worker.lease_book import Share, Stage
+from ....shared_steps.audits import Auditor
 from ....shared_steps.choice import Wish, whole_steps
 from ....shared_steps.dealer import Dealer
 from ....shared_steps.plan import MAIN
 from ..passes import Passes
 from .arrivals import Arrivals
 from .backward import BackwardWatch
-from .buffers import buffer_sums, warning_of_changes
-from .helper import HelperPart, Overlap, Rehearsal
-from .leader import LeaderPart, publish, size_of, take_news
+from .helper import HelperPart, Rehearsal, ScriptHabits
+from .leader import LeaderPart, Watchers, publish, size_of, take_news, tell_of_helpers
 from .micro_batches import MicroBatches, StepPart
+from .state import StateWatch, warning_of
 from .statistics import Statistics
 
 T = TypeVar("T")
@@ -51,21 +51,23 @@ class SharedSteps:
         """Whether the main worker may give out jobs. An integration may first watch a step."""
         self.batch = 0
         """The examples in a step of the last pass for training, if that has one minibatch; else 0."""
+        self.is_loop_hidden = False
+        """See `Harness.hide_loop`."""
+        self.state = StateWatch(model)
         self._passes = passes
         self._wish = wish
         worker = passes.worker
         may_share = isinstance(worker, ClockedWorker) and worker.can_share and worker.terms.has_several
         self._worker = cast(ClockedWorker, worker) if may_share else None
         self._is_main = worker.terms.worker == MAIN
-        self._model = model
         self._statistics = Statistics(model)
-        self._has_watched_buffers = False
+        self._showings = 0  # `ModelSync.showings` at the last step
         self._scaler: Any = None
         self._obstacle = "--share-steps never says so" if wish == "never" and self._is_main else ""
         self._micro_batches = 0  # in a step of the last pass
         self._dealer: Dealer | None = None
         self._declared: tuple[int, bool] | None = None  # the worker's `joins`, and whether it has then asked to share
-        self._overlap: Overlap | None = None  # of a helper
+        self._overlap: ScriptHabits | None = None  # of a helper
         self._has_told_batch = False
         self._part: StepPart | None = None  # of the present step
 
@@ -109,7 +111,8 @@ class SharedSteps:
             return
         is_forced = self._wish == "always"
         if self._dealer is None and not self._obstacle:
-            self._dealer = Dealer(worker.codings, is_forced)
+            auditor = Auditor(self._passes.model.flat.names) if self.is_loop_hidden else None
+            self._dealer = Dealer(worker.codings, is_forced, auditor, keeps_last=not self.is_loop_hidden)
         shares = self._may_share and self._dealer is not None and self._dealer.judge.shares
         if not shares and worker.engine is not None:
             with self._passes.model.exchanging():
@@ -132,14 +135,15 @@ class SharedSteps:
     ) -> Iterator[MicroBatches[T]]:
         """Inside of ``with``, the script has this step of the pass of ``share``, which has taken ``loading`` seconds to
         come. At a helper it has a ``job``."""
-        part = self._part = self._leader_part(micro_batches, loading) if job is None else self._helper_part(job)
+        part = self._part = (
+            self._leader_part(micro_batches, loading) if job is None else self._helper_part(micro_batches, job)
+        )
         try:
             yield MicroBatches(micro_batches, part)
         finally:
             self._part = None
             part.is_past = True
-            if isinstance(part, HelperPart):
-                part.close()
+            part.close()
             if job is not None and not job.number:
                 share.strays += 1
             elif part.is_shared:
@@ -154,16 +158,23 @@ class SharedSteps:
         if self._declared != (worker.joins, dealer.judge.shares and self._may_share):
             self._declare()
         take_news(worker, dealer)
-        if self._may_share and (verdict := dealer.verdict(worker.now(), worker.minibatches_left)) is not None:
+        if (
+            self._may_share
+            and (verdict := dealer.verdict(worker.now(), worker.minibatches_left, self.state.advancing)) is not None
+        ):
             self._declare(verdict.text)
         dealer.begin([max(1, size_of(micro_batch)) for micro_batch in micro_batches], worker.now(), loading)
         if worker.role is not Role.LEADS or not self.deals or worker.book.last_begun is None:
             return StepPart(len(micro_batches))
-        part = LeaderPart(self._scaler and self._scaler.get_scale(), dealer, worker, self._passes, self._statistics)
-        if dealer.helpers and not self._has_watched_buffers:
-            self._has_watched_buffers = True
-            part.on_end = partial(self._compare_buffers, buffer_sums(self._model))
-        return part
+        if dealer.auditor is not None and self._showings != self._passes.model.showings:
+            self._showings = self._passes.model.showings
+            dealer.auditor.note_evaluation(dealer.step)
+        return LeaderPart(
+            micro_batches, self._scale(), dealer, worker, self._passes, Watchers(self._statistics, self.state)
+        )
+
+    def _scale(self) -> float | None:
+        return None if self._scaler is None else float(self._scaler.get_scale())
 
     def after_step(self) -> None:
         """Publish the move of the step that this worker has just taken, if it leads."""
@@ -176,30 +187,25 @@ class SharedSteps:
         ):
             return
         take_news(worker, dealer)
+        tell_of_helpers(dealer, self._passes)
+        if self.state.advancing:
+            self._passes.warn_host("shared state", warning_of(self.state.advancing))
         audience = [] if self._passes.model.expects_edit else dealer.audience()  # else the move waits for the edit
         if audience or dealer.is_move_due(worker.now() - engine.published_at):
             publish(worker, dealer, self._passes, audience)
 
-    def _compare_buffers(self, before: dict[str, float]) -> None:
-        if warning := warning_of_changes(before, buffer_sums(self._model)):
-            self._passes.warn_host("shared buffers", warning)
-
-    def _helper_part(self, job: HelperJob) -> StepPart:
+    def _helper_part(self, micro_batches: list[Any], job: HelperJob) -> StepPart:
         assert self._worker is not None
         sync = self._passes.model
         sync.flat.zero_grad(set_to_none=not sync.flat.keeps_gradients)
-        if job.number and (job.scale is None) != (self._scaler is None):
-            reason = "only one of it and worker 0 has a GradScaler: use the same precision, or --share-steps never"
-            self._passes.report_refusal(reason)
-            raise ValueError(f"worker {self._worker.terms.worker} cannot share steps, because {reason}")
-        if job.scale is not None:
+        if job.scale is not None and self._scaler is not None:
             self._scaler.load_state_dict(self._scaler.state_dict() | {"scale": job.scale})
         if not job.number:
             return Rehearsal(job)
         if self._overlap is None:
             weights, buckets, now = sync.flat.tensors, self._worker.packers.buckets, self._worker.now
-            self._overlap = Overlap(Arrivals(weights, buckets.last_of, now), BackwardWatch(weights, buckets, now))
-        return HelperPart(job, self._worker, sync, self._statistics, self._overlap)
+            self._overlap = ScriptHabits(Arrivals(weights, buckets.last_of, now), BackwardWatch(weights, buckets, now))
+        return HelperPart(job, micro_batches, self._scale() or 1.0, self._worker, sync, self._statistics, self._overlap)
 
     def takes_step(self, scaler: Any = None, has_closure: bool = False) -> bool:
         """Whether this worker is to take the step that its script asks for, with this ``scaler``. A helper is not.

@@ -7,6 +7,7 @@ from typing import Annotated, NamedTuple
 
 from msgspec import Meta
 
+from ....shared_steps.audits import Audit
 from ....shared_steps.codecs import Bits
 from ..fields import Count
 from .minibatches import Lease
@@ -31,3 +32,4 @@ class HelperJob(NamedTuple):
     version: Count = 0  # of the model at which they are computed
     bits: Bits = Bits.DENSE  # of the gradient
     scale: float | None = None  # of the main worker's ``GradScaler``
+    audit: Audit | None = None

@@ -29,7 +29,7 @@ class RelayedMove:
 
 
 @dataclass
-class Follower:
+class FollowingHelper:
     """What was sent to a helper."""
 
     version: int | None  # of its model once it has all that; None: it has none of the host's
@@ -43,7 +43,7 @@ class MoveRelay:
     """``send`` takes a helper's number, a frame and a piece. ``now`` returns the time."""
 
     def __init__(self, send: Callable[[int, f.MovePiece, Tensor], None], now: Callable[[], float]) -> None:
-        self.followers: dict[int, Follower] = {}
+        self.followers: dict[int, FollowingHelper] = {}
         self._send = send
         self._now = now
         self._moves: list[RelayedMove] = []  # consecutive ones, of which the last may still be arriving
@@ -93,7 +93,7 @@ class MoveRelay:
         self.followers[worker].goal = max([self.followers[worker].goal, *complete])
         self._pump(worker, is_paced=False)
 
-    def _next(self, follower: Follower) -> RelayedMove | None:
+    def _next(self, follower: FollowingHelper) -> RelayedMove | None:
         """The move that a helper needs next. A dense one is the model itself, so it needs none before that."""
         lacking = [move for move in self._moves if follower.version is None or move.version > follower.version]
         dense = [move for move in lacking if move.bits is Bits.DENSE]

@@ -30,7 +30,7 @@ from ..tensors.parcel import Payload
 from ..wire import frames as f
 from ..wire.events import Effect, Transmit
 from .admission import Admission
-from .moves import Follower, RelayedMove
+from .moves import FollowingHelper, RelayedMove
 from .outlines import OLD_COPY
 from .records import Records
 from .sessions import Session, State
@@ -137,7 +137,7 @@ class SharedHost:
         if self.sharing.role(session.worker) is not Role.CALLED:
             return False
         self.sharing.helpers[session.worker] = HostedHelper()
-        self._moves.followers[session.worker] = Follower(self._version)
+        self._moves.followers[session.worker] = FollowingHelper(self._version)
         return True
 
     def remove(self, session: Session) -> None:
@@ -253,7 +253,7 @@ class SharedHost:
             return
         if self.sharing.role(session.worker) is Role.CALLED:
             self._make_helper(session)
-        self._moves.followers.setdefault(session.worker, Follower(request.version))
+        self._moves.followers.setdefault(session.worker, FollowingHelper(request.version))
         session.state = State.WAITING
         self._asking[session] = Asking(request, answer, self._now() + HOLD)
 

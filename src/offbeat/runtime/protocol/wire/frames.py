@@ -25,6 +25,7 @@ from msgspec import Meta
 
 from ...._base.log import printable
 from ....model.layout import ParameterEntry
+from ....shared_steps.audits import AuditResult
 from ....shared_steps.codecs import Bits
 from ....shared_steps.times import Seconds, Timing, Transit
 from ....trace import Load
@@ -282,6 +283,8 @@ class Progress(Frame, tag=10):
     """Processor times of the worker's process and machine; None: not measured."""
     wire: float = 0.0
     """`Received.wire` of the worker's last reply."""
+    since_reply: float = 0.0
+    """Seconds from the arrival of that reply until this report was sent."""
     coding: float = 0.0
     """Seconds for which the worker was encoding its last message, and decoding the reply."""
     operations: list[list[Any]] = []
@@ -862,6 +865,10 @@ class JobDone(Frame, tag=66):
     """The numbers that the script has recorded for its micro-batches, such as their losses."""
     statistics: dict[Count, bytes] = {}
     """By the index of a micro-batch: what it has done to the running statistics of batch norm."""
+    frozen: list[Count] = []
+    """The parameters that do not require a gradient, as in `absent`."""
+    finding: AuditResult | None = None
+    """Of the job's audit."""
     worker: Count = 0
     """The helper. The host sets it."""
 

@@ -1,0 +1,31 @@
+"""`Capacity`: the largest micro-batches that a helper can compute."""
+
+from __future__ import annotations
+
+import math
+from dataclasses import dataclass
+
+FIRST_BAN, GROWTH = 200, 4
+"""The steps for which a helper gets no micro-batch of a size at which it has failed, and the factor for each further
+failure. A ban ends because a script also fails for other reasons than memory."""
+
+
+@dataclass
+class Capacity:
+    """It outlasts the helper's processes, since an error for lack of memory ends most scripts."""
+
+    largest: float = 0.0  # of those that it has computed
+    limit: float = math.inf  # it gets only smaller ones
+    until: int = 0  # the step at which that ends
+    ban: int = FIRST_BAN
+
+    def fail(self, size: float, step: int) -> bool:
+        """Record that the helper has failed on a micro-batch. Returns whether its ``size`` may be the cause."""
+        if not 0 < self.largest < size:
+            return False
+        self.limit, self.until, self.ban = (self.largest + size) / 2, step + self.ban, GROWTH * self.ban
+        return True
+
+    def begin(self, step: int) -> None:
+        if step >= self.until:
+            self.limit = math.inf

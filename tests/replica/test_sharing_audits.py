@@ -1,0 +1,200 @@
+"""A helper computes the main worker's function or does not help, and the run promises only what it has checked."""
+
+import time
+from contextlib import suppress
+from itertools import count
+
+import pytest
+import torch
+from torch import nn
+
+import offbeat as ob
+from offbeat.replica.harness import Harness
+from offbeat.shared_steps.audits import Auditor, AuditResult, Standing
+from offbeat.shared_steps.codecs import Bits
+from offbeat.watch.status import RunStatus
+from tests.replica.test_sharing import DATA, Team
+from tests.support.virtual_runs import compute
+from tests.support.world import World
+
+PROMISE = "The script trains as it would alone"
+
+
+def plain(model, x, worker, step):
+    return model(x).square().mean()
+
+
+def train(team, worker, loss_of=plain, data=DATA, epochs=1, scaler=None, after_epoch=lambda model, worker: None):
+    replica = team.replica(worker)
+    Harness(replica).hide_loop()
+    replica.share_steps(scaler)
+    scaler = scaler or torch.amp.GradScaler("cpu", enabled=False)
+    for _ in replica.epochs(epochs):
+        for micro_batches in replica.shard(data, accumulate=4):
+            for x in micro_batches:
+                team.computed[worker] += 1
+                compute(replica, 1.0)
+                with suppress(torch.OutOfMemoryError):
+                    scaler.scale(loss_of(replica.model, x, worker, replica.global_step) / 4).backward()
+            scaler.step(replica)
+            scaler.update()
+        after_epoch(replica.model, worker)
+    replica.finish()
+    return replica.model.weight.detach()
+
+
+def share_of_guest(team):
+    return RunStatus(team.run.server.status()).shares.get(1, 0.0)
+
+
+@pytest.mark.parametrize("bits", [32, 2])
+def test_a_helper_with_another_loss_is_named_and_the_others_go_on(clock, bits):
+    def loss_of(model, x, worker, step):
+        return plain(model, x, worker, step) * (3 if worker == 1 else 1)
+
+    team = Team(clock, ob.AddedMoves(bits=bits), "always")
+    main, *_ = clock.map(lambda worker: train(team, worker, loss_of), range(3))
+    assert team.has_said(
+        "the gradient of worker 1 differs from its own by 200 % on the same micro-batch, most in weight"
+    )
+    assert not team.has_said("worker 2 differs")
+    assert share_of_guest(team) == 0 < team.computed[2] - 36
+    if bits == 32:
+        torch.testing.assert_close(main, train(team, None))
+
+
+def test_a_small_change_that_only_the_main_worker_makes_after_an_evaluation_is_found_at_once(clock):
+    def loss_of(model, x, worker, step):
+        return (model(x) - getattr(model, "target", 0.0)).square().mean()
+
+    def after_epoch(model, worker):
+        model.target = 0.0 if worker else 0.02
+
+    team = Team(clock)
+    options = {"data": DATA[:48], "epochs": 2, "after_epoch": after_epoch}
+    main, _ = clock.map(lambda worker: train(team, worker, loss_of, **options), range(2))
+    assert team.has_said("worker 1 differs")
+    torch.testing.assert_close(main, train(team, None, loss_of, **options))
+
+
+def test_a_helper_that_freezes_other_weights_does_not_help_while_it_does(clock):
+    def loss_of(model, x, worker, step):
+        model.bias.requires_grad_(not (worker and 7 < step < 10))
+        return plain(model, x, worker, step)
+
+    team = Team(clock)
+    main, _ = clock.map(lambda worker: train(team, worker, loss_of), range(2))
+    assert team.has_said("requires_grad of bias is set at only one")
+    assert share_of_guest(team) > 0.3
+    torch.testing.assert_close(main, train(team, None))
+
+
+class Masked(torch.utils.data.TensorDataset):
+    def __getitem__(self, index):
+        return self.tensors[0][index] * torch.randint(2, (40,))
+
+
+@pytest.mark.parametrize(
+    ("kind", "words"),
+    [("dropout", PROMISE), ("masks", "make different micro-batches"), ("noise", "another gradient each time")],
+)
+def test_random_numbers_raise_no_false_alarm(clock, monkeypatch, kind, words):
+    def with_own_stream(world):
+        state = torch.get_rng_state()
+        suspend(world)
+        torch.set_rng_state(state)
+
+    suspend = World.suspend
+    monkeypatch.setattr(World, "suspend", with_own_stream)
+    noise, calls = torch.Generator(), count()
+
+    def loss_of(model, x, worker, step):
+        if kind == "noise":
+            x = x + torch.randn(x.shape, generator=noise.manual_seed(next(calls)))
+        return plain(model, nn.functional.dropout(x, 0.5 * (kind == "dropout")), worker, step)
+
+    def script(worker):
+        return train(team, worker, loss_of, Masked(DATA) if kind == "masks" else DATA)
+
+    team = Team(clock)
+    clock.map(script, range(2))
+    assert team.has_said(words)
+    assert team.has_said(PROMISE) == (kind == "dropout")
+    assert share_of_guest(team) > 0.4
+
+
+def test_audits_cost_a_long_run_less_than_two_percent():
+    auditor, standing, audits = Auditor(["weight"]), Standing(), 0
+    auditor.standings[1], finding = standing, AuditResult(0, "", False, [[1.0]])
+    for step in range(1, 1001):
+        auditor.note_evaluation(step)
+        if audit := auditor.order(1, step, 0):
+            auditor.add_own(audit, finding, Bits.DENSE)
+            auditor.add(1, finding)
+            audits += 1
+    assert 10 < audits < 20
+
+
+@pytest.mark.parametrize(("platform", "is_random", "length", "result"), [
+    ("same", True, 1.05, "passes"), ("other", False, 1.2, "passes"), ("other", True, 2.0, "cannot tell"),
+    ("same", True, 2.0, "differs"), ("other", False, 2.0, "differs"),
+])  # fmt: skip
+def test_unlike_devices_may_round_and_draw_differently(platform, is_random, length, result):
+    auditor = Auditor(["weight"])
+    auditor.standings[1] = Standing()
+    for step in range(1, 3):
+        if audit := auditor.order(1, step, 0):
+            auditor.add(1, AuditResult(0, platform, is_random, [[length]] * audit.times))
+            auditor.add_own(audit, AuditResult(0, "same", is_random, [[1.0]]), Bits.DENSE)
+    assert result == ("differs" if auditor.warnings else "cannot tell" if auditor.obstacle([1]) else "passes")
+
+
+@pytest.mark.parametrize(
+    ("change", "name"),
+    [
+        (lambda model, loss: setattr(model, "seen", getattr(model, "seen", 0) + 1), "model.seen"),
+        (lambda model, loss: vars(model).setdefault("sums", {"loss": []})["loss"].append(loss), "model.sums['loss']"),
+        (lambda model, loss: model.teacher.data.add_(1e-3), "the frozen parameter teacher"),
+        (lambda model, loss: vars(model).update(last=loss, began=time.perf_counter()), None),
+    ],
+)
+def test_state_that_each_micro_batch_advances_is_named_and_withdraws_the_promise(clock, change, name):
+    def loss_of(model, x, worker, step):
+        change(model, float(x[0, 0]))
+        return plain(model, x, worker, step)
+
+    class Taught(nn.Linear):
+        def __init__(self, *sizes):
+            super().__init__(*sizes)
+            self.teacher = nn.Parameter(torch.zeros(3), requires_grad=False)
+
+    team = Team(clock)
+    team.layer = Taught
+    clock.map(lambda worker: train(team, worker, loss_of), range(2))
+    assert team.has_said(f"each micro-batch changes {name or ''}") == bool(name)
+    assert (PROMISE in [text for text in team.run.notices() if "workers share" in text][-1]) == (not name)
+
+
+@pytest.mark.parametrize("has_scaler", [0, 1], ids=["main worker", "helper"])
+def test_only_one_worker_needs_a_scaler(clock, has_scaler):
+    team = Team(clock)
+    scalers = [torch.amp.GradScaler("cpu", growth_interval=5, enabled=worker == has_scaler) for worker in range(2)]
+    main, _ = clock.map(lambda worker: train(team, worker, scaler=scalers[worker]), range(2))
+    assert share_of_guest(team) > 0.4
+    torch.testing.assert_close(main, train(team, None))
+
+
+def test_a_helper_gets_no_size_again_at_which_it_has_failed(clock):
+    def loss_of(model, x, worker, step):
+        if worker and len(x) > 4:
+            failures.append(step)
+            raise torch.OutOfMemoryError
+        return plain(model, x, worker, step)
+
+    team, failures = Team(clock), []
+    data = [x.repeat(1 + (k > 12 and k % 3 == 0), 1)[:5] for k, x in enumerate(DATA)]
+    main, _ = clock.map(lambda worker: train(team, worker, loss_of, data), range(2))
+    assert len(set(failures)) == 1
+    assert team.has_said("as when it runs out of memory")
+    assert share_of_guest(team) > 0.35
+    torch.testing.assert_close(main, train(team, None, data=data))
