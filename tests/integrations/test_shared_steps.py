@@ -5,6 +5,7 @@ from __future__ import annotations
 import copy
 from collections import Counter
 from functools import partial
+from itertools import count
 from random import Random
 
 import pytest
@@ -119,6 +120,57 @@ def test_a_trainer_has_the_weights_logs_events_and_checkpoints_of_the_plain_one(
     assert figures(main) == [pytest.approx(line, rel=1e-4) for line in figures(alone)]
     assert found == due
     assert not guest.replica.state
+
+
+class Monitor(transformers.TrainerCallback):
+    """Reads the gradients where AdaLoRA does."""
+
+    def __init__(self) -> None:
+        self.norms = []
+
+    def on_optimizer_step(self, *_, model, **__):
+        self.norms.append(float(nn.utils.get_total_norm(p.grad for p in model.parameters() if p.grad is not None)))
+
+
+def wrapped(plain, worker):
+    inner = plain.training_step
+    plain.training_step = lambda model, inputs, *more: inner(model, {k: v[:1] for k, v in inputs.items()}, *more)
+
+
+def overflowing(plain, worker):
+    plain.accelerator.scaler = torch.amp.GradScaler("cpu", 2.0**22)
+    plain.model.register_forward_hook(lambda _, __, out: out | {"loss": out["loss"].half().float()})
+
+
+def short_of_memory(plain, worker):
+    def fail(*_):
+        if worker and next(calls) == 6:
+            raise torch.OutOfMemoryError
+
+    calls = count()
+    plain.model.register_forward_hook(fail)
+
+
+def with_wrong_loss(plain, worker):
+    plain.model.register_forward_hook(lambda _, __, out: out | {"loss": out["loss"] * (3 if worker else 1)})
+
+
+@pytest.mark.parametrize("change", [wrapped, overflowing, short_of_memory, with_wrong_loss])
+def test_an_unusual_trainer_has_the_weights_gradients_and_rates_of_the_plain_one(pcs, tmp_path, change):
+    def program(rendezvous, paced):
+        own = {"data": examples(102), "logging_steps": 1, "optim": "adamw_torch", "max_grad_norm": 0}
+        plain = trainer(
+            tmp_path, model=paced(Net()), callbacks=[monitor := Monitor()], gradient_accumulation_steps=4, **own
+        )
+        change(plain, rendezvous and rendezvous.worker)
+        trained(plain, rendezvous)
+        return plain.model, monitor.norms + [line.get("learning_rate", 0) for line in plain.state.log_history]
+
+    (alone, due), (main, found), _ = pcs.train(program)
+    assert_same(alone, main)
+    assert found == pytest.approx(due, rel=1e-4, nan_ok=True)
+    assert any("worker 1 differs" in text for text in pcs.run.notices()) == (change is with_wrong_loss)
+    assert pcs.have_shared() == (change is not with_wrong_loss)
 
 
 def llama():

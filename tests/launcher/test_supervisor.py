@@ -300,6 +300,15 @@ def test_under_the_flag_for_trainers_the_hint_says_that_none_has_begun() -> None
         assert "by the flag" not in text
 
 
+def test_helpers_do_not_wait_for_a_main_worker_that_is_not_restarted() -> None:
+    run = FakeRun.with_joined_workers(restarts=0, more={"has_helpers": True})
+    run.join(0, steps=1)
+    run.exit("worker 0", 1, DISK)
+    assert Terminate("worker 1") in run.effects
+    assert "the run continues" not in run.messages()
+    assert "continue with --resume" in run.machine.why
+
+
 def test_a_program_error_before_the_first_step_gets_two_attempts() -> None:
     """However late it comes. The terminal shows the end of the traceback, not only a path."""
     run = FakeRun.with_joined_workers()

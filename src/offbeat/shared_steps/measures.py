@@ -91,10 +91,11 @@ class Measures:
         steps, shortest = [dict(enumerate(sizes)) for sizes in self._steps], self.speeds(known, codings[-1])
         splits = [split(sizes, shortest) for sizes in steps]
         limit = sum(max((1 + NEARLY_FREE) * each.seconds, each.seconds + FREE_SECONDS) for each in splits)
+        spare = (limit - sum(each.seconds for each in splits)) / len(splits)
         for coding in codings[:-1]:
             speeds = self.speeds(known, coding)
             if all(len(each.shares) == 1 for each in splits):  # only trials are given out
-                if max(speed.down + speed.up for speed in speeds.values()) <= FREE_SECONDS:
+                if max(speed.down + speed.up for speed in speeds.values()) <= spare:
                     return coding
             elif sum(timed(e.shares, sizes, speeds).seconds for e, sizes in zip(splits, steps, strict=True)) <= limit:
                 return coding
