@@ -127,6 +127,9 @@ class PairGossipMethod(GossipMethod):
     steps since the one before are not lost.
     """
 
+    overlaps: ClassVar[bool] = True
+    """Whether a visit takes place while the gradient is computed. If not, it follows the step, and the worker waits."""
+
     @abstractmethod
     def offer(self, w: Any) -> Message:
         """The message that the visitor, with state ``w``, sends."""

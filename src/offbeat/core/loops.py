@@ -276,7 +276,11 @@ def _push(method: PushGossipMethod, node: Node) -> Loop:
 @loop.register
 def _pair_loop(method: PairGossipMethod, node: Node) -> Loop:
     while True:
-        yield from _step_with_visit(method, node)
+        if method.overlaps:
+            yield from _step_with_visit(method, node)
+        else:
+            yield from _step(method, node)
+            yield from _visit(method, node)
         node.step += 1
 
 

@@ -1,18 +1,26 @@
 """Gossiping SGD: workers average their models with random partners, by pull or push, in rounds or asynchronously.
 
-pull:  i draws j;      x_i <- (x_i + x_j) / 2
+pull:  i draws j;      x_i <- (x_i + s_j) / 2,   where s_j is x_j right after the last step of j
 push:  i sends to j;   x_j <- (x_j + x_i) / 2
 """
 
 from __future__ import annotations
 
 from dataclasses import KW_ONLY, dataclass
+from typing import Any, NamedTuple
 
 from torch import Tensor
 
 from ..core.gossip import AveragingGossipMethod, PairGossipMethod, PushGossipMethod
 from ..core.method import Descending
 from ..core.topology import RandomPeer, RandomPull, Topology
+from ..core.values import require
+
+
+class Pulling(NamedTuple):
+    x: Tensor  # parameters (x_i) [d]
+    rule: Any  # the rule's own state
+    shown: Tensor  # parameters right after the last step, which other workers fetch (s_i) [d]
 
 
 @dataclass(frozen=True)
@@ -20,19 +28,42 @@ class PullGossip(PairGossipMethod):
     """Asynchronous pull gossip: at each step a worker fetches a random worker's model, and averages its own with it.
 
     Jin, Yuan, Iandola, Keutzer. How to scale distributed deep learning? arXiv:1611.04581.
-    Differences from the paper: its text was not available. The equations follow two public implementations, which fetch
-    the other model while the gradient is computed, and take the step afterwards. Momentum stays at the worker.
-    Weight decay is part of the rule. Evaluation uses the mean of all models, which is conserved in expectation only. If
-    a worker leaves or crashes, its own progress is lost. A newcomer copies the model of a running worker.
+    Differences from the paper: its text was not available, and the equations follow the first author's program. A
+    worker serves the model of its last step, as it was before its own average. By default the other model is fetched
+    while the gradient is computed, whereas that program waits for it: see ``overlaps``. A worker never draws itself.
+    Momentum stays at the worker. The mean of all models is not conserved: a fetched model is half a step old on average,
+    so the mean moves about 4/5 as far as that of all-reduce.
+    Weight decay is part of the rule. Evaluation uses the mean of all models. If a worker leaves or crashes, its own
+    progress is lost. A newcomer copies the model of a running worker.
     """
 
-    def offer(self, w: Descending) -> tuple[()]:
+    in_place = passes_gradient = True
+    _: KW_ONLY
+    overlaps: bool = True  # type: ignore[misc]
+    """Whether a worker fetches the other model while it computes its gradient. If False, it waits for that model after
+    its step, and computes the next gradient at the average, as in the first author's program."""
+
+    def __post_init__(self) -> None:
+        super().__post_init__()
+        require(self, "overlaps", isinstance(self.overlaps, bool), "must be True or False")
+
+    def init(self, start: Tensor) -> Pulling:
+        return Pulling(start, self.rule.init(start), start)
+
+    def local(self, w: Pulling, g: Tensor) -> Pulling:
+        rule, x = self.rule.step(w.rule, w.x, g)
+        return Pulling(x, rule, x)
+
+    def load(self, w: Pulling, x: Tensor) -> Pulling:
+        return w._replace(x=x, shown=x)
+
+    def offer(self, w: Pulling) -> tuple[()]:
         return ()
 
-    def meet(self, w: Descending, msg: tuple[()]) -> tuple[Descending, Tensor]:
-        return w, w.x
+    def meet(self, w: Pulling, msg: tuple[()]) -> tuple[Pulling, Tensor]:
+        return w, w.shown
 
-    def settle(self, w: Descending, reply: Tensor) -> Descending:
+    def settle(self, w: Pulling, reply: Tensor) -> Pulling:
         return w._replace(x=0.5 * (w.x + reply))
 
 
