@@ -45,7 +45,8 @@ class Reproduce(Command):
     """laptop uses small models that train on two cores. paper uses the paper's model, data and run length, and is meant
     for --device cuda."""
     seeds: Annotated[int | None, arg(metavar="INT", help_behavior_hint="(default: 3 for verdicts, else 1)")] = None
-    """Number of runs per configuration, with seeds 0, 1, ... A later call adds only the missing runs."""
+    """Number of runs per configuration, with seeds 0, 1, ..., or 100, 101, ... for verdicts. A later call adds only
+    the missing runs."""
     jobs: Annotated[int | None, arg(metavar="INT", help_behavior_hint="(default: one per available CPU)")] = None
     """Number of simulations to run in parallel. It does not affect the results."""
     device: str = "cpu"
@@ -109,7 +110,7 @@ class Reproduce(Command):
         began = clocks()
         code = versions() | checkout()
         study = study.at(self.scale)
-        seeds = range(self.seeds or study.seeds)
+        seeds = range(study.first_seed, study.first_seed + (self.seeds or study.seeds))
         with usage_errors():
             outcomes = study.complete(self.scale, seeds, partial(self._run_stage, study.name, results))
         rows = study.rows(outcomes)
@@ -139,6 +140,9 @@ class Reproduce(Command):
             "table": [titles, *lines],
             "remarks": remarks,
             "verdicts": verdicts,
+            "claims": [claim.record() for claim in claims],
+            "trials": study.trials(outcomes),
+            "seeds": list(seeds),
             "rows": [row._asdict() for row in rows],
         }
         stem.with_suffix(".json").write_text(dumps(content, indent=1) + "\n", encoding="utf-8")

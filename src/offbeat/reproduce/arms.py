@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import KW_ONLY, dataclass, replace
+from typing import NamedTuple
 
 from torch import Tensor
 
@@ -25,6 +26,19 @@ Outcomes = Mapping[Key, Outcome]
 
 NESTEROV = SGD(momentum=0.9, nesterov=True)
 """The rule of most papers. An arm sets its learning rate."""
+WORST = math.inf, math.inf
+"""The score of a run that has diverged."""
+
+
+def lasting_seconds(outcome: Outcome, loss: str, goal: float) -> float:
+    """The time at which the figure ``loss`` first reached ``goal``; inf unless the run also ends near that goal.
+
+    It may end a tenth above the goal, and at most a quarter of the way from there to the trivial predictor's loss.
+    """
+    if not outcome.figures:
+        return math.inf
+    slack = min(goal / 10, max(0.0, outcome.figures["trivial_loss"] - goal) / 4)
+    return outcome.seconds_to(loss, goal) if outcome.figures[loss] <= goal + slack else math.inf
 
 
 @dataclass(frozen=True)
@@ -56,12 +70,33 @@ class LeanGrid(Grid):
         return super().batch_sizes(batched)
 
 
+class Variant(NamedTuple):
+    """One of the settings among which an arm chooses."""
+
+    name: str
+    method: Method
+    lr: float
+    """See `Arm.lr`."""
+
+
+class Trial(NamedTuple):
+    """A run of a search, with the figures by which it is judged."""
+
+    variant: str
+    lr: float
+    validation_loss: float
+    seconds: float | None
+    """The time to the arm's goal on validation data; None without a goal."""
+    is_chosen: bool
+
+
 @dataclass(frozen=True)
 class Arm:
     """A method with its task, cluster and schedule. It has a run for each seed.
 
     All tuned arms get the same search, with the first seed and on validation data only: ``lr``, half and twice that,
-    and further factors of 2 until the best rate has a worse one on each side.
+    and further factors of 2 until the best rate has a worse one on each side. Each of an arm's ``variants`` gets
+    such a search, and only the best one runs with the other seeds.
     """
 
     label: str
@@ -82,6 +117,8 @@ class Arm:
     goal: float | None = None
     """The search prefers the rate that reaches this validation loss first; None: the lowest final one."""
     measures_gap: bool = False
+    variants: tuple[Variant, ...] = ()
+    """Settings that take the place of ``method`` and ``lr``."""
 
     @property
     def workers(self) -> int:
@@ -98,8 +135,22 @@ class Arm:
         milestones = tuple(int(share * steps) for share in self.decays)
         return with_rate(self.method, _StepDecay(self.lr, rise, 1 / self.workers, milestones))
 
+    def searches(self) -> dict[str, Arm]:
+        """An arm for each variant, by its name. Without variants it is this arm, with an empty name."""
+        return {
+            name: replace(self, label=f"{self.label}, {name}", method=method, lr=lr, variants=())
+            for name, method, lr in self.variants
+        } or {"": self}
+
+    def variant(self, results: Outcomes) -> str:
+        """The name of the best variant so far."""
+        searches = self.searches()
+        return min(searches, key=lambda name: min(searches[name]._scores(results).values(), default=WORST))
+
     def tried(self, results: Outcomes) -> dict[float, Outcome]:
-        """The first seed's outcome at each learning rate of the search so far, from the lowest rate on."""
+        """The first seed's outcome at each learning rate of the best variant so far, from the lowest rate on."""
+        if self.variants:
+            return self._best(results).tried(results)
         found = {self.lr: runs(results, self._run_label, self.workers)}
         for factor in (0.5, 2.0) if self.is_tuned else ():
             lr = self.lr * factor
@@ -110,16 +161,25 @@ class Arm:
 
     def chosen(self, results: Outcomes) -> float:
         """The best learning rate so far. If all runs have diverged, it is the lowest."""
-        tried = self.tried(results)
-        return min(tried, key=lambda lr: self._score(tried[lr]), default=self.lr)
+        scores = self._scores(results)
+        return min(scores, key=scores.__getitem__, default=self.lr)
+
+    def trials(self, results: Outcomes) -> list[Trial]:
+        """All runs among which the arm has chosen."""
+        chosen = self.variant(results), self.chosen(results)
+        return [
+            Trial(name, lr, loss, None if self.goal is None else seconds, (name, lr) == chosen)
+            for name, search in self.searches().items()
+            for lr, (seconds, loss) in search._scores(results).items()
+        ]
 
     def is_at_edge(self, results: Outcomes) -> bool:
         """Whether a better learning rate may lie beyond those that the search has tried."""
         return self.is_tuned and self.chosen(results) not in list(self.tried(results))[1:-1]
 
     def outcomes(self, results: Outcomes) -> list[Outcome]:
-        """The outcome of each seed at the chosen learning rate."""
-        return runs(results, self.at(self.chosen(results))._run_label, self.workers)
+        """The outcome of each seed, for the chosen variant and learning rate."""
+        return runs(results, self._best(results).at(self.chosen(results))._run_label, self.workers)
 
     def values(self, results: Outcomes, figure: str | Callable[[Outcome], float]) -> list[float]:
         """A figure for each seed; nan if its run has diverged."""
@@ -127,11 +187,12 @@ class Arm:
         return [o.figures.get(figure, math.nan) if isinstance(figure, str) else figure(o) for o in outcomes]
 
     def missing(self, results: Outcomes, seeds: Sequence[int]) -> list[Grid]:
-        """The runs to do next: those of the search, then the other seeds, and then none."""
-        best = self.chosen(results)
-        if self.is_tuned and (rates := untried(best, self.tried(results))):
-            return [self.at(lr)._grid(seeds[:1]) for lr in rates]
-        arm = self.at(best)
+        """The runs to do next: those of the searches, then the other seeds, and then none."""
+        if self.is_tuned or self.variants:
+            searches = self.searches().values()
+            if grids := [arm.at(lr)._grid(seeds[:1]) for arm in searches for lr in arm._untried(results)]:
+                return grids
+        arm = self._best(results).at(self.chosen(results))
         left = [seed for seed in seeds if Key(arm._run_label, self.workers, seed) not in results]
         return [arm._grid(left)] if left else []
 
@@ -139,11 +200,24 @@ class Arm:
     def _run_label(self) -> str:
         return f"{self.label}, rate {self.lr:g}"
 
+    def _best(self, results: Outcomes) -> Arm:
+        return self.searches()[self.variant(results)] if self.variants else self
+
+    def _untried(self, results: Outcomes) -> list[float]:
+        tried = self.tried(results)
+        if self.is_tuned:
+            return untried(self.chosen(results), tried)
+        return [] if tried else [self.lr]
+
+    def _scores(self, results: Outcomes) -> dict[float, tuple[float, float]]:
+        """The time to the goal and the final loss on validation data, for each learning rate. Lower is better."""
+        return {lr: self._score(outcome) for lr, outcome in self.tried(results).items()}
+
     def _score(self, outcome: Outcome) -> tuple[float, float]:
         loss = outcome.figures.get("validation_loss", math.nan)
         if not math.isfinite(loss):
-            return math.inf, math.inf
-        return 0.0 if self.goal is None else outcome.seconds_to("validation_loss", self.goal), loss
+            return WORST
+        return 0.0 if self.goal is None else lasting_seconds(outcome, "validation_loss", self.goal), loss
 
     def _grid(self, seeds: Sequence[int]) -> Grid:
         return (Grid if self.measures_gap else LeanGrid)(

@@ -4,10 +4,9 @@ from __future__ import annotations
 
 import math
 from dataclasses import replace
-from typing import TYPE_CHECKING, ClassVar
+from typing import ClassVar
 
 from ..core.method import Local, Method
-from ..core.problem import Problem
 from ..methods import (
     ASGD,
     DCASGD,
@@ -16,15 +15,12 @@ from ..methods import (
     MultiASGD,
 )
 from ..simulator.cluster import Cluster
-from ..tasks import Cifar10
+from ..tasks import Cifar10, Recipe
 from .arms import NESTEROV, Arm, Outcomes
-from .paper_study import ONE, PaperStudy, learnt_loss, seconds_to, unless_collapsed
+from .paper_study import ONE, TUNED, Measure, Panels, PaperStudy, learnt_loss, seconds_to, unless_collapsed
 from .study import Outcome, Scale
 from .tasks import Controlled, SmallMnist
 from .verdicts import Claim, Criterion
-
-if TYPE_CHECKING:
-    from matplotlib.figure import Figure
 
 DECAY = 1e-4
 DANA = "DANA-Zero"
@@ -37,9 +33,11 @@ METHODS: dict[str, Method] = {
     "DC-ASGD": DCASGD(weight_decay=DECAY, momentum=0.9),
     DANA: DanaZero(weight_decay=DECAY),
 }
-RIVALS = {16: ("NAG-ASGD", "Multi-ASGD", "DC-ASGD"), 32: ("DC-ASGD",), 64: ()}
-"""The earlier methods for each number of workers. Only the most robust one goes on to 32."""
-STEPS = 2000
+RIVALS = {16: ("NAG-ASGD", "Multi-ASGD", "DC-ASGD"), 32: ("Multi-ASGD", "DC-ASGD"), 64: ("Multi-ASGD", "DC-ASGD")}
+"""The earlier methods for each number of workers. NAG-ASGD collapses with 16 already."""
+SEARCHES = {32: 0.025, 64: 0.0125}
+"""The learning rate at which the searches of all methods begin, for each number of workers that has them."""
+STEPS: dict[Scale, int] = {"laptop": 1000, "paper": 2000}
 """Steps of each worker. On CIFAR-10, the authors' programs give each of 32 workers 1,955."""
 WARMUPS = {1: 1955, 16: 122, 32: 61, 64: 390}
 """Steps of each worker in five epochs: of CIFAR-10, and with 64 workers of ImageNet at a total batch of 16K."""
@@ -48,10 +46,10 @@ GAPS = (PLAIN, "NAG-ASGD", DANA)
 NEAR = 1.5
 """Speed is the time to this multiple of one worker's final test loss."""
 SETTING = (
-    f"batches of 128, {STEPS:,} steps of each worker. As in the authors' programs, no method is tuned: all have the "
-    "learning rate 0.1, momentum 0.9 and weight decay 0.0001, and the rate falls to a tenth after one half and three "
-    "quarters of the run. It rises from 0.1 / workers over 122, 61 and 390 steps of each of 16, 32 and 64 workers. "
-    "Gaps are measured in shorter runs of 8 workers"
+    "batches of 128, and with 64 workers of 256, which are 16K in total. As in the authors' programs, all methods have "
+    "momentum 0.9 and weight decay 0.0001, and the learning rate 0.1 unless it is tuned. It rises from the rate / "
+    "workers over 122, 61 and 390 steps of each of 16, 32 and 64 workers, and falls to a tenth after one half and "
+    "three quarters of the run. Gaps are measured in shorter runs of 8 workers"
 )
 
 
@@ -70,54 +68,65 @@ class Dana(PaperStudy):
         "laptop": f"MNIST at 8 x 8 pixels, a perceptron 64-32-32-10 with batch normalisation, {SETTING}",
         "paper": f"CIFAR-10, ResNet-20, {SETTING}",
     }
-    small_task: ClassVar[Problem] = SmallMnist()
+
+    def small_task(self, batch: int) -> Recipe:
+        """The task at laptop scale."""
+        return SmallMnist(batch)
 
     def design(self) -> list[Arm]:
-        task = self.small_task if self.scale == "laptop" else Controlled(Cifar10())
+        def task(batch: int) -> Recipe:
+            return self.small_task(batch) if self.scale == "laptop" else Controlled(Cifar10(batch=batch))
 
-        def arm(label: str, n: int, steps: int = STEPS) -> Arm:
-            return Arm(
-                label, METHODS[label], task, Cluster(n), n * steps, 0.1, warmup=WARMUPS[n] / steps, evaluations=25
-            )
+        def arm(label: str, n: int) -> Arm:
+            steps = STEPS[self.scale] * (32 if n == 1 else 1)
+            problem, warmup = task(256 if n == 64 else 128), WARMUPS[n] / steps
+            return Arm(label, METHODS[label], problem, Cluster(n), n * steps, 0.1, warmup=warmup, evaluations=25)
 
-        return [
-            arm(ONE, 1, 16 * STEPS),
-            *(
-                Arm(label, METHODS[label], task, Cluster(8), 4000, 0.1, warmup=0.25, measures_gap=True)
-                for label in GAPS
-            ),
-            *(arm(label, n) for n, rivals in RIVALS.items() for label in (*rivals, DANA)),
-        ]
+        def tuned(label: str, n: int, lr: float) -> Arm:
+            return replace(arm(label, n), label=label + TUNED, lr=lr, is_tuned=True)
+
+        arms = [arm(ONE, 1), tuned(ONE, 1, 0.1)]
+        for label in GAPS:
+            arms.append(Arm(label, METHODS[label], task(128), Cluster(8), 4000, 0.1, warmup=0.25, measures_gap=True))
+        for n, rivals in RIVALS.items():
+            arms += [arm(label, n) for label in (*rivals, DANA)]
+            arms += [tuned(label, n, SEARCHES[n]) for label in (*rivals, DANA) if n in SEARCHES]
+        return arms
 
     def criteria(self, results: Outcomes) -> list[Claim]:
         def gaps(one: str, other: str, bound: float) -> Criterion:
             return self.ratio(results, one, other, 8, "mean gap", unless_collapsed("mean_gap"), bound)
 
-        claims = [
+        return [
             Claim("Momentum widens the gap", [gaps(PLAIN, "NAG-ASGD", 0.5)]),
             Claim("DANA closes it", [gaps(DANA, "NAG-ASGD", 0.5), gaps(DANA, PLAIN, 1.5)]),
+            *(claim for n in RIVALS for claim in self._claims_for(results, n, "")),
+            *(claim for n in SEARCHES for claim in self._claims_for(results, n, TUNED)),
         ]
-        alone = self.arms[ONE, 1].values(results, inverse_accuracy)
-        for n in RIVALS:
-            ours = self.arms[DANA, n].values(results, inverse_accuracy)
-            near = Criterion(f"test accuracy: {ONE} / {DANA}", ours, alone, 1.01)
-            claims.append(Claim(f"{n} workers reach nearly one worker's accuracy", [near]))
+
+    def _claims_for(self, results: Outcomes, n: int, ending: str) -> list[Claim]:
+        """The claims for ``n`` workers, about the arms whose labels have this ``ending``."""
+        case = f"{n} workers, {'tuned rates' if ending else 'rate 0.1'}: DANA"
+        dana, one, rivals = DANA + ending, ONE + ending, [rival + ending for rival in RIVALS[n]]
+        ours, alone = (self.arms[cell].values(results, inverse_accuracy) for cell in ((dana, n), (one, 1)))
+        near = Criterion(f"test accuracy: {one} / {dana}", ours, alone, 1.01)
+        return [
+            Claim(f"{case} nearly reaches one worker's accuracy", [near]),
+            Claim(f"{case} ends better than earlier methods", [self.ratio(results, dana, r, n) for r in rivals]),
+            Claim(f"{case} converges faster", [self.ratio(results, dana, r, n, *self._speed(results)) for r in rivals]),
+        ]
+
+    def _speed(self, results: Outcomes) -> tuple[str, Measure]:
         goal = NEAR * self.found(results, ONE, 1).mean
-        for n in (16, 32):
-            better = [self.ratio(results, DANA, rival, n) for rival in RIVALS[n]]
-            title = f"time to a loss of {goal:.3f}"
-            faster = [self.ratio(results, DANA, rival, n, title, seconds_to(goal)) for rival in RIVALS[n]]
-            claims.append(Claim(f"With {n} workers, DANA ends better than earlier methods", better))
-            claims.append(Claim(f"With {n} workers, it converges faster", faster))
-        return claims
+        return f"time to a loss of {goal:.3f}", seconds_to(goal)
 
-    def draw(self, results: Outcomes) -> Figure:
-        from ..report import canvas
-
-        figure = canvas(9, 4.2)
-        axes = figure.subplots()
-        self.draw_seeds(axes, results, [cell for cell, arm in self.arms.items() if not arm.measures_gap], "accuracy")
-        return figure
+    def panels(self, results: Outcomes) -> list[Panels]:
+        title, speed = self._speed(results)
+        figures = {"test accuracy": unless_collapsed("accuracy"), "test loss": learnt_loss, title: speed}
+        return [
+            ([(label, 8) for label in GAPS], {"mean gap": unless_collapsed("mean_gap")}),
+            ([cell for cell, arm in self.arms.items() if not arm.measures_gap], figures),
+        ]
 
 
 class DanaOnCifar(Dana):
@@ -127,4 +136,6 @@ class DanaOnCifar(Dana):
         "laptop": f"CIFAR-10, a convolutional network of 25,114 parameters, {SETTING}",
         "paper": Dana.setting["paper"],
     }
-    small_task = Controlled(Cifar10("convnet"))
+
+    def small_task(self, batch: int) -> Recipe:
+        return Controlled(Cifar10("convnet", batch=batch))

@@ -2,41 +2,43 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
-from typing import TYPE_CHECKING, ClassVar
+from typing import ClassVar
 
 from ..core.descent import Adam
 from ..core.method import Local, Method
 from ..core.server_optimizer import ServerOptimizer
 from ..methods import (
+    DanaGA,
     GapAware,
+    GapAwareAdam,
     StalenessAware,
 )
 from ..simulator.cluster import Cluster
 from ..tasks import Cifar10
 from .arms import NESTEROV, Arm, Outcomes
-from .paper_study import ONE, PaperStudy
+from .paper_study import EQUAL, ONE, Panels, PaperStudy, learnt_loss
 from .study import Scale
 from .tasks import Controlled, Letters
 from .verdicts import Claim
 
-if TYPE_CHECKING:
-    from matplotlib.figure import Figure
-
-WORKERS = 32
-EQUAL = ", equal rate"
 METHODS: dict[str, tuple[Method, float]] = {
     "gap": (GapAware(), 0.2),
-    "lag": (StalenessAware(), 0.8),
-    "gap without momentum": (GapAware(momentum=0.0), 1.6),
+    "lag": (StalenessAware(), 0.4),
+    "DANA-GA": (DanaGA(), 0.1),
+    "gap without momentum": (GapAware(momentum=0.0), 0.8),
     # The second moment is that of uncorrected gradients. In `AsyncAdam`, it would cancel a steady penalty.
-    "gap with Adam": (ServerOptimizer(GapAware(), Adam()), 0.04),
+    "gap with Adam": (ServerOptimizer(GapAware(), Adam()), 0.08),
     "lag with Adam": (ServerOptimizer(StalenessAware(), Adam()), 0.16),
+    "gap-aware-adam": (GapAwareAdam(), 0.005),
 }
 """Each method, and the learning rate at which its search begins."""
+TUNED_ARMS = {32: tuple(METHODS), 64: ("gap", "lag", "DANA-GA")}
+EQUAL_ARMS = {32: ("gap", "lag", "gap without momentum"), 64: ("gap", "lag")}
+"""The methods that run at tuned rates and at an equal rate, for each number of workers."""
 SETTING = (
-    f"{WORKERS} workers, momentum 0.9. The learning rate rises over a 32nd of the run, and falls to a tenth after one "
-    "half and three quarters. The equal rate is 0.1, as in the programs of the authors' group"
+    "32 or 64 workers that compute as many gradients in total, momentum 0.9. The learning rate rises over a 32nd of the "
+    "run, and falls to a tenth after one half and three quarters. It is tuned, or equal: 0.1, as in the programs of the "
+    "authors' group"
 )
 
 
@@ -51,26 +53,31 @@ class GapAwareStudy(PaperStudy):
 
     def design(self) -> list[Arm]:
         task, gradients = (Letters(), 16_000) if self.scale == "laptop" else (Controlled(Cifar10()), 62_560)
-        tuned = [
-            Arm(label, method, task, Cluster(WORKERS), gradients, lr, is_tuned=True)
-            for label, (method, lr) in METHODS.items()
-        ]
-        equal = [replace(arm.at(0.1), label=arm.label + EQUAL) for arm in tuned if "Adam" not in arm.label]
-        return [Arm(ONE, Local(NESTEROV), task, Cluster(1), gradients, 0.025, is_tuned=True), *equal, *tuned]
+        arms = [Arm(ONE, Local(NESTEROV), task, Cluster(1), gradients, 0.05, is_tuned=True)]
+        for n, labels in TUNED_ARMS.items():
+            arms += [Arm(label + EQUAL, METHODS[label][0], task, Cluster(n), gradients, 0.1) for label in EQUAL_ARMS[n]]
+            for label in labels:
+                method, lr = METHODS[label]
+                arms.append(Arm(label, method, task, Cluster(n), gradients, lr, is_tuned=True))
+        return arms
 
     def criteria(self, results: Outcomes) -> list[Claim]:
         pairs = {
-            "With SGD, the gap beats the lag at an equal rate": ("gap" + EQUAL, "lag" + EQUAL),
-            "With SGD, the gap beats the lag at tuned rates": ("gap", "lag"),
-            "With Adam, the gap beats the lag at tuned rates": ("gap with Adam", "lag with Adam"),
-            "Momentum helps at an equal rate": ("gap" + EQUAL, "gap without momentum" + EQUAL),
-            "Momentum helps at tuned rates": ("gap", "gap without momentum"),
+            "with SGD, the gap beats the lag at an equal rate": ("gap" + EQUAL, "lag" + EQUAL),
+            "with SGD, the gap beats the lag at tuned rates": ("gap", "lag"),
+            "DANA-GA beats the lag at tuned rates": ("DANA-GA", "lag"),
+            "DANA-GA beats the gap alone at tuned rates": ("DANA-GA", "gap"),
+            "with Adam, the gap beats the lag at tuned rates": ("gap with Adam", "lag with Adam"),
+            "gap-aware-adam beats the lag at tuned rates": ("gap-aware-adam", "lag with Adam"),
+            "momentum helps at an equal rate": ("gap" + EQUAL, "gap without momentum" + EQUAL),
+            "momentum helps at tuned rates": ("gap", "gap without momentum"),
         }
-        return [Claim(text, [self.ratio(results, *pair, WORKERS)]) for text, pair in pairs.items()]
+        return [
+            Claim(f"{n} workers: {text}", [self.ratio(results, *pair, n)])
+            for n in TUNED_ARMS
+            for text, pair in pairs.items()
+            if all((label, n) in self.arms for label in pair)
+        ]
 
-    def draw(self, results: Outcomes) -> Figure:
-        from ..report import canvas
-
-        figure = canvas(9, 4.2)
-        self.draw_seeds(figure.subplots(), results, list(self.arms))
-        return figure
+    def panels(self, results: Outcomes) -> list[Panels]:
+        return [(list(self.arms), {"test loss": learnt_loss})]

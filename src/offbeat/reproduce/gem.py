@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, ClassVar
+from dataclasses import replace
+from typing import ClassVar
 
 from ..core.descent import SGD
 from ..core.method import Local, Method
@@ -14,13 +15,10 @@ from ..methods import (
 from ..simulator.cluster import Cluster
 from ..tasks import Mnist
 from .arms import Arm, Outcomes
-from .paper_study import ONE, Measure, PaperStudy, learnt_loss, unless_collapsed
+from .paper_study import ONE, TUNED, Measure, Panels, PaperStudy, learnt_loss, unless_collapsed
 from .study import Scale
 from .tasks import Controlled, SmallMnist
 from .verdicts import Claim, Criterion
-
-if TYPE_CHECKING:
-    from matplotlib.figure import Figure
 
 EPOCH = 60_000 // 64
 """Steps of each worker."""
@@ -31,9 +29,11 @@ METHODS: dict[str, Method] = {
     "Downpour": Downpour(),
     LAG: StalenessAware(momentum=0.0),
 }
+SEARCHES = {(ONE, 1): 0.0125, ("GEM", 30): 0.025, (LAG, 30): 0.8}
+"""The arms that are also tuned, and the learning rate at which each search begins."""
 SETTING = (
-    "and as in the paper: batches of 64, one epoch for each worker, and the constant learning rate 0.05 for all "
-    "methods. One worker runs GEM's target, SGD with momentum 0.9, for 30 epochs"
+    "and as in the paper: batches of 64, one epoch for each worker, and a constant learning rate, which is 0.05 unless "
+    "it is tuned. One worker runs GEM's target, SGD with momentum 0.9, for 30 epochs"
 )
 
 
@@ -57,24 +57,33 @@ class Gem(PaperStudy):
 
         return [
             arm(ONE, 1, 30),
-            *(arm(label, 30, 30) for label in ("GEM", "Downpour", LAG)),
+            *(arm(label, 30, 30) for label in ("GEM", LAG)),
+            *(
+                replace(arm(label, n, 30), label=label + TUNED, lr=lr, is_tuned=True)
+                for (label, n), lr in SEARCHES.items()
+            ),
             *(arm(label, 100, 100) for label in ("GEM", "Downpour")),
         ]
 
     def criteria(self, results: Outcomes) -> list[Claim]:
-        alone, few, many = (self.arms[c].values(results, learnt_loss) for c in ((ONE, 1), ("GEM", 30), ("GEM", 100)))
-        stable = Criterion("test loss of GEM: 100 workers / 30", many, few, 1.25)
-        target = Criterion(f"test loss after 30 epochs: GEM with 30 workers / {ONE}", few, alone)
-        return [
+        def losses(label: str, workers: int) -> list[float]:
+            return self.arms[label, workers].values(results, learnt_loss)
+
+        stable = Criterion("test loss of GEM: 100 workers / 30", losses("GEM", 100), losses("GEM", 30), 1.25)
+        claims = [
             Claim("GEM is stable with 100 workers", [stable]),
             Claim("Plain asynchronous SGD collapses there", [self.ratio(results, "GEM", "Downpour", 100, bound=0.2)]),
-            Claim("GEM beats dividing by the lag at an equal rate", [self.ratio(results, "GEM", LAG, 30)]),
-            Claim("GEM generalises better than its target at an equal rate", [target]),
         ]
+        for ending, rates in (("", "an equal rate"), (TUNED, "tuned rates")):
+            gem, one = "GEM" + ending, ONE + ending
+            target = Criterion(
+                f"test loss after 30 epochs: {gem} (30 workers) / {one}", losses(gem, 30), losses(one, 1)
+            )
+            claims += [
+                Claim(f"GEM beats dividing by the lag at {rates}", [self.ratio(results, gem, LAG + ending, 30)]),
+                Claim(f"GEM generalises better than its target at {rates}", [target]),
+            ]
+        return claims
 
-    def draw(self, results: Outcomes) -> Figure:
-        from ..report import canvas
-
-        figure = canvas(9, 3.2)
-        self.draw_seeds(figure.subplots(), results, list(self.arms), "accuracy")
-        return figure
+    def panels(self, results: Outcomes) -> list[Panels]:
+        return [(list(self.arms), {"test loss": learnt_loss})]

@@ -8,19 +8,27 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property
 from itertools import permutations
-from typing import Any, ClassVar, Self
+from typing import TYPE_CHECKING, Any, ClassVar, Self
 
 from ..experiment import Grid
-from .arms import Arm, Outcomes
+from ..tasks import TimeOnly
+from .arms import Arm, Outcomes, lasting_seconds
 from .study import Finding, Outcome, Scale, Study, finding
 from .verdicts import HOLDS, SEEDS, Claim, Criterion
 
+if TYPE_CHECKING:
+    from matplotlib.figure import Figure
+
 ONE = "one worker"
+TUNED, EQUAL = ", tuned", ", equal rate"
+"""Endings of labels, for a method that has one arm with a search and one without."""
 TRIVIAL = "trivial predictor"
 APART = 0.99
 """A loss is clearly lower than another if their ratio is below this."""
 
 Measure = Callable[[Outcome], float]
+Panels = tuple[Sequence[tuple[str, int]], dict[str, Measure]]
+"""A row of a picture: arms by their label and workers, and for each of its panels a figure, by title."""
 
 
 def learnt_loss(outcome: Outcome) -> float:
@@ -35,8 +43,8 @@ def unless_collapsed(figure: str) -> Measure:
 
 
 def seconds_to(goal: float) -> Measure:
-    """Measures the time to this test loss; inf for a run that misses it, or collapses later."""
-    return lambda outcome: outcome.seconds_to("loss", goal) if learnt_loss(outcome) < math.inf else math.inf
+    """Measures the time to this test loss; inf for a run that misses it, or does not end near it."""
+    return lambda outcome: lasting_seconds(outcome, "loss", goal) if learnt_loss(outcome) < math.inf else math.inf
 
 
 @dataclass(frozen=True)
@@ -45,6 +53,7 @@ class PaperStudy(Study):
 
     scale: Scale = "laptop"
     seeds = SEEDS
+    first_seed = 100  # lower seeds have served to design the studies, so they cannot judge them
     columns: ClassVar[dict[str, Measure]] = {}
     """Further figures for the table, by title."""
 
@@ -55,6 +64,10 @@ class PaperStudy(Study):
     @abstractmethod
     def criteria(self, results: Outcomes) -> list[Claim]:
         """The paper's claims, each with the criteria that decide it."""
+
+    @abstractmethod
+    def panels(self, results: Outcomes) -> list[Panels]:
+        """The rows of the picture, which show the figures that the criteria compare."""
 
     @cached_property
     def arms(self) -> dict[tuple[str, int], Arm]:
@@ -86,7 +99,15 @@ class PaperStudy(Study):
 
     def claims(self, results: Outcomes) -> list[Claim]:
         doubt = self._doubt(results)
-        return [claim._replace(doubt=doubt) for claim in self.criteria(results)]
+        return [claim._replace(doubt=doubt or claim.doubt) for claim in self.criteria(results)]
+
+    def trials(self, results: Outcomes) -> list[dict[str, Any]]:
+        searched = [arm for arm in self.arms.values() if arm.is_tuned or arm.variants]
+        return [
+            {"label": arm.label, "workers": arm.workers, **trial._asdict()}
+            for arm in searched
+            for trial in arm.trials(results)
+        ]
 
     def _doubt(self, results: Outcomes) -> str:
         """Why these runs can decide no claim; empty if they can."""
@@ -107,7 +128,7 @@ class PaperStudy(Study):
     @property
     def _learners(self) -> list[Arm]:
         """The arms that train the study's task. Others only measure times."""
-        return [arm for arm in self.arms.values() if arm.task == self.arms[ONE, 1].task]
+        return [arm for arm in self.arms.values() if not isinstance(arm.task, TimeOnly)]
 
     def found(self, results: Outcomes, label: str, workers: int, measure: str | Measure = "loss") -> Finding:
         """A figure of an arm over its seeds."""
@@ -128,6 +149,7 @@ class PaperStudy(Study):
         for arm in self._learners:
             rates = list(arm.tried(results))
             rate = f"{arm.chosen(results):g}" + (f" of {rates[0]:g} to {rates[-1]:g}" if arm.is_tuned else "")
+            rate += f", {arm.variant(results)}" if arm.variants else ""
             losses = arm.values(results, learnt_loss)
             collapsed = f"{losses.count(math.inf)} of {len(losses)}" if math.inf in losses else ""
             tests = [self.found(results, arm.label, arm.workers, f).text("diverged") for f in ("loss", "accuracy")]
@@ -136,18 +158,15 @@ class PaperStudy(Study):
             lines.append([arm.label, str(arm.workers), steps, rate, *tests, collapsed, *more])
         return lines
 
-    def draw_seeds(self, axes: Any, results: Outcomes, cells: Sequence[tuple[str, int]], figure: str = "loss") -> None:
-        """Draw a line for each of the arms ``cells`` with a dot for each seed, and the trivial predictor."""
-        from ..report import FAINT, styles
+    def draw(self, results: Outcomes) -> Figure:
+        from .seed_plot import draw_seeds
 
-        looks = styles(dict.fromkeys(label for label, _ in cells))
-        for y, (label, workers) in enumerate(cells):
-            row = self.found(results, label, workers, figure)
-            axes.plot(row.values, [y] * len(row.values), "o", color=looks[label].color, alpha=0.7, ms=7)
-            if row.failed:
-                place = axes.get_yaxis_transform()
-                axes.text(0.5, y, f"{row.failed} diverged", transform=place, color=looks[label].color, va="center")
-        axes.axvline(self.trivial(results, figure).mean, color=FAINT, lw=1, ls="--")
-        axes.set_yticks(range(len(cells)), [label if n == 1 else f"{label}, {n} workers" for label, n in cells])
-        axes.set(ylim=(len(cells) - 0.5, -0.5), xlabel=f"final test {figure} of each seed (dashed: {TRIVIAL})")
-        axes.grid(axis="y")
+        return draw_seeds(
+            [
+                {
+                    title: {cell: self.arms[cell].values(results, measure) for cell in cells}
+                    for title, measure in measures.items()
+                }
+                for cells, measures in self.panels(results)
+            ]
+        )

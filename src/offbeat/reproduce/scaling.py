@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import math
+from dataclasses import replace
 from itertools import product
-from typing import TYPE_CHECKING, ClassVar
+from typing import ClassVar
 
 from ..core.method import Local, Method
 from ..methods import (
@@ -16,18 +18,18 @@ from ..simulator.cluster import Cluster
 from ..simulator.faults import Crashes, Straggler
 from ..simulator.network import Network
 from ..tasks import Cifar10, TimeOnly
-from .arms import NESTEROV, Arm, Outcomes
-from .paper_study import ONE, Measure, PaperStudy, seconds_to
+from .arms import NESTEROV, Arm, Outcomes, Variant
+from .paper_study import EQUAL, ONE, Measure, Panels, PaperStudy, seconds_to
 from .study import Scale
 from .tasks import Controlled, Letters
 from .verdicts import Claim, Criterion
 
-if TYPE_CHECKING:
-    from matplotlib.figure import Figure
-
 WORKERS = (8, 32, 100)
-STEPS = 500
-"""Steps of each worker at laptop scale."""
+STEPS = {8: 500, 32: 250, 100: 200}
+EQUAL_STEPS = {8: 800, 32: 600, 100: 600}
+"""Steps of each worker at laptop scale, at tuned rates and at the equal one."""
+WARMUP = 16
+"""Steps of each worker in which a tuned rate rises, at laptop scale."""
 MESSAGE = 0.06
 """The time to send the model, in steps. It is our estimate for the paper's cluster: ResNet-18 has 46.8 MB, which take 7
 to 37 ms at 56 to 10 Gbit/s, and we assume 0.2 to 0.35 s for a gradient of 32 images."""
@@ -37,18 +39,23 @@ SYNCHRONOUS = "all-reduce"
 ELASTIC = "elastic averaging"
 GOSSIP = "gossip"
 SERVER = "server"
+DECAY = 1e-4
+RULE = replace(NESTEROV, weight_decay=DECAY)
+ELASTICS = {f"period {period}": EAMSGD(beta=0.8, period=period, weight_decay=DECAY) for period in (1, 10)}
+"""The two settings of the first author's program, between which elastic averaging chooses."""
 METHODS: dict[str, tuple[Method, tuple[float, ...]]] = {
-    SYNCHRONOUS: (AllReduce(NESTEROV), (0.4, 0.8, 0.8)),
-    ELASTIC: (EAMSGD(period=10), (0.4, 0.4, 0.2)),
-    GOSSIP: (PullGossip(NESTEROV), (0.4, 0.4, 0.4)),
+    SYNCHRONOUS: (AllReduce(RULE), (0.8, 1.6, 1.6)),
+    ELASTIC: (ELASTICS["period 1"], (0.2, 0.2, 0.1)),
+    GOSSIP: (PullGossip(RULE, overlaps=False), (0.8, 0.8, 0.8)),
 }
 """Each method, and for each number of workers the learning rate at which its search begins."""
 FAULTS = {"a slow node": Straggler(0, 4.0), "failing nodes": Crashes(1 / 200, 10.0)}
 SETTING = (
-    "batches of 32, Nesterov momentum 0.9, and a constant learning rate after a warm-up over a 32nd of the run. Equal "
-    f"machines take a second for a step, give or take a tenth, and {MESSAGE} to send the model. Gossip pulls at each "
-    "step, and elastic averaging exchanges at every tenth. A slow node takes four times as long. A failing node "
-    "crashes once in 200 steps, and returns after 10"
+    "batches of 32. As in the first author's program, Nesterov momentum is 0.9 and weight decay 0.0001, gossip waits "
+    "for a model after each step, and elastic averaging has alpha = 0.8 / workers and the better of the periods 1 and "
+    "10. The learning rate is constant. It is that program's 0.1 for all methods, or tuned, with a short warm-up. Equal "
+    f"machines take a second for a step, give or take a tenth, and {MESSAGE} to send the model. A slow node takes four "
+    "times as long. A failing node crashes once in 200 steps, and returns after 10"
 )
 
 
@@ -71,17 +78,32 @@ class Scaling(PaperStudy):
     def design(self) -> list[Arm]:
         is_small = self.scale == "laptop"
         task, parameters = (Letters(), 3721) if is_small else (Controlled(Cifar10(batch=32)), 269_722)
-        steps = STEPS if is_small else 10 * STEPS
         network = Network(1e-4, 4 * parameters / MESSAGE)
         goal = GOALS[self.scale][-1]
 
-        def arm(label: str, method: Method, cluster: Cluster, lr: float) -> Arm:
-            gradients = max(WORKERS[0], cluster.workers) * steps
-            return Arm(label, method, task, cluster, gradients, lr, is_tuned=True, decays=(), evaluations=25, goal=goal)
+        def arm(label: str, method: Method, cluster: Cluster, lr: float, is_tuned: bool = True) -> Arm:
+            n = max(WORKERS[0], cluster.workers)
+            steps = (STEPS if is_tuned else EQUAL_STEPS)[n]
+            periods = ELASTICS.items() if isinstance(method, EAMSGD) else ()
+            return Arm(
+                label,
+                method,
+                task,
+                cluster,
+                n * (steps if is_small else 5000),
+                lr,
+                is_tuned=is_tuned,
+                warmup=WARMUP / steps if is_tuned else 0.0,
+                decays=(),
+                evaluations=25,
+                goal=goal,
+                variants=tuple(Variant(name, each, lr) for name, each in periods),
+            )
 
-        arms = [arm(ONE, Local(NESTEROV), Cluster(1), 0.025)]
+        arms = [arm(ONE, Local(RULE), Cluster(1), 0.05)]
         for k, n in enumerate(WORKERS):
             cluster = Cluster(n, network=network)
+            arms += [arm(label + EQUAL, method, cluster, 0.1, False) for label, (method, _) in METHODS.items()]
             arms += [arm(label, method, cluster, rates[k]) for label, (method, rates) in METHODS.items()]
             arms.append(Arm(SERVER, ASGD(), TimeOnly(parameters), cluster, 100 * n, 0.1))
         for (name, fault), label in product(FAULTS.items(), (SYNCHRONOUS, GOSSIP)):
@@ -96,29 +118,22 @@ class Scaling(PaperStudy):
             return self.ratio(results, one, other, workers, title, measure, bound)
 
         few, many = (self.arms[SERVER, n].values(results, "seconds") for n in (8, 100))
-        return [
-            Claim("Contention slows a server", [Criterion("time of a step: 8 workers / 100", few, many, 0.5)]),
-            *(
-                Claim(f"{label.capitalize()} leads up to 32 nodes", [sooner(label, SYNCHRONOUS, n) for n in (8, 32)])
-                for label in (ELASTIC, GOSSIP)
-            ),
-            Claim("All-reduce leads with 100", [sooner(SYNCHRONOUS, label, 100) for label in (ELASTIC, GOSSIP)]),
-            *(Claim(f"Gossip bears {name}", [sooner(f"{GOSSIP} with {name}", GOSSIP, 8, 1.5)]) for name in FAULTS),
+        claims = [Claim("Contention slows a server", [Criterion("time of a step: 8 workers / 100", few, many, 0.5)])]
+        for ending, rates in ((EQUAL, "At an equal rate"), ("", "At tuned rates")):
+            synchronous = SYNCHRONOUS + ending
+            for label in (ELASTIC, GOSSIP):
+                leads = [sooner(label + ending, synchronous, n) for n in (8, 32)]
+                claims.append(Claim(f"{rates}, {label} leads up to 32 nodes", leads))
+            leads = [sooner(synchronous, label + ending, 100) for label in (ELASTIC, GOSSIP)]
+            claims.append(Claim(f"{rates}, all-reduce leads with 100", leads))
+        return claims + [
+            Claim(f"Gossip bears {name}", [sooner(f"{GOSSIP} with {name}", GOSSIP, 8, 1.5)]) for name in FAULTS
         ]
 
-    def draw(self, results: Outcomes) -> Figure:
-        from ..report import FAINT, canvas, styles
-
-        figure = canvas(11, 3.8)
-        looks = styles(METHODS)
-        early, late = GOALS[self.scale]
-        for axes, n in zip(figure.subplots(1, len(WORKERS), sharey=True), WORKERS, strict=True):
-            for label, look in looks.items():
-                for k, outcome in enumerate(self.arms[label, n].outcomes(results)):
-                    x, y = ([each[name] for each in outcome.evaluations] for name in ("seconds", "loss"))
-                    axes.plot(x, y, color=look.color, lw=1.3, label=None if k else label)
-            axes.axhline(late, color=FAINT, lw=1, ls="--", label="goal")
-            axes.set(title=f"{n} nodes", xlabel="virtual seconds", ylim=(3 * late - 2 * early, early + 0.6))
-        figure.axes[0].set_ylabel("test loss of each seed")
-        figure.axes[0].legend(frameon=False)
-        return figure
+    def panels(self, results: Outcomes) -> list[Panels]:
+        title, measure = list(self.columns.items())[-1]
+        cells = sorted((cell for cell in self.arms if cell[0] not in (ONE, SERVER)), key=lambda cell: cell[1])
+        step: dict[str, Measure] = {
+            "seconds for a step": lambda outcome: outcome.figures.get("seconds", math.nan) / 100
+        }
+        return [(cells, {f"{title} in test loss": measure}), ([(SERVER, n) for n in WORKERS], step)]

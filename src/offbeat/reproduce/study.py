@@ -164,6 +164,7 @@ class Study(ABC):
     """The task, length and cluster of its runs."""
     seeds: ClassVar[int] = 1
     """The default number of seeds."""
+    first_seed: ClassVar[int] = 0
 
     def at(self, scale: Scale) -> Self:
         """The study that reads the results of this scale."""
@@ -184,6 +185,10 @@ class Study(ABC):
 
     def claims(self, results: dict[Key, Outcome]) -> list[Claim]:
         """The claims that get a verdict. A study without any only reports figures."""
+        return []
+
+    def trials(self, results: dict[Key, Outcome]) -> list[dict[str, Any]]:
+        """The runs among which its searches have chosen, each with its settings and its score."""
         return []
 
     @abstractmethod

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from statistics import fmean, stdev
-from typing import Final, Literal, NamedTuple
+from typing import Any, Final, Literal, NamedTuple, Self
+
+from .._base.json import number
 
 Verdict = Literal["holds", "does not hold here", "undecided"]
 HOLDS: Final = "holds"
@@ -85,6 +87,19 @@ class Claim(NamedTuple):
         if FAILS in found:
             return FAILS
         return HOLDS if found == {HOLDS} else UNDECIDED
+
+    def record(self) -> dict[str, Any]:
+        """All that the verdict follows from, for a JSON file. A miss is null there."""
+        return self._asdict() | {"criteria": [criterion._asdict() for criterion in self.criteria]}
+
+    @classmethod
+    def of(cls, record: Mapping[str, Any]) -> Self:
+        """The claim with this `record`, as it was read from a JSON file."""
+        criteria = [
+            Criterion(each["what"], list(map(number, each["one"])), list(map(number, each["other"])), each["bound"])
+            for each in record["criteria"]
+        ]
+        return cls(record["text"], criteria, record["doubt"])
 
 
 def verdict_table(claims: Sequence[Claim]) -> list[list[str]]:
