@@ -1318,13 +1318,18 @@ def gossip_reference(
 
     ``order`` has the (peer, step) of the gradients in the order in which they end. A visit is made when a gradient
     begins, and the gradient is applied to the model that the peer has when it ends. A push is sent when a gradient
-    ends, and received messages are merged before the next one begins.
+    ends, and received messages are merged before the next one begins. A pull gets the model of the other's last step;
+    the kind ``wait`` pulls after its own step, and only then begins its next gradient.
     """
     peers, weight, box = [Descent(rule, lr) for _ in range(N)], [1.0] * N, [deque[Any]() for _ in range(N)]
     at = {(i, 0): X0 for i in range(N)}  # all models are equal, so a first visit changes nothing
+    shown = [X0] * N
     for done, (i, k) in enumerate(order):
         peer = peers[i]
         peer.step(grad(at[i, k], i, k))
+        shown[i] = peer.x
+        if (k + 1) % period == 0 and kind == "wait":
+            peer.x = (peer.x + shown[drawn_peer(i, k)]) / 2
         if (k + 1) % period == 0 and kind == "push":
             box[drawn_peer(i, k)].append((peer.x, 0.0))
         if (k + 1) % period == 0 and kind == "go" and derive(1, i, k, 1) / 2**63 < 0.6:
@@ -1339,7 +1344,7 @@ def gossip_reference(
             (k + 2) % period == 0 and kind in ("pull", "pair") and done + N < len(order)
         ):  # else there is no next gradient
             other = peers[drawn_peer(i, k + 1)]
-            middle = (peer.x + other.x) / 2
+            middle = (peer.x + (other.x if kind == "pair" else shown[drawn_peer(i, k + 1)])) / 2
             peer.x = middle
             if kind == "pair":  # arXiv:1710.06952
                 other.x = middle
@@ -1349,8 +1354,14 @@ def gossip_reference(
 @pytest.mark.parametrize(("rule", "period"), [("nesterov", 1), ("adamw", 3)])
 @pytest.mark.parametrize(
     ("kind", "cls"),
-    [("pull", PullGossip), ("push", PushGossip), ("pair", ADPSGD), ("go", partial(GoSGD, probability=0.6))],
-    ids=["PullGossip", "PushGossip", "ADPSGD", "GoSGD"],
+    [
+        ("pull", PullGossip),
+        ("wait", partial(PullGossip, overlaps=False)),
+        ("push", PushGossip),
+        ("pair", ADPSGD),
+        ("go", partial(GoSGD, probability=0.6)),
+    ],
+    ids=["PullGossip", "waiting PullGossip", "PushGossip", "ADPSGD", "GoSGD"],
 )
 def test_gossip_without_waiting_follows_its_equations(kind: str, cls: Any, rule: str, period: int) -> None:
     """For the order of gradients in the trace, with the peers that the topology draws."""

@@ -45,6 +45,7 @@ from ..core.tree import leaves, rebuild
 from ..methods.added_moves import AddedMoves
 from ..methods.added_moves.releases.replays import replayed as with_plans
 from ..trace import Event, Incident, Operations, Trace
+from .earlier_gossip import as_recorded
 from .run import Run
 
 
@@ -133,7 +134,7 @@ def replay(trace: Trace, method: Method, problem: Problem, watch: Callable[[Even
     if trace.header.get("dtype") not in ("torch.bfloat16", "torch.float16"):  # else the run had such a state
         problem = widened(problem)
     if not isinstance(method, ServerMethod):
-        return _PeerReplay(trace, method, problem, watch).run()
+        return _PeerReplay(trace, as_recorded(trace, method), problem, watch).run()
     has_trials = _has_trials(trace)
     if isinstance(method, AddedMoves):
         method = with_plans(method, {each.round: each.plan for each in trace.decisions}, has_trials)
@@ -227,7 +228,10 @@ def _lr_of(event: Event) -> float | None:
 
 
 def _loop_with_step_first(method: PushGossipMethod | PairGossipMethod, node: Node) -> Loop:
-    """The loop of these peers in the first release, for its traces. All messages of a step followed its gradient."""
+    """The loop of these peers in the first release, for its traces. All messages of a step followed its gradient.
+
+    It is also the loop of a `PairGossipMethod` whose visits do not overlap its gradients.
+    """
     while True:
         g = yield Gradient(method.params(node.state), True)
         node.state = method.local(node.state, g)

@@ -86,6 +86,15 @@ def test_a_replay_equals_the_run_even_if_connections_break(cls: type[ob.Method])
     check_replay(world)
 
 
+def test_pull_gossip_that_waits_for_its_visits_equals_its_replay() -> None:
+    world = founded(ob.PullGossip(ob.SGD(0.05), overlaps=False), 3)
+    finish(world, 12)
+    names = {name for entry in world.trace.entries() if isinstance(entry, Operations) for name, *_ in entry.operations}
+    assert "asked" in names
+    assert "went" not in names  # no gradient was begun before a visit
+    check_replay(world)
+
+
 def ends_between(world: World, worker: int, other: int) -> list[End]:
     """The ends at ``worker`` of its connections to ``other``."""
     ends = [end for end in world.connection_ends if isinstance(end.owner, Peer) and isinstance(end.other.owner, Peer)]

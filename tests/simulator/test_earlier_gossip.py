@@ -1,0 +1,29 @@
+"""What earlier releases have stored of pull gossip still fits, although its rule was corrected since."""
+
+from pathlib import Path
+
+import pytest
+
+import offbeat as ob
+from offbeat.names import read
+
+pytestmark = pytest.mark.quick
+
+PATH = Path(__file__).with_name("earlier_pull_gossip.jsonl")
+"""Three workers of release 0.7.0 ran over TCP."""
+
+
+def test_a_real_run_of_release_0_7_replays_to_its_model():
+    trace = ob.Trace.read(PATH)
+    recorded = pytest.approx([0.9444626639074288, 1.2766173102310268], rel=1e-9)
+    x = ob.rerun(trace).x
+    assert [float(x[0]), float(x.norm())] == recorded
+    trace.header["versions"]["offbeat"] = ob.__version__
+    x = ob.rerun(trace).x
+    assert [float(x[0]), float(x.norm())] != recorded
+
+
+def test_the_method_has_the_text_under_which_workers_have_stored_their_optimizers():
+    text = ob.Trace.read(PATH).header["method"]
+    assert repr(read(text)) == text
+    assert read(repr(ob.PullGossip(overlaps=False))) == ob.PullGossip(overlaps=False) != ob.PullGossip()
