@@ -35,7 +35,8 @@ class GoSGD(PushGossipMethod, name="go-sgd"):
 
     Blot, Picard, Cord, Thome. Gossip training for deep learning. arXiv:1611.09726.
     Differences from the paper: weights start at 1 and not at 1/n, which changes no average. Any rule takes the local
-    step.
+    step. A weight takes no steps while it waits for its receiver, so the models move about 1 / (1 + p / 4) times as
+    far as that of all-reduce.
     Weight decay is part of the rule. Evaluation uses the plain mean of all models. Exchanges conserve the weighted sum
     of the models and the sum of the weights, including messages in transit. A message to a crashed worker returns to
     its sender. A worker that leaves cleanly hands its model and weight to another. A newcomer gets a copy of another
