@@ -42,16 +42,22 @@ def test_a_claim_needs_all_its_criteria():
     assert [Claim("", criteria).verdict for criteria in claims] == [HOLDS, UNDECIDED, FAILS]
 
 
-def invented(study, loss_of, best=4.0):
+def invented(study, loss_of, best=4.0, favourite="beta 0.4"):
     """Results with the test loss ``loss_of(label)``. Validation prefers ``best`` times an arm's first rate, and the
-    test data slightly prefer low rates. A run with a higher loss ends sooner."""
+    variant ``favourite``. The test data slightly prefer low rates. A run with a higher loss ends sooner."""
+
+    searches = {(s.label, s.workers): s for arm in study.arms.values() for s in arm.searches().values()}
 
     def outcome(key):
         label, _, rate = key.label.rpartition(", rate ")
-        factor = float(rate) / study.arms[label, key.workers].lr
+        factor = float(rate) / searches[label, key.workers].lr
         loss = loss_of(label) + 1e-6 * factor
-        figures = {"loss": loss, "validation_loss": 3 + abs(math.log(factor / best)), "seconds": 100 / loss}
-        return Outcome(figures | {"trivial_loss": 2.5}, "", {}, [figures])
+        figures = {
+            "loss": loss,
+            "validation_loss": 3 + abs(math.log(factor / best)) - (favourite in label),
+            "seconds": 100 / loss,
+        }
+        return Outcome(figures | {"trivial_loss": 2.5, "train_loss": loss}, "", {}, [figures])
 
     return study.complete("laptop", (0, 1, 2), lambda grids: {k: outcome(k) for grid in grids for k in grid.keys})
 
@@ -60,9 +66,9 @@ def test_a_missed_goal_is_no_time_and_no_ratio():
     study = STUDIES["scaling"]
     results = invented(study, lambda label: 2.4 if label.startswith(("gossip", "elastic")) else 2.0)
     claims = {claim.text: claim for claim in study.claims(results)}
-    assert claims["All-reduce leads with 100"].verdict == HOLDS
-    assert claims["Gossip leads up to 32 nodes"].verdict == FAILS
-    assert claims["Gossip leads up to 32 nodes"].criteria[0].measured().startswith("no ratio")
+    assert claims["At tuned rates, all-reduce leads with 100"].verdict == HOLDS
+    assert claims["At tuned rates, gossip leads up to 32 nodes"].verdict == FAILS
+    assert claims["At tuned rates, gossip leads up to 32 nodes"].criteria[0].measured().startswith("no ratio")
     assert {line[-1] for line in study.table(results) if line[0] == "gossip"} == {"3 of 3 missed"}
 
 
@@ -70,6 +76,15 @@ def test_a_run_that_collapses_after_its_goal_has_no_time():
     early = [{"seconds": 1.0, "loss": 0.1}]
     assert seconds_to(0.5)(Outcome({"loss": 2.3, "trivial_loss": 2.3}, "", {}, early)) == MISS
     assert Outcome({}, "Diverged", {}, early).seconds_to("loss", 0.5) == MISS
+
+
+def test_a_run_has_a_time_only_if_it_ends_near_its_goal():
+    def seconds(goal, end):
+        curve = [{"seconds": 1.0, "loss": goal}, {"seconds": 2.0, "loss": end}]
+        return seconds_to(goal)(Outcome({"loss": end, "trivial_loss": 2.3}, "", {}, curve))
+
+    assert (seconds(0.5, 0.54), seconds(0.5, 0.56)) == (1.0, MISS)  # a tenth of the goal
+    assert (seconds(2.1, 2.14), seconds(2.1, 2.16)) == (1.0, MISS)  # a quarter of the way to the trivial loss
 
 
 @pytest.mark.parametrize(
@@ -86,9 +101,35 @@ def test_each_tuned_arm_gets_the_same_search_on_validation_data():
     study = STUDIES["slowmo"]
     results = invented(study, lambda label: 2.0)
     for arm in study.arms.values():
-        assert [lr / arm.lr for lr in arm.tried(results)] == ([0.5, 1, 2, 4, 8] if arm.is_tuned else [1])
-        assert arm.chosen(results) == arm.lr * (4 if arm.is_tuned else 1)
+        for search in arm.searches().values():
+            assert [lr / search.lr for lr in search.tried(results)] == ([0.5, 1, 2, 4, 8] if arm.is_tuned else [1])
+            assert search.chosen(results) == search.lr * (4 if arm.is_tuned else 1)
         assert len(arm.outcomes(results)) == 3
+
+
+def test_only_the_variant_with_the_best_validation_loss_gets_all_seeds():
+    study = STUDIES["slowmo"]
+    results = invented(study, lambda label: 2.0 if "beta 0.4" in label else 1.0)
+    arm = study.arms["local SGD + SlowMo", 16]
+    assert {name: len(search.outcomes(results)) for name, search in arm.searches().items()} == {
+        "beta 0.2": 1,
+        "beta 0.4": 3,
+        "beta 0.6": 1,
+        "beta 0.8": 1,
+    }
+    assert arm.values(results, "loss") == pytest.approx([2.0] * 3, rel=1e-4)
+    assert [(trial.variant, trial.lr) for trial in arm.trials(results) if trial.is_chosen] == [("beta 0.4", 0.4)]
+
+
+@pytest.mark.parametrize(("control", "verdict"), [(1.5, HOLDS), (2.0, UNDECIDED)])
+def test_slowmo_has_no_verdict_if_its_base_is_as_good_as_all_reduce(control, verdict):
+    study = STUDIES["slowmo"]
+    results = invented(study, lambda label: 1.8 if "+" in label else control if "all-reduce" in label else 2.0)
+    assert {claim.verdict for claim in study.claims(results) if "improves" in claim.text} == {verdict}
+
+
+def test_the_64_workers_of_dana_have_the_papers_total_batch():
+    assert {arm.workers * arm.task.batch for arm in STUDIES["dana"].arms.values() if arm.workers == 64} == {16_384}
 
 
 @pytest.mark.parametrize(("method", "steps"), [(ob.DanaZero(), 64), (ob.PullGossip(), 16)])
