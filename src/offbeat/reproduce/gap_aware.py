@@ -52,7 +52,7 @@ class GapAwareStudy(PaperStudy):
     }
 
     def design(self) -> list[Arm]:
-        task, gradients = (Letters(), 16_000) if self.scale == "laptop" else (Controlled(Cifar10()), 62_560)
+        task, gradients = (Letters(), 9600) if self.scale == "laptop" else (Controlled(Cifar10()), 62_560)
         arms = [Arm(ONE, Local(NESTEROV), task, Cluster(1), gradients, 0.05, is_tuned=True)]
         for n, labels in TUNED_ARMS.items():
             arms += [Arm(label + EQUAL, METHODS[label][0], task, Cluster(n), gradients, 0.1) for label in EQUAL_ARMS[n]]

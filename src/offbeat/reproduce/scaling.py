@@ -25,8 +25,8 @@ from .tasks import Controlled, Letters
 from .verdicts import Claim, Criterion
 
 WORKERS = (8, 32, 100)
-STEPS = {8: 500, 32: 250, 100: 200}
-EQUAL_STEPS = {8: 800, 32: 600, 100: 600}
+STEPS = {8: 500, 32: 200, 100: 160}
+EQUAL_STEPS = {8: 700, 32: 540, 100: 520}
 """Steps of each worker at laptop scale, at tuned rates and at the equal one."""
 WARMUP = 16
 """Steps of each worker in which a tuned rate rises, at laptop scale."""
@@ -42,10 +42,11 @@ SERVER = "server"
 DECAY = 1e-4
 RULE = replace(NESTEROV, weight_decay=DECAY)
 ELASTICS = {f"period {period}": EAMSGD(beta=0.8, period=period, weight_decay=DECAY) for period in (1, 10)}
-"""The two settings of the first author's program, between which elastic averaging chooses."""
+"""The two settings of the first author's program, between which elastic averaging chooses. With 100 nodes it has the
+period 10, because at period 1 the server would need six seconds for each step."""
 METHODS: dict[str, tuple[Method, tuple[float, ...]]] = {
     SYNCHRONOUS: (AllReduce(RULE), (0.8, 1.6, 1.6)),
-    ELASTIC: (ELASTICS["period 1"], (0.2, 0.2, 0.1)),
+    ELASTIC: (ELASTICS["period 10"], (0.2, 0.2, 0.1)),
     GOSSIP: (PullGossip(RULE, overlaps=False), (0.8, 0.8, 0.8)),
 }
 """Each method, and for each number of workers the learning rate at which its search begins."""
@@ -53,7 +54,8 @@ FAULTS = {"a slow node": Straggler(0, 4.0), "failing nodes": Crashes(1 / 200, 10
 SETTING = (
     "batches of 32. As in the first author's program, Nesterov momentum is 0.9 and weight decay 0.0001, gossip waits "
     "for a model after each step, and elastic averaging has alpha = 0.8 / workers and the better of the periods 1 and "
-    "10. The learning rate is constant. It is that program's 0.1 for all methods, or tuned, with a short warm-up. Equal "
+    "10, or with 100 nodes the latter. "
+    "The learning rate is constant. It is that program's 0.1 for all methods, or tuned, with a short warm-up. Equal "
     f"machines take a second for a step, give or take a tenth, and {MESSAGE} to send the model. A slow node takes four "
     "times as long. A failing node crashes once in 200 steps, and returns after 10"
 )
@@ -84,7 +86,7 @@ class Scaling(PaperStudy):
         def arm(label: str, method: Method, cluster: Cluster, lr: float, is_tuned: bool = True) -> Arm:
             n = max(WORKERS[0], cluster.workers)
             steps = (STEPS if is_tuned else EQUAL_STEPS)[n]
-            periods = ELASTICS.items() if isinstance(method, EAMSGD) else ()
+            periods = ELASTICS.items() if isinstance(method, EAMSGD) and n < 100 else ()
             return Arm(
                 label,
                 method,
