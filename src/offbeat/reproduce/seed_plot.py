@@ -42,6 +42,8 @@ def _draw_panel(axes: Any, title: str, panel: Panel) -> None:
         axes.set_xscale("log")
         axes.xaxis.set(major_locator=LogLocator(subs=(1, 2, 5)), minor_formatter=NullFormatter())
         axes.xaxis.set_major_formatter(StrMethodFormatter("{x:g}"))
+    else:
+        axes.locator_params(axis="x", nbins=5)
     axes.set_yticks(range(len(panel)), [label if n == 1 else f"{n} workers: {label}" for label, n in panel])
     axes.set(ylim=(len(panel) - 0.5, -0.5), xlabel=title)
     axes.grid(axis="y")
