@@ -529,7 +529,7 @@ def test_peers_that_push_wait_for_no_transfer(cls: type[ob.Method]) -> None:
     assert not torch.equal(slow.x, free.x)
 
 
-LATE = [c for c in METHODS if getattr(c, "overlaps", False)]
+LATE = [c for c in METHODS if issubclass(c, RoundGossipMethod) and c.overlaps]
 
 
 @pytest.mark.parametrize("cls", LATE, ids=lambda c: c.__name__)
@@ -570,6 +570,11 @@ def test_a_visit_costs_only_the_time_by_which_it_outlasts_the_gradient(method: o
     assert run.seconds == pytest.approx(16.0, rel=1e-12)
     assert run.trace.column("waited")[4:].tolist() == pytest.approx([0.6] * 36)
     assert run.trace.column("compute").tolist() == [1.0] * 40
+
+
+def test_pull_gossip_without_overlap_waits_for_each_visit() -> None:
+    run = simulate(PullGossip(overlaps=False), Network(0.4), 4, 40, ob.Fixed(1.0))
+    assert run.trace.column("waited")[4:].tolist() == pytest.approx([0.8] * 36)
 
 
 @pytest.mark.parametrize("latency", [0.4, 0.8])

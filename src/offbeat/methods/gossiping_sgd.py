@@ -45,12 +45,12 @@ class PullGossip(PairGossipMethod):
 
     def __post_init__(self) -> None:
         super().__post_init__()
-        require(self, "overlaps", isinstance(self.overlaps, bool), "must be True or False")
+        require(self, "overlaps", self.overlaps in (True, False), "must be True or False")
 
     def __repr__(self) -> str:
         # The default has the text of earlier releases, by which a worker recognises its stored optimizer state.
         names = [each.name for each in fields(self) if each.repr and not (each.name == "overlaps" and self.overlaps)]
-        return f"{type(self).__qualname__}({', '.join(f'{name}={getattr(self, name)!r}' for name in names)})"
+        return f"{self.__class__.__qualname__}({', '.join(f'{name}={getattr(self, name)!r}' for name in names)})"
 
     def init(self, start: Tensor) -> Pulling:
         return Pulling(start, self.rule.init(start), start)

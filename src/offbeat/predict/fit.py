@@ -19,7 +19,7 @@ from typing import cast
 
 import torch
 
-from ..core.gossip import GossipMethod, RoundGossipMethod
+from ..core.gossip import GossipMethod, PairGossipMethod, RoundGossipMethod
 from ..core.method import ServerMethod
 from ..core.periodic import OuterMethod
 from ..names import read
@@ -212,7 +212,7 @@ def _hides_exchanges(trace: Trace) -> bool:
         return False
     while isinstance(method, OuterMethod):
         method = method.inner
-    if isinstance(method, RoundGossipMethod):
+    if isinstance(method, RoundGossipMethod | PairGossipMethod):
         return method.overlaps
     return method.late > 0 if isinstance(method, ServerMethod) else isinstance(method, GossipMethod)
 

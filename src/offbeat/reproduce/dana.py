@@ -34,7 +34,7 @@ METHODS: dict[str, Method] = {
     DANA: DanaZero(weight_decay=DECAY),
 }
 RIVALS = {16: ("NAG-ASGD", "Multi-ASGD", "DC-ASGD"), 32: ("Multi-ASGD", "DC-ASGD"), 64: ("Multi-ASGD", "DC-ASGD")}
-"""The earlier methods for each number of workers. NAG-ASGD collapses with 16 already."""
+"""The earlier methods for each number of workers. NAG-ASGD fails with 16 already."""
 SEARCHES = {64: 0.0125}
 """The learning rate at which the searches of all methods begin, for each number of workers that has them."""
 STEPS: dict[Scale, int] = {"laptop": 1000, "paper": 2000}
