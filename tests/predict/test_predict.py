@@ -382,7 +382,7 @@ def test_advice_prefers_speed_and_then_fresh_gradients() -> None:
     assert not any(a.measured for a in uneven)
     many = advise(replace(found, machines=None, network=ob.Network()), 32)
     assert [a.candidate.name for a in many][-1] == "dana-zero"
-    assert "above the 7 at which it is known to train" in many[-1].why
+    assert "above the 15 at which it is known to train" in many[-1].why
 
 
 # the processor times of a real run

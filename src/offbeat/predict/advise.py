@@ -28,8 +28,8 @@ class Contender:
     staleness: int
     """A rank: 0 if it learns like one worker with a larger minibatch, and higher the staler its gradients are."""
     highest_lag: float
-    """The highest mean lag, in updates, at which it or a part of it has trained in docs/evidence.md. Infinite for
-    methods without lag."""
+    """The highest mean lag, in updates, at which it or a part of it has trained in the studies of docs/evidence.md,
+    without a lower learning rate than one worker's. Infinite for methods without lag."""
     rule: str
     """A rule of thumb about how well it learns."""
 
@@ -74,11 +74,11 @@ CANDIDATES = (
         "dana-ga",
         "DanaGA()",
         3,
-        31,
+        63,
         "a stale gradient counts less: it is divided by how far the model has moved meanwhile; momentum is kept",
     ),
     Contender(
-        "gem", "GEM()", 3, 31, "each worker scales its steps by how far the others have moved the model meanwhile"
+        "gem", "GEM()", 3, 99, "each worker scales its steps by how far the others have moved the model meanwhile"
     ),
     Contender(
         "ssp",
@@ -91,7 +91,7 @@ CANDIDATES = (
         "dana-zero",
         "DanaZero()",
         4,
-        7,
+        15,
         "momentum looks ahead over the lag; learning rates must be lower with many workers",
     ),
     Contender(
