@@ -13,8 +13,10 @@ PATH = Path(__file__).with_name("earlier_pull_gossip.jsonl")
 """Three workers of release 0.7.0 ran over TCP."""
 
 
-def test_a_real_run_of_release_0_7_replays_to_its_model():
+@pytest.mark.parametrize("release", ["0.7.0", "0.8.0"])
+def test_a_real_run_of_an_earlier_release_replays_to_its_model(release):
     trace = ob.Trace.read(PATH)
+    trace.header["versions"]["offbeat"] = release
     recorded = pytest.approx([0.9444626639074288, 1.2766173102310268], rel=1e-9)
     x = ob.rerun(trace).x
     assert [float(x[0]), float(x.norm())] == recorded

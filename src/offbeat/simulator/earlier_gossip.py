@@ -1,4 +1,4 @@
-"""Pull gossip as it was up to release 0.7.0, for replays of its real runs."""
+"""Pull gossip as it was up to release 0.8.0, for replays of its real runs."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ class _EarlierPullGossip(PullGossip):
 
 def as_recorded(trace: Trace, method: Method) -> Method:
     """``method`` with the handlers of the release that has written ``trace``."""
-    is_earlier = re.match(r"0\.[1-7]\.", str(trace.header.get("versions", {}).get("offbeat", "")))
+    is_earlier = re.match(r"0\.[1-8]\.", str(trace.header.get("versions", {}).get("offbeat", "")))
     if is_earlier and type(method) is PullGossip:
         return _EarlierPullGossip(method.rule, topology=method.topology, period=method.period)
     return method
