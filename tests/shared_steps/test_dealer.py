@@ -94,6 +94,23 @@ def test_a_silent_helper_costs_one_wait_as_long_as_its_share_and_gets_no_moves()
     assert dealer.verdict(now, 1000) is None
 
 
+def test_a_helper_with_slow_first_jobs_is_tried_again_although_the_main_worker_has_nothing_to_spare():
+    dealer, now, jobs = with_helpers(2), 0.0, {}
+    for step in range(12):
+        dealer.begin([2.0, 1.0, 1.0], now)
+        while (action := dealer.next(now)) is not None:
+            if isinstance(action, Deal):
+                for worker, indices in (jobs := action.jobs).items():
+                    pace = 9.0 if worker == 2 and step < 3 else 1.1
+                    dealer.report(worker, dealer.step, Timing(dict.fromkeys(indices, pace)), now + pace * len(indices))
+            elif isinstance(action, Add):
+                dealer.accepts(action.helper, 1.0, lambda: 1.0)
+            else:
+                now += 2.0 - bool(action.micro_batch)
+        dealer.end(now)
+    assert jobs.keys() == {1, 2}
+
+
 def test_a_complete_gradient_counts_although_its_helper_has_left():
     dealer = with_helpers(1)
     dealer.begin([1.0] * 2, 0.0)

@@ -336,7 +336,7 @@ class Dealer:
         speeds = self.measures.speeds(trusted, self.coding)
         planned = split({index: self._sizes[index] for index in self._queue}, speeds, self._kept).shares
         self._queue = planned.pop(MAIN)
-        jobs = planned | self._trials(worker for worker in idle if worker not in planned)
+        jobs = planned | self._trials([worker for worker in idle if worker not in planned], planned.values())
         followers = len(self._followers | jobs.keys())
         for worker, indices in jobs.items():
             helper, sizes, expected = self.helpers[worker], {index: self._sizes[index] for index in indices}, now
@@ -347,19 +347,25 @@ class Dealer:
             helper.last_step = self.step
         return jobs
 
-    def _trials(self, unused: Iterable[int]) -> dict[int, list[int]]:
-        """The smallest micro-batch for each of the ``unused`` helpers that may be faster than it seems."""
-        trials = {}
+    def _trials(self, unused: Iterable[int], planned: Iterable[list[int]]) -> dict[int, list[int]]:
+        """The smallest micro-batch for each of the ``unused`` helpers that may be faster than it seems. It is taken
+        from the queue, or else from one of the ``planned`` shares."""
+        trials, shares = {}, [self._queue, *planned]
         for worker in unused:
             helper = self.helpers[worker]
             is_known = self.measures.helpers[worker].jobs + helper.drops >= EVIDENCE
             # one that loads slowly drops a job that it has not expected, to be ready for the next step
             is_resting = is_known and self.step < helper.last_step + helper.rest and helper.drops % EVIDENCE == 0
             limit = self.measures.capacities[worker].limit
-            fitting = [index for index in reversed(self._queue) if index != self._kept and self._sizes[index] < limit]
-            if len(self._queue) > 1 and fitting and not is_resting:
-                trials[worker] = [min(fitting, key=self._sizes.__getitem__)]
-                self._queue.remove(trials[worker][0])
+            spare = (
+                (share is not self._queue, self._sizes[index], -index, share)
+                for share in shares
+                for index in share
+                if len(share) > 1 and index != self._kept and self._sizes[index] < limit
+            )
+            if not is_resting and (best := min(spare, default=None)) is not None:
+                trials[worker] = [-best[2]]
+                best[3].remove(-best[2])
                 if helper.drops % EVIDENCE == 0:
                     helper.rest = min(2 * helper.rest, LONGEST_REST) if is_known else FIRST_REST
         return trials
