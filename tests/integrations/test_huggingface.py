@@ -508,7 +508,9 @@ def test_without_a_method_moves_are_added_and_the_schedule_runs_once(serve: Serv
         watch_steps(optimizer := ours.replica._binding.given, lambda: record(optimizer))
         begun.set()
 
-    ours = distribute(trainer(tmp_path, callbacks=[At(1, begin)], **args), rendezvous=run.rendezvous(0))
+    ours = distribute(
+        trainer(tmp_path, callbacks=[At(1, begin)], **args), rendezvous=run.rendezvous(0, share_steps="never")
+    )
     with ThreadPoolExecutor(1) as pool:
         helped = pool.submit(help_out)
         ours.train()

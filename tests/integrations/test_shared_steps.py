@@ -167,8 +167,8 @@ def test_an_unusual_trainer_has_the_weights_gradients_and_rates_of_the_plain_one
         return plain.model, monitor.norms + [line.get("learning_rate", 0) for line in plain.state.log_history]
 
     (alone, due), (main, found), _ = pcs.train(program)
-    assert_same(alone, main)
     assert found == pytest.approx(due, rel=1e-4, nan_ok=True)
+    assert_same(alone, main)
     assert any("worker 1 differs" in text for text in pcs.run.notices()) == (change is with_wrong_loss)
     assert pcs.have_shared() == (change is not with_wrong_loss)
 

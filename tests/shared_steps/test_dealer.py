@@ -75,8 +75,8 @@ def test_a_link_is_timed_whatever_the_clocks_and_the_pauses_of_its_sender(pause)
     assert meter.take() == pytest.approx(Transit(10_000, 1.0, free - 9 * pause))
 
 
-def with_helpers(count):
-    dealer = Dealer(Packers.of(Buckets([(1000,)], [torch.float32])).codings(), is_forced=False)
+def with_helpers(count, **options):
+    dealer = Dealer(Packers.of(Buckets([(1000,)], [torch.float32])).codings(), is_forced=False, **options)
     for worker in range(1, count + 1):
         dealer.join(worker, is_near=False)
     return dealer
@@ -109,6 +109,14 @@ def test_a_helper_with_slow_first_jobs_is_tried_again_although_the_main_worker_h
                 now += 2.0 - bool(action.micro_batch)
         dealer.end(now)
     assert jobs.keys() == {1, 2}
+
+
+@pytest.mark.parametrize(("helpers", "own"), [(1, [0, 3]), (3, [0])])
+def test_the_main_worker_of_a_visible_loop_keeps_the_ends_of_a_step(helpers, own):
+    dealer = with_helpers(helpers, keeps_ends=True)
+    dealer.begin([1.0, 3.0, 1.0, 2.0], 0.0)
+    dealt = [index for indices in dealer.next(0.0).jobs.values() for index in indices]
+    assert sorted({0, 1, 2, 3}.difference(dealt)) == own
 
 
 def test_a_complete_gradient_counts_although_its_helper_has_left():

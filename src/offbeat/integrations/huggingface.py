@@ -170,17 +170,34 @@ if os.environ.get("OFFBEAT_SERVER"):
     _watch_constructor(transformers.Trainer)
 
 
+def _training_step(
+    run: TrainerRun, compute: Callable[..., Any], model: Any, inputs: Any, *args: Any, **kwargs: Any
+) -> Any:
+    """The trainer's call of ``training_step``, which is ``compute`` without offbeat."""
+    if inputs is FILLER:
+        return torch.zeros((), device=run.trainer.args.device)
+    if not run.is_in_run or run.is_computing:
+        return compute(model, inputs, *args, **kwargs)
+    run.trainer.current_gradient_accumulation_steps = run.step_length
+    with run.computing():
+        if run.shared_step is None:
+            loss = compute(model, inputs, *args, **kwargs)
+        else:
+            loss = run.shared_step.training_step(lambda own: compute(model, own, *args, **kwargs))
+    run.losses.append(loss.detach())
+    return loss
+
+
 class _Distributed(TrainerBase):
     """The mixin that `distribute` adds to a trainer."""
 
-    __added__ = "_offbeat", "replica", "_take_micro_batch"
+    __added__ = "_offbeat", "replica"
     args: Any
     state: Any
     control: Any
     optimizer: Any
     lr_scheduler: Any
     callback_handler: Any
-    current_gradient_accumulation_steps: int
     _offbeat: TrainerRun
 
     @property
@@ -202,7 +219,7 @@ class _Distributed(TrainerBase):
             if (
                 wrapper := vars(self).get("training_step")
             ) is not None:  # it must get the micro-batches that are computed
-                vars(self)["training_step"] = functools.partial(self._take_micro_batch, wrapper)
+                vars(self)["training_step"] = functools.partial(_training_step, run, wrapper)
                 run.ending.callback(vars(self).update, training_step=wrapper)
             return super().train(*args, **kwargs)
 
@@ -352,23 +369,7 @@ class _Distributed(TrainerBase):
         return [FILLER] * run.flow.lacking + minibatches, items
 
     def training_step(self, model: Any, inputs: Any, *args: Any, **kwargs: Any) -> Any:
-        return self._take_micro_batch(super().training_step, model, inputs, *args, **kwargs)
-
-    def _take_micro_batch(self, compute: Callable[..., Any], model: Any, inputs: Any, *args: Any, **kwargs: Any) -> Any:
-        """The trainer's call of ``training_step``, which is ``compute`` without offbeat."""
-        run = self._offbeat
-        if inputs is FILLER:
-            return torch.zeros((), device=self.args.device)
-        if not run.is_in_run or run.is_computing:
-            return compute(model, inputs, *args, **kwargs)
-        self.current_gradient_accumulation_steps = run.step_length
-        with run.computing():
-            if run.shared_step is None:
-                loss = compute(model, inputs, *args, **kwargs)
-            else:
-                loss = run.shared_step.training_step(lambda own: compute(model, own, *args, **kwargs))
-        run.losses.append(loss.detach())
-        return loss
+        return _training_step(self._offbeat, super().training_step, model, inputs, *args, **kwargs)
 
     def floating_point_ops(self, inputs: Any) -> Any:
         operations = 0 if inputs is FILLER else super().floating_point_ops(inputs)

@@ -167,7 +167,7 @@ class RunFlow:
         if hasattr(trainer, "_initial_global_step"):
             trainer._initial_global_step += step - counted
         if follows(trainer.lr_scheduler) and self.steps.exhausted:  # for checkpoints, after the others' last steps
-            advance(trainer.lr_scheduler, step)
+            advance(trainer.lr_scheduler, step - self.overflows)
         numbers = range(self._ended + 1, step + 1)
         past = numbers[: sum(not self.harness.is_near(number, 0, step) for number in numbers)]
         if past and self.harness.replica.main:

@@ -203,7 +203,8 @@ class OffbeatStrategy(SingleDeviceStrategy):
         harness.advise_on_metrics(USE_SUMS)
         replica.share_steps(getattr(self.precision_plugin, "scaler", None))
         for callback in trainer.callbacks:
-            harness.watch_state(type(callback).__name__, callback)
+            if not type(callback).__module__.startswith(("lightning.", "pytorch_lightning.")):
+                harness.watch_state(type(callback).__name__, callback)
         for config in self.lr_scheduler_configs:
             if config.reduce_on_plateau:  # worker 0 steps it, and its new learning rate becomes that of all workers
                 replica.register_for_checkpointing(config.scheduler)

@@ -178,7 +178,7 @@ class Harness:
 
     def hide_loop(self) -> None:
         """Say that the program's hooks and sums do not show which micro-batches a worker computes. A helper may then get
-        a step's last one, and one more for an audit, which any other loop would count twice."""
+        any of them, and one more for an audit, which any other loop would count twice."""
         self._sharing.is_loop_hidden = True
 
     def watch_state(self, name: str, thing: object, carried: Collection[str] = ()) -> None:

@@ -100,17 +100,17 @@ class Helper:
 class Dealer:
     """Shares the steps of one main worker, with one of these ``codings``. ``is_forced``: even if whole steps are faster.
 
-    Helpers are audited if there is an ``auditor``. With ``keeps_last``, the main worker computes each step's last
-    micro-batch, and does so last.
+    Helpers are audited if there is an ``auditor``. With ``keeps_ends``, the main worker computes each step's first
+    micro-batch, and also its last one if there are two for each worker.
     """
 
     def __init__(
-        self, codings: Sequence[Coding], is_forced: bool, auditor: Auditor | None = None, keeps_last: bool = False
+        self, codings: Sequence[Coding], is_forced: bool, auditor: Auditor | None = None, keeps_ends: bool = False
     ) -> None:
         self.auditor = auditor
         self.too_small: list[int] = []
         """The helpers that have just got a `Capacity.limit`. The engine removes those of which it has told the user."""
-        self._keeps_last = keeps_last
+        self._keeps_ends = keeps_ends
         self.helpers: dict[int, Helper] = {}
         self.measures = Measures(codings)
         self.judge = Judge(is_forced)
@@ -327,9 +327,11 @@ class Dealer:
         return differs or self.helpers[worker].strikes >= STRIKES
 
     @property
-    def _kept(self) -> int | None:
-        """The micro-batch in the queue that no helper may get."""
-        return self._queue[-1] if self._keeps_last and self._queue[-1] == len(self._sizes) - 1 else None
+    def _kept(self) -> set[int]:
+        """The micro-batches in the queue that no helper may get."""
+        count = len(self._sizes)
+        ends = {0, count - 1} if count >= 2 * (len(self.helpers) + 1) else {0}
+        return ends.intersection(self._queue) if self._keeps_ends else set()
 
     def _jobs(self, idle: Sequence[int], now: float) -> dict[int, list[int]]:
         trusted = [worker for worker in idle if not self._is_distrusted(worker)]
@@ -361,7 +363,7 @@ class Dealer:
                 (share is not self._queue, self._sizes[index], -index, share)
                 for share in shares
                 for index in share
-                if len(share) > 1 and index != self._kept and self._sizes[index] < limit
+                if len(share) > 1 and index not in self._kept and self._sizes[index] < limit
             )
             if not is_resting and (best := min(spare, default=None)) is not None:
                 trials[worker] = [-best[2]]

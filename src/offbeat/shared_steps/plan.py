@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence, Set
 from typing import NamedTuple
 
 MAIN = 0
@@ -54,10 +54,10 @@ class Split(NamedTuple):
     seconds: float
 
 
-def split(sizes: Mapping[int, float], speeds: Mapping[int, WorkerSpeed], kept: int | None = None) -> Split:
+def split(sizes: Mapping[int, float], speeds: Mapping[int, WorkerSpeed], kept: Set[int] = frozenset()) -> Split:
     """Divide micro-batches with these ``sizes``, by index. A helper gets none if the step is no shorter with it.
 
-    The main worker gets at least one, because its script needs a loss of its own. It also gets the index ``kept``.
+    The main worker gets at least one, because its script needs a loss of its own. It also gets the ``kept`` indices.
     """
     mean = sum(sizes.values()) / len(sizes)
     helpers = sorted(speeds.keys() - {MAIN}, key=lambda worker: (speeds[worker].seconds([mean], 1), worker))
@@ -95,13 +95,13 @@ def _ends(shares: Shares, sizes: Mapping[int, float], speeds: Mapping[int, Worke
     return sorted(ends, reverse=True)
 
 
-def _longest_first(sizes: Mapping[int, float], speeds: Mapping[int, WorkerSpeed], kept: int | None) -> Shares:
+def _longest_first(sizes: Mapping[int, float], speeds: Mapping[int, WorkerSpeed], kept: Set[int]) -> Shares:
     """Give each micro-batch, from the largest on, to the worker that would be done with it first."""
     shares: Shares = {MAIN: []}
-    order, mean = sorted(sizes, key=lambda index: (index != kept, -sizes[index])), sum(sizes.values()) / len(sizes)
+    order, mean = sorted(sizes, key=lambda index: (index not in kept, -sizes[index])), sum(sizes.values()) / len(sizes)
     ends = {worker: speed.exchange(mean, mean, len(speeds) - 1) for worker, speed in speeds.items()}
     for index in order:
-        is_free = index != kept and (shares[MAIN] or index != order[-1])
+        is_free = index not in kept and (shares[MAIN] or index != order[-1])
         takers = [each for each in speeds if sizes[index] < speeds[each].limit] if is_free else [MAIN]
         end, worker = min((ends[each] + speeds[each].computing(sizes[index]), each) for each in takers)
         ends[worker] = end
@@ -109,12 +109,12 @@ def _longest_first(sizes: Mapping[int, float], speeds: Mapping[int, WorkerSpeed]
     return shares
 
 
-def _improved(shares: Shares, sizes: Mapping[int, float], speeds: Mapping[int, WorkerSpeed], kept: int | None) -> Split:
+def _improved(shares: Shares, sizes: Mapping[int, float], speeds: Mapping[int, WorkerSpeed], kept: Set[int]) -> Split:
     """Relieve the worker that is done last, for as long as that helps."""
     ends = _ends(shares, sizes, speeds)
     while True:
         for changed in _changes(shares, ends[0][1], sizes):
-            if kept is not None and kept not in changed[MAIN]:
+            if not kept <= set(changed[MAIN]):
                 continue
             new = _ends(changed, sizes, speeds)
             if [end for end, _ in new] < [end for end, _ in ends]:

@@ -112,7 +112,7 @@ class SharedSteps:
         is_forced = self._wish == "always"
         if self._dealer is None and not self._obstacle:
             auditor = Auditor(self._passes.model.flat.names) if self.is_loop_hidden else None
-            self._dealer = Dealer(worker.codings, is_forced, auditor, keeps_last=not self.is_loop_hidden)
+            self._dealer = Dealer(worker.codings, is_forced, auditor, keeps_ends=not self.is_loop_hidden)
         shares = self._may_share and self._dealer is not None and self._dealer.judge.shares
         if not shares and worker.engine is not None:
             with self._passes.model.exchanging():
