@@ -79,7 +79,7 @@ class Variant(NamedTuple):
     """See `Arm.lr`."""
 
 
-class Trial(NamedTuple):
+class SearchRun(NamedTuple):
     """A run of a search, with the figures by which it is judged."""
 
     variant: str
@@ -164,11 +164,11 @@ class Arm:
         scores = self._scores(results)
         return min(scores, key=scores.__getitem__, default=self.lr)
 
-    def trials(self, results: Outcomes) -> list[Trial]:
+    def trials(self, results: Outcomes) -> list[SearchRun]:
         """All runs among which the arm has chosen."""
         chosen = self.variant(results), self.chosen(results)
         return [
-            Trial(name, lr, loss, None if self.goal is None else seconds, (name, lr) == chosen)
+            SearchRun(name, lr, loss, None if self.goal is None else seconds, (name, lr) == chosen)
             for name, search in self.searches().items()
             for lr, (seconds, loss) in search._scores(results).items()
         ]
