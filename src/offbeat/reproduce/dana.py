@@ -35,7 +35,7 @@ METHODS: dict[str, Method] = {
 }
 RIVALS = {16: ("NAG-ASGD", "Multi-ASGD", "DC-ASGD"), 32: ("Multi-ASGD", "DC-ASGD"), 64: ("Multi-ASGD", "DC-ASGD")}
 """The earlier methods for each number of workers. NAG-ASGD fails with 16 already."""
-SEARCHES = {64: 0.0125}
+SEARCHES = {32: 0.025, 64: 0.0125}
 """The learning rate at which the searches of all methods begin, for each number of workers that has them."""
 STEPS: dict[Scale, int] = {"laptop": 1000, "paper": 2000}
 """Steps of each worker. On CIFAR-10, the authors' programs give each of 32 workers 1,955."""
