@@ -114,7 +114,7 @@ def test_a_helper_with_slow_first_jobs_is_tried_again_although_the_main_worker_h
 @pytest.mark.parametrize(("helpers", "own"), [(1, [0, 3]), (3, [0])])
 def test_the_main_worker_of_a_visible_loop_keeps_the_ends_of_a_step(helpers, own):
     dealer = with_helpers(helpers, keeps_ends=True)
-    dealer.begin([1.0, 3.0, 1.0, 2.0], 0.0)
+    dealer.begin([2.0, 3.0, 1.0, 2.0], 0.0)
     dealt = [index for indices in dealer.next(0.0).jobs.values() for index in indices]
     assert sorted({0, 1, 2, 3}.difference(dealt)) == own
 
