@@ -65,7 +65,7 @@ class Helping:
         self._progress = event  # is set whenever a bucket was written
         self._remainder = Remainder(packers.gradients, mirror.devices)
         self._moves: dict[int, list[BucketPiece]] = {}  # by version, as far as they have arrived
-        self._taken = 0  # buckets of the next move that the mirror has
+        self._taking, self._taken = -1, 0  # a version, and how many buckets of its move the mirror has
         self._state: JobState | None = None
         self._meter = TransitMeter()
         host.pieces = self
@@ -97,21 +97,26 @@ class Helping:
             pieces.append(BucketPiece(frame.bits, data))
         self._advance()
 
-    def _next_version(self) -> int | None:
-        """That of the move which the mirror takes next. A dense one needs none before it."""
-        later = [version for version in self._moves if self.version is None or version > self.version]
-        dense_ones = [version for version in later if self._moves[version][0].bits is Bits.DENSE]
+    def _next_version(self, goal: int) -> int | None:
+        """That of the move which the mirror takes next, if a job needs the version ``goal``. A dense one needs none before
+        it, so the host may have left an earlier one incomplete."""
         following = None if self.version is None else self.version + 1
-        return following if following in later and (self._taken or not dense_ones) else max(dense_ones, default=None)
+        usable = (
+            version
+            for version, pieces in self._moves.items()
+            if (version <= goal or len(pieces) == len(self.buckets))
+            and (version == following or (pieces[0].bits is Bits.DENSE and version >= (following or 0)))
+        )
+        return max(usable, default=None)
 
     def _advance(self) -> None:
         state = self._state
         goal = state.job.version if state is not None and not state.is_void else -1
         self._write(self.version, len(self.buckets) * (not self._taken))
-        while (version := self._next_version()) is not None:
+        while (version := self._next_version(goal)) is not None:
             pieces = self._moves[version]
-            if len(pieces) < len(self.buckets) and version > goal:
-                return
+            if version != self._taking:
+                self._taking, self._taken = version, 0
             while self._taken < len(pieces):
                 self.mirror.follow(self._taken, pieces[self._taken])
                 self._taken += 1

@@ -1,0 +1,35 @@
+"""A helper's mirror follows the moves as the host sends them."""
+
+import threading
+from unittest.mock import Mock
+
+import pytest
+import torch
+
+from offbeat.runtime.protocol.accounts.jobs import HelperJob
+from offbeat.runtime.protocol.accounts.minibatches import Lease
+from offbeat.runtime.protocol.wire.frames import MovePiece
+from offbeat.runtime.worker.helping import Helping
+from offbeat.shared_steps import buckets
+from offbeat.shared_steps.codecs import Bits
+from offbeat.shared_steps.codings import Packers
+from offbeat.shared_steps.messages import Mirror
+
+pytestmark = pytest.mark.quick
+
+
+@pytest.mark.parametrize("job_comes_after", range(5))
+def test_a_dense_move_replaces_one_that_the_host_has_left_incomplete(monkeypatch, job_comes_after):
+    monkeypatch.setattr(buckets, "SMALLEST", 4)
+    packers, weights = Packers.of(buckets.Buckets([(4,)] * 3, [torch.float32] * 3)), list(torch.zeros(3, 4))
+    mirror, coder = Mirror(packers.moves, torch.zeros(12), [torch.device("cpu")] * 3), Mock()
+    coder.later = lambda work, after=None: work()
+    helping = Helping(Mock(), packers, mirror, 0, coder, threading.Event())
+    for k, (version, bucket) in enumerate([(1, 0), (1, 1), (2, 0), (2, 1), (2, 2)]):
+        if k == job_comes_after:
+            helping.begin(HelperJob(1, Lease(0, 0, 0), 1, [0], version=2), weights)
+        helping.take_piece(
+            MovePiece(version, bucket, Bits.DENSE, 0.0), torch.full((4,), 1.0 * version).view(torch.uint8), 0
+        )
+    assert helping.version == 2
+    assert torch.cat(weights).tolist() == [2] * 12
