@@ -44,6 +44,7 @@ FULL = Progress(
     operations=[["step", 0]],
     handed_in=True,
     is_back=True,
+    since_reply=0.1,
     shared_rates=SharedRates(0, 0, 1, 0, (0.1,), (1.0,)),
     is_schedule_unfinished=True,
     marks=[(0, [1.0])],
