@@ -390,7 +390,7 @@ class Dealer:
         return [w for w, each in self.helpers.items() if each.job is None and self.step < each.last_step + FOLLOWS]
 
     def is_move_due(self, seconds: float) -> bool:
-        """Whether to publish for the host's snapshots alone, so many ``seconds`` after the last move."""
+        """Whether to publish a move that only the host's snapshots need. The last one was ``seconds`` ago."""
         cost = self.measures.coding.usual() + self.measures.link.out.seconds(self.coding.move_bytes)
         return seconds >= max(UNHEARD, cost / UNHEARD_SHARE)
 
