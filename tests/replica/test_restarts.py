@@ -264,3 +264,14 @@ def test_the_time_that_a_worker_was_out_of_the_run_is_no_wait(clock: Clock) -> N
     started.result()
     assert run.machine.joins[0] == 2
     assert max(waited for *_, waited in run.trace().times()) < 1.0
+
+
+def test_a_worker_that_is_not_done_leaves_only_when_the_host_has_its_buffers(clock):
+    """Its launcher stops the host next."""
+    clock.world.random_delay = lambda: 0.5
+    run, model = clock.serve(RunConfig(ob.ASGD(lr=0.1))), torch.nn.BatchNorm1d(2)
+    replica = ob.Replica(model, rendezvous=run.rendezvous(0))
+    model(torch.randn(4, 2)).sum().backward()
+    replica.step()
+    replica.leave(done=False)
+    assert torch.equal(run.server.model()["running_mean"], model.running_mean)

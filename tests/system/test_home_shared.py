@@ -14,6 +14,14 @@ MEETINGS = {
     "guests fail": Schedule(SharedTraits(), ((9, "restart", 1), (20, "freeze", 2), (30, "bad card", 3)), **FOUR),
     "the main worker pauses": Schedule(SharedTraits(evaluates=True), ((30, "pause", 0),), **TWO),
     "a resume": Schedule(SharedTraits(read_ahead=9), ((30, "resume", 0),), **TWO),
+    "the host is stopped while the main worker's buffers travel": Schedule(
+        SharedTraits(epochs=4, examples=136, accumulate=8, read_ahead=9, momentum=None),
+        ((10, "restart", 1), (82, "refusal", 1), (84, "resume", 0), (96, "resume", 0)),
+        (1.0, 0.5, 2.0, 1.0),
+        joins=(0, 0, 11),
+        in_blocks=True,
+        seed=12,
+    ),
     "a takeover": Schedule(SharedTraits(), ((50, "takeover", 1),), **FOUR),
 }
 

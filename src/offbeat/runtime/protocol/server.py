@@ -103,7 +103,6 @@ class WorkerSession(Session):
     length: int | None = None  # the number of gradients that its next message must have, if the server knows it
     last_length: int = 0  # the number of gradients in its last message, as an estimate where `length` is unknown
     last_steps: int = 0  # the number of gradients in its last message that had any
-    has_handed_in: bool = False  # whether it has sent a message that gets no reply
     is_refused: bool = False  # whether it ends because of a bad update
     needs_sums: bool = False  # whether its messages are served with sums over the parts of several servers
     held: Visit | None = None  # the message that waits for these
@@ -320,8 +319,7 @@ class ServerMachine(HostMachine[WorkerSession]):
                 self.records.add_leases(session, session.take_report())
                 if done:
                     self._on_loop_end(session)
-                if done or session.has_handed_in:
-                    self._send(session, f.MayLeave())
+                self._send(session, f.MayLeave())
                 self._end_session(session, True)
 
     def _respond(self, session: WorkerSession, frame: f.AskHost) -> f.HostAnswer:
@@ -440,7 +438,7 @@ class ServerMachine(HostMachine[WorkerSession]):
         """Record a visit that was served, with its gradients and minibatches. ``figures`` are for the trace."""
         push, report = visit.push, visit.report
         session.visits, session.stamp, session.last_length = session.visits + 1, push.stamp, push.gradients
-        session.last_steps, session.has_handed_in = push.gradients or session.last_steps, push.leases is None
+        session.last_steps = push.gradients or session.last_steps
         first = next(iter(leaves(visit.message)), None)
         first = sample(first, 64) if isinstance(first, Vector) else first
         if push.gradients:

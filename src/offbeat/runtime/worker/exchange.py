@@ -163,9 +163,7 @@ class RemoteServer(Exchange):
         self.held: tuple[int, Tensor] | None = None  # see `hold`
         self._incoming: Incoming | None = None  # see `unpack_next`
         self._sent: Parcel | None = None  # the last message, if it was a parcel
-        self._has_handed_in = (
-            False  # whether the last message gets no reply, so that nothing shows yet that it has arrived
-        )
+        self._has_handed_in = False  # whether it has sent numbers whose arrival no reply will show
         self._coding = 0.0  # see `Progress.coding`
         self.network.show_progress = applicant.log.info
 
@@ -447,6 +445,7 @@ class RemoteServer(Exchange):
         for k, server in enumerate(self.servers):
             if server.host.lost is None:
                 for entry, data in () if k else self.applicant.changes(done):
+                    self._has_handed_in = True
                     server.host.send(entry, data)
                     server.host.flush()
                 if done and values is not None:

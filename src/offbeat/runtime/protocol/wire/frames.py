@@ -398,8 +398,9 @@ class BufferAnswer(Frame, tag=16):
 
 
 class Leaving(Frame, tag=17):
-    """Worker to host: the worker leaves cleanly. If it is ``done``, or has sent a server its last messages, it stays
-    connected until `MayLeave` arrives. A peer answers other peers until then, and sends this frame again."""
+    """Worker to host: the worker leaves cleanly. If it is ``done``, or has sent a server its last messages or changed
+    tensors, it stays connected until `MayLeave` arrives: a launcher stops the host as soon as the worker has ended. A peer
+    answers other peers until then, and sends this frame again."""
 
     done: bool
     """Whether the training loop has ended, so that the worker does not join again."""
@@ -534,7 +535,7 @@ class Averaged(Frame, tag=30):
 
 
 class MayLeave(Frame, tag=31):
-    """Host to a worker whose training loop has ended: the host knows that, and no peer needs the worker any longer."""
+    """Host to a worker that leaves: the host has all that it has sent, and no peer needs the worker any longer."""
 
 
 # peers
