@@ -1,7 +1,7 @@
 """A helper computes the main worker's function or does not help, and the run promises only what it has checked."""
 
 import time
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from itertools import count
 
 import pytest
@@ -9,13 +9,14 @@ import torch
 from torch import nn
 
 import offbeat as ob
-from offbeat.replica.harness import Harness
+from offbeat.runtime.worker.clocked_worker import ClockedWorker
 from offbeat.shared_steps.audits import Auditor, AuditResult, Standing
 from offbeat.shared_steps.codecs import Bits
 from offbeat.watch.status import RunStatus
 from tests.replica.test_sharing import DATA, Team
 from tests.support.virtual_runs import compute
 from tests.support.world import World
+from tests.system.disaster.schedule import small_blocks
 
 PROMISE = "The script trains as it would alone"
 
@@ -24,9 +25,12 @@ def plain(model, x, worker, step):
     return model(x).square().mean()
 
 
-def train(team, worker, loss_of=plain, data=DATA, epochs=1, scaler=None, after_epoch=lambda model, worker: None):
+def nothing(model, worker):
+    pass
+
+
+def train(team, worker, loss_of=plain, data=DATA, epochs=1, scaler=None, after_epoch=nothing, after_step=nothing):
     replica = team.replica(worker)
-    Harness(replica).hide_loop()
     replica.share_steps(scaler)
     scaler = scaler or torch.amp.GradScaler("cpu", enabled=False)
     for _ in replica.epochs(epochs):
@@ -38,6 +42,7 @@ def train(team, worker, loss_of=plain, data=DATA, epochs=1, scaler=None, after_e
                     scaler.scale(loss_of(replica.model, x, worker, replica.global_step) / 4).backward()
             scaler.step(replica)
             scaler.update()
+            after_step(replica.model, worker)
         after_epoch(replica.model, worker)
     replica.finish()
     return replica.model.weight.detach()
@@ -144,7 +149,7 @@ def test_unlike_devices_may_round_and_draw_differently(platform, is_random, leng
     auditor.standings[1] = Standing()
     for step in range(1, 3):
         if audit := auditor.order(1, step, 0):
-            auditor.add(1, AuditResult(0, platform, is_random, [[length]] * audit.times))
+            auditor.add(1, AuditResult(0, platform, is_random, [[length]] * audit.times, is_coarse=True))
             auditor.add_own(audit, AuditResult(0, "same", is_random, [[1.0]]), Bits.DENSE)
     assert result == ("differs" if auditor.warnings else "cannot tell" if auditor.obstacle([1]) else "passes")
 
@@ -198,3 +203,175 @@ def test_a_helper_gets_no_size_again_at_which_it_has_failed(clock):
     assert team.has_said("as when it runs out of memory")
     assert share_of_guest(team) > 0.35
     torch.testing.assert_close(main, train(team, None, data=data))
+
+
+def summing(team, worker, epochs, factor=1.0, data=DATA[:48]):
+    """Returns each epoch's sum of the data."""
+    replica, sums = team.replica(worker), []
+    replica.share_steps()
+    for _ in replica.epochs(epochs):
+        total = 0.0
+        for micro_batches in replica.shard(data, accumulate=4):
+            for x in micro_batches:
+                compute(replica, 1.0)
+                (plain(replica.model, x, worker, 0) * (factor if worker else 1) / 4).backward()
+                total += float(x.square().sum())
+            replica.step()
+        sums.append(replica.reduce(total))
+    replica.finish()
+    return sums
+
+
+def test_sums_over_short_epochs_stay_exact_and_the_promise_has_its_condition(clock):
+    team = Team(clock)
+    main, _ = clock.map(lambda worker: summing(team, worker, 3), range(2))
+    assert main == pytest.approx(summing(team, None, 3), rel=1e-12)
+    assert team.has_said(f"{PROMISE} if all have the same code and files")
+    assert share_of_guest(team) > 0.4
+
+
+@pytest.mark.parametrize("factor", [3.0, 0.2])
+def test_a_gradient_of_an_odd_length_brings_an_audit_all_the_same(clock, factor):
+    team = Team(clock)
+    clock.map(lambda worker: summing(team, worker, 3, factor), range(2))
+    assert team.has_said("worker 1 differs")
+
+
+def test_a_sum_with_audits_in_it_is_scaled_and_says_so(clock):
+    team = Team(clock)
+    main, _ = clock.map(lambda worker: summing(team, worker, 1, data=DATA), range(2))
+    assert main == pytest.approx(summing(team, None, 1, data=DATA), rel=0.005)
+    assert team.has_said("a close estimate, because audits have computed 0.5 of its 24 steps twice")
+    assert not team.has_said("computed again")
+
+
+def taught(model, x, worker, step):
+    return (model(x) - nn.functional.linear(x, getattr(model, "teacher", torch.ones(20, 40)))).square().mean()
+
+
+def average(model, worker):
+    model.teacher = getattr(model, "teacher", torch.ones(20, 40)).lerp(model.weight.detach(), 0.2)
+
+
+def merge(model, worker):
+    """As ReLoRA does."""
+    with torch.no_grad():
+        model.teacher = getattr(model, "teacher", torch.ones(20, 40)) - model.weight
+        model.weight.zero_()
+
+
+def average_through_a_view(model, worker):
+    model.teacher = getattr(model, "teacher", torch.ones(20, 40)).lerp(model.view, 0.2)
+
+
+class Viewed(nn.Linear):
+    def __init__(self, *sizes):
+        super().__init__(*sizes)
+        self.view = self.weight.detach()
+
+
+@pytest.mark.parametrize("in_blocks", [False, True])
+@pytest.mark.parametrize("hook", [average, merge, average_through_a_view])
+def test_a_helpers_code_after_a_step_sees_the_weights_after_it(clock, hook, in_blocks):
+    team = Team(clock)
+    team.layer = Viewed if hook is average_through_a_view else nn.Linear
+    with small_blocks(128) if in_blocks else nullcontext():
+        main, _ = clock.map(lambda worker: train(team, worker, taught, after_step=hook), range(2))
+        torch.testing.assert_close(main, train(team, None, taught, after_step=hook))
+    assert share_of_guest(team) > 0.4
+
+
+def test_a_helper_whose_code_reads_no_weight_after_a_step_does_not_wait_for_it(clock, monkeypatch):
+    waits = []
+    monkeypatch.setattr(ClockedWorker, "follow_step", lambda *_: waits.append(1))
+    team = Team(clock)
+    clock.map(lambda worker: train(team, worker, after_step=lambda model, _: model.zero_grad()), range(2))
+    assert share_of_guest(team) > 0.4
+    assert not waits
+
+
+def test_a_helper_that_reads_its_weights_goes_on_when_the_main_worker_has_left(clock):
+    def script(worker):
+        replica = team.replica(worker)
+        replica.share_steps()
+        for micro_batches in replica.shard(DATA, accumulate=4):
+            for x in micro_batches:
+                compute(replica, 1.0)
+                replica.model(x).square().mean().backward()
+            if replica.global_step == 5 and not worker:
+                return replica.leave(done=False)
+            replica.step()
+            began = clock.world.now
+            replica.model.weight.sum()
+            if replica.global_step == 6:
+                break
+        return clock.world.now - began
+
+    team = Team(clock)
+    assert clock.map(script, range(2))[1] < 2
+
+
+def test_a_helper_that_reads_its_optimizers_state_learns_why_there_is_none(clock):
+    def script(worker):
+        torch.manual_seed(0)
+        model = nn.Linear(40, 20)
+        optimizer = torch.optim.Adam(model.parameters())
+        replica = ob.Replica(model, optimizer=optimizer, rendezvous=team.run.rendezvous(worker, "guest" * worker))
+        replica.share_steps()
+        for micro_batches in replica.shard(DATA[:16], accumulate=4):
+            for x in micro_batches:
+                compute(replica, 1.0)
+                model(x).square().mean().backward()
+            replica.step()
+            with pytest.raises(KeyError, match="exp_avg: this worker is a helper") if worker else nullcontext():
+                optimizer.state[model.weight]["exp_avg"]
+        replica.finish()
+        return optimizer.state
+
+    team = Team(clock)
+    _, state = clock.map(script, range(2))
+    assert (dict(state), state.default_factory) == ({}, dict)
+
+
+def halved(team, worker, loss_of, parts=2):
+    """Worker 1 has smaller micro-batches. An epoch's last step is short."""
+    replica, parts = team.replica(worker), parts if worker == 1 else 1
+    replica.share_steps()
+    loader = torch.utils.data.DataLoader(DATA.flatten(0, 1)[:378], 4 // parts)
+    for _ in replica.epochs(2):
+        for micro_batches in replica.shard(loader, accumulate=4 * parts):
+            for x in micro_batches:
+                compute(replica, 1.0 / parts)
+                (loss_of(replica.model, x) / len(micro_batches)).backward()
+            replica.step()
+    replica.finish()
+    return replica.model.weight.detach()
+
+
+class Dropping(nn.Linear):
+    def __init__(self, *sizes):
+        super().__init__(*sizes)
+        self.dropout = nn.Dropout(0.2)
+
+
+@pytest.mark.parametrize(("wish", "parts"), [("auto", 2), ("always", 4)])
+def test_a_guest_with_smaller_micro_batches_helps_if_that_gives_the_same_gradient(clock, wish, parts):
+    team, loss_of = Team(clock, wish=wish), lambda model, x: model(x).square().mean()
+    main, _ = clock.map(lambda worker: halved(team, worker, loss_of, parts), range(2))
+    torch.testing.assert_close(main, halved(team, None, loss_of))
+    assert share_of_guest(team) > 0.4
+
+
+def test_dropout_does_not_keep_such_a_guest_from_helping(clock):
+    team = Team(clock)
+    team.layer = Dropping
+    clock.map(lambda worker: halved(team, worker, lambda model, x: model(model.dropout(x)).square().mean()), range(2))
+    assert share_of_guest(team) > 0.4
+
+
+def test_such_a_guest_stands_by_if_the_examples_of_a_micro_batch_depend_on_each_other(clock):
+    team, loss_of = Team(clock), lambda model, x: model(x - 0.2 * x.mean(0)).square().mean()
+    main, *_ = clock.map(lambda worker: halved(team, worker, loss_of), range(3))
+    torch.testing.assert_close(main, halved(team, None, loss_of))
+    assert team.has_said("worker 1 has smaller micro-batches, and the gradient of 2 of those differs")
+    assert share_of_guest(team) == 0 < 0.4 < RunStatus(team.run.server.status()).shares[2]

@@ -111,10 +111,12 @@ def test_a_helper_with_slow_first_jobs_is_tried_again_although_the_main_worker_h
     assert jobs.keys() == {1, 2}
 
 
-@pytest.mark.parametrize(("helpers", "own"), [(1, [0, 3]), (3, [0])])
-def test_the_main_worker_of_a_visible_loop_keeps_the_ends_of_a_step(helpers, own):
-    dealer = with_helpers(helpers, keeps_ends=True)
-    dealer.begin([2.0, 3.0, 1.0, 2.0], 0.0)
+@pytest.mark.parametrize(
+    ("helpers", "first", "own"), [(1, "wanted", [0, 3]), (3, "wanted", [3]), (3, "needed", [0, 3]), (3, "free", [3])]
+)
+def test_the_main_worker_keeps_the_end_of_a_step(helpers, first, own):
+    dealer = with_helpers(helpers)
+    dealer.begin([2.0, 3.0, 1.0, 2.0], 0.0, first=first)
     dealt = [index for indices in dealer.next(0.0).jobs.values() for index in indices]
     assert sorted({0, 1, 2, 3}.difference(dealt)) == own
 

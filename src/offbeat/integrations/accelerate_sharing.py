@@ -20,6 +20,10 @@ OWN_LOSS = (
     "its script logs within an epoch, and its loop sees only some micro-batches of each shared step. A sum of their losses "
     "is too low: log accelerator.step_loss, which is the mean of all"
 )
+STATE_CURE = (
+    "The index of enumerate(loader) counts only this worker's micro-batches: use accelerator.global_step. For the loss of "
+    "a step, log accelerator.step_loss"
+)
 
 
 class StepFeed:
@@ -33,6 +37,7 @@ class StepFeed:
         self._harness = harness
         self._backwards: list[int] = []  # calls for each micro-batch so far
         self._returned: int | None = None  # a micro-batch that has come back from a helper
+        self._rates: list[float] = []  # before the present one
 
     def __iter__(self) -> Iterator[Any]:
         accelerator, part = self._accelerator, self.step.part
@@ -44,9 +49,20 @@ class StepFeed:
             if part.is_shared:
                 accelerator.step = size - 1 if self.is_last else min(accelerator.step, size - 2)
             self._backwards.append(0)
+            self._rates = self._harness.rates()
             yield self.step.all[index]
 
-    def after_backward(self, is_accumulating: bool) -> None:
+    def give_up(self) -> bool:
+        """See `StepPart.give_up`."""
+        if has_given_up := self.step.part.give_up():
+            self._backwards.clear()
+        return has_given_up
+
+    def after_backward(self, is_accumulating: bool, has_read_length: bool) -> None:
+        """``has_read_length``: whether the script has asked for that of its loader, as for the fraction of an epoch."""
+        is_by_index = has_read_length or self.step.part.taken > 1  # else the rate may follow the step
+        if is_by_index and self._rates != self._harness.rates():
+            self._harness.note_advancing("the learning rate")
         self._backwards[-1] += 1
         if self._backwards[-1] > 1 or not is_accumulating:
             self._harness.keep_whole_steps(IRREGULAR)

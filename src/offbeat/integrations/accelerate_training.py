@@ -29,7 +29,7 @@ from ..runtime.protocol.accounts.epoch_sums import MAX_NUMBERS
 from ..runtime.protocol.accounts.note_table import PLACE, RHYTHM
 from ..runtime.protocol.accounts.note_values import Rhythm
 from .accelerate_count import StepCount
-from .accelerate_sharing import OWN_LOSS, StepFeed
+from .accelerate_sharing import OWN_LOSS, STATE_CURE, StepFeed
 from .trainers import DATA_STATE, Steps, harness_of, run_identity
 
 HABIT = 3
@@ -230,6 +230,7 @@ class AccelerateTraining(StepCount):
         accelerator.replica = replica = self.harness.replica
         self._identity = run_identity(self.harness)
         self.harness.advise_on_metrics(IN_PASS)
+        self.harness.advise_on_state(STATE_CURE)
         self.harness.report_unknown_schedulers()
         replica.share_steps(accelerator.scaler)
         self.harness.give_out_jobs(False)
@@ -467,10 +468,16 @@ class AccelerateTraining(StepCount):
 
     @contextlib.contextmanager
     def accumulating(self) -> Iterator[None]:
-        """The context of ``accumulate``. After the worker's last step, its exit ends the training."""
+        """The context of ``accumulate``. After the worker's last step, its exit ends the training. A helper that runs out
+        of memory in it gives its job back, and goes on after it."""
         self._depth += 1
         try:
             yield
+        except torch.OutOfMemoryError:
+            if self._depth > 1 or self._steps is None or self._feed is None or not self._feed.give_up():
+                raise
+            self._minibatches = 0
+            self._losses.clear()
         finally:
             self._depth -= 1
         if self._has_stepped and not self._depth:
@@ -478,7 +485,7 @@ class AccelerateTraining(StepCount):
 
     def add_loss(self, loss: Tensor) -> None:
         self._gradients += 1
-        self._minibatches += self._is_new
+        self._minibatches += self._is_new and not (self._feed is not None and self._feed.step.part.is_audit)
         self._is_new = False
         if self._steps is not None and self._feed is not None and loss.numel() == 1:
             super().add_loss(loss)
@@ -486,7 +493,7 @@ class AccelerateTraining(StepCount):
 
     def after_backward(self) -> None:
         if self._steps is not None and self._feed is not None:
-            self._feed.after_backward(is_accumulating=self._depth > 0)
+            self._feed.after_backward(self._depth > 0, self.has_read_length)
 
     def read_step_loss(self) -> float:
         self._knows_step_loss = True

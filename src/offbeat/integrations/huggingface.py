@@ -43,7 +43,7 @@ from .huggingface_checkpoints import (
     start_at,
 )
 from .huggingface_flow import RunHandler
-from .huggingface_sharing import CARRIED, SharedStep, obstacle
+from .huggingface_sharing import CARRIED, STATE_CURE, SharedStep, obstacle
 from .trainers import DATA_STATE, Steps, extend
 
 try:
@@ -277,7 +277,8 @@ class _Distributed(TrainerBase):
         if run.harness.has_several:
             _refuse_repeats(self.args)
         run.harness.replica.share_steps(self.accelerator.scaler)
-        run.harness.hide_loop()
+        run.harness.hide_audits()
+        run.harness.advise_on_state(STATE_CURE)
         run.harness.watch_state("trainer", self, CARRIED)
         if reason := obstacle(self):
             run.harness.keep_whole_steps(reason)

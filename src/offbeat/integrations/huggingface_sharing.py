@@ -1,8 +1,8 @@
 """Shared steps in a Hugging Face Trainer.
 
 The trainer goes through all micro-batches of a step at each worker, so its callbacks and its counts of tokens are as
-they are alone. Only ``training_step`` differs. Each call computes the worker's next micro-batch, if it has one left, and
-the last call completes the step.
+they are alone. Only ``training_step`` differs. A call computes the worker's next micro-batch unless the trainer has not
+come to that yet, and the last call completes the step.
 """
 
 from __future__ import annotations
@@ -19,6 +19,7 @@ LOSS, TOKENS, METRIC, COUNT = "loss", "tokens", "metric ", "count "
 """The names of the records of a micro-batch. The last two are prefixes."""
 CARRIED = "_metrics", "_total_train_tokens"
 """The attributes of a trainer to which a `SharedStep` adds the helpers' micro-batches."""
+STATE_CURE = "A callback sees each step and each micro-batch, and trainer.state.global_step counts the steps"
 
 
 def obstacle(trainer: Any) -> str:
@@ -44,7 +45,8 @@ class SharedStep:
         self._calls += 1
         is_last, part = self._calls == len(self._inputs), self._step.part
         loss = torch.zeros((), device=self._trainer.args.device)
-        while (index := part.next()) is not None:
+        while (index := part.peek()) is not None and (is_last or index < self._calls):
+            part.next()
             try:
                 loss = loss + self._recorded(compute, self._inputs[index])
             except torch.OutOfMemoryError:

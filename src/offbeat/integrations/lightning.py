@@ -22,11 +22,13 @@ from ..core.method import Method
 from ..replica.data.following import can_advance
 from ..replica.first import main_process_first
 from ..replica.harness import Harness
+from ..replica.joining import choose_method
 from ..replica.process import process_of
 from ..replica.replica import Replica
 from ..runtime.rendezvous import Rendezvous
 from .lightning_callbacks import KEY, CallbackStates
-from .lightning_logs import LOG_SUMS, USE_SUMS, syncs_at_end
+from .lightning_finetuning import Unfreezing
+from .lightning_logs import LOG_SUMS, STATE_CURE, USE_SUMS, syncs_at_end
 from .lightning_loops import LightningFit, attach, is_setting_up, stand_in
 from .trainers import extend, join
 
@@ -94,7 +96,7 @@ class OffbeatStrategy(SingleDeviceStrategy):
         if int(os.environ.get("SLURM_NTASKS", 1)) > 1 and "SLURM_NTASKS_PER_NODE" not in os.environ:
             self.cluster_environment = LightningEnvironment()  # that for SLURM would refuse the job
         self._rendezvous = rendezvous = rendezvous or Rendezvous.read()
-        self._replica_options = {
+        self._replica_options: dict[str, Any] = {
             "method": method,
             "default": default,
             "rendezvous": rendezvous,
@@ -195,12 +197,20 @@ class OffbeatStrategy(SingleDeviceStrategy):
 
     def _join(self, trainer: Any) -> None:
         assert self.lightning_module is not None
-        self._harness = harness = join(self.lightning_module, self.optimizers, self._replica_options)
+        options, unfreezing = self._replica_options, Unfreezing(trainer)
+        wish = choose_method(options["method"], options["default"], True, self._rendezvous, 1)
+        fixed = None if wish.may_be_clocked else wish.method or wish.default
+        later, obstacle = (unfreezing.parameters(), "") if fixed is None else ([], unfreezing.obstacle(fixed))
+        self._harness = harness = join(self.lightning_module, self.optimizers, options, later)
+        if obstacle:
+            harness.warn_once("unfreezing", obstacle)
         self.replica = replica = harness.replica
         self.global_rank = rank_zero_only.rank = replica.id
         self.fit = fit = LightningFit(trainer, harness)
         self._states = fit.states
         harness.advise_on_metrics(USE_SUMS)
+        harness.advise_on_state(STATE_CURE)
+        harness.hide_audits()
         replica.share_steps(getattr(self.precision_plugin, "scaler", None))
         for callback in trainer.callbacks:
             if not type(callback).__module__.startswith(("lightning.", "pytorch_lightning.")):

@@ -7,6 +7,7 @@ it waits only for what DDP would sum too: logs with ``sync_dist=True``, and metr
 from __future__ import annotations
 
 import contextlib
+import copy
 from collections import Counter
 from collections.abc import Iterator
 from typing import Any
@@ -25,6 +26,9 @@ LOG_SUMS = (
 USE_SUMS = (
     "use a metric whose states are small sums, as with thresholds=. Make it an attribute of the module, update it only in "
     "training_step, and reset it after each epoch"
+)
+STATE_CURE = (
+    "Worker 0 does not get every batch_idx, since helpers compute some micro-batches: for sums and means, use self.log"
 )
 IN_ROUNDS = "the rounds of {} let no worker wait for a sum, so measure it in a validation, or use the automatic mode"
 HOOKS_OF_MINIBATCHES = "training_step", "on_train_batch_start", "on_before_backward", "on_after_backward"
@@ -50,6 +54,20 @@ class EpochLogs:
             if metric._update_count > before[name]:
                 self._updates[name] += metric._update_count - before[name]
                 take_care_of(metric)
+
+    @contextlib.contextmanager
+    def left_out(self) -> Iterator[None]:
+        """Whatever is logged or measured inside of ``with`` is taken back."""
+        metrics = [*self._metrics.values(), *(result for _, result in self._results.valid_items())]
+        states = {id(one): {key: _cloned(getattr(one, key)) for key in _states_of(one)} for one in metrics}
+        updates = self._updates.copy()
+        yield
+        self._updates = updates
+        for metric in *self._metrics.values(), *(result for _, result in self._results.valid_items()):
+            if id(metric) not in states:
+                metric.reset()
+            for key, state in states.get(id(metric), {}).items():
+                setattr(metric, key, state)
 
     def summable(self, is_shared: bool) -> dict[str, Any]:
         """The logs and metrics whose states can be added up, by name. The terminal names the others."""
@@ -97,6 +115,14 @@ def syncs_at_end(trainer: Any) -> bool:
     """Whether the module has logged a value of its own after the epoch, and wants it combined over all processes."""
     results = (result for _, result in trainer.fit_loop.epoch_loop._results.valid_items() if result.is_tensor)
     return any(result.meta.fx == "on_train_epoch_end" and result.meta.sync.should for result in results)
+
+
+def _states_of(metric: Any) -> list[str]:
+    return [*metric._defaults, "_update_count"]
+
+
+def _cloned(state: Any) -> Any:
+    return state.clone() if isinstance(state, Tensor) else copy.copy(state)
 
 
 def _has_only_sums(metric: Any) -> bool:

@@ -13,7 +13,7 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from torch import Tensor
+from torch import OutOfMemoryError, Tensor
 
 from ..replica.data.following import advance
 from ..replica.data.passes import PassPlan
@@ -22,6 +22,7 @@ from ..replica.harness import Harness
 from ..replica.result import Result
 from ..runtime.protocol.accounts.note_table import CALLBACKS
 from .lightning_callbacks import CallbackStates
+from .lightning_finetuning import Unfreezing
 from .lightning_logs import EpochLogs
 from .trainers import Steps, extend, run_identity
 
@@ -36,6 +37,8 @@ OWN_STEPS = (
     "with whole steps, Lightning's global_step, batch_idx, log_every_n_steps and every_n_train_steps count only this "
     "worker's. If a warm-up or an interval depends on them, read trainer.strategy.replica.global_step, which counts all"
 )
+WATCHED_STEPS = 2
+"""The run's first steps, in which the main worker looks whether a step's first micro-batch sets a learning rate."""
 HELPERS_RATE = (
     "its module sets the learning rate for a micro-batch, and in a shared step that counts only if the main worker computes "
     "that one. Unless each micro-batch sets it, do so in optimizer_step or on_train_epoch_start"
@@ -76,6 +79,8 @@ class LightningFit:
         self.states = CallbackStates(trainer, "" if harness.is_alone else run_identity(harness))
         self.losses: list[Tensor] = []
         """With a scaler, those of the calls of ``backward`` since the last step."""
+        self.sets_rates = False
+        """Whether the module has set a learning rate in a micro-batch that does not end its step."""
         self._result: Result | None = None
         self._schedulers: list[tuple[Any, Callable[[bool], int]]] = []
         self._noted = ""  # the states of the callbacks, as the run has them
@@ -291,6 +296,7 @@ def _follow_run(loop: Any, fit: LightningFit) -> None:
     epoch = int(min(fit.harness.run_epoch(max(trainer.max_epochs, 0)), last))
     if epoch > current.processed:
         fit.place = fit.place.in_epoch(current.processed, length)._replace(done=0).in_epoch(epoch, length)
+        Unfreezing(trainer).catch_up(range(current.processed, epoch))
         current.ready = current.started = current.processed = current.completed = epoch
         loop.on_iteration_done()  # it no longer resumes within an epoch
         loop.epoch_loop.on_iteration_done()
@@ -339,7 +345,9 @@ class _Epoch:
 
     def _read(self) -> Iterator[tuple[Any, int, int]]:
         fit, steps = self.fit, self.steps
+        fit.harness.keep_first("needed")  # modules prepare an epoch there, and show whether they set rates there
         for step in steps:
+            fit.harness.keep_first("needed" if fit.sets_rates or fit.harness.position < WATCHED_STEPS else "wanted")
             fit.advance_schedulers()
             fit.place = FitPlace(steps.epoch, steps.first, max(steps.done, fit.place.done))
             self.step = step
@@ -360,7 +368,8 @@ class _Epoch:
                 if steps.exhausted or not is_end:  # else minibatches follow that another worker has left
                     self.reached = max(self.reached, reached)
                 self._note_rates()
-                yield step.all[index], self.fetcher.fetched, 0
+                with self._logs.left_out() if step.part.is_audit else contextlib.nullcontext():
+                    yield step.all[index], self.fetcher.fetched, 0
 
     @contextlib.contextmanager
     def training_step(self) -> Iterator[None]:
@@ -371,12 +380,14 @@ class _Epoch:
         self.check_rates()
 
     def _note_rates(self) -> None:
-        self._rates = self.fit.harness.rates() if self.fit.harness.is_helper else []
+        self._rates = self.fit.harness.rates()
 
     def check_rates(self) -> None:
-        """Warn if a hook of a minibatch has set a rate at a helper, whose optimizer takes no step."""
-        if self._rates and self._rates != self.fit.harness.rates():
-            self.fit.harness.warn_host("helper's rate", HELPERS_RATE)
+        """See whether a hook of a minibatch has set a rate. That has no effect at a helper, which takes no step."""
+        if self._rates != self.fit.harness.rates():
+            self.fit.sets_rates |= not self.ends_step
+            if self.fit.harness.is_helper:
+                self.fit.harness.warn_host("helper's rate", HELPERS_RATE)
 
     def _count_to(self, index: int, is_begun: bool = False) -> None:
         """Bring the Trainer's counts to the micro-batch ``index`` of a shared step, as if it had computed all before."""
@@ -445,6 +456,15 @@ class _EpochLoop(EpochLoopBase):
         finally:
             self._offbeat = None
             epoch.steps.close()
+
+    def advance(self, data_fetcher: Any) -> None:
+        """A helper that runs out of memory gives its job back, and goes on with the next one."""
+        try:
+            super().advance(data_fetcher)
+        except OutOfMemoryError:
+            if (epoch := self._offbeat) is None or epoch.step is None or not epoch.step.part.give_up():
+                raise
+            self.trainer._logger_connector.on_batch_end()
 
     def _accumulated_batches_reached(self) -> bool:
         epoch = self._offbeat

@@ -47,18 +47,23 @@ def extend(instance: T, mixin: type) -> T:
     return instance
 
 
-def join(model: nn.Module, optimizers: Sequence[Optimizer], options: dict[str, Any]) -> Harness:
+def join(
+    model: nn.Module, optimizers: Sequence[Optimizer], options: dict[str, Any], later: Sequence[nn.Parameter] = ()
+) -> Harness:
     """The harness of the replica that takes the place of a Trainer's optimizer: see `harness_of`."""
-    harness = harness_of(model, optimizers, options)
+    harness = harness_of(model, optimizers, options, later)
     harness.act_as_plain_optimizer()
     return harness
 
 
-def harness_of(model: nn.Module, optimizers: Sequence[Optimizer], options: dict[str, Any]) -> Harness:
+def harness_of(
+    model: nn.Module, optimizers: Sequence[Optimizer], options: dict[str, Any], later: Sequence[nn.Parameter] = ()
+) -> Harness:
     """The harness of the replica for a library's model and optimizers. ``options`` are arguments of `Replica`.
 
     Parameters that only the optimizers have, such as those of a loss, are trained with the model's. The run then
-    names them ``outside.0``, ``outside.1``, ..., and those of the model ``model.NAME``.
+    names them ``outside.0``, ``outside.1``, ..., and those of the model ``model.NAME``. The run's model also has the
+    frozen parameters that may be trained ``later``.
     """
     stepped = dict.fromkeys(p for one in optimizers for group in one.param_groups for p in group["params"])
     inside = set(model.parameters())
@@ -68,7 +73,13 @@ def harness_of(model: nn.Module, optimizers: Sequence[Optimizer], options: dict[
             f"the optimizer has tensors of shapes {loose} that are not in the model: make each an nn.Parameter"
         )
     whole = {"model": model, "outside": nn.ParameterList(outside)} if outside else model
-    harness = Harness(Replica(whole, **options, optimizer=OptionalOptimizer(*optimizers)))
+    try:
+        for p in later:
+            p.requires_grad_(True)
+        harness = Harness(Replica(whole, **options, optimizer=OptionalOptimizer(*optimizers, later=later)))
+    finally:
+        for p in later:
+            p.requires_grad_(False)
     harness.expect_waits()
     if left_out := [name for name, p in model.named_parameters() if p.requires_grad and p not in stepped]:
         harness.warn_once(

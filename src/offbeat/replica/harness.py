@@ -17,6 +17,7 @@ from ..runtime.protocol.accounts.jobs import Role
 from ..runtime.protocol.accounts.requests import AskTally
 from ..runtime.worker.clocked_worker import ClockedWorker
 from ..runtime.worker.rehearsals import Rehearsals
+from ..shared_steps.dealer import First
 from .data.passes import PassPlan
 from .data.reduction import may_wait
 from .data.run_length import RunLength
@@ -176,10 +177,21 @@ class Harness:
         """Say whether the main worker may give out micro-batches yet. Helpers wait meanwhile."""
         self._sharing.deals = gives
 
-    def hide_loop(self) -> None:
-        """Say that the program's hooks and sums do not show which micro-batches a worker computes. A helper may then get
-        any of them, and one more for an audit, which any other loop would count twice."""
-        self._sharing.is_loop_hidden = True
+    def hide_audits(self) -> None:
+        """Say that the program's sums leave out a micro-batch that a helper computes only for an audit."""
+        self._sharing.hides_audits = True
+
+    def keep_first(self, first: First) -> None:
+        """Say whether the main worker is to compute the first micro-batch of the next steps."""
+        self._sharing.first = first
+
+    def note_advancing(self, name: str) -> None:
+        """See `StateWatch.note`."""
+        self._sharing.state.note(name)
+
+    def advise_on_state(self, cure: str) -> None:
+        """Say what a script of this library writes in place of a count or a sum over micro-batches."""
+        self._sharing.state.cure = cure
 
     def watch_state(self, name: str, thing: object, carried: Collection[str] = ()) -> None:
         """See `StateWatch.add`."""

@@ -274,6 +274,14 @@ class ModelSync:
                 return self.worker.x
         return x
 
+    def change_engine(self, change: Callable[[], None]) -> None:
+        """Let the main worker take or give up its engine by ``change``, and write the parameters that it then has."""
+        joins = self.worker.joins
+        with self.exchanging():
+            change()
+            if joins == self.worker.joins:
+                self.load(keep_gradients=True)
+
     def settle(self) -> None:
         """Make the model as it is the start of a shared step, so that helpers get the script's edits too."""
         self.before_step()

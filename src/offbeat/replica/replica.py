@@ -255,6 +255,9 @@ class Replica(Optimizer):
 
     def add_param_group(self, param_group: dict[str, Any]) -> None:
         """Not supported: raises ``ValueError``. A replica's parameters are fixed when it is created."""
+        if self.param_groups and self._binding.later:  # a library unfreezes parameters that the run has from its start
+            self._binding.given.add_param_group(param_group)
+            return
         if self.param_groups:
             raise ValueError(
                 "a replica's parameters are fixed when it is created: for parameter groups, create an optimizer that "
@@ -273,6 +276,10 @@ class Replica(Optimizer):
         if own is None:
             super().load_state_dict(state_dict)
         else:
+            if self._binding.later and isinstance(
+                own, Optimizer
+            ):  # the library has restored the groups of a checkpoint
+                own.param_groups = self.param_groups
             own.load_state_dict(state_dict)
             self._share_groups()
 

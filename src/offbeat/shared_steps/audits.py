@@ -5,12 +5,15 @@ before any compression. The main worker needs that micro-batch anyway, so only t
 
 A difference has harmless causes too. So the first one only raises a doubt, and the helper then computes a micro-batch
 twice. If its two results differ as much, or the micro-batches do, the audit cannot tell, and says so.
+
+A helper with smaller micro-batches computes each of the main worker's in several *parts*. Whether that gives the same
+gradient depends on the loss and the model, so it has to pass some sharp audits before it helps.
 """
 
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from typing import Annotated, NamedTuple
 
@@ -22,14 +25,19 @@ FIRST_GAP, GROWTH, LONGEST_GAP = 4, 6, 500
 """The steps between two audits of a helper, and the factor by which they grow."""
 EVALUATED_GAP = 100
 """An evaluation brings an audit too. The least steps between two of those double up to this number."""
-ALIKE, UNLIKE = 0.1, 0.25
-"""The relative distance that rounding may explain, with the same `AuditResult.platform` and with another one."""
+FINE, ALIKE, UNLIKE = 0.01, 0.1, 0.25
+"""The relative distance that rounding may explain: in float32 with exact weights, or else with the same
+`AuditResult.platform`, or with another one."""
 ROUNDING, MARGIN = 1e-3, 30
 """With exact weights, the limit is `MARGIN` times the distance in the helper's first audit, but at least `ROUNDING`."""
 NOISY = 1 / 3
 """The share of a distance from which that between the helper's own two results explains it."""
 FAINT = 1e-3
 """A gradient counts as at least this share of the longest one so far, since a vanishing one is all rounding."""
+PROOFS, COARSE_PARTS = 3, 0.05
+"""The audits that a helper with parts must pass first, and their limit where it is not `FINE`."""
+ODD, ODD_JOBS = 1.8, 6
+"""While audits are rare, one is due once a helper's gradient is `ODD` times too long or short in `ODD_JOBS` jobs in a row."""
 
 
 class Audit(NamedTuple):
@@ -38,6 +46,7 @@ class Audit(NamedTuple):
     micro_batch: Annotated[int, Meta(ge=0)]
     seed: Annotated[int, Meta(ge=0, lt=1 << 32)]
     times: Annotated[int, Meta(ge=1, le=2)] = 1
+    has_dropout: bool = True  # no seed gives the parts of a micro-batch the masks of the whole
 
 
 class AuditResult(NamedTuple):
@@ -47,6 +56,7 @@ class AuditResult(NamedTuple):
     platform: str  # the devices, and the version of torch
     is_random: bool  # whether torch has drawn random numbers
     sketches: list[list[float]]  # for each time: random projections of the gradient, equally many for each tensor
+    is_coarse: bool = False  # whether it may compute with less than float32
 
 
 @dataclass
@@ -63,6 +73,9 @@ class OpenAudit:
 class Standing:
     """What the audits say of a helper."""
 
+    parts: int = 1  # in which it computes a micro-batch
+    passed: int = 0
+    odd: int = 0  # see `ODD`; negative: too short
     due: int = 0  # the step of the next one
     gap: int = FIRST_GAP
     times: int = 1  # see `Audit`
@@ -72,6 +85,16 @@ class Standing:
     rounding: float | None = None  # the distance in its first audit with exact weights
     open: OpenAudit | None = None
 
+    @property
+    def counts(self) -> bool:
+        """Whether its gradients do."""
+        return not self.is_doubted and (self.parts == 1 or self.passed >= PROOFS)
+
+    @property
+    def is_unfit(self) -> bool:
+        """Whether it gets no jobs at all. Its parts may give the right gradient by chance, so it is not tried again."""
+        return self.differs and self.parts > 1
+
 
 class Auditor:
     """Of a model whose trained tensors have these ``names``."""
@@ -80,6 +103,8 @@ class Auditor:
         self.standings: dict[int, Standing] = {}
         self.warnings: dict[int, str] = {}
         """By helper: how it differs. The engine removes what it has told the user."""
+        self.are_rare = False
+        """Whether an audit is due only for a reason: a doubt, a helper's parts, or gradients of an `ODD` length."""
         self._names = names
         self._longest = 0.0
         self._evaluated, self._evaluated_gap = -math.inf, FIRST_GAP  # the step of the last audit after an evaluation
@@ -87,6 +112,21 @@ class Auditor:
     def obstacle(self, helpers: Iterable[int]) -> str:
         """Why the audits of one of these ``helpers`` cannot tell; empty if all can."""
         return max((self.standings[worker].obstacle for worker in helpers), default="")
+
+    def has_checked(self, helpers: Iterable[int]) -> bool:
+        """Whether each of these ``helpers`` has passed an audit, or is about to get one."""
+        return not self.are_rare or all(self.standings[worker].passed for worker in helpers)
+
+    def screen(self, worker: int, length: float, own_length: Callable[[], float], ratio: float) -> None:
+        """Compare the ``length`` of a helper's gradient with that of the main worker's. It has ``ratio`` times as many
+        micro-batches, whose gradients may be anything from equal to orthogonal."""
+        standing = self.standings[worker]
+        if not self.are_rare or standing.passed or standing.obstacle:
+            return
+        shortest, longest = sorted(own_length() * ratio**power for power in (0.5, 1))
+        way = (length > ODD * longest) - (ODD * length < shortest)
+        standing.odd = way + standing.odd * (way * standing.odd > 0)
+        standing.is_doubted |= abs(standing.odd) >= ODD_JOBS
 
     def note_evaluation(self, step: int) -> None:
         """Record that the main worker has evaluated before this ``step``, which its helpers may not have."""
@@ -100,17 +140,20 @@ class Auditor:
     def needs_fine_move(self, worker: int, step: int) -> bool:
         """Whether a helper has an audit in this ``step`` or in the next one."""
         standing = self.standings[worker]
-        return not standing.differs and (
-            standing.due <= step + 1 or (standing.open is not None and not standing.open.own)
-        )
+        is_open = standing.open is not None and not standing.open.own
+        return not standing.differs and (self._is_due(standing, step + 1) or is_open)
+
+    def _is_due(self, standing: Standing, step: int) -> bool:
+        return not standing.counts or (step >= standing.due and not self.are_rare)
 
     def order(self, worker: int, step: int, micro_batch: int) -> Audit | None:
         """The audit that comes with a helper's job, if one is due. The main worker computes this ``micro_batch`` next."""
         standing = self.standings[worker]
         standing.open = None
-        if step >= standing.due or standing.is_doubted:
+        if self._is_due(standing, step):
+            has_dropout = all(each.parts == 1 or each.is_unfit for each in self.standings.values())
             standing.due = step + FIRST_GAP  # in case that the helper does not get through it
-            standing.open = OpenAudit(Audit(micro_batch, step % (1 << 32), standing.times))
+            standing.open = OpenAudit(Audit(micro_batch, step % (1 << 32), standing.times, has_dropout))
         return None if standing.open is None else standing.open.audit
 
     def add_own(self, audit: Audit, finding: AuditResult, bits: Bits) -> None:
@@ -138,7 +181,11 @@ class Auditor:
         self._longest = max(self._longest, math.hypot(*right))
         length = max(math.hypot(*right), FAINT * self._longest, 1e-30)
         distance, noise = math.dist(right, sketches[0]) / length, math.dist(sketches[0], sketches[-1]) / length
-        limit = ALIKE if own.platform == theirs.platform else UNLIKE
+        is_fine = audit.bits is Bits.DENSE and not (own.is_coarse or theirs.is_coarse)
+        if standing.parts > 1:
+            self._judge_parts(worker, distance, FINE if is_fine else COARSE_PARTS, audit.bits, own.is_random)
+            return
+        limit = (FINE if is_fine else ALIKE) if own.platform == theirs.platform else UNLIKE
         if audit.bits is Bits.DENSE and standing.rounding is not None:
             limit = min(limit, max(ROUNDING, MARGIN * standing.rounding))
         obstacle = "" if distance <= limit else _obstacle(own, theirs, noise >= NOISY * distance)
@@ -146,13 +193,29 @@ class Auditor:
             if audit.bits is Bits.DENSE and standing.rounding is None and not obstacle:
                 standing.rounding = distance
             standing.is_doubted, standing.differs, standing.obstacle = False, False, obstacle
-            standing.due += standing.gap - FIRST_GAP
-            standing.gap = min(GROWTH * standing.gap, LONGEST_GAP)
+            standing.passed += not obstacle
+            _put_off(standing)
             return
         standing.is_doubted, standing.times, standing.due = True, 2, 0
         if len(sketches) > 1 and audit.bits >= Bits.EIGHT and not standing.differs:
             standing.differs, standing.obstacle = True, ""
             self.warnings[worker] = self._difference(worker, right, sketches[0], distance)
+
+    def _judge_parts(self, worker: int, distance: float, limit: float, bits: Bits, is_random: bool) -> None:
+        standing = self.standings[worker]
+        standing.is_doubted = distance > limit
+        if not standing.is_doubted:
+            standing.passed += 1
+            if standing.counts:
+                _put_off(standing)
+        elif bits >= Bits.EIGHT:
+            standing.differs = True
+            causes = "random numbers" if is_random else "batch norm, a contrastive loss or a mean over uneven texts"
+            self.warnings[worker] = (
+                f"worker {worker} has smaller micro-batches, and the gradient of {standing.parts} of those differs from "
+                f"that of one of its own by {_percent(distance)}, as with {causes}. So that worker stands by. To use it, "
+                "give all workers its batch size and accumulation"
+            )
 
     def _difference(self, worker: int, right: list[float], wrong: list[float], distance: float) -> str:
         each = len(right) // len(self._names)
@@ -160,11 +223,20 @@ class Auditor:
         ratio = math.hypot(*wrong) / max(math.hypot(*right), 1e-30)
         length = "" if 0.8 < ratio < 1.25 else f", and is {ratio:.2g} times as long"
         return (
-            f"the gradient of worker {worker} differs from its own by {float(f'{100 * distance:.2g}'):,g} % on the same "
+            f"the gradient of worker {worker} differs from its own by {_percent(distance)} on the same "
             f"micro-batch, most in {self._names[parts.index(max(parts))]}{length}. So that worker no longer helps. Look "
             "for code or files that differ between the machines, and for a teacher, a loss weight or a counter that "
             "only one worker updates"
         )
+
+
+def _put_off(standing: Standing) -> None:
+    standing.due += standing.gap - FIRST_GAP
+    standing.gap = min(GROWTH * standing.gap, LONGEST_GAP)
+
+
+def _percent(share: float) -> str:
+    return f"{float(f'{100 * share:.2g}'):,g} %"
 
 
 def _obstacle(own: AuditResult, theirs: AuditResult, is_noisy: bool) -> str:
@@ -174,7 +246,10 @@ def _obstacle(own: AuditResult, theirs: AuditResult, is_noisy: bool) -> str:
     if own.inputs != theirs.inputs:
         return "their loaders make different micro-batches of the same examples, as with random masks"
     if is_noisy:
-        return "the same micro-batch and seed give another gradient each time"
+        return (
+            "the same micro-batch and seed give another gradient each time, as with a script's own generator, which "
+            "needs another seed at each worker"
+        )
     if (own.is_random or theirs.is_random) and own.platform != theirs.platform:
         return "their devices draw different random numbers, as for dropout"
     return ""

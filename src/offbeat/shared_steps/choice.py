@@ -140,6 +140,7 @@ class Evidence(NamedTuple):
     limit: Callable[[], Limit | None]
     advancing: str = ""  # state that follows only one worker's micro-batches
     obstacle: str = ""  # why an audit cannot tell whether the workers compute the same function
+    is_audited: bool = True
 
     @property
     def promise(self) -> str:
@@ -150,7 +151,9 @@ class Evidence(NamedTuple):
             return (
                 f"An audit cannot tell whether they compute the same function, since {self.obstacle}. The script trains"
             )
-        return "The script trains as it would alone,"
+        return (
+            f"The script trains as it would alone{'' if self.is_audited else ' if all have the same code and files'},"
+        )
 
 
 class Judge:
@@ -161,7 +164,7 @@ class Judge:
         self._is_forced = is_forced
         self._patience = 1  # the factor of `LASTING_STEPS` and `LASTING_SECONDS`
         self._against: tuple[int, float] | None = None  # the step and the time since which the other way seems better
-        self._told = 0, 0.0, ""  # the workers, the speed-up and the promise in the last line
+        self._told = 0, 0.0, ""  # the workers, the speed-up and the caveat in the last line
         self._changed: int | None = None  # the step since which that speed-up seems wrong
 
     def judge(self, evidence: Evidence | None, step: int, now: float, steps_left: float) -> StepChoice | None:
@@ -195,9 +198,10 @@ class Judge:
         workers, speedup = len(evidence.prospect.speeds), evidence.prospect.shared
         has_changed = max(speedup, self._told[1]) > NOTABLE**2 * min(speedup, self._told[1])
         self._changed = (self._changed or step) if has_changed else None
-        if workers <= self._told[0] and evidence.promise == self._told[2] and step < (self._changed or step) + STEADY:
+        caveat = evidence.advancing or evidence.obstacle
+        if workers <= self._told[0] and caveat == self._told[2] and step < (self._changed or step) + STEADY:
             return None
-        self._told, self._changed = (workers, speedup, evidence.promise), None
+        self._told, self._changed = (workers, speedup, caveat), None
         return StepChoice(True, _for_sharing(evidence, self._is_forced))
 
 

@@ -13,7 +13,7 @@ from collections import Counter, deque
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
 from statistics import median_low
-from typing import NamedTuple
+from typing import Literal, NamedTuple
 
 from .audits import Audit, Auditor, AuditResult, Standing
 from .choice import Judge, StepChoice
@@ -40,6 +40,8 @@ UNHEARD, UNHEARD_SHARE = 2.0, 0.02
 """Moves that no helper needs are at least `UNHEARD` seconds apart, and take at most this share of the time."""
 REVIEWED = 4
 """Once all helpers are known, the coding and the way of the run are chosen again after this many steps."""
+First = Literal["free", "wanted", "needed"]
+"""Whether the main worker keeps a step's first micro-batch: never, if there are two for each worker, or always."""
 
 
 class Deal(NamedTuple):
@@ -90,27 +92,26 @@ class Helper:
     """What the main worker knows of a helper, apart from its times."""
 
     is_near: bool  # whether it is on the host's machine, and the main worker too
+    parts: int = 1  # see `Dealer.join`
     job: OpenJob | None = None  # until it reports, even if that is no longer awaited
     last_step: int = 0  # in which it has got a job
     rest: int = FIRST_REST
     strikes: int = 0
     drops: int = 0  # jobs in a row that it has given up
+    is_reader: bool = False  # whether its script reads the weights after a step
 
 
 class Dealer:
     """Shares the steps of one main worker, with one of these ``codings``. ``is_forced``: even if whole steps are faster.
 
-    Helpers are audited if there is an ``auditor``. With ``keeps_ends``, the main worker computes each step's first
-    micro-batch, and also its last one if there are two for each worker.
+    Helpers are audited if there is an ``auditor``. The main worker computes each step's last micro-batch, since scripts
+    take that for the end of the step.
     """
 
-    def __init__(
-        self, codings: Sequence[Coding], is_forced: bool, auditor: Auditor | None = None, keeps_ends: bool = False
-    ) -> None:
+    def __init__(self, codings: Sequence[Coding], is_forced: bool, auditor: Auditor | None = None) -> None:
         self.auditor = auditor
         self.too_small: list[int] = []
         """The helpers that have just got a `Capacity.limit`. The engine removes those of which it has told the user."""
-        self._keeps_ends = keeps_ends
         self.helpers: dict[int, Helper] = {}
         self.measures = Measures(codings)
         self.judge = Judge(is_forced)
@@ -128,8 +129,9 @@ class Dealer:
         self._coded = 0.0  # seconds since then
         self._reset((), 0.0)
 
-    def _reset(self, sizes: Sequence[float], now: float) -> None:
+    def _reset(self, sizes: Sequence[float], now: float, first: First = "free") -> None:
         self._sizes = sizes
+        self._first = first
         self._began = now
         self._queue = list(range(len(sizes)))
         self._awaited: dict[int, OpenJob] = {}
@@ -142,13 +144,14 @@ class Dealer:
 
     # events
 
-    def join(self, worker: int, is_near: bool) -> None:
+    def join(self, worker: int, is_near: bool, parts: int = 1) -> None:
+        """Add a helper, which computes each micro-batch in this many ``parts``."""
         self.leave(worker)
-        self.helpers[worker] = Helper(is_near, last_step=self.step)
+        self.helpers[worker] = Helper(is_near, parts, last_step=self.step)
         self.measures.helpers[worker] = HelperTimes()
         self._alone_until, self._chosen = 0, -math.inf
         if self.auditor is not None:
-            self.auditor.standings[worker] = Standing()
+            self.auditor.standings[worker] = Standing(parts)
 
     def leave(self, worker: int, stays_in_run: bool = False) -> None:
         """Remove a helper. A gradient that it has completed still counts. One that ``stays_in_run`` takes whole steps,
@@ -206,9 +209,11 @@ class Dealer:
         """After `Add`, whether a gradient of this ``length`` counts. Otherwise the main worker computes it again, so a
         false alarm only costs time. ``own_length`` returns that of its own gradient so far, and is rarely called."""
         helper, count = self.helpers.get(worker, Helper(False)), len(self._awaited[worker].sizes)
-        if self.auditor is not None and self.auditor.standings[worker].is_doubted:
-            self._take_back(worker)
-            return False
+        if self.auditor is not None:
+            self.auditor.screen(worker, length, own_length, count / max(1, self._counted[MAIN]))
+            if not self.auditor.standings[worker].counts:
+                self._take_back(worker)
+                return False
         is_own_finite = True
         if self.step % KEPT == 0 or not length <= ABSURD * count * max(self._lengths, default=0.0):
             is_own_finite = math.isfinite(own := own_length())
@@ -224,7 +229,7 @@ class Dealer:
 
     # a step
 
-    def begin(self, sizes: Sequence[float], now: float, loading: float = 0.0) -> None:
+    def begin(self, sizes: Sequence[float], now: float, loading: float = 0.0, first: First = "free") -> None:
         """Begin a step whose micro-batches have these ``sizes``, each above 0. They have taken ``loading`` seconds."""
         self.step += 1
         measures = self.measures
@@ -237,7 +242,7 @@ class Dealer:
         if self._published <= now:
             measures.head_start.append(now - self._published + self._coded / 2)
         self._published = self._ended = math.nan
-        self._reset(sizes, now)
+        self._reset(sizes, now, first)
 
     @property
     def has_queued(self) -> bool:
@@ -330,10 +335,11 @@ class Dealer:
     def _kept(self) -> set[int]:
         """The micro-batches in the queue that no helper may get."""
         count = len(self._sizes)
-        ends = {0, count - 1} if count >= 2 * (len(self.helpers) + 1) else {0}
-        return ends.intersection(self._queue) if self._keeps_ends else set()
+        keeps_first = self._first == "needed" or (self._first == "wanted" and count >= 2 * (len(self.helpers) + 1))
+        return {count - 1, 0 if keeps_first else count - 1}.intersection(self._queue)
 
     def _jobs(self, idle: Sequence[int], now: float) -> dict[int, list[int]]:
+        idle = [worker for worker in idle if not (self.auditor and self.auditor.standings[worker].is_unfit)]
         trusted = [worker for worker in idle if not self._is_distrusted(worker)]
         speeds = self.measures.speeds(trusted, self.coding)
         planned = split({index: self._sizes[index] for index in self._queue}, speeds, self._kept).shares
@@ -380,12 +386,13 @@ class Dealer:
 
     # after a step
 
-    def audience(self) -> list[int]:
+    def audience(self, expects_edit: bool = False) -> list[int]:
         """The helpers that should get the move of the step that has ended. If there are none, it need not be published.
 
-        One that still has an old job is left out, so that no moves queue up for a slow link.
+        One that still has an old job is left out, so that no moves queue up for a slow link. If the script
+        ``expects_edit`` of its weights, the move waits for that, unless a helper's script waits for the move.
         """
-        if self.step < self._alone_until:
+        if self.step < self._alone_until or (expects_edit and not any(h.is_reader for h in self.helpers.values())):
             return []
         return [w for w, each in self.helpers.items() if each.job is None and self.step < each.last_step + FOLLOWS]
 
@@ -432,7 +439,7 @@ class Dealer:
             return None
         left = self.step if steps_left is None else steps_left
         evidence = self.measures.evidence(self.coding, list(filter(self._is_distrusted, self.helpers)))
-        obstacle = "" if self.auditor is None else self.auditor.obstacle(self.helpers)
-        return self.judge.judge(
-            evidence and evidence._replace(advancing=advancing, obstacle=obstacle), self.step, now, left
-        )
+        if evidence is not None and (auditor := self.auditor) is not None:
+            obstacle, is_audited = auditor.obstacle(self.helpers), auditor.has_checked(self.helpers)
+            evidence = evidence._replace(advancing=advancing, obstacle=obstacle, is_audited=is_audited)
+        return self.judge.judge(evidence, self.step, now, left)

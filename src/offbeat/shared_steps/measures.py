@@ -16,8 +16,8 @@ from .times import INSTANT, ComputeTimes, HelperTimes, LinkTimes, MainLink, Rece
 
 NEARLY_FREE, FREE_SECONDS = 0.015, 0.002
 """A finer coding is chosen if it lengthens a step by at most this fraction, or by these seconds."""
-SHORT_MESSAGE = 1 << 18
-"""Bytes up to which a message is dense even before its link is timed."""
+SHORT_MESSAGE, TINY_MESSAGE = 1 << 18, 1 << 13
+"""Bytes up to which a message is dense before its link is timed, and on any link: a few packets take only its latency."""
 HEAVY = 20_000_000
 """The bytes of a dense message from which a codec may pay even on one machine, where it has at least 8 bits."""
 EVIDENCE = 3
@@ -80,7 +80,7 @@ class Measures:
 
     def coding_for(self, helpers: Sequence[int], are_near: bool) -> Coding:
         """The finest coding that the computations of these ``helpers`` hide. ``are_near``: all are on the host's machine."""
-        codings = self._codings
+        codings = self._codings[:1] if self._codings[0].gradient_bytes <= TINY_MESSAGE else self._codings
         if are_near and len(codings) > 1:
             is_heavy = codings[0].gradient_bytes >= HEAVY
             codings = [coding for coding in codings if coding.move >= Bits.EIGHT] if is_heavy else codings[:1]

@@ -36,12 +36,15 @@ def helped_steps(
     ``indices_of`` returns the indices of a step in ``source``, or a number beyond the end of the pass.
     """
     drawn: deque[int] = deque()  # the steps that the loader has drawn, and not yielded
+    uneven: set[int] = set()  # the steps whose micro-batches have different numbers of examples
     following = 0  # the one that it draws next
 
     def guesses() -> Iterator[list[Any]]:
         nonlocal following
         while not isinstance(indices := indices_of(following), int):
             drawn.append(following)
+            if len({len(each) for each in indices if isinstance(each, list)}) > 1:
+                uneven.add(following)
             following += 1
             yield indices
 
@@ -62,7 +65,7 @@ def helped_steps(
                 return
             if loaded == (step := job.lease.minibatch):
                 began = jobs.now()
-                if max(job.indices) < len(micro_batches):
+                if _fits(job, len(micro_batches), step in uneven):
                     yield job, micro_batches
                 job, computing = None, jobs.now() - began
                 if was_awaited and loading > max(SLOW, computing):  # the main worker has a start on the next step
@@ -75,3 +78,10 @@ def helped_steps(
             began = jobs.now()
         if job is None or job is first:  # else it came after the loader had drawn the last step
             job = jobs.ask()
+
+
+def _fits(job: HelperJob, count: int, is_uneven: bool) -> bool:
+    """Whether a step of ``count`` micro-batches has those of a ``job``. Parts are equal, unlike those of a last step."""
+    if job.parts == 1:
+        return max(job.indices) < count
+    return count == job.parts * job.micro_batches > job.parts * max(job.indices) and not is_uneven

@@ -107,6 +107,8 @@ class Passes:
         """The number of the last pass that the script has begun: its epoch, if it has one."""
         self.share: Share | None = None
         """Of the last pass that has ended."""
+        self.has_sums = False
+        """Whether the script has called `Replica.reduce`."""
         self.has_plain_epochs = False
         """Whether the script cannot loop over `epochs`, because an integration numbers its passes."""
         self.ahead_at: int | None = None
@@ -274,6 +276,15 @@ class Passes:
     def expect_plain_epochs(self) -> None:
         self.has_plain_epochs = True
         self.attendance.expect_epochs()
+
+    def expects_pass(self, steps: int | None) -> bool:
+        """Whether the script has announced further training after the present pass, which has these ``steps``."""
+        if self.cursor.max_steps is not None:
+            return steps is not None and self.cursor.next_training[1] + steps < self.cursor.max_steps
+        return bool(self.guard.epochs_left)
+
+    def note_sum(self) -> None:
+        self.has_sums = True
 
     def expect_objects(self) -> None:
         """Record that the script has registered objects, which the run restores."""

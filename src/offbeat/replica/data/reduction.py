@@ -22,6 +22,10 @@ PATIENCE, REMINDER = 3600.0, 60.0
 """Seconds for which a worker waits for the others' parts, and between two lines in its log."""
 IN_ROUNDS = 1.0
 """`PATIENCE` under a method whose rounds need each worker: the others may be waiting for this one's next step."""
+AUDITED = (
+    "the result of reduce after pass {} is a close estimate, because audits have computed {:.3g} of its {:,g} steps twice. "
+    "For an exact sum, add up micro_batches.total at this worker"
+)
 
 
 def reduce(passes: Passes, value: Any, reduction: Reduction, name: str, wait: float | None) -> Tensor | float:
@@ -29,6 +33,7 @@ def reduce(passes: Passes, value: Any, reduction: Reduction, name: str, wait: fl
     numbers = _checked(value, reduction, wait)
     if (share := passes.share) is None:
         raise ValueError("reduce: no pass has ended yet: call it after the loop over replica.shard or replica.steps")
+    passes.note_sum()
     if not passes.alone:
         numbers = _combined(passes, share, numbers.flatten(), reduction, name, wait).view(numbers.shape)
     if not isinstance(value, Tensor):
@@ -71,16 +76,19 @@ def _combined(passes: Passes, share: Share, own: Tensor, reduction: Reduction, n
     share.calls[name] += 1
     label = f"{share.calls[name]} {name[:100]}"
     is_doubtful = bool(covered and (share.void or share.strays))
-    part = Part(share.key, label, covered, share.whole, tuple(own.tolist()), share.skipped, is_doubtful)
+    part = Part(share.key, label, covered, share.whole, tuple(own.tolist()), share.skipped, is_doubtful, share.audited)
     whole = _gathered(passes, part, wait)
-    is_exact = not whole.is_repeated and (whole.minibatches >= share.whole if share.whole else not whole.absent)
-    if not is_exact and wait is None:
+    once = round(whole.minibatches - whole.audited, 3)
+    is_complete = not whole.is_repeated and (once >= share.whole if share.whole else not whole.absent)
+    if not is_complete and wait is None:
         _warn_of_estimate(passes, share, whole)
+    elif whole.audited and wait is None and passes.is_main:
+        passes.warn_host("audited sum", AUDITED.format(share.key.number, whole.audited, once))
     is_whole = all(isinstance(number, int) for number in whole.numbers)
     total = torch.tensor(whole.numbers, dtype=torch.int64 if is_whole else torch.float64)
     if reduction == "mean":
         return total / (whole.minibatches or math.nan)
-    if is_exact or not share.whole:
+    if (is_complete and not whole.audited) or not share.whole:
         return total
     estimate = total.double() * (share.whole / (whole.minibatches or math.nan))
     return estimate.round().long() if is_whole and whole.minibatches else estimate

@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import contextlib
 import math
+from collections.abc import Sequence
 from dataclasses import fields
 from typing import Any
 
+from torch import Tensor
 from torch.optim import Optimizer
 
 from ..._base.log import WORKER
@@ -32,9 +34,12 @@ class OptionalOptimizer:
     For scripts that always make an optimizer, as those of a Trainer do, and that may use any method. ``DanaZero()``
     then has the rate and the schedule of the script's ``RMSprop(lr=0.1)``, and momentum and weight decay of its own. A
     method that was given a rate must have the same one.
+
+    ``later`` are parameters of the model that the optimizers may get during the run.
     """
 
-    def __init__(self, *optimizers: Optimizer) -> None:
+    def __init__(self, *optimizers: Optimizer, later: Sequence[Tensor] = ()) -> None:
+        self.later = later
         self.optimizer: Any = optimizers[0] if len(optimizers) == 1 else CombinedOptimizer(optimizers)
 
     def explain_unused(self, method: Method, reason: str) -> str:
@@ -80,6 +85,7 @@ class OptimizerBinding:
         self.optional = optimizer if isinstance(optimizer, OptionalOptimizer) else None
         self.given: Any = optimizer if self.optional is None else self.optional.optimizer
         """The script's optimizer, used or not, which provides the replica's groups and state; or None."""
+        self.later = () if self.optional is None else self.optional.later
         self.flat, self.monitor = flat, monitor
         self.rule: UserRule | None = None
         """The optimizer as the rule of the current method, if it takes the steps."""
@@ -111,7 +117,7 @@ class OptimizerBinding:
         self.rule, self.served, self._text = None, None, repr(method)
         if self.given is not None:
             if takes_rule(method):
-                method, self.rule = with_user_optimizer(method, self.given, self.flat, self.monitor)
+                method, self.rule = with_user_optimizer(method, self.given, self.flat, self.monitor, self.later)
                 return method
             try:
                 self.served = self._served_by(method)

@@ -6,7 +6,7 @@ import contextlib
 import inspect
 import math
 from collections import OrderedDict, defaultdict
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple, Self
 
@@ -255,13 +255,15 @@ def takes_rule(method: Method) -> bool:
 
 
 def with_user_optimizer(
-    method: Method, optimizer: Any, flat: Parameters, monitor: StepMonitor
+    method: Method, optimizer: Any, flat: Parameters, monitor: StepMonitor, later: Sequence[Tensor] = ()
 ) -> tuple[Method, UserRule]:
     """``method`` with ``optimizer`` as the rule of its local steps, and that rule.
 
-    The method `takes_rule`. Raises ``ValueError`` if the optimizer has other parameters than the model.
+    The method `takes_rule`. Raises ``ValueError`` if the optimizer has other parameters than the model, apart from
+    those that it gets ``later``.
     """
-    require_parameters(optimizer, flat.tensors)
+    lacking = set(later).difference(p for group in optimizer.param_groups for p in group["params"])
+    require_parameters(optimizer, [p for p in flat.tensors if p not in lacking])
     method = with_rule(method, UserRule()) or method  # it may be another one: see `Method.for_rule`
     rule = UserRule(
         optimizer=optimizer,

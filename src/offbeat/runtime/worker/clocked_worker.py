@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Sequence
+from contextlib import suppress
 from functools import cached_property
 from typing import Any
 
@@ -28,14 +29,24 @@ from ...shared_steps.pieces import Tensors
 from ...shared_steps.times import Timing
 from ..protocol.accounts.jobs import HelperJob, Role
 from ..protocol.accounts.minibatches import Opening
-from ..protocol.accounts.requests import AskJob, AskStandby, Assignment, Grant, Handback, Lead, LeaseRequest, Noted
+from ..protocol.accounts.requests import (
+    AskJob,
+    AskMove,
+    AskStandby,
+    Assignment,
+    Grant,
+    Handback,
+    Lead,
+    LeaseRequest,
+    Noted,
+)
 from ..protocol.hosting.shared_host import packers_for
 from ..protocol.wire import frames as f
 from ..protocol.wire.frames import Progress
 from .coder import Coder
 from .driver import Driver, Farewell, Terms, raise_refusal
 from .exchange import RemoteServer, own_copy
-from .helping import Helping
+from .helping import TICK, Helping
 from .host_link import HostLink
 from .leading import Leading
 from .lease_book import Stage
@@ -47,6 +58,8 @@ RESERVE = 3
 """The steps for which a worker that leads has minibatches. So it need not wait for the answer to its last move."""
 LONG = 1_000_000
 """Bytes of a last message from which the log announces it."""
+STEP_PATIENCE = 120.0
+"""Seconds for which a helper's script may wait for the weights after a step."""
 
 
 class ClockedWorker(Worker):
@@ -430,6 +443,7 @@ class ClockedWorker(Worker):
         if evaluated or report.warnings:
             self.host.send(Progress(used=evaluated, warnings=report.warnings))
         engine = self.engine if isinstance(self.engine, Helping) else self._become_helper()
+        engine.go_on()
         while True:
             answer = self._ask_now(AskJob(opening, micro_batches, engine.version))
             self.failures = 0
@@ -465,6 +479,26 @@ class ClockedWorker(Worker):
                 engine.held()
             self._stand_at(self.method.moved(self.node.state, engine.mirror.vector(), True))
         self._begin_gradient()
+
+    def follow_step(self, weights: Tensors) -> None:
+        """After a job, give the script's ``weights`` the numbers that the main worker has after its step, unless these
+        do not come. A lost connection shows with the next request."""
+        engine, until = self.engine, self.now() + STEP_PATIENCE
+        if not isinstance(engine, Helping) or self.left or self.host.lost is not None:
+            return
+        with self.lock, self.waiting(), suppress(LinkLost):
+            is_over = False
+            while not engine.has_stepped(0.0 if is_over else TICK):
+                if is_over:
+                    return
+                is_over = self.conduct.is_stopped() or self._ask_now(AskMove()).is_over
+                if self.now() > until:
+                    self.log.warning(
+                        f"worker {self.terms.worker} reads its weights after a step, and has waited {STEP_PATIENCE:g} s "
+                        "for worker 0 to take that step: it goes on with those from before"
+                    )
+                    return
+            engine.write(weights)
 
     def decline(self, job: HelperJob) -> None:
         """Give a job back before it has begun."""

@@ -1,11 +1,13 @@
 """`Helping`: the engine of a helper. It follows the main worker's moves, and sends the gradients of its jobs.
 
 Its `Coder` alone touches the mirror. That takes a move when it is complete, or when a job needs it: the host then has
-all of it. So a main worker that dies while it publishes leaves no half move.
+all of it. So a main worker that dies while it publishes leaves no half move. After a job, it stops at the move of
+that job's step, because the script may read the weights as they are then.
 """
 
 from __future__ import annotations
 
+import math
 import threading
 from collections.abc import Callable
 from dataclasses import dataclass, field
@@ -15,7 +17,6 @@ from torch import Tensor
 
 from ...errors import LinkLost
 from ...kernels.devices import Fence
-from ...kernels.vector import Vector, dense
 from ...shared_steps.codecs import Bits
 from ...shared_steps.codings import Packers
 from ...shared_steps.messages import BucketPiece, Mirror, Remainder
@@ -24,6 +25,7 @@ from ...shared_steps.times import TransitMeter
 from ..protocol.accounts.jobs import HelperJob
 from ..protocol.wire import frames as f
 from .coder import Coder
+from .exchange import own_copy
 from .host_link import HostLink
 
 TICK = 0.2
@@ -62,11 +64,12 @@ class Helping:
         self._host = host
         self._packers = packers
         self._coder = coder
-        self._progress = event  # is set whenever a bucket was written
+        self._progress = event  # is set whenever a bucket was written, or a move taken
         self._remainder = Remainder(packers.gradients, mirror.devices)
         self._moves: dict[int, list[BucketPiece]] = {}  # by version, as far as they have arrived
         self._taking, self._taken = -1, 0  # a version, and how many buckets of its move the mirror has
         self._state: JobState | None = None
+        self._last_version = math.inf  # that the mirror may take
         self._meter = TransitMeter()
         host.pieces = self
 
@@ -105,6 +108,7 @@ class Helping:
             version
             for version, pieces in self._moves.items()
             if (version <= goal or len(pieces) == len(self.buckets))
+            and version <= self._last_version
             and (version == following or (pieces[0].bits is Bits.DENSE and version >= (following or 0)))
         )
         return max(usable, default=None)
@@ -125,6 +129,7 @@ class Helping:
                 return
             self.version, self._taken = version, 0
             self._moves = {later: each for later, each in self._moves.items() if later > version}
+            self._progress.set()
 
     def _write(self, version: int | None, buckets: int) -> None:
         """Give the script the first ``buckets`` of the mirror, which are of this ``version``, if its job needs those."""
@@ -163,7 +168,7 @@ class Helping:
         """The model [d] in main memory, if the mirror has this ``version``."""
 
         def work() -> Tensor | None:
-            return Vector.of(dense(self.mirror.vector())) if self.version == version and not self._taken else None
+            return own_copy(self.mirror.vector()) if self.version == version and not self._taken else None
 
         return self._coder.call(work) if self.version == version else None
 
@@ -220,8 +225,36 @@ class Helping:
         if self._state is not None:
             self._state.is_void = True
             self._coder.drain()
+            self._last_version = self._state.job.version + 1
         self._state = None
         self._remainder.sent.clear()
         done.timing = done.timing._replace(down=self._meter.take(), waited=done.timing.waited + self.downloaded)
         self.downloaded = 0.0
         self._host.send(done)
+
+    # after a job
+
+    def has_stepped(self, seconds: float) -> bool:
+        """Wait up to these ``seconds`` for the move of the last job's step. Returns whether the mirror has it."""
+        self._progress.clear()
+        return self._coder.call(self._has_stepped) or (
+            self._progress.wait(seconds) and self._coder.call(self._has_stepped)
+        )
+
+    def _has_stepped(self) -> bool:
+        if (self.version or 0) < self._last_version:  # the host leaves a move out if a dense one overtakes it
+            complete = (version for version, pieces in self._moves.items() if len(pieces) == len(self.buckets))
+            self._last_version = min(complete, default=self._last_version)
+            self._advance()
+        return (self.version or 0) >= self._last_version and not self._taken
+
+    def write(self, weights: Tensors) -> None:
+        """Give the script's ``weights`` the mirror's numbers."""
+        for index in range(len(self.buckets)):
+            self._coder.call(partial(self.mirror.write, index, weights))
+
+    def go_on(self) -> None:
+        """Let the mirror follow all moves again."""
+        if self._last_version < math.inf:
+            self._last_version = math.inf
+            self._coder.later(self._advance)

@@ -39,6 +39,7 @@ class Share:
     key: PassKey
     minibatches: float = 0  # of that pass; a shared step counts by the worker's micro-batches
     skipped: int = 0  # of these
+    audited: float = 0  # of these: computed only for audits
     strays: int = 0  # of other passes
     void: int = 0
     whole: float = 0.0  # the minibatches of all workers; 0 if the loop was left early, so that their number is unknown

@@ -28,7 +28,7 @@ REQUESTS = (
     r.CompareData(PASS, [Column(0, 0.0, [1.0])]), r.AskEpoch(2), r.StopRun(), r.AskDone(0), r.ContinueFrom(Done(0, 1, 4, [])),
     r.ReadNote("best"), r.WriteNote("best", "a"), r.ShareRates(SharedRates(1, 0, 1, 0, (0.1,), (1.0,))),
     r.AddPart(Part(PassKey(0, 0), "1", 1.0, 4.0, (1,))), r.AskTally(), r.AskStandby(), r.Tell("it is late"),
-    r.ShareSteps(8), r.Lead(True, 3), r.StayNear(20), r.AskJob(PASS, 8),
+    r.ShareSteps(8), r.Lead(True, 3), r.StayNear(20), r.AskJob(PASS, 8), r.AskMove(),
 )  # fmt: skip
 each_request = pytest.mark.parametrize("asked", REQUESTS, ids=lambda asked: type(asked).__name__)
 

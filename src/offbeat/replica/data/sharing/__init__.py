@@ -9,7 +9,10 @@ has sent its part. `Replica.step` then does nothing at a helper.
     leader.py         a step at the main worker
     helper.py         a step at a helper
     arrivals.py       lets its forward pass begin while the weights arrive
+    after_step.py     gives its script the weights after the step, if that reads them
+    awaited.py        how both wait for a weight
     backward.py       lets its gradient leave during the backward pass
-    buffers.py        finds buffers that cannot be shared
+    probe.py          a worker's part in an audit
+    state.py          finds state that each micro-batch advances
     statistics.py     the running statistics of batch norm
 """

@@ -1,8 +1,7 @@
 """`Arrivals`: lets a helper's forward pass begin before all of its weights have arrived.
 
-Hooks of modules would not do, because some code reads a weight without calling its module. So each weight that is still
-missing has another class until its first use. Any call of torch that gets it then waits for its bucket. That does not
-cover code which goes around Python's side of torch, so the whole move is awaited if there is a sign of such code:
+Each weight that is still missing is an `AwaitedWeight`, whose first use waits for its bucket. That does not cover code
+which goes around Python's side of torch, so the whole move is awaited if there is a sign of such code:
 
 - ``torch.compile`` has compiled anything, or CUDA graphs are used;
 - another tensor shares a weight's memory, or the weight is not a plain ``nn.Parameter``;
@@ -18,34 +17,9 @@ from functools import partial
 from typing import Any
 
 import torch
-from torch import Tensor, nn
-from torch.utils._pytree import tree_leaves
+from torch import Tensor
 
-_ATTRIBUTES = "shape", "dtype", "device", "layout", "ndim", "requires_grad", "grad", "is_cuda", "is_cpu", "_version"
-_METHODS = "size", "dim", "numel", "element_size", "is_floating_point", "__len__", "register_post_accumulate_grad_hook"
-WITHOUT_NUMBERS = {getattr(Tensor, name) for name in _METHODS} | {
-    getattr(getattr(Tensor, name), access) for name in _ATTRIBUTES for access in ("__get__", "__set__")
-}
-"""The calls that need not wait."""
-_waits: dict[int, Callable[[], None]] = {}
-"""By the ``id`` of each `AwaitedWeight`: waits for it, and gives it its own class back."""
-
-
-class AwaitedWeight(nn.Parameter):
-    """A parameter whose numbers may not have arrived."""
-
-    @classmethod
-    def __torch_function__(
-        cls, function: Callable[..., Any], types: Any, args: Sequence[Any] = (), kwargs: dict[str, Any] | None = None
-    ) -> Any:
-        if function in WITHOUT_NUMBERS:
-            with torch._C.DisableTorchFunctionSubclass():
-                return function(*args, **kwargs or {})
-        for argument in tree_leaves((args, kwargs)):
-            if isinstance(argument, nn.Parameter) and argument.__class__ is cls:
-                _waits.get(id(argument), lambda: None)()  # a deep copy has this class too
-                argument.__class__ = nn.Parameter  # type: ignore[assignment]
-        return function(*args, **kwargs or {})
+from .awaited import BeforeCompiling, hold, is_only_way_in, release
 
 
 class Arrivals:
@@ -65,25 +39,25 @@ class Arrivals:
         self._ready = self._at_start = 0  # the buckets that are known to be there
         self._holders: dict[int, int] = {}  # of each awaited weight, by index: C++'s references to it
         self._is_sound = True
+        self._compiling = BeforeCompiling(self._release_all)
 
     def begin(self, start: Callable[[], None], await_buckets: Callable[[int], bool], may_overlap: bool) -> None:
         """Begin a job. After ``start``, another thread writes the weights. ``await_buckets`` waits for the first so
         many buckets, and returns False if they will not come."""
         self._await, self._is_sound, self.waited, self._ready = await_buckets, True, 0.0, 0
         may_overlap = may_overlap and not _has_compiled()
-        plain = {k for k, weight in enumerate(self._weights) if may_overlap and _is_only_way_in(weight)} - self._unseen
+        plain = {k for k, weight in enumerate(self._weights) if may_overlap and is_only_way_in(weight)} - self._unseen
         early = set(range(len(self._weights))) - (plain & self._watched)
         torch.autograd.graph.increment_version(self._weights)  # as an optimizer's step does
         start()
         self._wait_for(max((self._last_of[k] + 1 for k in early), default=0))
         self._at_start, self.last_wait = self._ready, self._now() - self.waited
         for k in plain:
-            weight = self._weights[k]
-            self._holders[k], _waits[id(weight)] = _holders(weight), partial(self._first_use, k)
-            weight.__class__ = AwaitedWeight
+            self._holders[k] = _holders(self._weights[k])
+            hold(self._weights[k], partial(self._first_use, k))
         self._watched |= plain
-        if self._holders and (dynamo := sys.modules.get("torch._dynamo")) is not None:
-            dynamo.callback_handler.register_start_callback(self._before_compiling)
+        if self._holders:
+            self._compiling.turn_on()
 
     def _wait_for(self, buckets: int) -> None:
         if buckets > self._ready:
@@ -99,17 +73,12 @@ class Arrivals:
         self._wait_for(self._last_of[k] + 1)
 
     def _release(self, k: int) -> int:
-        del _waits[id(self._weights[k])]
-        self._weights[k].__class__ = nn.Parameter
+        release(self._weights[k])
         return self._holders.pop(k)
 
     def _note_unseen(self, k: int, is_read: bool) -> None:
         self._unseen.add(k)
         self._is_sound &= self._last_of[k] < (self._at_start if is_read else self._ready)
-
-    def _before_compiling(self, *_: object) -> None:
-        """The compiler must not see another class."""
-        self._release_all()
 
     def _release_all(self) -> None:
         for k in list(self._holders):
@@ -123,9 +92,7 @@ class Arrivals:
     def end(self) -> bool:
         """After the job's first micro-batch, wait for the rest. Returns whether each weight was there when it was read."""
         self._release_all()
-        dynamo = sys.modules.get("torch._dynamo")
-        if dynamo is not None and self._before_compiling in dynamo.callback_handler.start_callbacks:
-            dynamo.callback_handler.remove_start_callback(self._before_compiling)
+        self._compiling.turn_off()
         return self._is_sound
 
 
@@ -136,11 +103,3 @@ def _holders(weight: Any) -> int:
 def _has_compiled() -> bool:
     dynamo = sys.modules.get("torch._dynamo")
     return dynamo is not None and any(dynamo.utils.counters.get("frames", {}).values())
-
-
-def _is_only_way_in(weight: Tensor) -> bool:
-    """Whether a weight is a plain parameter, and no other tensor has its memory. One user of that is this function."""
-    if type(weight) is not nn.Parameter:
-        return False
-    memory = weight.untyped_storage()
-    return bool(torch._C._storage_Use_Count(memory._cdata) <= 2)

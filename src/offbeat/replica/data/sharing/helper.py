@@ -14,11 +14,12 @@ from ....runtime.worker.clocked_worker import ClockedWorker
 from ....runtime.worker.helping import Helping
 from ....shared_steps.times import INSTANT, Timing
 from ...model_sync import ModelSync
+from .after_step import AfterStep
 from .arrivals import Arrivals
 from .backward import BackwardWatch
 from .micro_batches import StepPart
 from .probe import Probe
-from .statistics import Statistics
+from .watchers import Watchers
 
 
 class ScriptHabits(NamedTuple):
@@ -26,6 +27,7 @@ class ScriptHabits(NamedTuple):
 
     arrivals: Arrivals
     backward: BackwardWatch
+    after_step: AfterStep
 
 
 class Rehearsal(StepPart):
@@ -38,9 +40,14 @@ class Rehearsal(StepPart):
         self._queue = list(job.indices)
 
 
-class HelperPart(Rehearsal):
+class HelperPart(StepPart):
     """Those of a step's ``micro_batches`` that a ``job`` names, after that of its audit. It begins without a gradient, and
-    must be closed. ``scale`` is that of this worker's scaler, or 1."""
+    must be closed. ``scale`` is that of this worker's scaler, or 1.
+
+    The job and its answer use the main worker's indices. Each stands for `HelperJob.parts` of the ``micro_batches``.
+    """
+
+    is_shared = True
 
     def __init__(
         self,
@@ -49,15 +56,19 @@ class HelperPart(Rehearsal):
         scale: float,
         worker: ClockedWorker,
         sync: ModelSync,
-        statistics: Statistics,
-        overlap: ScriptHabits,
+        watchers: Watchers,
+        habits: ScriptHabits,
     ) -> None:
-        super().__init__(job)
-        audit = job.audit if job.audit is not None and job.audit.micro_batch < len(micro_batches) else None
-        self._probe = None if audit is None else Probe(sync.flat, micro_batches[audit.micro_batch], scale)
-        self._audited = 0 if audit is None else audit.times  # how many micro-batches come before those of the job
-        self._queue[:0] = [] if audit is None else [audit.micro_batch] * audit.times
-        self._seed = 0 if audit is None else audit.seed
+        super().__init__(0)
+        self._model, self._statistics, self._state = watchers
+        self._arrivals, self._backward, self._after_step = habits
+        self._probe: Probe | None = None
+        indices, parts = list(job.indices), job.parts
+        if (audit := job.audit) is not None and (audit.micro_batch + 1) * parts <= len(micro_batches):
+            self._probe = Probe(audit, micro_batches[audit.micro_batch * parts], self._model, sync.flat, scale)
+            self.audited = audit.times * parts
+            indices[:0] = [audit.micro_batch] * audit.times
+        self._queue = [index * parts + part for index in indices for part in range(parts)]
         self._factor = (job.scale or 1.0) / scale  # for its gradient
         self._present: int | None = None  # the micro-batch that the script has
         self._failed: list[int] = []
@@ -66,8 +77,6 @@ class HelperPart(Rehearsal):
         self._worker = worker
         self._engine = engine = worker.engine
         self._sync = sync
-        self._statistics = statistics
-        self._arrivals, self._backward = overlap
         self._seconds: dict[int, float] = {}  # of each micro-batch so far
         self._skipped: dict[int, dict[str, range]] = {}  # those without a backward pass: where their records are
         self._recorded: dict[str, int] = {}  # the lengths of the records before the present one
@@ -81,54 +90,66 @@ class HelperPart(Rehearsal):
     def _next(self) -> int | None:
         if self._is_closed:
             return None
+        self._state.after()
         if self._present is not None:
             self._end_micro_batch(self._present)
-        if self.taken == self._audited:
+        if self._queue:
+            return super()._next()
+        self._send()
+        return None
+
+    def _begin(self, index: int) -> None:
+        if self.taken == self.audited:
             self._statistics.begin()
-        if not self._queue:
-            self._send()
-            return None
-        self._backward.begin(self._send_early if len(self._queue) == 1 and self._factor == 1 else None)
+        if self.taken:  # the first one may run what a script does once for each step
+            self._state.before()
+        self._backward.begin(self._send_early if not self._queue and self._factor == 1 else None)
         self._recorded = {name: len(numbers) for name, numbers in self.records.items()}
-        if self._probe is not None and self.taken < self._audited:
-            self._probe.begin(self._seed)
+        if self._probe is not None and self.taken < self.audited and index % self._job.parts == 0:
+            self._probe.begin()
         self._began, self._waited = self._worker.now(), self._arrivals.waited
-        self._present = super()._next()
-        return self._present
+        self._present = index // self._job.parts
+
+    def end_micro_batch(self) -> None:
+        self._state.after()
 
     def _send_early(self, index: int) -> None:
         self._engine.send_early(index, self._sync.flat.gradients_of(self._engine.buckets[index].tensors))
 
     def _end_micro_batch(self, index: int) -> None:
-        arrivals, has_backward = self._arrivals, self._backward.end()
+        arrivals, has_backward, parts = self._arrivals, self._backward.end(), self._job.parts
         self._sync.flat.synchronize()
         now = self._worker.now()
         self._present, seconds = None, max(INSTANT, now - self._began - (arrivals.waited - self._waited))
         if self.taken == 1:
             forward = (arrivals.last_wait - self._began + self._waited) / seconds
-            self._timing = self._timing._replace(forward=min(max(0.0, forward), 1.0))
+            self._timing = self._timing._replace(forward=min(max(0.0, forward), 1.0) / parts)
             self._is_sound &= arrivals.end()
-        self._timing = self._timing._replace(backward=min((now - (self._backward.first_sent or now)) / seconds, 1.0))
+        backward = min((now - (self._backward.first_sent or now)) / seconds, 1.0)
+        self._timing = self._timing._replace(backward=backward / parts)
         self._failed += [index] * (not has_backward)
-        if self.taken <= self._audited:
-            self._end_audit(seconds, has_backward)
+        self._is_sound &= bool(has_backward) or parts == 1  # the other parts cannot be taken out of the gradient
+        if self.is_audit:
+            if self.taken % parts == 0:
+                self._end_audit(has_backward)
+            self._timing = self._timing._replace(waited=self._timing.waited + seconds + self._worker.now() - now)
             return
         self._is_sound &= has_backward is not None
-        self._seconds[index] = seconds
-        self._statistics.note(index)
+        self._seconds[index] = self._seconds.get(index, 0.0) + seconds
+        if self.taken % parts == 0:
+            self._statistics.note(index)
         if not has_backward:
             self._skipped[index] = {n: range(self._recorded.get(n, 0), len(each)) for n, each in self.records.items()}
 
-    def _end_audit(self, seconds: float, has_backward: bool | None) -> None:
+    def _end_audit(self, has_backward: bool | None) -> None:
         """Keep nothing of the micro-batch but the sketch of its gradient."""
-        flat, began = self._sync.flat, self._worker.now()
+        flat = self._sync.flat
         if self._probe is not None:
             self._probe.end()
         if has_backward is None or not (has_backward or flat.has_gradients()):
             self._probe = None
         flat.zero_grad(set_to_none=not flat.keeps_gradients)
         self.records.clear()
-        self._timing = self._timing._replace(waited=self._timing.waited + seconds + self._worker.now() - began)
 
     def _send(self) -> None:
         flat, began = self._sync.flat, self._worker.now()
@@ -178,6 +199,7 @@ class HelperPart(Rehearsal):
     def _end(self, done: JobDone) -> None:
         if not self._is_closed:
             self._is_closed = True
+            done.advancing, done.is_reader = self._state.advancing[:200], self._after_step.is_read
             if self._probe is not None:
                 self._probe.close()
             self._backward.end()

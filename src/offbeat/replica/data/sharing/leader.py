@@ -5,9 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Mapping, Sequence
 from functools import cache
-from typing import Any, NamedTuple
-
-from torch import Tensor
+from typing import Any
 
 from ....runtime.protocol.accounts.jobs import HelperJob
 from ....runtime.protocol.wire import frames as f
@@ -19,8 +17,7 @@ from ....shared_steps.dealer import STRIKES, Add, Compute, Deal, Dealer, Wait
 from ..passes import Passes
 from .micro_batches import StepPart
 from .probe import Probe
-from .state import StateWatch
-from .statistics import Statistics
+from .watchers import Watchers
 
 
 def take_news(worker: ClockedWorker, dealer: Dealer) -> dict[int, f.JobDone]:
@@ -32,8 +29,8 @@ def take_news(worker: ClockedWorker, dealer: Dealer) -> dict[int, f.JobDone]:
     while host.news:
         frame, arrival = host.news.popleft()
         match frame:
-            case f.HelperJoined(helper, is_near):
-                dealer.join(helper, is_near)
+            case f.HelperJoined(helper, is_near, parts):
+                dealer.join(helper, is_near, max(1, parts))
             case f.HelperLeft(helper, stays):
                 dealer.leave(helper, stays)
             case f.JobDropped(helper, step):
@@ -41,6 +38,8 @@ def take_news(worker: ClockedWorker, dealer: Dealer) -> dict[int, f.JobDone]:
             case f.JobDone(step, timing):
                 if isinstance(worker.engine, Leading):
                     timing = timing._replace(main_in=worker.engine.transit(frame.worker))
+                if frame.is_reader and frame.worker in dealer.helpers:
+                    dealer.helpers[frame.worker].is_reader = True
                 if dealer.report(frame.worker, step, timing, arrival, frame.finding):
                     done[frame.worker] = frame
     return done
@@ -69,13 +68,6 @@ def tell_of_helpers(dealer: Dealer, passes: Passes) -> None:
         )
 
 
-class Watchers(NamedTuple):
-    """What follows the script's state through its micro-batches."""
-
-    statistics: Statistics
-    state: StateWatch
-
-
 class LeaderPart(StepPart):
     """The main worker's part of the step of ``micro_batches`` that its ``dealer`` has begun. ``scale`` is that of its
     scaler, if it has one."""
@@ -101,7 +93,7 @@ class LeaderPart(StepPart):
         self._worker = worker
         self._passes = passes
         self._flat = passes.model.flat
-        self._statistics, self._state = watchers
+        self._model, self._statistics, self._state = watchers
         self._audit: Audit | None = None  # of the present micro-batch, or of the next one
         self._probe: Probe | None = None
         self._engine: Leading | None = None  # from the first deal on
@@ -125,16 +117,16 @@ class LeaderPart(StepPart):
             self._present = self._run_dealer()
             if self._present is None:
                 self._end()
-        if self._present is not None and self._engine is not None:
-            self._begin_micro_batch(self._present)
         return self._present
 
-    def _begin_micro_batch(self, index: int) -> None:
+    def _begin(self, index: int) -> None:
+        if self._engine is None:
+            return
         if self.has_queued or not self.taken:  # a step's last one may run what a script does once for each step
             self._state.before()
         if self._audit is not None and self._audit.micro_batch == index:
-            self._probe = Probe(self._flat, self._micro_batches[index], self._scale or 1.0)
-            self._probe.begin(self._audit.seed, adds=self.taken > 0)
+            self._probe = Probe(self._audit, self._micro_batches[index], self._model, self._flat, self._scale or 1.0)
+            self._probe.begin(adds=self.taken > 0)
 
     def _end_audit(self) -> None:
         audit, probe, auditor = self._audit, self._probe, self._dealer.auditor
@@ -174,7 +166,7 @@ class LeaderPart(StepPart):
         worker, dealer = self._worker, self._dealer
         with worker.waiting():
             if self._engine is None:
-                self._begin(list(shares))
+                self._lead(list(shares))
         if (engine := self._engine) is None or engine is not worker.engine:
             for helper in shares:
                 dealer.report(helper, dealer.step, None, worker.now())
@@ -182,19 +174,19 @@ class LeaderPart(StepPart):
         job = HelperJob(
             dealer.step, self._lease, self._passes.position, [], engine.version, dealer.coding.gradient, self._scale
         )
-        engine.give_out({helper: job._replace(indices=own, audit=audits.get(helper)) for helper, own in shares.items()})
+        job = job._replace(micro_batches=len(self._micro_batches))
+        engine.give_out({
+            helper: job._replace(indices=own, audit=audits.get(helper), parts=dealer.helpers[helper].parts)
+            for helper, own in shares.items()
+        })  # fmt: skip
         self._audit = next(iter(audits.values()), self._audit)
 
-    def _begin(self, helpers: Sequence[int]) -> None:
+    def _lead(self, helpers: Sequence[int]) -> None:
         """Make sure that the last move leads to the model as it is, with any edits of the script."""
         worker, sync = self._worker, self._passes.model
         sync.settle()
         if worker.engine is None:
-            joins = worker.joins
-            with sync.exchanging():
-                worker.lead()
-                if joins == worker.joins:
-                    sync.load(keep_gradients=True)
+            sync.change_engine(worker.lead)
         if isinstance(engine := worker.engine, Leading):
             if not engine.has_published(self._flat.tensors):
                 publish(worker, self._dealer, self._passes, [*{*helpers, *self._dealer.audience()}])
@@ -203,6 +195,7 @@ class LeaderPart(StepPart):
 
     def _add(self, helper: int) -> None:
         frame, engine = self._arrived.pop(helper), self._engine
+        self._state.note(frame.advancing)
         if differing := set(frame.frozen) ^ {k for k, p in enumerate(self._flat.tensors) if not p.requires_grad}:
             self._dealer.distrust(helper)
             self._passes.warn_host(
@@ -233,12 +226,3 @@ class LeaderPart(StepPart):
                 engine.end_step(gradients, list(self._accepted))
             self._statistics.end()
         self._dealer.end(self._worker.now())
-
-
-def size_of(item: Any) -> int:
-    """The elements of all tensors in a micro-batch. For padded texts, that is in proportion to their tokens."""
-    if isinstance(item, Tensor):
-        return item.numel()
-    if isinstance(item, Mapping):
-        return sum(map(size_of, item.values()))
-    return sum(map(size_of, item)) if isinstance(item, list | tuple) else 0

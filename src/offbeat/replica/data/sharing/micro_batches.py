@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterator
-from typing import Generic, TypeVar
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Any, Generic, TypeVar
 
 from torch import Tensor
 
@@ -28,22 +28,41 @@ class StepPart:
         """Whether the script has asked for the next step."""
         self.taken = 0
         """The micro-batches that it has returned."""
+        self.audited = 0
+        """How many of those were only for an audit. They come first."""
         self._queue = list(range(count))
+        self._upcoming: int | None = None  # see `peek`
 
     @property
     def has_queued(self) -> bool:
         """Whether another micro-batch is sure to follow. One may follow anyway, if a helper fails."""
         return bool(self._queue)
 
-    def next(self) -> int | None:
+    @property
+    def is_audit(self) -> bool:
+        """Whether the present micro-batch is only for an audit, so that another worker computes it too."""
+        return 0 < self.taken <= self.audited
+
+    def peek(self) -> int | None:
         """The index of the next micro-batch, once the last one has had its backward pass. None at the end."""
-        index = None if self.has_ended else self._next()
-        self.has_ended = index is None
-        self.taken += not self.has_ended
+        if self._upcoming is None and not self.has_ended:
+            self._upcoming = self._next()
+            self.has_ended = self._upcoming is None
+        return self._upcoming
+
+    def next(self) -> int | None:
+        """`peek`, and begin that micro-batch."""
+        index, self._upcoming = self.peek(), None
+        if index is not None:
+            self._begin(index)
+            self.taken += 1
         return index
 
     def _next(self) -> int | None:
         return self._queue.pop(0) if self._queue else None
+
+    def _begin(self, index: int) -> None:
+        pass
 
     def end_micro_batch(self) -> None:
         """Say that the present micro-batch's own code has ended, if other code runs before `next`."""
@@ -117,3 +136,19 @@ class MicroBatches(Generic[T]):
         """After the loop, the sum of what was recorded as ``name``. At the main worker it covers each micro-batch of the
         step once, and at a helper only its own. It is 0 if nothing was recorded."""
         return sum(map(float, self.part.records[name]), 0.0) + sum(self.part.received[name])
+
+
+def leaves_of(item: Any) -> Iterator[Any]:
+    """What the dictionaries and lists of a micro-batch hold, in a fixed order."""
+    if isinstance(item, Mapping):
+        item = [item[key] for key in sorted(item, key=str)]
+    if isinstance(item, Sequence) and not isinstance(item, str | bytes):
+        for each in item:
+            yield from leaves_of(each)
+    else:
+        yield item
+
+
+def size_of(item: Any) -> int:
+    """The elements of all tensors in a micro-batch. For padded texts, that is in proportion to their tokens."""
+    return sum(leaf.numel() for leaf in leaves_of(item) if isinstance(leaf, Tensor))

@@ -7,15 +7,16 @@ import numbers
 import random
 import sys
 import zlib
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable
 from functools import partial
 from typing import Any
 
 import torch
-from torch import Tensor
+from torch import Tensor, nn
 
 from ....model.parameters import Parameters
-from ....shared_steps.audits import AuditResult
+from ....shared_steps.audits import Audit, AuditResult
+from .micro_batches import leaves_of
 
 NUMBERS = 128
 """A sketch has at least this many, so that a distance is known to about a tenth."""
@@ -24,21 +25,25 @@ AT_ONCE = 1 << 22
 
 
 class Probe:
-    """Watches how the script computes a ``micro_batch``, whose gradient goes into ``flat`` with this ``scale``."""
+    """Watches how the script computes the ``micro_batch`` of an ``audit``. Its gradient goes into ``flat``, the
+    parameters of the ``model``, with this ``scale``."""
 
-    def __init__(self, flat: Parameters, micro_batch: Any, scale: float) -> None:
+    def __init__(self, audit: Audit, micro_batch: Any, model: nn.Module, flat: Parameters, scale: float) -> None:
+        self._audit = audit
+        self._model = model
         self._flat = flat
         self._scale = scale
         self._inputs = checksum(micro_batch)
         self._devices = {p.device for p in flat.tensors} - {torch.device("cpu")}
-        self._restorers: list[Callable[[], object]] = []  # of the random streams
+        self._restorers: list[Callable[[], object]] = []  # of the random streams, and of dropout
         self._seeded: list[Tensor] = []  # torch's states
         self._before: Tensor | float = 0.0
         self._sketches: list[list[float]] = []
         self._is_random = False
 
-    def begin(self, seed: int, adds: bool = False) -> None:
+    def begin(self, adds: bool = False) -> None:
         """Seed the global random streams. With ``adds``, the model has the gradients of earlier micro-batches."""
+        seed = self._audit.seed
         self._before = sketch(self._flat) if adds else 0.0
         self._restorers = [partial(random.setstate, random.getstate())]
         random.seed(seed)
@@ -48,6 +53,10 @@ class Probe:
         for device, get_state, set_state in self._streams():
             self._restorers.append(partial(set_state, get_state()))
             set_state(torch.Generator(device).manual_seed(seed).get_state())
+        for module in () if self._audit.has_dropout else self._model.modules():
+            if isinstance(module, nn.modules.dropout._DropoutNd):
+                self._restorers.append(partial(setattr, module, "p", module.p))
+                module.p = 0.0
         self._seeded = [get_state() for _, get_state, _ in self._streams()]
 
     def _streams(self) -> list[tuple[torch.device, Callable[[], Tensor], Callable[[Tensor], None]]]:
@@ -74,7 +83,9 @@ class Probe:
 
     def finding(self) -> AuditResult:
         names = sorted(map(_name_of, self._devices)) or [torch.backends.cpu.get_cpu_capability()]
-        return AuditResult(self._inputs, ", ".join([*names, torch.__version__]), self._is_random, self._sketches)
+        platform = ", ".join([*names, torch.__version__])
+        is_coarse = bool(self._devices) or any(p.itemsize < 4 for p in self._model.parameters())
+        return AuditResult(self._inputs, platform, self._is_random, self._sketches, is_coarse)
 
 
 def _name_of(device: torch.device) -> str:
@@ -106,13 +117,14 @@ def sketch(flat: Parameters) -> Tensor:
 
 def checksum(item: Any) -> int | None:
     """Of a micro-batch; None if it has an object whose contents are unknown."""
-    if isinstance(item, Tensor) and item.layout is torch.strided and not item.is_nested:
-        return zlib.crc32(item.detach().cpu().contiguous().view(-1).view(torch.uint8).numpy().data)
-    if item is None or isinstance(item, str | bytes | numbers.Number):
-        return zlib.crc32(repr(item).encode())
-    if isinstance(item, Mapping | Sequence):
-        parts = list(
-            map(checksum, sorted(item.items(), key=lambda pair: str(pair[0])) if isinstance(item, Mapping) else item)
-        )
-        return None if None in parts else zlib.crc32(repr(parts).encode())
-    return zlib.crc32(item.tobytes()) if hasattr(item, "tobytes") else None
+    total = 0
+    for leaf in leaves_of(item):
+        if isinstance(leaf, Tensor) and leaf.layout is torch.strided and not leaf.is_nested:
+            total = zlib.crc32(leaf.detach().cpu().contiguous().view(-1).view(torch.uint8).numpy().data, total)
+        elif leaf is None or isinstance(leaf, str | bytes | numbers.Number):
+            total = zlib.crc32(repr(leaf).encode(), total)
+        elif hasattr(leaf, "tobytes"):
+            total = zlib.crc32(leaf.tobytes(), total)
+        else:
+            return None
+    return total

@@ -23,6 +23,7 @@ DEPTH, LARGEST = 2, 256
 """How deep dictionaries are searched, and the most entries that such a one, or a tensor among the attributes, may have."""
 BUFFER, FROZEN = "the buffer ", "the frozen parameter "
 """The beginnings of the names for which any change counts."""
+OWN_CURE = "For a sum in your own loop, use micro_batches.record"
 _MODULE_PARTS = frozenset(vars(nn.Module()))
 
 
@@ -32,6 +33,8 @@ class StateWatch:
     def __init__(self, model: nn.Module) -> None:
         self.advancing = ""
         """The name of the first such state; empty while none is known."""
+        self.cure = OWN_CURE
+        """The end of the warning about it, in the words of the script's library."""
         self._model = model
         self._objects: dict[str, tuple[object, Collection[str]]] = {}
         self._before: dict[str, float] | None = None
@@ -41,6 +44,18 @@ class StateWatch:
     def add(self, name: str, thing: object, carried: Collection[str] = ()) -> None:
         """Also watch a ``thing``, except for the attributes that an integration has ``carried`` over from the helpers."""
         self._objects[name] = thing, carried
+
+    def note(self, name: str) -> None:
+        """Record that such state was found elsewhere."""
+        self.advancing = self.advancing or name
+
+    @property
+    def warning(self) -> str:
+        return (
+            f"each micro-batch changes {self.advancing}. With shared steps, such a count, sum, metric or average covers only "
+            "one worker's micro-batches, so results that depend on it differ from those of the script alone. Derive it from "
+            f"the number of the step, or change it once for each step. {self.cure}"
+        )
 
     def before(self) -> None:
         if self._count < WATCHED and not self.advancing:
@@ -104,12 +119,3 @@ def _numbers(path: str, entries: Mapping[Any, Any], depth: int, form: str) -> It
             yield name, value.sum(dtype=torch.float32)
         elif isinstance(value, dict) and depth and len(value) <= LARGEST:
             yield from _numbers(name, value, depth - 1, "[{!r}]")
-
-
-def warning_of(name: str) -> str:
-    """What to tell the user of the state with this ``name``."""
-    return (
-        f"each micro-batch changes {name}. With shared steps, that count, sum, metric or average covers only this worker's "
-        "micro-batches, so results that depend on it differ from those of the script alone. Derive it from the number of "
-        "the step, or change it once for each step. For a sum in your own loop, use micro_batches.record"
-    )

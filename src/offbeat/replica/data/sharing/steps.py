@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import contextmanager
+from functools import partial
 from typing import Any, TypeVar, cast
 
 from torch import nn
@@ -15,18 +16,23 @@ from ....runtime.worker.leading import Leading
 from ....runtime.worker.lease_book import Share, Stage
 from ....shared_steps.audits import Auditor
 from ....shared_steps.choice import Wish, whole_steps
-from ....shared_steps.dealer import Dealer
+from ....shared_steps.dealer import Dealer, First
 from ....shared_steps.plan import MAIN
+from ...model_sync import ModelSync
 from ..passes import Passes
+from .after_step import AfterStep
 from .arrivals import Arrivals
 from .backward import BackwardWatch
 from .helper import HelperPart, Rehearsal, ScriptHabits
-from .leader import LeaderPart, Watchers, publish, size_of, take_news, tell_of_helpers
-from .micro_batches import MicroBatches, StepPart
-from .state import StateWatch, warning_of
+from .leader import LeaderPart, publish, take_news, tell_of_helpers
+from .micro_batches import MicroBatches, StepPart, size_of
+from .state import StateWatch
 from .statistics import Statistics
+from .watchers import Watchers
 
 T = TypeVar("T")
+LONG_PASS = 500
+"""The micro-batches of a pass from which a few more, for audits, hardly change a script's sums over it."""
 NO_SCALER = (
     "the step has a GradScaler that share_steps does not know, so the workers' gradients would have different scales: "
     "call replica.share_steps(scaler)"
@@ -51,8 +57,10 @@ class SharedSteps:
         """Whether the main worker may give out jobs. An integration may first watch a step."""
         self.batch = 0
         """The examples in a step of the last pass for training, if that has one minibatch; else 0."""
-        self.is_loop_hidden = False
-        """See `Harness.hide_loop`."""
+        self.hides_audits = False
+        """See `Harness.hide_audits`."""
+        self.first: First = "free"
+        """For the next steps."""
         self.state = StateWatch(model)
         self._passes = passes
         self._wish = wish
@@ -60,14 +68,15 @@ class SharedSteps:
         may_share = isinstance(worker, ClockedWorker) and worker.can_share and worker.terms.has_several
         self._worker = cast(ClockedWorker, worker) if may_share else None
         self._is_main = worker.terms.worker == MAIN
-        self._statistics = Statistics(model)
+        self._watchers = Watchers(model, Statistics(model), self.state)
         self._showings = 0  # `ModelSync.showings` at the last step
         self._scaler: Any = None
         self._obstacle = "--share-steps never says so" if wish == "never" and self._is_main else ""
         self._micro_batches = 0  # in a step of the last pass
         self._dealer: Dealer | None = None
         self._declared: tuple[int, bool] | None = None  # the worker's `joins`, and whether it has then asked to share
-        self._overlap: ScriptHabits | None = None  # of a helper
+        self._habits: ScriptHabits | None = None  # of a helper
+        self._spares_sums = False  # see `begin_pass`
         self._has_told_batch = False
         self._part: StepPart | None = None  # of the present step
 
@@ -87,8 +96,15 @@ class SharedSteps:
 
     # passes
 
-    def begin_pass(self, micro_batches: int) -> int:
-        """Begin a pass for training, whose steps have ``micro_batches`` parts. Returns `AskJob.micro_batches`."""
+    def begin_pass(self, micro_batches: int, steps: int | None) -> int:
+        """Begin a pass for training, whose ``steps`` have ``micro_batches`` parts. Returns `AskJob.micro_batches`.
+
+        A script's own sums count the micro-batch of an audit twice. So audits are rare in a short pass if the script
+        adds up such sums, and in the first of several epochs, which shows whether it does.
+        """
+        passes = self._passes
+        may_sum = passes.has_sums or (passes.share is None and passes.expects_pass(steps))
+        self._spares_sums = may_sum and not self.hides_audits and micro_batches * (steps or LONG_PASS) < LONG_PASS
         if self._worker is not None and micro_batches > 1 and not self._obstacle:
             with self._worker.waiting():  # else the first job would count the compiler's time
                 self._worker.packers.moves.kernels(self._worker.devices[0])
@@ -111,15 +127,10 @@ class SharedSteps:
             return
         is_forced = self._wish == "always"
         if self._dealer is None and not self._obstacle:
-            auditor = Auditor(self._passes.model.flat.names) if self.is_loop_hidden else None
-            self._dealer = Dealer(worker.codings, is_forced, auditor, keeps_ends=not self.is_loop_hidden)
+            self._dealer = Dealer(worker.codings, is_forced, Auditor(self._passes.model.flat.names))
         shares = self._may_share and self._dealer is not None and self._dealer.judge.shares
         if not shares and worker.engine is not None:
-            with self._passes.model.exchanging():
-                joins = worker.joins
-                worker.resign()
-                if joins == worker.joins:
-                    self._passes.model.load(keep_gradients=True)
+            self._passes.model.change_engine(worker.resign)
         text = text if self._may_share else whole_steps(self._obstacle or "a step now has only one micro-batch")
         self._passes.request(ShareSteps(self._micro_batches * shares, is_forced, text, self._may_share and not shares))
         if self._dealer is not None and self._declared and self._declared[0] != worker.joins:
@@ -144,41 +155,48 @@ class SharedSteps:
             self._part = None
             part.is_past = True
             part.close()
+            if self._habits is not None:
+                self._habits.after_step.end()
             if job is not None and not job.number:
                 share.strays += 1
             elif part.is_shared:
+                audited = min(part.taken, part.audited) / len(micro_batches)
                 share.minibatches += part.taken / len(micro_batches) - (job is None)  # a lease has counted as a whole
+                share.minibatches -= audited * self.hides_audits
+                share.audited += audited * (not self.hides_audits)
 
     def _leader_part(self, micro_batches: list[Any], loading: float) -> StepPart:
         worker, dealer = self._worker, self._dealer
-        if self._overlap is not None:
-            self._overlap.backward.close()
+        if self._habits is not None:
+            self._habits.backward.close()
         if worker is None or dealer is None or worker.left:
             return StepPart(len(micro_batches))
         if self._declared != (worker.joins, dealer.judge.shares and self._may_share):
             self._declare()
         take_news(worker, dealer)
+        assert dealer.auditor is not None
+        dealer.auditor.are_rare = self._spares_sums
         if (
             self._may_share
             and (verdict := dealer.verdict(worker.now(), worker.minibatches_left, self.state.advancing)) is not None
         ):
             self._declare(verdict.text)
-        dealer.begin([max(1, size_of(micro_batch)) for micro_batch in micro_batches], worker.now(), loading)
+        dealer.begin([max(1, size_of(micro_batch)) for micro_batch in micro_batches], worker.now(), loading, self.first)
         if worker.role is not Role.LEADS or not self.deals or worker.book.last_begun is None:
             return StepPart(len(micro_batches))
-        if dealer.auditor is not None and self._showings != self._passes.model.showings:
+        if self._showings != self._passes.model.showings:
             self._showings = self._passes.model.showings
             dealer.auditor.note_evaluation(dealer.step)
-        return LeaderPart(
-            micro_batches, self._scale(), dealer, worker, self._passes, Watchers(self._statistics, self.state)
-        )
+        return LeaderPart(micro_batches, self._scale(), dealer, worker, self._passes, self._watchers)
 
     def _scale(self) -> float | None:
         return None if self._scaler is None else float(self._scaler.get_scale())
 
     def after_step(self) -> None:
-        """Publish the move of the step that this worker has just taken, if it leads."""
+        """Publish the move of the step that this worker has just taken, if it leads. A helper expects that move."""
         worker, dealer = self._worker, self._dealer
+        if isinstance(self._part, HelperPart) and self._part.has_ended and self._habits is not None:
+            self._habits.after_step.begin()
         if (
             worker is None
             or dealer is None
@@ -189,8 +207,8 @@ class SharedSteps:
         take_news(worker, dealer)
         tell_of_helpers(dealer, self._passes)
         if self.state.advancing:
-            self._passes.warn_host("shared state", warning_of(self.state.advancing))
-        audience = [] if self._passes.model.expects_edit else dealer.audience()  # else the move waits for the edit
+            self._passes.warn_host("shared state", self.state.warning)
+        audience = dealer.audience(self._passes.model.expects_edit)
         if audience or dealer.is_move_due(worker.now() - engine.published_at):
             publish(worker, dealer, self._passes, audience)
 
@@ -202,10 +220,14 @@ class SharedSteps:
             self._scaler.load_state_dict(self._scaler.state_dict() | {"scale": job.scale})
         if not job.number:
             return Rehearsal(job)
-        if self._overlap is None:
+        if self._habits is None:
             weights, buckets, now = sync.flat.tensors, self._worker.packers.buckets, self._worker.now
-            self._overlap = ScriptHabits(Arrivals(weights, buckets.last_of, now), BackwardWatch(weights, buckets, now))
-        return HelperPart(job, micro_batches, self._scale() or 1.0, self._worker, sync, self._statistics, self._overlap)
+            self._habits = ScriptHabits(
+                Arrivals(weights, buckets.last_of, now),
+                BackwardWatch(weights, buckets, now),
+                AfterStep(weights, sync.binding.all_given, partial(_follow_step, self._worker, sync)),
+            )
+        return HelperPart(job, micro_batches, self._scale() or 1.0, self._worker, sync, self._watchers, self._habits)
 
     def takes_step(self, scaler: Any = None, has_closure: bool = False) -> bool:
         """Whether this worker is to take the step that its script asks for, with this ``scaler``. A helper is not.
@@ -237,3 +259,8 @@ class SharedSteps:
             return {"micro_batches": float(self._micro_batches)}
         is_new, self._has_told_batch = self._worker is not None and not self._has_told_batch, True
         return {"batch": float(self.batch)} if is_new and self.batch > 1 else {}
+
+
+def _follow_step(worker: ClockedWorker, sync: ModelSync) -> None:
+    worker.follow_step(sync.flat.tensors)
+    sync.end_job()

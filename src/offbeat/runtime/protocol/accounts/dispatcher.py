@@ -151,7 +151,7 @@ class Dispatcher:
                 return r.SumSoFar(self.sums.add(worker, part, leases.not_beyond(part.key)))
             case r.AskTally():
                 return r.OwnTally(self.tallies.of(worker))
-            case r.AskJob() | r.Lead():
+            case r.AskJob() | r.AskMove() | r.Lead():
                 return r.Assignment()
             case r.CheckIn() | r.AskStandby() | r.Tell() | r.ShareSteps():
                 pass

@@ -27,6 +27,7 @@ class Part(NamedTuple):
     numbers: Annotated[tuple[int | float, ...], Meta(max_length=MAX_NUMBERS)]
     skipped: Count = 0  # of its minibatches, which other workers have got too
     is_doubtful: bool = False  # whether it covers minibatches that are void, or of other passes
+    audited: float = 0.0  # of its minibatches, which it has computed only for audits
 
 
 class Whole(NamedTuple):
@@ -37,6 +38,7 @@ class Whole(NamedTuple):
     awaited: Sequence[Count]  # workers whose parts may still come
     absent: Sequence[Count]  # workers that were given minibatches of the pass, and have sent no part
     is_repeated: bool = False  # whether it may cover a minibatch twice
+    audited: float = 0.0  # those that it covers twice because of audits, which is not meant above
 
 
 class EpochSums:
@@ -79,10 +81,12 @@ class EpochSums:
         sums = map(sum, zip(*(each.numbers for each in ordered), strict=True))
         covered = round(math.fsum(each.minibatches for each in ordered), 4)  # shared steps count in fractions
         absent = self._takers.get(part.key, set()) - parts.keys()
-        is_short = covered < (part.of or math.inf)
+        audited = math.fsum(each.audited for each in ordered)
+        once = round(math.fsum(each.minibatches for each in ordered) - audited, 4)
+        is_short = once < (part.of or math.inf)
         coming = (w for w in present if not self._is_beyond(w, part.key))
         awaited = [w for w in coming if w in absent or (is_short and w not in parts)]
-        has_surplus = covered - sum(each.skipped for each in ordered) > (part.of or math.inf)
+        has_surplus = once - sum(each.skipped for each in ordered) > (part.of or math.inf)
         numbers = tuple(n if abs(n) < LIMIT else float(n) for n in sums)
         is_repeated = has_surplus or any(each.is_doubtful for each in ordered)
-        return Whole(covered, numbers, sorted(awaited), sorted(absent), is_repeated)
+        return Whole(covered, numbers, sorted(awaited), sorted(absent), is_repeated, audited)

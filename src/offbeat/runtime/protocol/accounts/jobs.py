@@ -33,3 +33,5 @@ class HelperJob(NamedTuple):
     bits: Bits = Bits.DENSE  # of the gradient
     scale: float | None = None  # of the main worker's ``GradScaler``
     audit: Audit | None = None
+    micro_batches: Count = 0  # of the main worker, in the whole step
+    parts: Annotated[int, Meta(ge=1)] = 1  # how many of the helper's make one of those

@@ -223,6 +223,11 @@ class AskJob(PassRequest[Assignment]):
     """Of the server's model that it holds. A helper's host knows that from its second request on."""
 
 
+class AskMove(HostRequest[Assignment]):
+    """Requests the moves that a helper lacks, without a job. They come before the answer, whose `Assignment.is_over`
+    says that no further one will."""
+
+
 class Lead(HostRequest[Assignment]):
     """Requests that the main worker own the run's model from now on, or without ``leads`` that it join the method's
     server again. If that is granted, a `Reply` follows."""
@@ -347,6 +352,6 @@ class AskTally(HostRequest[OwnTally]):
 AnyRequest = (
     CheckIn | LeaseRequest | AskPlace | EndPass | SkipFirst | KeepLast | CompareData | AskEpoch | StopRun | AskDone
     | ContinueFrom | ReadNote | WriteNote | ShareRates | AddPart | AskTally | AskStandby | Tell | ShareSteps | AskJob
-    | StayNear | Lead
+    | StayNear | Lead | AskMove
 )  # fmt: skip
 AnyResponse = Noted | Grant | PassPlace | RunEpoch | DoneSoFar | NoteText | SumSoFar | OwnTally | Assignment

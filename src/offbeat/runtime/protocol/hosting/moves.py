@@ -87,6 +87,11 @@ class MoveRelay:
         """Whether `flush` has anything for a helper. It then brings that to the last move."""
         return self._next(self.followers[worker]) is not None
 
+    def will_update(self, worker: int) -> bool:
+        """Whether a helper can follow the next move, or has some of it."""
+        follower = self.followers[worker]
+        return not self._moves or follower.version == self._moves[-1].version or self.can_update(worker)
+
     def flush(self, worker: int) -> None:
         """Send a helper all complete moves that it lacks, at once."""
         complete = [move.version for move in self._moves if len(move.pieces) == self._count]

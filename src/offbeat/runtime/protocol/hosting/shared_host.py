@@ -23,7 +23,7 @@ from ....shared_steps.codings import Packers
 from ....shared_steps.plan import MAIN
 from ....shared_steps.times import TransitMeter
 from ..accounts.jobs import Role
-from ..accounts.requests import AddPart, AskJob, Assignment, Lead, ShareSteps
+from ..accounts.requests import AddPart, AskJob, AskMove, Assignment, Lead, ShareSteps
 from ..config import RunConfig
 from ..tensors.description import STATE_DTYPES
 from ..tensors.parcel import Payload
@@ -200,6 +200,8 @@ class SharedHost:
             case f.AskHost(AskJob() as request):
                 session.require(not is_main, "sends AskJob")
                 self._on_ask_job(session, request)
+            case f.AskHost(AskMove() as request):
+                self._on_ask_move(session, request)
             case f.Publish():
                 self._on_publish(session, frame)
             case f.MovePiece():
@@ -243,6 +245,13 @@ class SharedHost:
         self._moves.trim(x.nbytes)
         self._emit(Transmit(session.link, f.HostAnswer(self._records.answer(session, arriving.publish.leases))))
 
+    def _on_ask_move(self, session: Session, request: AskMove) -> None:
+        answer, is_helper = self._records.answer(session, request), session.worker in self.sharing.helpers
+        if is_follower := is_helper and session.worker in self._moves.followers:
+            self._moves.flush(session.worker)
+        answer.is_over = not (is_follower and self.is_leading and self._moves.will_update(session.worker))
+        self._emit(Transmit(session.link, f.HostAnswer(answer)))
+
     # jobs
 
     def _on_ask_job(self, session: Session, request: AskJob) -> None:
@@ -274,9 +283,9 @@ class SharedHost:
             self._release(session, answer)
             return
         try:
-            if sharing.fits(worker, request):
+            if parts := sharing.parts_of(worker, request):
                 main = self._sessions.get(MAIN, session)
-                sharing.introduce(worker, all(is_near(each, self._records.config) for each in (session, main)))
+                sharing.introduce(worker, all(is_near(each, self._records.config) for each in (session, main)), parts)
         except ValueError as error:
             answer.bulletin.refused = str(error)
             self._records.tell(session, f"it is refused: {error}")

@@ -41,6 +41,7 @@ class HostedHelper:
     """A worker with `Role.HELPS`."""
 
     is_introduced: bool = False  # whether the main worker knows it
+    parts: int = 1  # see `HelperJoined`
     offered: HelperJob | None = None  # until it asks
     offered_at: float = 0.0
     taken: HelperJob | None = None  # until it reports
@@ -100,14 +101,16 @@ class Sharing:
             self._records.announce_choice(request.text)
         self._notes.set(SHARING, request.micro_batches or Unshared.WHOLE)
 
-    def fits(self, worker: int, request: AskJob) -> bool:
-        """Whether a helper divides a step as the main worker does. If not, it stands by, and the terminals say why.
-        Raises ``ValueError`` instead if the user has asked for shared steps."""
+    def parts_of(self, worker: int, request: AskJob) -> int:
+        """How many of a helper's micro-batches make one of the main worker's. With 0 it stands by, and the terminals
+        say why. Raises ``ValueError`` instead if the user has asked for shared steps."""
         due = self._notes.value(SHARING)
         main = self._leases.roster.stay(MAIN).current
         is_elsewhere = main is None or main.key != request.opening.key  # a script may accumulate more in later epochs
-        if request.micro_batches == due or (is_elsewhere and request.micro_batches):
-            return True
+        if request.micro_batches and is_elsewhere:
+            return self.helpers[worker].parts
+        if request.micro_batches and isinstance(due, int) and request.micro_batches % due == 0:
+            return request.micro_batches // due
         cause = f"{self._records.dispatcher.name_of(worker)} does not divide a step into the same {due} micro-batches"
         cure = "give it the same batch size and accumulation"
         if self._is_forced:
@@ -118,7 +121,7 @@ class Sharing:
         if self.helpers[worker].is_introduced:
             self.helpers[worker] = HostedHelper()
             self._tell_main(f.HelperLeft(worker))
-        return False
+        return 0
 
     def watch_main(self, now: float) -> None:
         """Let the helpers take whole steps if the main worker has been away for too long."""
@@ -163,12 +166,13 @@ class Sharing:
         """Whether the main worker shares its steps, and no other worker takes any."""
         return self._is_led and self._sessions.keys() - self.helpers.keys() == {MAIN}
 
-    def introduce(self, worker: int, is_near: bool) -> None:
-        """Tell the main worker of a helper that asks for a job, once the run `is_ready`."""
+    def introduce(self, worker: int, is_near: bool, parts: int) -> None:
+        """Tell the main worker of a helper that asks for a job, once the run `is_ready`, and when its ``parts`` change."""
         helper = self.helpers[worker]
-        if self.is_ready and not helper.is_introduced:
-            helper.is_introduced = True
-            self._tell_main(f.HelperJoined(worker, is_near))
+        if self.is_ready and not (helper.is_introduced and helper.parts == parts):
+            self._drop_offer(worker)
+            helper.is_introduced, helper.parts = True, parts
+            self._tell_main(f.HelperJoined(worker, is_near, parts))
 
     def offer(self, frame: f.Jobs) -> None:
         """Keep the main worker's jobs until their helpers ask."""

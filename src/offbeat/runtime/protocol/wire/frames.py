@@ -835,6 +835,8 @@ class HelperJoined(Frame, tag=63):
     worker: Count
     is_near: bool
     """Whether both are on the host's machine."""
+    parts: Count = 1
+    """How many of its micro-batches make one of the main worker's."""
 
 
 class HelperLeft(Frame, tag=64):
@@ -870,6 +872,10 @@ class JobDone(Frame, tag=66):
     """The parameters that do not require a gradient, as in `absent`."""
     finding: AuditResult | None = None
     """Of the job's audit."""
+    advancing: Short = ""
+    """The name of state that the helper's micro-batches advance, if it has found any."""
+    is_reader: bool = False
+    """Whether its script has read the weights after a step."""
     worker: Count = 0
     """The helper. The host sets it."""
 

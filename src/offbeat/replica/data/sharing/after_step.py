@@ -1,0 +1,90 @@
+"""`AfterStep`: what a helper's script sees between its call of ``step`` and its next job.
+
+It may update a teacher there, or merge an adapter, and so needs the weights after the main worker's step. To wait for
+them in each step would keep a helper from loading the next one meanwhile. So it waits only if its script reads a weight.
+"""
+
+from __future__ import annotations
+
+import os
+import threading
+from collections import defaultdict
+from collections.abc import Callable, Sequence
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from .awaited import BeforeCompiling, hold, is_only_way_in, release
+
+
+class NoState(dict[str, Any]):
+    """Stands for the state of a parameter in a helper's optimizer."""
+
+    def __missing__(self, key: str) -> Any:
+        raise KeyError(
+            f"{key}: this worker is a helper with shared steps, so its optimizer takes no step and has no state. Read "
+            "that only at the main worker: under `if replica.main:`, or under your library's test for the main process"
+        )
+
+
+class AfterStep:
+    """Of a helper with these ``weights`` and ``optimizers``. ``follow`` waits for the step, and writes its weights."""
+
+    def __init__(self, weights: Sequence[Tensor], optimizers: Sequence[Any], follow: Callable[[], object]) -> None:
+        self.is_read = False
+        """Whether the script has ever read a weight there."""
+        self._weights = weights
+        self._optimizers = optimizers
+        self._follow = follow
+        self._is_held = False
+        self._compiles = False  # there, which held weights would make it do again and again
+        self._script = 0, 0  # its process and its thread
+        self._compiling = BeforeCompiling(self._before_compiling)
+
+    def begin(self) -> None:
+        """The script has called ``step``."""
+        self.end()
+        for state in self._states():
+            state.default_factory = NoState
+        self._script = os.getpid(), threading.get_ident()
+        if self._compiles or not all(map(is_only_way_in, self._weights)):  # a read would not show
+            self._read()
+            return
+        self._is_held = True
+        for weight in self._weights:
+            hold(weight, self._read)
+        self._compiling.turn_on()
+
+    def _states(self) -> list[defaultdict[Tensor, Any]]:
+        states = (getattr(optimizer, "state", None) for optimizer in self._optimizers)
+        return [
+            state for state in states if isinstance(state, defaultdict) and state.default_factory in (dict, NoState)
+        ]
+
+    def _before_compiling(self) -> None:
+        if self._is_held:
+            self._compiles = True
+            self._read()
+
+    def _read(self) -> None:
+        if self._script == (os.getpid(), threading.get_ident()):  # no other one may use the worker's connection
+            self.is_read = True
+            self._release()
+            torch.autograd.graph.increment_version(self._weights)  # as an optimizer's step does
+            self._follow()
+
+    def _release(self) -> None:
+        for weight in self._weights if self._is_held else ():
+            release(weight)
+        self._is_held = False
+
+    def end(self) -> None:
+        """The script asks for its next step."""
+        self._release()
+        self._compiling.turn_off()
+        for state in self._states():
+            state.default_factory = dict
+            for weight in [weight for weight, entries in state.items() if isinstance(entries, NoState)]:
+                if entries := state.pop(weight):
+                    state[weight] = dict(entries)

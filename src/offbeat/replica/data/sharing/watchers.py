@@ -1,0 +1,16 @@
+"""`Watchers`: what follows a script through the micro-batches of its shared steps."""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+from torch import nn
+
+from .state import StateWatch
+from .statistics import Statistics
+
+
+class Watchers(NamedTuple):
+    model: nn.Module
+    statistics: Statistics
+    state: StateWatch
