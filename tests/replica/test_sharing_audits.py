@@ -189,7 +189,8 @@ def test_only_one_worker_needs_a_scaler(clock, has_scaler):
     torch.testing.assert_close(main, train(team, None))
 
 
-def test_a_helper_gets_no_size_again_at_which_it_has_failed(clock):
+@pytest.mark.parametrize("first", [0, 13], ids=["in its first job", "later"])
+def test_a_helper_gets_no_size_again_at_which_it_has_failed(clock, first):
     def loss_of(model, x, worker, step):
         if worker and len(x) > 4:
             failures.append(step)
@@ -197,12 +198,38 @@ def test_a_helper_gets_no_size_again_at_which_it_has_failed(clock):
         return plain(model, x, worker, step)
 
     team, failures = Team(clock), []
-    data = [x.repeat(1 + (k > 12 and k % 3 == 0), 1)[:5] for k, x in enumerate(DATA)]
+    data = [x.repeat(1 + (k >= first and k % 3 == 0), 1)[:5] for k, x in enumerate(DATA)]
     main, _ = clock.map(lambda worker: train(team, worker, loss_of, data), range(2))
     assert len(set(failures)) == 1
     assert team.has_said("as when it runs out of memory")
     assert share_of_guest(team) > 0.35
     torch.testing.assert_close(main, train(team, None, data=data))
+
+
+def test_an_error_that_ends_a_helper_is_named_and_its_size_remembered(clock):
+    def steps_of(replica):
+        yield from replica.shard(data, accumulate=4)
+
+    def script(worker):
+        with team.replica(worker) as replica:
+            replica.share_steps()
+            steps = steps_of(replica)  # which outlives the error
+            for micro_batches in steps:
+                for x in micro_batches:
+                    if worker and len(x) > 4:
+                        raise torch.OutOfMemoryError
+                    compute(replica, 1.0)
+                    replica.model(x).square().mean().backward()
+                replica.step()
+
+    team, data = Team(clock), [x.repeat(1 + (k > 12 and k % 3 == 0), 1)[:5] for k, x in enumerate(DATA)]
+    main = clock.start(script, 0)
+    with pytest.raises(torch.OutOfMemoryError):
+        script(1)
+    script(1)
+    main.result()
+    assert team.has_said("its script has ended with OutOfMemoryError")
+    assert team.has_said("It now gets only smaller ones")
 
 
 def summing(team, worker, epochs, factor=1.0, data=DATA[:48]):
@@ -323,7 +350,7 @@ def test_a_helper_that_reads_its_optimizers_state_learns_why_there_is_none(clock
                 compute(replica, 1.0)
                 model(x).square().mean().backward()
             replica.step()
-            with pytest.raises(KeyError, match="exp_avg: this worker is a helper") if worker else nullcontext():
+            with pytest.raises(KeyError, match=r"exp_avg: .* it is a helper") if worker else nullcontext():
                 optimizer.state[model.weight]["exp_avg"]
         replica.finish()
         return optimizer.state
@@ -331,6 +358,7 @@ def test_a_helper_that_reads_its_optimizers_state_learns_why_there_is_none(clock
     team = Team(clock)
     _, state = clock.map(script, range(2))
     assert (dict(state), state.default_factory) == ({}, dict)
+    assert team.has_said("its optimizer takes no step and has no state")
 
 
 def halved(team, worker, loss_of, parts=2):

@@ -124,6 +124,8 @@ class ExitGuard:
         self.steps = 0
         self.unfinished: bool | None = None
         """Whether a pass over the data is running or was interrupted; None before the first one."""
+        self.on_error: Callable[[], None] | None = None
+        """Is called first if an error ends the script."""
         self.epochs_left = 0
         """How many epochs of a loop over `Replica.epochs` have not begun."""
         self.forked = False
@@ -249,7 +251,12 @@ class ExitGuard:
             return
         with self.driver.lock:
             if not self.driver.left:
-                undone = self._script_end(error).undone
+                ending = self._script_end(error)
+                undone = ending.undone
+                if ending.error is not None and self.on_error is not None:
+                    self.on_error()
+                if isinstance(ending.error, Exception) and self.driver.is_to_help:  # the run goes on as if nothing was
+                    self.driver.report.warnings.append(f"its script has ended with {type(ending.error).__name__}")
                 may_return = bool(self.epochs_left) and not (undone or is_certain)
                 if undone:
                     self.log.warning(f"worker {self.driver.terms.worker} leaves before it is done: {undone}")

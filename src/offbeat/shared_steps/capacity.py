@@ -19,11 +19,12 @@ class Capacity:
     until: int = 0  # the step at which that ends
     ban: int = FIRST_BAN
 
-    def fail(self, size: float, step: int) -> bool:
-        """Record that the helper has failed on a micro-batch. Returns whether its ``size`` may be the cause."""
-        if not 0 < self.largest < size:
+    def fail(self, size: float, step: int, smallest: float) -> bool:
+        """Record that the helper has failed on a micro-batch. Returns whether its ``size`` may be the cause. Until the
+        helper has computed any, it is hoped to manage the ``smallest`` one of the ``step``."""
+        if (fitting := self.largest or smallest) >= size:
             return False
-        self.limit, self.until, self.ban = (self.largest + size) / 2, step + self.ban, GROWTH * self.ban
+        self.limit, self.until, self.ban = (fitting + size) / 2, step + self.ban, GROWTH * self.ban
         return True
 
     def begin(self, step: int) -> None:

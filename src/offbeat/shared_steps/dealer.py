@@ -196,7 +196,8 @@ class Dealer:
     def _note_sizes(self, worker: int, job: OpenJob, timing: Timing) -> None:
         capacity, sizes = self.measures.capacities[worker], job.sizes | job.audited
         capacity.largest = max([capacity.largest, *(sizes.get(index, 0.0) for index in timing.computed)])
-        if timing.failed and capacity.fail(min(sizes.get(index, 0.0) for index in timing.failed), self.step):
+        failed = min((sizes.get(index, 0.0) for index in timing.failed), default=0.0)
+        if capacity.fail(failed, self.step, min(self._sizes)):
             self.too_small.append(worker)
 
     def distrust(self, worker: int) -> None:

@@ -10,6 +10,7 @@ import os
 import threading
 from collections import defaultdict
 from collections.abc import Callable, Sequence
+from functools import partial
 from typing import Any
 
 import torch
@@ -17,26 +18,43 @@ from torch import Tensor
 
 from .awaited import BeforeCompiling, hold, is_only_way_in, release
 
+NO_STATE = (
+    "it is a helper with shared steps, so its optimizer takes no step and has no state. Read that only at the main worker: "
+    "under `if replica.main:`, or under your library's test for the main process"
+)
+
 
 class NoState(dict[str, Any]):
-    """Stands for the state of a parameter in a helper's optimizer."""
+    """Stands for the state of a parameter in a helper's optimizer. ``warn`` tells the user why it lacks an entry."""
+
+    def __init__(self, warn: Callable[[str], None]) -> None:
+        self._warn = warn
 
     def __missing__(self, key: str) -> Any:
-        raise KeyError(
-            f"{key}: this worker is a helper with shared steps, so its optimizer takes no step and has no state. Read "
-            "that only at the main worker: under `if replica.main:`, or under your library's test for the main process"
-        )
+        self._warn(NO_STATE)
+        raise KeyError(f"{key}: this worker lacks that, because {NO_STATE}")
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return dict, (dict(self),)
 
 
 class AfterStep:
-    """Of a helper with these ``weights`` and ``optimizers``. ``follow`` waits for the step, and writes its weights."""
+    """Of a helper with these ``weights`` and ``optimizers``. ``follow`` waits for the step, and writes its weights.
+    ``warn`` takes a warning about the helper."""
 
-    def __init__(self, weights: Sequence[Tensor], optimizers: Sequence[Any], follow: Callable[[], object]) -> None:
+    def __init__(
+        self,
+        weights: Sequence[Tensor],
+        optimizers: Sequence[Any],
+        follow: Callable[[], object],
+        warn: Callable[[str], None],
+    ) -> None:
         self.is_read = False
         """Whether the script has ever read a weight there."""
         self._weights = weights
         self._optimizers = optimizers
         self._follow = follow
+        self._no_state = partial(NoState, warn)
         self._is_held = False
         self._compiles = False  # there, which held weights would make it do again and again
         self._script = 0, 0  # its process and its thread
@@ -46,7 +64,7 @@ class AfterStep:
         """The script has called ``step``."""
         self.end()
         for state in self._states():
-            state.default_factory = NoState
+            state.default_factory = self._no_state
         self._script = os.getpid(), threading.get_ident()
         if self._compiles or not all(map(is_only_way_in, self._weights)):  # a read would not show
             self._read()
@@ -59,7 +77,9 @@ class AfterStep:
     def _states(self) -> list[defaultdict[Tensor, Any]]:
         states = (getattr(optimizer, "state", None) for optimizer in self._optimizers)
         return [
-            state for state in states if isinstance(state, defaultdict) and state.default_factory in (dict, NoState)
+            state
+            for state in states
+            if isinstance(state, defaultdict) and state.default_factory in (dict, self._no_state)
         ]
 
     def _before_compiling(self) -> None:

@@ -149,9 +149,11 @@ class SharedSteps:
         part = self._part = (
             self._leader_part(micro_batches, loading) if job is None else self._helper_part(micro_batches, job)
         )
+        self._passes.guard.on_error = part.close  # a traceback may keep this context open until the worker has left
         try:
             yield MicroBatches(micro_batches, part)
         finally:
+            self._passes.guard.on_error = None
             self._part = None
             part.is_past = True
             part.close()
@@ -222,10 +224,11 @@ class SharedSteps:
             return Rehearsal(job)
         if self._habits is None:
             weights, buckets, now = sync.flat.tensors, self._worker.packers.buckets, self._worker.now
+            tell = partial(self._passes.warn_host, "no state")
             self._habits = ScriptHabits(
                 Arrivals(weights, buckets.last_of, now),
                 BackwardWatch(weights, buckets, now),
-                AfterStep(weights, sync.binding.all_given, partial(_follow_step, self._worker, sync)),
+                AfterStep(weights, sync.binding.all_given, partial(_follow_step, self._worker, sync), tell),
             )
         return HelperPart(job, micro_batches, self._scale() or 1.0, self._worker, sync, self._watchers, self._habits)
 
