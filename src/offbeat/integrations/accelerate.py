@@ -139,7 +139,8 @@ class Accelerator(accelerate.Accelerator):
         if isinstance(tensor, int | float):
             return self.reduce(torch.tensor(tensor, device=self.device), reduction, scale).item()
         covered = recursively_apply(lambda part: self._offbeat.reduced(part, reduction), tensor)
-        return super().reduce(covered, reduction, scale)
+        with self._offbeat.reducing(tensor):
+            return super().reduce(covered, reduction, scale)
 
     @property
     def step_loss(self) -> float:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import math
 from collections.abc import Callable, Iterator
 from typing import Any
@@ -76,6 +77,10 @@ class StepCount:
         if id(optimizer) in self._stepped or not self._stepped:
             self.steps, self._stepped = None if self.steps is None else self.steps + 1, set()
         self._stepped.add(id(optimizer))
+
+    def reducing(self, value: Any) -> contextlib.AbstractContextManager[None]:
+        """The context in which accelerate reduces ``value``."""
+        return contextlib.nullcontext()
 
     def reduced(self, value: Tensor, reduction: str) -> Tensor:
         """``value`` with the parts of other workers."""

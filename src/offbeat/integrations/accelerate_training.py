@@ -630,6 +630,14 @@ class AccelerateTraining(StepCount):
         elif self._steps is not None:
             self.process.note_own_minibatches(call, IN_PASS)
 
+    def reducing(self, value: Any) -> contextlib.AbstractContextManager[None]:
+        """The context of ``reduce``. A gradient at the end of a shared step needs no warning, since it is complete."""
+        part = None if self._feed is None else self._feed.step.part
+        if self.replica is None or part is None or not (part.is_shared and part.has_ended):
+            return contextlib.nullcontext()
+        is_gradient = any(value is p.grad for p in self.replica.flat.tensors)
+        return self.process.complete() if is_gradient else contextlib.nullcontext()
+
     def reduced(self, value: Tensor, reduction: str) -> Tensor:
         """The sum of all workers' ``value``, if that is asked for right after a pass. Otherwise ``value`` itself."""
         replica = self.replica

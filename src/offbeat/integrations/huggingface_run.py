@@ -96,7 +96,7 @@ class TrainerRun:
     @contextlib.contextmanager
     def computing(self) -> Iterator[None]:
         """The context of a micro-batch. What TRL gathers in it goes into its metrics, which a `SharedStep` completes."""
-        is_trl = type(self.trainer).compute_loss.__module__.startswith("trl.")
+        is_trl = hasattr(self.trainer, "_metrics")  # unsloth copies its trainers into other modules
         if is_trl and self.shared_step is None and self.harness.others.steps:
             self.process.note_own_minibatches("with whole steps, each metric that TRL gathers", USE_EVALUATION)
         self.is_computing = True

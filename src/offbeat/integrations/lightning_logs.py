@@ -1,13 +1,13 @@
 """Adds the other workers' minibatches to what a Lightning module has logged or measured in an epoch of training.
 
-Only the main worker logs, so only it waits for the sums. With shared steps the others are done by then. With whole steps
-it waits only for what DDP would sum too: logs with ``sync_dist=True``, and metrics of torchmetrics.
+In a shared step, what a helper's micro-batch has added travels with its gradient, and so counts exactly if that does.
+After an epoch in which others have taken whole steps, the main worker waits for their sums. It waits only for what DDP
+would sum too: logs with ``sync_dist=True``, and metrics of torchmetrics.
 """
 
 from __future__ import annotations
 
 import contextlib
-import copy
 from collections import Counter
 from collections.abc import Iterator
 from typing import Any
@@ -16,6 +16,7 @@ import torch
 from torch import Tensor
 
 from ..replica.bystanders import take_care_of
+from ..replica.data.sharing.micro_batches import StepPart
 from ..replica.harness import Harness
 from ..runtime.protocol.accounts.epoch_sums import MAX_NUMBERS
 
@@ -33,6 +34,8 @@ STATE_CURE = (
 IN_ROUNDS = "the rounds of {} let no worker wait for a sum, so measure it in a validation, or use the automatic mode"
 HOOKS_OF_MINIBATCHES = "training_step", "on_train_batch_start", "on_before_backward", "on_after_backward"
 """Those that have run for all of a worker's minibatches when its pass ends."""
+RECORD, CARRIED = "sums of ", 1024
+"""The beginning of the name of a log's or a metric's record, and the most numbers that travel with a micro-batch."""
 
 
 class EpochLogs:
@@ -44,6 +47,8 @@ class EpochLogs:
         modules = trainer.lightning_module.named_modules()
         self._metrics = {name: one for name, one in modules if getattr(one, "sync_on_compute", False)}
         self._updates = Counter[str]()  # in this epoch's calls of ``training_step``
+        self._before: dict[str, Tensor] | None = None  # a helper's sums, during a micro-batch
+        self._received: dict[str, Tensor] = {}  # the sums of the helpers' micro-batches
 
     @contextlib.contextmanager
     def training_step(self) -> Iterator[None]:
@@ -55,19 +60,30 @@ class EpochLogs:
                 self._updates[name] += metric._update_count - before[name]
                 take_care_of(metric)
 
-    @contextlib.contextmanager
-    def left_out(self) -> Iterator[None]:
-        """Whatever is logged or measured inside of ``with`` is taken back."""
-        metrics = [*self._metrics.values(), *(result for _, result in self._results.valid_items())]
-        states = {id(one): {key: _cloned(getattr(one, key)) for key in _states_of(one)} for one in metrics}
-        updates = self._updates.copy()
-        yield
-        self._updates = updates
-        for metric in *self._metrics.values(), *(result for _, result in self._results.valid_items()):
-            if id(metric) not in states:
-                metric.reset()
-            for key, state in states.get(id(metric), {}).items():
-                setattr(metric, key, state)
+    def begin_micro_batch(self) -> None:
+        """At a helper, note the sums before a micro-batch."""
+        self._before = self._small_sums()
+
+    def end_micro_batch(self, part: StepPart) -> None:
+        """Record what it has added to them in its ``part`` of the step, unless that is done."""
+        before, self._before = self._before, None
+        if before is not None:
+            for name, sums in self._small_sums().items():
+                part.records[RECORD + name] += (sums - before.get(name, 0.0)).tolist()
+
+    def _small_sums(self) -> dict[str, Tensor]:
+        logs = {key: one for key, one in self._results.valid_items() if one.is_tensor and one.meta.on_epoch}
+        metrics = logs | {name: one for name, one in self._metrics.items() if _has_only_sums(one)}
+        return {name: _sums_of(one) for name, one in metrics.items() if _size_of(one) <= CARRIED}
+
+    def end_step(self, part: StepPart) -> None:
+        """At the main worker, keep what the helpers have recorded in a step."""
+        for key, numbers in part.received.items():
+            name = key.removeprefix(RECORD)
+            metric = self._metrics.get(name, self._results.get(name))
+            if key != name and metric is not None and not len(numbers) % _size_of(metric):
+                added = torch.tensor(numbers, dtype=torch.float64).view(-1, _size_of(metric)).sum(0)
+                self._received[name] = self._received.get(name, 0.0) + added
 
     def summable(self, is_shared: bool) -> dict[str, Any]:
         """The logs and metrics whose states can be added up, by name. The terminal names the others."""
@@ -96,13 +112,17 @@ class EpochLogs:
             )
         return found if harness.has_several else {}
 
-    def add_up(self, summable: dict[str, Any]) -> None:
-        """After the pass, give the main worker the states of all. The others keep their own."""
+    def add_up(self, summable: dict[str, Any], has_all_steps: bool) -> None:
+        """After the pass, give the main worker the states of all. The others keep their own. ``has_all_steps``: no other
+        worker has taken any."""
         replica = self._harness.replica
         for name, metric in summable.items():
             states = {key: getattr(metric, key) for key in metric._defaults}
-            own = torch.cat([state.detach().cpu().double().flatten() for state in states.values()])
-            total = replica.reduce(own, name=name, wait=None if replica.main else 0.0)
+            own = _sums_of(metric)
+            if replica.main and has_all_steps and len(own) <= CARRIED:
+                total = own + self._received.get(name, 0.0)
+            else:
+                total = replica.reduce(own, name=name, wait=None if replica.main else 0.0)
             if not replica.main:
                 continue
             parts = total.split_with_sizes([state.numel() for state in states.values()])
@@ -117,16 +137,17 @@ def syncs_at_end(trainer: Any) -> bool:
     return any(result.meta.fx == "on_train_epoch_end" and result.meta.sync.should for result in results)
 
 
-def _states_of(metric: Any) -> list[str]:
-    return [*metric._defaults, "_update_count"]
+def _size_of(metric: Any) -> int:
+    return sum(getattr(metric, key).numel() for key in metric._defaults)
 
 
-def _cloned(state: Any) -> Any:
-    return state.clone() if isinstance(state, Tensor) else copy.copy(state)
+def _sums_of(metric: Any) -> Tensor:
+    """All its states, as one vector of float64."""
+    return torch.cat([getattr(metric, key).detach().cpu().double().flatten() for key in metric._defaults])
 
 
 def _has_only_sums(metric: Any) -> bool:
     states = [getattr(metric, key) for key in metric._defaults]
     are_sums = all(getattr(one, "__name__", "") == "dim_zero_sum" for one in metric._reductions.values())
     are_tensors = all(isinstance(state, Tensor) for state in states)
-    return are_sums and are_tensors and 0 < sum(state.numel() for state in states) <= MAX_NUMBERS
+    return are_sums and are_tensors and 0 < _size_of(metric) <= MAX_NUMBERS

@@ -263,7 +263,8 @@ class _FitLoop(FitLoopBase):
         if fit.is_training and fit.replica.main and trainer.should_stop:
             fit.replica.stop()
         result = fit.finish()
-        for callback in trainer.checkpoint_callbacks if fit.harness.has_several else ():
+        lacks_steps = not fit.harness.takes_all_steps or fit.harness.others.steps > 0
+        for callback in trainer.checkpoint_callbacks if lacks_steps else ():
             # it counts this worker's steps, and would miss the run's last one
             if getattr(callback, "_every_n_train_steps", 0) and not callback._should_skip_saving_checkpoint(trainer):
                 callback._save_topk_checkpoint(trainer, metrics := callback._monitor_candidates(trainer))
@@ -337,6 +338,7 @@ class _Epoch:
             fit.harness.keep_whole_steps("training_step reads its minibatches itself")
         self._logs = EpochLogs(trainer, fit.harness)
         self._is_shared = False  # whether any step was
+        self._taken_to = self.plan.start  # the position up to which this worker has taken all steps
         self._rates: list[float] = []  # before a hook of a minibatch
         self._minibatches = self._read()
 
@@ -352,6 +354,7 @@ class _Epoch:
             fit.place = FitPlace(steps.epoch, steps.first, max(steps.done, fit.place.done))
             self.step = step
             self._is_shared |= step.part.is_shared
+            self._taken_to += fit.harness.position == self._taken_to + 1
             if (
                 not step.part.is_shared
                 and fit.harness.position > fit.trainer.fit_loop.epoch_loop._batches_that_stepped + 1
@@ -368,8 +371,10 @@ class _Epoch:
                 if steps.exhausted or not is_end:  # else minibatches follow that another worker has left
                     self.reached = max(self.reached, reached)
                 self._note_rates()
-                with self._logs.left_out() if step.part.is_audit else contextlib.nullcontext():
-                    yield step.all[index], self.fetcher.fetched, 0
+                if fit.harness.is_helper:
+                    self._logs.begin_micro_batch()
+                yield step.all[index], self.fetcher.fetched, 0
+                self._logs.end_micro_batch(step.part)
 
     @contextlib.contextmanager
     def training_step(self) -> Iterator[None]:
@@ -405,8 +410,10 @@ class _Epoch:
         what comes back from a helper cannot go through the loop. ``compute`` gets it, with its ``batch_idx``."""
         if (step := self.step) is None or not (step.part.is_shared and self.ends_step):
             return
+        self._logs.end_micro_batch(step.part)
         while (index := step.part.next()) is not None:
             compute(step.all[index], (self.steps.done - 1) * self.accumulate + index)
+        self._logs.end_step(step.part)
         self._count_to(len(step) - 1, is_begun=True)
 
     def end(self) -> None:
@@ -422,7 +429,7 @@ class _Epoch:
         summable = {} if is_stopped else self._logs.summable(self._is_shared)
         if summable or not is_last:
             next(steps, None)  # the pass ends, and the model gets the shipped parameters
-            self._logs.add_up(summable)
+            self._logs.add_up(summable, has_all_steps=self._taken_to == steps.end)
         if is_last:
             steps.close()
             fit.finish()

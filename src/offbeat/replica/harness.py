@@ -178,7 +178,7 @@ class Harness:
         self._sharing.deals = gives
 
     def hide_audits(self) -> None:
-        """Say that the program's sums leave out a micro-batch that a helper computes only for an audit."""
+        """Say that the program's sums travel with the gradients, so that an audit's micro-batch does not count in them."""
         self._sharing.hides_audits = True
 
     def keep_first(self, first: First) -> None:

@@ -202,7 +202,8 @@ class Shard(Generic[T]):
         with closing(items):
             if may_share and isinstance(current, StreamedPass):
                 sharing.rule_out("each of them reads its own part of a stream, in a run without --invite")
-            micro_batches = sharing.begin_pass(self._accumulate or 1, current.opening.length) if may_share else 0
+            length = None if isinstance(current, StreamedPass) else current.opening.length
+            micro_batches = sharing.begin_pass(self._accumulate or 1, length) if may_share else 0
             if not may_share or isinstance(current, StreamedPass):
                 yield from (MicroBatches(item, StepPart(len(item))) for item in items)
                 return

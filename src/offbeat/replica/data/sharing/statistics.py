@@ -6,7 +6,8 @@ a worker can tell the *trace* c from the statistic before and after. The main wo
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections import defaultdict
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 import torch
@@ -64,16 +65,36 @@ class Statistics:
                 kept, divisor = _factors(layer.momentum, float(state[0]), float(part[0]))
                 state[0] += part[0]
                 state[1:] = (kept * state[1:] + part[1:]) / divisor
-        for layer, state in zip(self._layers, states, strict=True):
-            for buffer, values in zip(_buffers(layer), (state[0], *state[1:].chunk(2)), strict=True):
-                buffer.copy_(values.to(buffer.dtype))
+        self._write(torch.cat(states))
 
     def _read(self) -> Tensor:
-        return torch.cat([buffer.cpu().double().flatten() for layer in self._layers for buffer in _buffers(layer)])
+        """One copy for each dtype and device, since each copy from a GPU waits for it."""
+        parts = [buffer.flatten() for buffer in self._all_buffers()]
+        for group in _alike(parts):
+            joined = torch.cat([parts[k] for k in group]).cpu().double()
+            for k, part in zip(group, torch.split(joined, [len(parts[k]) for k in group]), strict=True):
+                parts[k] = part
+        return torch.cat(parts)
+
+    def _write(self, vector: Tensor) -> None:
+        buffers = self._all_buffers()
+        parts = torch.split(vector, [buffer.numel() for buffer in buffers])
+        for group in _alike(buffers):
+            first = buffers[group[0]]
+            joined = torch.cat([parts[k] for k in group]).to(first.dtype).to(first.device)
+            for k, part in zip(group, torch.split(joined, [len(parts[k]) for k in group]), strict=True):
+                buffers[k].copy_(part.view_as(buffers[k]))
+
+    def _all_buffers(self) -> list[Tensor]:
+        return [b for layer in self._layers for b in (layer.num_batches_tracked, layer.running_mean, layer.running_var)]
 
 
-def _buffers(layer: Any) -> tuple[Tensor, Tensor, Tensor]:
-    return layer.num_batches_tracked, layer.running_mean, layer.running_var
+def _alike(tensors: Sequence[Tensor]) -> list[list[int]]:
+    """The indices of those with the same dtype and device."""
+    groups = defaultdict[object, list[int]](list)
+    for k, tensor in enumerate(tensors):
+        groups[tensor.dtype, tensor.device].append(k)
+    return list(groups.values())
 
 
 def _factors(momentum: float | None, count: float, calls: float) -> tuple[float, float]:

@@ -162,10 +162,8 @@ class SharedSteps:
             if job is not None and not job.number:
                 share.strays += 1
             elif part.is_shared:
-                audited = min(part.taken, part.audited) / len(micro_batches)
                 share.minibatches += part.taken / len(micro_batches) - (job is None)  # a lease has counted as a whole
-                share.minibatches -= audited * self.hides_audits
-                share.audited += audited * (not self.hides_audits)
+                share.audited += min(part.taken, part.audited) / len(micro_batches)
 
     def _leader_part(self, micro_batches: list[Any], loading: float) -> StepPart:
         worker, dealer = self._worker, self._dealer
