@@ -1,17 +1,13 @@
-"""Trains one recipe three times at once: on one machine alone, on four uneven workers, and with DistributedDataParallel.
+"""Three unequal PCs share the steps of one script, and race the fastest of them alone.
 
     python examples/demo.py --out runs/demo
 
-The workers run the README's lines, and name no method. One of them is killed after a quarter of the run, and the launcher
-starts it again. DistributedDataParallel would not survive that, so it loses none. It averages four gradients in a step,
-and gets twice the learning rate (square-root scaling, as is usual for Adam). All three start from the same weights, with
-AdamW, a warm-up and a linear decay. A gradient is worth less on four machines than on one, so those two runs get a third
-more of them. The picture demo.png shows the test losses over time: those of a fast worker's own model, and at the end
-that of the run's result.
+Both runs use `train`, an ordinary loop with gradient accumulation. One PC is killed after a quarter of the run, and the
+launcher starts it again. The picture demo.png shows that both runs have the same loss at each step, and that the three
+PCs get there sooner.
 
-The processes stand for four machines, but share the few cores of this one. So each gradient lasts at least
-``--seconds``, mostly by sleeping, and ``--slow`` times as long at worker 0. The machine alone is a fast one. All stay on
-the CPU, because a GPU would not shorten their sleep.
+Processes stand for the PCs, but share the few cores of this machine. So a micro-batch lasts at least ``--seconds`` on the
+fastest one, mostly by sleeping. All stay on the CPU, because a GPU would not shorten their sleep.
 
 The data are scikit-learn's digits, each at all 25 places of a larger image, which makes them slow to learn.
 """
@@ -29,228 +25,169 @@ from typing import NamedTuple
 
 import psutil
 import torch
-import torch.distributed as dist
-from torch import Tensor, nn
+from torch import nn
 from torch.nn import functional as F
-from torch.nn.parallel import DistributedDataParallel
 from torch.utils.data import DataLoader, RandomSampler, TensorDataset
 
 import offbeat as ob
-from offbeat.tasks.data import folder
 from offbeat.tasks.digits import load as load_digits
-from offbeat.tasks.mnist import load as load_mnist
 
-WORKERS, BATCH, LR, WARM_UP = 4, 32, 0.005, 0.05
-MORE = 4 / 3
-"""The gradients of four machines, for each one of the machine alone."""
-EVERY = 0.4
-"""Seconds between two copies of the model, which are evaluated afterwards."""
+SPEEDS = 1.0, 0.9, 0.7
+"""Of the PCs."""
 KILLED = 1
-"""The worker that is killed."""
-ALONE, OURS, THEIRS = "alone", "offbeat", "ddp"
-LABELS = {OURS: "offbeat", THEIRS: "DistributedDataParallel", ALONE: "one machine alone"}
-LINE_EVERY, BAR = 4.0, 16
+"""The PC that is killed."""
+BATCH, ACCUMULATION, LR, WARM_UP = 16, 10, 0.01, 0.05
+ALONE, SHARED = "alone", "shared"
+LABELS = {SHARED: f"{len(SPEEDS)} PCs with offbeat", ALONE: "the fastest PC alone"}
+LINE_EVERY, BAR = 4.0, 24
 """The seconds between two lines about the race, and the characters of a bar in them."""
 
 
-def dataset(task: str, part: str) -> TensorDataset:
+def dataset(part: str) -> TensorDataset:
     """The ``part`` "train" or "test", with each image as a vector."""
-    if task == "mnist":
-        images, labels = getattr(load_mnist(folder()), part)
-        return TensorDataset((images.flatten(1) / 255 - 0.1307) / 0.3081, labels)
     images, labels = getattr(load_digits(), part)
     images = (images - images.min()).float().view(-1, 8, 8)
     placed = [F.pad(images, (left, 4 - left, top, 4 - top)) for left in range(5) for top in range(5)]
     return TensorDataset(torch.cat(placed).flatten(1), labels.repeat(25))
 
 
-def network(data: TensorDataset) -> nn.Module:
+def network() -> nn.Module:
+    return nn.Sequential(nn.Linear(144, 128), nn.GELU(), nn.Linear(128, 128), nn.GELU(), nn.Linear(128, 10))
+
+
+def train(args: argparse.Namespace) -> None:
+    """The script. Started by itself, it takes the steps of a plain loop."""
     torch.manual_seed(0)
-    return nn.Sequential(nn.Linear(len(data[0][0]), 128), nn.ReLU(), nn.Linear(128, 128), nn.ReLU(), nn.Linear(128, 10))
-
-
-def recipe(task: str, steps: int, lr: float) -> tuple[nn.Module, torch.optim.Optimizer, object, DataLoader]:
-    """The model, the optimizer, its scheduler, and a loader with ``steps`` minibatches."""
-    model = network(data := dataset(task, "train"))
-    optimizer = torch.optim.AdamW(model.parameters(), lr)
+    model, data, steps = network(), dataset("train"), args.steps
+    loader = DataLoader(data, BATCH, sampler=RandomSampler(data, num_samples=steps * ACCUMULATION * BATCH))
+    optimizer = torch.optim.AdamW(model.parameters(), LR)
     scheduler = torch.optim.lr_scheduler.LambdaLR(
         optimizer, lambda k: min(1.0, (k + 1) / (WARM_UP * steps), (steps - k) / ((1 - WARM_UP) * steps))
     )
-    return model, optimizer, scheduler, DataLoader(data, BATCH, sampler=RandomSampler(data, num_samples=steps * BATCH))
-
-
-class Machine:
-    """Makes a process as slow as the machine that it stands for, and keeps a record of its training."""
-
-    def __init__(self, args: argparse.Namespace, rank: int, is_slow: bool) -> None:
-        self.seconds, self.file = args.seconds * (args.slow if is_slow else 1), args.out / f"{args.role}-{rank}.pt"
-        self.progress, started = args.out / f"{args.role}.done", args.out / "started"
-        if args.role == OURS:
-            started.touch()
-        while not started.exists():  # the others wait for offbeat's first worker
-            time.sleep(0.02)
-        self.began = self.copied = time.perf_counter()
-        self.gradients, self.models = 0, []
-
-    def loss(self, model: nn.Module, x: Tensor, y: Tensor) -> Tensor:
-        """The loss of a minibatch. It sleeps here, because the backward pass of DistributedDataParallel communicates."""
-        end, loss = time.perf_counter() + self.seconds, F.cross_entropy(model(x), y)
-        time.sleep(max(0.0, end - time.perf_counter()))
-        self.gradients += 1
-        return loss
-
-    def is_due(self) -> bool:
-        return time.perf_counter() > self.copied + EVERY
-
-    def copy(self, state: dict[str, Tensor], done: float) -> None:
-        """Keep the model's ``state``, and publish the share of the run that is ``done``, as the size of a file."""
-        os.truncate(self.progress, round(100 * done))
-        self.copied = time.perf_counter()
-        self.models.append((self.copied, {name: value.clone() for name, value in state.items()}))
-
-    def finish(self, model: nn.Module) -> None:
-        self.copy(model.state_dict(), 1.0)
-        torch.save((self.began, self.gradients, self.models), self.file)
-
-
-def script(args: argparse.Namespace) -> None:
-    """The README's lines with a scheduler. Started by itself, this takes the steps of a plain loop."""
-    model, optimizer, scheduler, loader = recipe(args.task, args.gradients, LR)
-    replica = ob.Replica(model, optimizer=optimizer, scheduler=scheduler)
-    machine = Machine(args, replica.id, is_slow=replica.id == 0 and replica.workers > 1)
-    is_doomed = replica.id == KILLED and not (args.out / "killed").exists()
-    for x, y in replica.shard(loader):
-        loss = machine.loss(model, x, y)
-        loss.backward()
-        replica.step(loss)
+    replica = ob.Replica(model, optimizer=optimizer, scheduler=scheduler, max_steps=steps)
+    replica.share_steps()
+    pc = PC(args, replica)
+    for micro_batches in replica.shard(loader, accumulate=ACCUMULATION):
+        for x, y in micro_batches:
+            loss = F.cross_entropy(model(x), y) / len(micro_batches)
+            pc.compute()
+            loss.backward()
+            micro_batches.record(loss=loss)
+        replica.step(micro_batches.total("loss"))
         scheduler.step()
-        if is_doomed and replica.global_step >= args.gradients / 4:
-            (args.out / "killed").touch()
-            psutil.Process().kill()
-        if replica.id == replica.workers - 1 and machine.is_due():
-            state = model.state_dict()  # replica.model_state() would end the round early
-            machine.copy(state, replica.global_step / args.gradients)
+        pc.after_step()
     replica.finish()
-    machine.finish(model)
+    pc.finish()
 
 
-def rank(args: argparse.Namespace) -> None:
-    """Be one process of DistributedDataParallel."""
-    store = (args.out / "store").resolve()
-    dist.init_process_group("gloo", init_method=f"file://{store}", rank=args.rank, world_size=WORKERS)
-    # The model must be freed before the group. Otherwise its destructor holds the GIL while it waits for gloo's
-    # threads, and these may need the GIL to free their last operation.
-    in_lockstep(args)
-    dist.barrier()
-    dist.destroy_process_group()
+class PC:
+    """Makes the process of a ``replica`` as slow as the PC that it stands for, and keeps a record of its training."""
+
+    def __init__(self, args: argparse.Namespace, replica: ob.Replica) -> None:
+        self.args, self.replica = args, replica
+        self.weights: list[tuple[float, torch.Tensor]] = []  # at the start and after each step, with the time
+        if args.role == SHARED:
+            (args.out / f"ready-{replica.id}").touch()
+        while not has_started(args.out):
+            time.sleep(0.02)
+        self._record()
+
+    def compute(self) -> None:
+        time.sleep(self.args.seconds / SPEEDS[self.replica.id])
+
+    def after_step(self) -> None:
+        self._record()
+        killed = self.args.out / "killed"
+        if self.replica.id == KILLED and self.replica.global_step >= self.args.steps / 4 and not killed.exists():
+            killed.touch()
+            psutil.Process().kill()
+
+    def _record(self) -> None:
+        """The size of a file tells the race how many steps are done."""
+        if self.replica.main:
+            weights = nn.utils.parameters_to_vector(self.replica.model.parameters()).detach()
+            self.weights.append((time.perf_counter(), weights))
+            os.truncate(self.args.out / f"{self.args.role}.done", len(self.weights) - 1)
+
+    def finish(self) -> None:
+        if self.replica.main:
+            torch.save(self.weights, self.args.out / f"{self.args.role}.pt")
 
 
-def in_lockstep(args: argparse.Namespace) -> None:
-    model, optimizer, scheduler, loader = recipe(args.task, args.gradients // WORKERS, LR * WORKERS**0.5)
-    wrapped = DistributedDataParallel(model)
-    torch.manual_seed(1 + args.rank)  # each rank draws other minibatches
-    dist.barrier()
-    machine = Machine(args, args.rank, is_slow=args.rank == 0)
-    for x, y in loader:
-        optimizer.zero_grad()
-        machine.loss(wrapped, x, y).backward()
-        optimizer.step()
-        scheduler.step()
-        if args.rank == WORKERS - 1 and machine.is_due():
-            machine.copy(model.state_dict(), machine.gradients / len(loader))
-    machine.finish(model)
-
-
-class Result(NamedTuple):
-    """A run. Its seconds count from the first step."""
-
-    seconds: list[float]
-    losses: list[float]  # on the test set, at these seconds
-    accuracy: float  # at the end
-    gradients: list[int]  # of each process
-    absence: tuple[float, float] | None  # from the kill of a worker to its next gradient, or to the end
-
-
-def of_run(role: str, args: argparse.Namespace, rank: int = 0) -> argparse.Namespace:
-    """The arguments for a process of one of the three runs."""
-    gradients = args.gradients if role == ALONE else WORKERS * round(MORE * args.gradients / WORKERS)
-    return argparse.Namespace(**vars(args) | {"role": role, "gradients": gradients, "rank": rank})
+def has_started(out: Path) -> bool:
+    return all((out / f"ready-{k}").exists() for k in range(len(SPEEDS)))
 
 
 def race(args: argparse.Namespace) -> None:
-    """Run all three at the same time, which they can because they mostly sleep, and show how far they are."""
-    own = [f"--{name}={value}" for name, value in vars(of_run(OURS, args)).items()]
-    launch = [sys.executable, "-m", "offbeat", "launch", "--workers", str(WORKERS), "--out", str(args.out), __file__]
+    """Do both runs at the same time, which they can because they mostly sleep, and show how far they are."""
+    own = [f"--{name}={value}" for name, value in (vars(args) | {"role": SHARED}).items()]
+    launch = [sys.executable, "-m", "offbeat", "launch", "--workers", str(len(SPEEDS)), "--out", str(args.out)]
     context = multiprocessing.get_context("fork" if sys.platform == "linux" else "spawn")  # a fork has PyTorch loaded
-    rivals = [context.Process(target=script, args=[of_run(ALONE, args)])]
-    rivals += [context.Process(target=rank, args=[of_run(THEIRS, args, k)]) for k in range(WORKERS)]
+    alone = context.Process(target=train, args=[argparse.Namespace(**vars(args) | {"role": ALONE})])
     with ExitStack() as stack:
         output = stack.enter_context(open(log := args.out / "launch.txt", "wb"))
-        launcher = stack.enter_context(subprocess.Popen([*launch, *own], stdout=output, stderr=output))
+        launcher = stack.enter_context(subprocess.Popen([*launch, __file__, *own], stdout=output, stderr=output))
         stack.callback(launcher.terminate)
-        for process in rivals:
-            process.start()
-            stack.callback(process.join)
-            stack.callback(process.kill)
-        for line in commentary(args.out):
-            if launcher.poll():
-                raise SystemExit(
-                    f"{log.read_text(errors='replace')}offbeat has ended with status {launcher.returncode}"
-                )
-            if status := next(filter(None, (process.exitcode for process in rivals)), None):
-                raise SystemExit(f"a process of the other two runs has ended with status {status}")
-            if launcher.returncode == 0 and not any(process.is_alive() for process in rivals):
+        alone.start()
+        stack.callback(alone.join)
+        stack.callback(alone.kill)
+        for line in commentary(args):
+            if status := launcher.poll():
+                raise SystemExit(f"{log.read_text(errors='replace')}offbeat has ended with status {status}")
+            if alone.exitcode:
+                raise SystemExit(f"the run alone has ended with status {alone.exitcode}")
+            if launcher.returncode == 0 and not alone.is_alive():
                 return
             if line:
                 print(line, flush=True)
             time.sleep(0.1)
 
 
-def commentary(out: Path) -> Iterator[str]:
+def commentary(args: argparse.Namespace) -> Iterator[str]:
     """Whenever it is asked, a line about the race, or none."""
-    yield f"Starting offbeat's host and its {WORKERS} workers, each of which loads PyTorch ..."
-    while not (out / "started").exists():
+    yield f"Starting offbeat's host and its {len(SPEEDS)} workers, each of which loads PyTorch ..."
+    while not has_started(args.out):
         yield ""
     yield "\nseconds  " + "".join(f"{label:{BAR + 8}}" for label in LABELS.values())
     began, lines, has_told = time.perf_counter(), 0, False
     while True:
-        if not has_told and (has_told := (out / "killed").exists()):
-            yield f"         worker {KILLED} of offbeat is killed; the others go on, and the launcher starts it again"
+        if not has_told and (has_told := (args.out / "killed").exists()):
+            yield "         a PC is killed; the others go on, and the launcher starts it again"
         elif (seconds := time.perf_counter() - began) >= LINE_EVERY * (lines + 1):
-            shares, lines = [(out / f"{role}.done").stat().st_size / 100 for role in LABELS], lines + 1
+            shares, lines = [(args.out / f"{role}.done").stat().st_size / args.steps for role in LABELS], lines + 1
             yield f"{seconds:7.0f}  " + "".join(f"{'#' * round(BAR * done):.<{BAR}} {done:4.0%}   " for done in shares)
         else:
             yield ""
 
 
-def result_of(role: str, args: argparse.Namespace) -> Result:
-    """Evaluate the copies of the model that a run has left."""
-    files = sorted(args.out.glob(f"{role}-*.pt"))
-    began, gradients, copies = zip(*map(torch.load, files), strict=True)
-    model = network(test := dataset(args.task, "test"))
-    (images, labels), seconds, losses = test.tensors, [], []
-    for moment, state in (min(began), model.state_dict()), *copies[-1]:
-        model.load_state_dict(state)
-        scores = model(images).detach()
-        seconds.append(moment - min(began))
-        losses.append(float(F.cross_entropy(scores, labels)))
-    for file in files:
-        file.unlink()
-    result = Result(seconds, losses, float((scores.argmax(1) == labels).float().mean()), list(gradients), None)
-    return with_trace(result, ob.Trace.read(args.out / "trace.jsonl")) if role == OURS else result
+class Result(NamedTuple):
+    """A run, at its start and after each step."""
+
+    seconds: list[float]
+    losses: list[float]  # on the test set
+    accuracy: float  # at the end
 
 
-def with_trace(result: Result, trace: ob.Trace) -> Result:
-    """Add what a killed worker could not record itself."""
-    gradients, absence = [sum(event.worker == k for event in trace) for k in range(WORKERS)], None
-    for crash in (incident.seconds for incident in trace.incidents if incident.what == "crashed"):
-        end, shift = trace[-1].seconds, result.seconds[-1] - trace[-1].seconds  # the host's clock began earlier
-        back = next((event.seconds for event in trace if event.worker == KILLED and event.seconds > crash), end)
-        absence = crash + shift, back + shift
-    return result._replace(gradients=gradients, absence=absence)
+@torch.no_grad()
+def result_of(file: Path) -> Result:
+    """Evaluate the weights that a run has left in a ``file``, and delete that."""
+    record, model, (images, labels), losses = torch.load(file), network(), dataset("test").tensors, []
+    for _, weights in record:
+        nn.utils.vector_to_parameters(weights, model.parameters())
+        losses.append(float(F.cross_entropy(scores := model(images), labels)))
+    file.unlink()
+    seconds = [moment - record[0][0] for moment, _ in record]
+    return Result(seconds, losses, float((scores.argmax(1) == labels).float().mean()))
 
 
-def report(results: dict[str, Result], args: argparse.Namespace) -> None:
+def absence(trace: ob.Trace) -> range:
+    """The steps that the killed PC has missed."""
+    helped = [step for step, event in enumerate(trace, 1) if event.extra.get(f"share_{KILLED}", 0) > 0]
+    ends = [*helped, len(trace) + 1]
+    return max((range(last + 1, back) for last, back in zip(helped, ends[1:], strict=True)), key=len, default=range(0))
+
+
+def report(results: dict[str, Result], out: Path) -> None:
     """Print the table, and write the picture."""
     from matplotlib.ticker import FormatStrFormatter, LogLocator, NullLocator  # the runs need none of these
     from rich.console import Console
@@ -258,77 +195,72 @@ def report(results: dict[str, Result], args: argparse.Namespace) -> None:
 
     from offbeat.report import COLOURS, canvas, png
 
-    looks = {
-        ALONE: ("one machine alone", COLOURS[7]),
-        THEIRS: ("DistributedDataParallel, scaled rate", COLOURS[1]),
-        OURS: ("offbeat", COLOURS[0]),
-    }
-    table = Table("", "seconds", "test loss", "accuracy", "gradients of each worker")
-    for role, (label, _) in looks.items():
-        r = results[role]
-        taken = " ".join(map(str, r.gradients))
-        table.add_row(label, f"{r.seconds[-1]:.1f}", f"{r.losses[-1]:.3f}", f"{r.accuracy:.1%}", taken)
+    table = Table("", "steps", "seconds", "test loss", "accuracy")
+    for role, (seconds, losses, accuracy) in results.items():
+        table.add_row(LABELS[role], str(len(losses) - 1), f"{seconds[-1]:.1f}", f"{losses[-1]:.4f}", f"{accuracy:.1%}")
     Console(width=None if sys.stdout.isatty() else 120).print(table)
+    shared, alone, away = results[SHARED], results[ALONE], absence(ob.Trace.read(out / "trace.jsonl"))
 
     def draw():
-        figure = canvas(8.0, 3.8)
-        axes = figure.subplots()
-        for role, (label, colour) in looks.items():
-            seconds, losses, *_ = results[role]
-            label = f"{label}: {losses[-1]:.3f} after {seconds[-1]:.1f} s"
-            axes.plot(seconds, losses, "o-", markevery=[-1], color=colour, lw=2, label=label)
-        if absence := results[OURS].absence:
-            axes.axvspan(
-                *absence, color=COLOURS[0], alpha=0.12, lw=0, label="a worker of offbeat is killed, and returns"
-            )
-        axes.set(xlabel="seconds", ylabel="test loss", yscale="log", xlim=(0, None))
-        axes.yaxis.set(major_locator=LogLocator(subs=(1, 2, 3, 5)), minor_locator=NullLocator())
-        axes.yaxis.set_major_formatter(FormatStrFormatter("%g"))
-        axes.grid(axis="y")
-        axes.legend(frameon=False)
-        axes.set_title(f"{WORKERS} emulated machines, one of them slow, against one alone", loc="left")
+        figure = canvas(9.0, 3.6)
+        by_step, by_time = figure.subplots(1, 2, sharey=True)
+        for role, colour, width in (ALONE, COLOURS[7], 5), (SHARED, COLOURS[0], 1.8):
+            seconds, losses, _ = results[role]
+            by_step.plot(losses, color=colour, lw=width, alpha=0.5 if role == ALONE else 1, label=LABELS[role])
+            label = f"{losses[-1]:.3f} after {seconds[-1]:.0f} s"
+            by_time.plot(seconds, losses, "o-", markevery=[-1], color=colour, lw=1.8, label=label)
+        if away:
+            shade = {"color": COLOURS[1], "alpha": 0.15, "lw": 0}
+            by_step.axvspan(away[0] - 1, away[-1], label="one PC is dead", **shade)
+            by_time.axvspan(shared.seconds[away[0] - 1], shared.seconds[away[-1]], **shade)
+        by_step.set(ylabel="test loss", yscale="log")
+        by_step.yaxis.set(major_locator=LogLocator(subs=(1, 2, 3, 5)), minor_locator=NullLocator())
+        by_step.yaxis.set_major_formatter(FormatStrFormatter("%g"))
+        for axes, unit, title in (by_step, "steps", "The same model"), (by_time, "seconds", "Sooner"):
+            axes.set(xlabel=unit, xlim=(0, None))
+            axes.set_title(title, loc="left")
+            axes.grid(axis="y")
+            axes.legend(frameon=False)
         return figure
 
-    (args.out / "demo.png").write_bytes(png(draw))
-    ours, alone = results[OURS], results[ALONE]
+    (out / "demo.png").write_bytes(png(draw))
+    apart = max(abs(ours - theirs) for ours, theirs in zip(shared.losses, alone.losses, strict=True))
     print(
-        f"offbeat is done {alone.seconds[-1] / ours.seconds[-1]:.1f} times sooner than one machine alone, "
-        f"and ends with a test loss of {ours.losses[-1]:.3f} against {alone.losses[-1]:.3f}.\n"
-        f"picture: {args.out / 'demo.png'}; page of offbeat's run: {args.out / 'index.html'}"
+        f"The {len(SPEEDS)} PCs are {alone.seconds[-1] / shared.seconds[-1]:.1f} times as fast as the fastest one alone, "
+        f"although one has missed {len(away)} steps.\nAt no step do the test losses differ by more than {apart:.1g}.\n"
+        f"picture: {out / 'demo.png'}; page of the run: {out / 'index.html'}"
     )
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--out", type=Path, default=Path("runs/demo"), help="a folder that holds no run yet")
-    parser.add_argument("--task", choices=["digits", "mnist"], default="digits", help="mnist needs its files")
-    parser.add_argument("--gradients", type=int, default=1600, help="gradients of the machine alone")
-    parser.add_argument("--seconds", type=float, default=0.025, help="minimum seconds of a gradient")
-    parser.add_argument("--slow", type=float, default=3.0, help="how many times slower worker 0 is")
+    parser.add_argument("--steps", type=int, default=120, help="of each run")
+    parser.add_argument("--seconds", type=float, default=0.04, help="of a micro-batch on the fastest PC")
     parser.add_argument("--role", help=argparse.SUPPRESS)
-    parser.add_argument("--rank", type=int, default=0, help=argparse.SUPPRESS)
     args = parser.parse_args()
     if args.role:
-        script(args)
+        train(args)
         return
-    if args.gradients < WORKERS:
-        parser.error(f"--gradients {args.gradients}: must be at least {WORKERS}, one for each worker")
-    if (args.out / "started").exists() or (args.out / "trace.jsonl").exists():
+    if args.steps < 1:
+        parser.error(f"--steps {args.steps}: must be at least 1")
+    if (args.out / "ready-0").exists() or (args.out / "trace.jsonl").exists():
         parser.error(f"--out {args.out}: it holds a run already; delete it, or choose another folder")
     print(
-        f"A race on {args.task}: offbeat and DistributedDataParallel on {WORKERS} machines each, and one machine alone.\n"
-        f"Processes stand for the machines: they sleep so that a gradient takes {1000 * args.seconds:g} ms, and "
-        f"{args.slow:g} times as long on one of the {WORKERS}.\n\nLoading the data and PyTorch's optimizers ...",
+        f"A race: {len(SPEEDS)} PCs share the {ACCUMULATION} micro-batches of each step, against the fastest one alone.\n"
+        f"Processes stand for the PCs: they sleep so that a micro-batch takes "
+        f"{', '.join(f'{1000 * args.seconds / speed:g}' for speed in SPEEDS)} ms.\n",
         flush=True,
     )
     os.environ.update(OMP_NUM_THREADS="1", OFFBEAT_ALLOW_CPU="1")
     torch.set_num_threads(1)
-    recipe(args.task, 1, LR)  # after an installation, each process would compile the modules that this imports
+    torch.optim.AdamW(network().parameters())  # after an installation, each process would compile what this imports
+    dataset("train")
     args.out.mkdir(parents=True, exist_ok=True)
     for role in LABELS:
         (args.out / f"{role}.done").touch()
     race(args)
-    report({role: result_of(role, args) for role in LABELS}, args)
+    report({role: result_of(args.out / f"{role}.pt") for role in LABELS}, args.out)
 
 
 if __name__ == "__main__":

@@ -84,19 +84,19 @@ def test_a_servers_status_is_json_that_the_launcher_reads(
     monkeypatch.setenv("CI", "1")
     with board() as show:
         show(status)
-    assert "3 gradients, 0/s, 1 of 2 workers" in capsys.readouterr().err
+    assert "3 steps, 0/s, 1 of 2 workers" in capsys.readouterr().err
 
 
 def test_the_headline_of_a_run_shows_its_progress() -> None:
     workers = [{"rate": 10.0}, {"rate": math.nan}]
     status = STATUS | {"minibatches": 200, "gradients": 200, "total": 1400, "workers": workers, "launched": 4}
-    assert headline(status) == "200 of 1,400 minibatches, 10/s, 0:02:00 left, 2 of 4 workers"
+    assert headline(status) == "200 of 1,400 steps, 10/s, 0:02:00 left, 2 of 4 workers"
     assert headline(status | {"minibatches": 400}) == "400 of 1,400 minibatches, 10/s, 0:00:50 left, 2 of 4 workers"
     assert headline(status | {"minibatches": 1400}) == "1,400 of 1,400 minibatches, 10/s, 2 of 4 workers"
     work = {"relative_work": 2.84, "mean_waiting": 0.12, "max_waiting": 0.2, "mean_gain": 1.0, "last_gain": 2.5}
     assert headline(status | {"work": work}).endswith("workers, 2.8 times the throughput of the fastest")
     assert headline(status | {"total": None, "ending": "evaluating the model"}) == (
-        "200 gradients, 10/s, 2 of 4 workers, evaluating the model"
+        "200 steps, 10/s, 2 of 4 workers, evaluating the model"
     )
 
 

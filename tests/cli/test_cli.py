@@ -633,10 +633,10 @@ def test_attach_shows_that_a_run_is_silent() -> None:
     worker = {"worker": 0, "rate": 14.7}
     content = {"minibatches": 58, "total": 2000, "gradients": 58, "launched": 1, "workers": [worker], "ending": ""}
     assert headline(_displayed(RunStatus(content, True, age=1.0))) == (
-        "58 of 2,000 minibatches, 14.7/s, 0:02:12 left, 1 of 1 workers"
+        "58 of 2,000 steps, 14.7/s, 0:02:12 left, 1 of 1 workers"
     )
     assert headline(_displayed(RunStatus(content, True, age=88.0))) == (
-        "58 of 2,000 minibatches, 0/s, 1 of 1 workers, silent: no status from the server for 88 s"
+        "58 of 2,000 steps, 0/s, 1 of 1 workers, silent: no status from the server for 88 s"
     )
 
 

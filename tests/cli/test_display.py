@@ -65,9 +65,9 @@ def test_the_table_of_one_machine_has_no_links_and_names_a_silent_worker() -> No
 
 
 def test_a_run_that_ends_does_not_count_its_workers() -> None:
-    assert board.headline(status(ending="writing the model")) == "10 gradients, writing the model"
-    assert board.headline(status(is_done=True)) == "10 gradients, ending"
-    assert board.headline(status()) == "10 gradients, 0/s, 0 of 2 workers"
+    assert board.headline(status(ending="writing the model")) == "10 steps, writing the model"
+    assert board.headline(status(is_done=True)) == "10 steps, ending"
+    assert board.headline(status()) == "10 steps, 0/s, 0 of 2 workers"
 
 
 def test_a_new_host_gets_no_share_for_the_steps_of_the_old_one(capsys) -> None:
@@ -75,13 +75,21 @@ def test_a_new_host_gets_no_share_for_the_steps_of_the_old_one(capsys) -> None:
     assert "worker 0 (40 %), worker 1 (20 %), before the takeover (40 %)" in capsys.readouterr().out
 
 
+@pytest.mark.parametrize(("steps", "is_told"), [({"0": 10}, True), ({"0": 8, "1": 2}, False)])
+def test_only_a_run_with_shared_steps_alone_has_a_speed_up(capsys, steps, is_told) -> None:
+    content = status(steps=steps, helped={"0": -4.0, "1": 4.0}, work={"relative_work": 1.72}, seconds=3.0)
+    ending.show_outcome(RunStatus(content))
+    assert ("1.7 times as fast as the fastest worker alone" in capsys.readouterr().out) == is_told
+    assert ("as fast as" in board.headline(content)) == is_told
+
+
 def test_the_last_lines_have_the_outcome_the_time_and_the_shares(capsys) -> None:
     ending.show_outcome(at_home(total=10, has_passed=True))
     ending.show_outcome(RunStatus(status(steps={"1": 2, "0": 8}, seconds=3.0, has_passed=False)))
     assert capsys.readouterr().out.splitlines() == [
-        "the run is complete: 10 of 10 minibatches in 0:01:15",
+        "the run is complete: 10 of 10 steps in 0:01:15",
         "shares of the work: desktop (60 %), rack (30 %), attic (10 %)",
-        "the run has ended: 10 gradients in 0:00:03",
+        "the run has ended: 10 steps in 0:00:03",
         "shares of the work: worker 0 (80 %), worker 1 (20 %)",
     ]
 
@@ -156,7 +164,7 @@ def test_a_line_of_a_script_appears_above_the_live_table(screen: io.StringIO) ->
         display.line_printer("0")(0, "epoch 3 is done")
         before, _, after = screen.getvalue()[drawn:].partition("epoch 3 is done\n")
     assert before.count("\x1b[2K") >= 3  # the status, the titles and the worker's line are erased
-    assert "10 gradients" in after
+    assert "10 steps" in after
 
 
 def test_a_line_of_a_script_goes_to_a_redirected_standard_output(screen: io.StringIO) -> None:

@@ -358,8 +358,8 @@ def test_a_run_waits_when_its_own_worker_is_stopped_and_its_guest_leaves(home: H
     home.shows(host, "it waits for a machine to join")
     assert re.search(r"^\d\d:\d\d:\d\d offbeat: laptop has left", home.processes.output(host), re.MULTILINE)
     host.send_signal(signal.SIGINT)
-    home.ends(host, 130, "of 40 minibatches. The other machines wait. To continue it, run")
-    assert "of 40 minibatches" in json.loads((home.folder / "run/summary.json").read_text())["incomplete"][-1]
+    home.ends(host, 130, "of 40 steps. The other machines wait. To continue it, run")
+    assert "of 40 steps" in json.loads((home.folder / "run/summary.json").read_text())["incomplete"][-1]
 
     host = home.host("launch", "--resume", "train.py")
     home.shows(host, "resumed from")

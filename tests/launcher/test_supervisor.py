@@ -292,7 +292,9 @@ def test_a_command_that_fails_before_it_joins_is_given_up_however_slowly_it_star
 def test_under_the_flag_for_trainers_the_hint_says_that_none_has_begun() -> None:
     run = FakeRun(workers=1, is_trainer=True)
     run(Listening("server 0"))
-    run.wait(50)
+    run.wait(200)
+    assert not run.messages()
+    run.wait(110)
     run.exit("worker 0")
     expect_end(run, RunOutcome.OVER)
     for text in run.messages(), run.machine.why:

@@ -2,19 +2,16 @@
 
 from __future__ import annotations
 
-import argparse
 import difflib
 import os
-import runpy
+import re
 import signal
 import subprocess
-import weakref
 from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 import torch
-from torch.nn.parallel import DistributedDataParallel
 
 import offbeat as ob
 from tests import ROOT
@@ -99,50 +96,22 @@ def test_the_example_runs_without_a_launcher(run, fork_server: ForkServer) -> No
 
 
 @pytest.mark.further
-def test_the_demo_compares_the_automatic_mode_with_one_machine_and_with_lockstep(
-    fork_server: ForkServer, tmp_path: Path
-) -> None:
+def test_the_demo_shares_steps_and_ends_with_the_lone_model(fork_server: ForkServer, tmp_path: Path) -> None:
     with_pictures = (
         "import runpy, sys; del sys.modules['offbeat.report']; runpy.run_path(sys.argv.pop(1), None, '__main__')"
     )
-    options = "--gradients", "120", "--out", str(tmp_path)
+    options = "--steps", "24", "--seconds", "0.02", "--out", str(tmp_path)
     command = [fork_server.python, "-c", with_pictures, str(EXAMPLES / "demo.py"), *options]
     done = subprocess.run(command, capture_output=True, encoding="utf-8", errors="replace", timeout=600)
     assert done.returncode == 0, done.stderr
     text = done.stdout
     assert "they sleep" in text
-    assert text.index("Starting offbeat's host") < text.index("seconds  offbeat") < text.index("test loss")
-    for label, processes in ("one machine alone", 1), ("DistributedDataParallel", 4), ("offbeat", 4):
-        (line,) = (line for line in text.splitlines() if line[2:].startswith(label))
-        gradients = [int(word) for word in line.split(line[0])[-2].split()]
-        assert (len(gradients), sum(gradients)) == (processes, 120 if processes == 1 else 160)
+    assert text.index("Starting offbeat's host") < text.index("seconds  3 PCs") < text.index("test loss")
+    assert float(re.search(r"differ by more than (\S+)\.\n", text)[1]) < 0.01  # a busy machine may compress
     trace = ob.Trace.read(tmp_path / "trace.jsonl")
-    assert len(trace) == 160
+    assert [event.worker for event in trace] == [0] * 24
+    assert any(event.extra.get("share_1", 0) > 0 for event in trace)
     crashed = [incident.worker for incident in trace.incidents if incident.what == "crashed"]
-    assert crashed == [1] * (tmp_path / "killed").exists()  # on a busy machine, the others may leave it no minibatch
-    assert "gain" in trace.columns
+    assert crashed == [1] * (tmp_path / "killed").exists()  # on a busy machine, it may get no further job
+    assert "24 of 24 steps" in (tmp_path / "launch.txt").read_text("utf-8")
     assert (tmp_path / "demo.png").read_bytes().startswith(b"\x89PNG")
-
-
-@pytest.mark.further
-def test_a_rank_of_the_demo_frees_its_model_before_its_process_group(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """In the other order, one of eight runs on a busy machine ended in a deadlock inside torch."""
-    rank, destroy = runpy.run_path(str(EXAMPLES / "demo.py"))["rank"], torch.distributed.destroy_process_group
-    models, alive = [], []
-
-    def wrap(module: torch.nn.Module) -> torch.nn.Module:
-        models.append(weakref.ref(model := DistributedDataParallel(module)))
-        return model
-
-    def count_and_destroy() -> None:
-        alive.extend(model() is not None for model in models)
-        destroy()
-
-    rank.__globals__.update(WORKERS=1, DistributedDataParallel=wrap)
-    monkeypatch.setattr(torch.distributed, "destroy_process_group", count_and_destroy)
-    for name in "started", "ddp.done":
-        (tmp_path / name).touch()
-    rank(argparse.Namespace(role="ddp", rank=0, task="digits", gradients=2, seconds=0.0, slow=1.0, out=tmp_path))
-    assert alive == [False]

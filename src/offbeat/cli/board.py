@@ -16,7 +16,7 @@ from rich.live import Live
 from rich.text import Text
 
 from .._base.log import printable
-from .._base.throughput import percent
+from .._base.throughput import percent, times
 from ..watch.status import RunStatus
 from .display import err, shown, tell, throughput_remarks
 
@@ -103,10 +103,11 @@ def device_lines(status: RunStatus) -> Iterator[str]:
 
 
 def work_done(status: Mapping[str, Any]) -> str:
-    """How far a run has come, in a few words."""
-    if status["total"]:
-        return f"{status['minibatches']:,} of {status['total']:,} minibatches"
-    return f"{status['gradients']:,} gradients"
+    """How far a run has come, in a few words. A script may take one step for several of the run's minibatches."""
+    done, total, steps = status["minibatches"], status["total"], status["gradients"]
+    if total:
+        return f"{done:,} of {total:,} {'minibatches' if done >= 2 * steps > 0 else 'steps'}"
+    return f"{steps:,} steps"
 
 
 def headline(status: dict[str, Any]) -> str:
@@ -121,7 +122,10 @@ def headline(status: dict[str, Any]) -> str:
         parts.append(f"{timedelta(seconds=round(ahead))} left")
     expected = sum(machine["workers"] for machine in status.get("machines", ()) if machine["present"])
     parts.append(f"{alive} of {max(alive, expected, status['launched'])} workers")
-    parts += throughput_remarks({"relative_work": status.get("work", {}).get("relative_work")})
+    if (speedup := RunStatus(status).speedup) is not None:
+        parts.append(f"{times(speedup)} times as fast as the fastest")
+    else:
+        parts += throughput_remarks({"relative_work": status.get("work", {}).get("relative_work")})
     return ", ".join([*parts, status["ending"]] if status["ending"] else parts)
 
 

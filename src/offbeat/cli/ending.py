@@ -10,7 +10,7 @@ from pathlib import Path
 import torch
 
 from .._base.json import dumps
-from .._base.throughput import LISTED, percent
+from .._base.throughput import LISTED, percent, times
 from ..experiment.excerpt import Excerpt
 from ..experiment.summaries import WATCHDOG, show
 from ..runtime.host.export import loading_calls
@@ -29,7 +29,8 @@ def show_outcome(status: RunStatus) -> None:
         return
     state = "is complete" if content.get("has_passed") else "has ended"
     lasted = timedelta(seconds=round(content["seconds"]))
-    out.print(f"the run {state}: {work_done(content)} in {lasted}", soft_wrap=True)
+    speedup = "" if status.speedup is None else f", {times(status.speedup)} times as fast as the fastest worker alone"
+    out.print(f"the run {state}: {work_done(content)} in {lasted}{speedup}", soft_wrap=True)
     shares = [(machine["name"], machine["share"]) for machine in content.get("machines", ())]
     if not shares and 1 < len(status.shares) <= LISTED:
         shares = [(status.names[worker], share) for worker, share in status.shares.items()]

@@ -50,8 +50,9 @@ STATUS_WAIT = 10.0
 """Seconds to wait for a status that shows whether a dead worker had left the run."""
 TRIES, PROGRAM_TRIES = 3, 2
 """Allowed failures at the start with one status: `TRIES` in general, `PROGRAM_TRIES` for an error in the script."""
-JOIN_TIME = 45.0
-"""Seconds after which the user is told what a script may lack that has not joined."""
+JOIN_TIME, TRAINER_JOIN_TIME = 45.0, 300.0
+"""Seconds after which the user is told what a script may lack that has not joined. With ``--trainer`` it rarely lacks
+anything, and shows its own progress while it loads its model."""
 HOW_TO_JOIN = (
     "A program joins by ob.Replica in a loop of its own (docs/tutorial.md), by the flag --trainer if it has a Hugging Face "
     "Trainer, by offbeat's Accelerator (both in docs/recipes/programs.md), or by OffbeatStrategy in Lightning "
@@ -109,6 +110,7 @@ class Supervisor:
         self.grace = grace
         self.is_guest = is_guest
         self._hint = NO_TRAINER if is_trainer else HOW_TO_JOIN
+        self._join_time = TRAINER_JOIN_TIME if is_trainer else JOIN_TIME
         self._never_joined = f"the scripts have ended without joining the run. {self._hint}"
         self.phase = Phase.STARTING
         self.ending = RunOutcome.OVER
@@ -331,10 +333,10 @@ class Supervisor:
                 worker.returns = True
                 self._terminate(worker, now, self.grace)
         is_absent = not (self._joined or self._reported_absence or self._status.end is End.AWAITS_START)
-        if is_absent and any(now > w.started + JOIN_TIME for w in running):
+        if is_absent and any(now > w.started + self._join_time for w in running):
             self._reported_absence = True
             self._report(
-                f"no script has joined the run after {JOIN_TIME:g} s, which is fine if it still loads. {self._hint}"
+                f"no script has joined the run after {self._join_time:g} s, which is fine if it still loads. {self._hint}"
             )
         if any(worker.state is not ProcessState.ENDED for worker in self.workers):
             self._idle = None

@@ -14,6 +14,7 @@ from ..core.method import ServerMethod
 from ..errors import LinkLost
 from ..kernels.home import Home
 from ..model.layout import layout_of
+from ..runtime.protocol.accounts.jobs import Role
 from ..runtime.protocol.accounts.notes import Note, T
 from ..runtime.protocol.tensors.values import overlaid
 from ..runtime.rendezvous import Rendezvous
@@ -40,7 +41,7 @@ class Result:
         lacking = "its model lacks the last steps of the run, which model.pt has"
         with self._connection(lacking):
             self.ending = Ending(self.rendezvous, self.worker)
-        if self.sync.worker.terms.has_several:
+        if self.sync.worker.terms.has_several and self.sync.worker.role is Role.STEPS:
             WORKER.info(f"worker {self.worker} has ended its loop, and waits for the last steps of the others")
         leave()
         self._download(lacking)

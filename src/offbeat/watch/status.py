@@ -91,6 +91,13 @@ class RunStatus:
         }
 
     @property
+    def speedup(self) -> float | None:
+        """Over the fastest worker alone. It is known only if the main worker has taken all steps, with helpers."""
+        others = (count for worker, count in self.content.get("steps", {}).items() if int(worker))
+        figure: float | None = self.content.get("work", {}).get("relative_work")
+        return figure if self.content.get("helped") and not any(others) else None
+
+    @property
     def total(self) -> int | None:
         """Minibatches of the whole run; None if unknown."""
         total = self.content.get("total")
