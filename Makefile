@@ -35,12 +35,13 @@ test: .venv/test
 	$(BIN)/python -m pytest $(PARALLEL) -m "quick and not further and not matrix"
 
 # All other tests and cases. The two targets together check every fact once.
+# With SHARES=6, only a sixth of the stable areas run, which tests/conftest.py lists.
 test-system: install
-	$(BIN)/python -m pytest $(PARALLEL) -m "(further or not quick) and not matrix"
+	$(BIN)/python -m pytest $(PARALLEL) $(SHARE) $(if $(SHARES),--share-only-stable) -m "(further or not quick) and not matrix"
 
 # The matrix has every method over every transport, and each port under each method. The commit chooses a share of it.
 test-matrix: install
-	$(BIN)/python -m pytest $(PARALLEL) -m matrix --share-of=$(shell git rev-parse HEAD)
+	$(BIN)/python -m pytest $(PARALLEL) -m matrix --share-of=$(shell git rev-parse HEAD) --shares=$(or $(SHARES),16)
 
 # All tests with the whole matrix. Then both Trainers and the dependencies at the lowest versions that pyproject.toml allows.
 OLDEST := transformers==5.6.0 huggingface_hub==1.33.0 tokenizers==0.22.2 accelerate==1.10.0 lightning==2.5.0.post0 pytorch-lightning==2.5.0.post0

@@ -45,11 +45,25 @@ settings.load_profile("seeded")
 
 SLOW_FILES = {"test_examples.py", "test_example_launchers.py", "test_cli.py", "test_home.py"}
 """Files that run first, so that no pytest process is still busy with one of them when all others have finished."""
+STABLE = (
+    "core",
+    "experiment",
+    "kernels",
+    "methods",
+    "predict",
+    "report",
+    "reproduce",
+    "simulator",
+    "tasks",
+    "tracking",
+)
+"""The folders that seldom change. Of their cases beyond `make test`, each commit runs a share."""
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--share-of", metavar="COMMIT", help="run only the share of the cases that this commit tests")
     parser.addoption("--shares", type=int, default=16, help="how many shares --share-of chooses from")
+    parser.addoption("--share-only-stable", action="store_true", help="run all cases outside of the stable folders")
 
 
 def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
@@ -79,7 +93,10 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
         if item.nodeid in swept:
             item.add_marker(pytest.mark.matrix)
     if commit := config.getoption("--share-of"):
-        items[:] = share_of(commit, items, config.getoption("--shares"))
+        is_narrow, tests = config.getoption("--share-only-stable"), Path(__file__).parent
+        drawn = [item for item in items if not is_narrow or item.path.relative_to(tests).parts[0] in STABLE]
+        left_out = set(drawn) - set(share_of(commit, drawn, config.getoption("--shares")))
+        items[:] = [item for item in items if item not in left_out]
     items.sort(key=lambda item: item.path.name not in SLOW_FILES)
 
 

@@ -28,13 +28,14 @@ ALLOWED_IMPORTS: dict[str, tuple[set[str], set[str] | None]] = {
     "shared_steps": ({"core", "kernels", "model", "shared_steps"}, {"msgspec", "torch"}),
     "methods": ({"core", "methods"}, {"torch"}),
     "_base": ({"_base", "__version__"}, {"psutil", "torch", *PYWIN32}),
+    "compat": ({"_base", "compat"}, set()),
     "errors": ({"trace"}, set()),
     "trace": ({"_base", "core"}, {"msgspec", "torch"}),
     "model": ({"core", "kernels", "model"}, {"torch"}),
     "tasks": ({"core", "model", "tasks"}, ANY_PACKAGE),
     "watch": ({"_base", "tracking", "watch"}, set()),
     "integrations": (
-        {"_base", "core", "integrations", "ray", "replica", "runtime"},
+        {"_base", "compat", "core", "integrations", "ray", "replica", "runtime"},
         {"accelerate", "lightning", "ray", "torch", "transformers"},
     ),
     "ray": ({"_base", "core", "errors", "launcher", "names", "replica", "runtime", "trace"}, {"ray", "torch"}),
@@ -53,6 +54,7 @@ ALLOWED_IMPORTS: dict[str, tuple[set[str], set[str] | None]] = {
         {
             "auto",
             "_base",
+            "compat",
             "core",
             "errors",
             "kernels",

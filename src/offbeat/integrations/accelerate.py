@@ -23,12 +23,13 @@ from typing import TYPE_CHECKING, Any
 import torch
 
 from .._base.json import dumps
+from ..compat.mixins import extend
 from ..core.method import Method
 from ..replica.replica import Replica
 from ..runtime.rendezvous import Rendezvous
 from .accelerate_count import StepCount
 from .accelerate_training import AccelerateTraining, SharedLoader
-from .trainers import DATA_STATE, extend
+from .trainers import DATA_STATE
 
 try:
     import accelerate

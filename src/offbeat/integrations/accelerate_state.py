@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, Any, Protocol
 from accelerate.state import PartialState
 from accelerate.utils import operations
 
+from ..compat import patches
 from ..replica.process import WorkerProcess, process_of
 from ..runtime.rendezvous import Rendezvous
 
@@ -155,15 +156,18 @@ def _adapt() -> None:
         "main_process_first": lambda owner: owner.process.main_first(),
         "local_main_process_first": lambda owner: owner.process.main_first(),
     }
-    for name, answer in answers.items():
-        own = getattr(PartialState, name)
-        is_property = isinstance(own, property)
-        method = _answering(own.fget if is_property else own, answer)
-        setattr(PartialState, name, property(method) if is_property else method)
-    for name in "gather", "gather_object", "reduce":
-        _replace(name, _gathering(f"accelerate.utils.{name}")(getattr(operations, name)))
-    _replace("broadcast", _broadcast)
-    _replace("broadcast_object_list", _broadcast_object_list)
+
+    def of_state(name: str, own: Any) -> Any:
+        method = _answering(own.fget if isinstance(own, property) else own, answers[name])
+        return property(method) if isinstance(own, property) else method
+
+    def operation(name: str, own: Function) -> Function:
+        broadcasts: dict[str, Function] = {"broadcast": _broadcast, "broadcast_object_list": _broadcast_object_list}
+        return broadcasts.get(name) or _gathering(f"accelerate.utils.{name}")(own)
+
+    patches.replace(patches.PROCESS_STATE, of_state)
+    for replaced in patches.replace(patches.OPERATIONS, operation):
+        _replace_imports(replaced)
 
 
 def _answering(own: Function, answer: Function) -> Function:
@@ -208,13 +212,12 @@ def _broadcast_object_list(object_list: list[Any], from_process: int = 0) -> Any
     return object_list
 
 
-def _replace(name: str, function: Function) -> None:
-    """Replace a function of ``accelerate.utils``, also in the modules outside of accelerate that have imported it."""
-    own = getattr(operations, name)
+def _replace_imports(replaced: patches.Replaced) -> None:
+    """Also replace a function of ``accelerate.utils`` in the modules outside of accelerate that have imported it."""
     for path, module in list(sys.modules.items()):
-        is_inner = path.startswith("accelerate.") and path != "accelerate.utils"
-        if type(module) is ModuleType and not is_inner and vars(module).get(name) is own:
-            setattr(module, name, function)
+        is_outside = type(module) is ModuleType and not path.startswith("accelerate.")
+        if is_outside and vars(module).get(replaced.name) is replaced.original:
+            setattr(module, replaced.name, replaced.replacement)
 
 
 if os.environ.get("OFFBEAT_SERVER"):  # before the script prepares its data

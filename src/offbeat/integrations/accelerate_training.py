@@ -635,7 +635,7 @@ class AccelerateTraining(StepCount):
         part = None if self._feed is None else self._feed.step.part
         if self.replica is None or part is None or not (part.is_shared and part.has_ended):
             return contextlib.nullcontext()
-        is_gradient = any(value is p.grad for p in self.replica.flat.tensors)
+        is_gradient = any(value is p.grad for p in self.replica.model.parameters())
         return self.process.complete() if is_gradient else contextlib.nullcontext()
 
     def reduced(self, value: Tensor, reduction: str) -> Tensor:

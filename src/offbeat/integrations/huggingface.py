@@ -27,6 +27,8 @@ import torch
 
 from .._base.json import dumps
 from .._base.transformers_version import numbers, require_supported
+from ..compat import patches
+from ..compat.mixins import extend
 from ..core.method import Method
 from ..replica.data.following import advance, can_advance, follows, steps_taken
 from ..replica.data.passes import PassPlan
@@ -44,7 +46,7 @@ from .huggingface_checkpoints import (
 )
 from .huggingface_flow import RunHandler
 from .huggingface_sharing import CARRIED, STATE_CURE, SharedStep, obstacle
-from .trainers import DATA_STATE, Steps, extend
+from .trainers import DATA_STATE, Steps
 
 try:
     import transformers
@@ -134,15 +136,18 @@ def distribute_by_default(trainer: transformers.Trainer) -> None:
     vars(distribute(trainer))["_offbeat"].is_by_default = True
 
 
-@contextlib.contextmanager
-def _main_process_first(args: Any, *more: Any, **named: Any) -> Iterator[None]:
-    """``TrainingArguments.main_process_first``, which by itself knows only the ranks of a process group."""
-    with _among_ranks(args, *more, **named) if args.world_size > 1 else present_process().main_first():
-        yield
+def _with_neighbours(_: str, among_ranks: Callable[..., Any]) -> Callable[..., Any]:
+    """``TrainingArguments.main_process_first`` by itself knows only the ranks of a process group."""
+
+    @contextlib.contextmanager
+    def main_process_first(args: Any, *more: Any, **named: Any) -> Iterator[None]:
+        with among_ranks(args, *more, **named) if args.world_size > 1 else present_process().main_first():
+            yield
+
+    return main_process_first
 
 
-_among_ranks = transformers.TrainingArguments.main_process_first
-transformers.TrainingArguments.main_process_first = _main_process_first  # type: ignore[method-assign, assignment]
+patches.replace(patches.MAIN_FIRST, _with_neighbours)
 
 
 class _Precomputing:
@@ -153,21 +158,22 @@ class _Precomputing:
             return super()._precompute_ref_logps(*args, **kwargs)  # type: ignore[misc]
 
 
-def _watch_constructor(kind: Any) -> None:
-    """Let trainers of a ``kind`` be `_Precomputing` in their constructor, before a script can `distribute` them."""
-    create = kind.__init__
+def after_constructor(then: Callable[[Any], object]) -> None:
+    """Let each new trainer of this process, also of a subclass, be passed to ``then``."""
 
-    @functools.wraps(create)
-    def __init__(trainer: Any, *args: Any, **kwargs: Any) -> None:
-        create(trainer, *args, **kwargs)
-        if hasattr(trainer, "_precompute_ref_logps"):
-            extend(trainer, _Precomputing)
+    def extended(_: str, create: Callable[..., None]) -> Callable[..., None]:
+        @functools.wraps(create)
+        def __init__(trainer: Any, *args: Any, **kwargs: Any) -> None:
+            create(trainer, *args, **kwargs)
+            then(trainer)
 
-    kind.__init__ = __init__
+        return __init__
+
+    patches.replace(patches.TRAINER, extended)
 
 
-if os.environ.get("OFFBEAT_SERVER"):
-    _watch_constructor(transformers.Trainer)
+if os.environ.get("OFFBEAT_SERVER"):  # TRL precomputes in its constructor, before a script can `distribute` its trainer
+    after_constructor(lambda trainer: hasattr(trainer, "_precompute_ref_logps") and extend(trainer, _Precomputing))
 
 
 def _training_step(

@@ -15,6 +15,7 @@ import torch
 from torch import Tensor
 from transformers.trainer_callback import ExportableState
 
+from ..compat.mixins import extend
 from ..replica.data.passes import PassPlan
 from ..replica.harness import Harness
 from ..replica.process import process_of
@@ -35,7 +36,7 @@ from .huggingface_checkpoints import (
 from .huggingface_flow import RunFlow
 from .huggingface_logs import RunLogs
 from .huggingface_sharing import SharedStep
-from .trainers import extend, join
+from .trainers import join
 
 USE_EVALUATION = "measure it in an evaluation. The logged loss covers all workers"
 

@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, Any
 
 import torch
 
+from ..compat.mixins import extend
 from ..core.method import Method
 from ..replica.data.following import can_advance
 from ..replica.first import main_process_first
@@ -30,7 +31,7 @@ from .lightning_callbacks import KEY, CallbackStates
 from .lightning_finetuning import Unfreezing
 from .lightning_logs import LOG_SUMS, STATE_CURE, USE_SUMS, syncs_at_end
 from .lightning_loops import LightningFit, attach, is_setting_up, stand_in
-from .trainers import extend, join
+from .trainers import join
 
 if TYPE_CHECKING:
     from lightning.fabric.plugins.environments.lightning import LightningEnvironment

@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from torch import OutOfMemoryError, Tensor
 
+from ..compat.mixins import extend
 from ..replica.data.following import advance
 from ..replica.data.passes import PassPlan
 from ..replica.data.sharing.micro_batches import MicroBatches
@@ -24,7 +25,7 @@ from ..runtime.protocol.accounts.note_table import CALLBACKS
 from .lightning_callbacks import CallbackStates
 from .lightning_finetuning import Unfreezing
 from .lightning_logs import EpochLogs
-from .trainers import Steps, extend, run_identity
+from .trainers import Steps, run_identity
 
 if TYPE_CHECKING:
     from lightning.pytorch.loops.fit_loop import _FitLoop as FitLoopBase

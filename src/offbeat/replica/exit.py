@@ -21,7 +21,6 @@ from __future__ import annotations
 
 import _thread
 import atexit
-import builtins
 import contextlib
 import functools
 import logging
@@ -40,6 +39,7 @@ from typing import TYPE_CHECKING, Any
 
 from .._base.children import KILLED
 from .._base.stopping import Request, follow_parent, terminate_self
+from ..compat import patches
 from ..errors import LinkLost
 from ..runtime.io.system import SYSTEM, System
 from ..runtime.shutdown import GRACE, SAME_SIGNAL, grace, stop_status
@@ -475,28 +475,21 @@ class _ExitRecorder:
     ``sys.exit``, ``exit`` and ``quit`` are wrapped."""
 
     def __init__(self) -> None:
-        quitter = type(getattr(builtins, "exit", None))  # the class of exit and quit
-        self.functions: list[tuple[Any, str]] = [(sys, "exit")]
-        if quitter.__module__ == "_sitebuiltins":
-            self.functions.append((quitter, "__call__"))
-        self.wrapped: dict[tuple[Any, str], tuple[Any, Any]] = {}
-        """The original function and the wrapper."""
+        self._replaced: dict[patches.Patch, list[patches.Replaced]] = {}
 
     def install(self) -> None:
-        for owner, name in self.functions:
-            if (owner, name) not in self.wrapped:
-                original = getattr(owner, name)
-                self.wrapped[owner, name] = original, self._recording(original, owner is not sys)
-                setattr(owner, name, self.wrapped[owner, name][1])
+        for patch in {patches.EXIT, patches.QUIT} - self._replaced.keys():
+            self._replaced[patch] = patches.replace(patch, self._recording)
 
     def uninstall(self) -> None:
-        for (owner, name), (original, wrapper) in list(self.wrapped.items()):
-            if getattr(owner, name) is wrapper:  # otherwise something else has wrapped it again
-                setattr(owner, name, original)
-                del self.wrapped[owner, name]
+        for patch, replaced in list(self._replaced.items()):
+            if all(each.undo() for each in replaced):
+                del self._replaced[patch]
 
     @staticmethod
-    def _recording(original: Any, method: bool) -> Any:
+    def _recording(name: str, original: Any) -> Any:
+        method = name == "__call__"
+
         @functools.wraps(original)
         def exit(*args: Any, **named: Any) -> Any:
             if _in_main_thread():

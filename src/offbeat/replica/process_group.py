@@ -14,25 +14,15 @@ from collections.abc import Callable
 from typing import Any
 
 import torch.distributed as dist
-from torch.nn.parallel import DistributedDataParallel
 
 from .._base.porting import FROM_DDP
+from ..compat import patches
 from ..runtime.rendezvous import Rendezvous
 from .data.passes import Passes
 from .data.reduction import may_wait
 
-COLLECTIVES = {
-    "all_reduce": ("allreduce", "allreduce_coalesced"),
-    "all_gather": ("allgather", "allgather_coalesced", "all_gather_single", "_allgather_base"),
-    "all_to_all": ("alltoall", "alltoall_base", "all_to_all_single"),
-    "barrier": ("barrier", "monitored_barrier"),
-    "broadcast": ("broadcast",),
-    "gather": ("gather",),
-    "reduce": ("reduce",),
-    "reduce_scatter": ("reduce_scatter", "reduce_scatter_single", "_reduce_scatter_base"),
-    "scatter": ("scatter",),
-}
-"""The methods of ``ProcessGroup`` in any version of torch, by the name that a script knows."""
+CALLS = {"allreduce": "all_reduce", "allgather": "all_gather", "alltoall": "all_to_all"}
+"""The functions that a script knows, by the methods of ``ProcessGroup`` whose names differ."""
 TIED = (
     "its script still has a process group. Collectives between two passes work, but they make all workers wait for the "
     "slowest, and fail if one dies: remove init_process_group, as docs/recipes/ddp.md shows"
@@ -110,20 +100,20 @@ class GroupGuard:
 
 @functools.cache
 def _watch_torch() -> None:
-    for name, methods in COLLECTIVES.items():
-        for method in methods:
-            if hasattr(dist.ProcessGroup, method):
-                _watch(dist.ProcessGroup, method, f"torch.distributed.{name}", lambda group: group)
-    _watch(DistributedDataParallel, "forward", "a model in DistributedDataParallel", lambda model: model.process_group)
+    def collective(names: str, own: Callable[..., Any]) -> Callable[..., Any]:
+        method = names.partition("|")[0]
+        return _watched(own, f"torch.distributed.{CALLS.get(method, method)}", lambda group: group)
+
+    patches.replace(patches.COLLECTIVES, collective)
+    name = "a model in DistributedDataParallel"
+    patches.replace(patches.DDP, lambda _, own: _watched(own, name, lambda model: model.process_group))
 
 
-def _watch(kind: type, method: str, name: str, group_of: Callable[[Any], Any]) -> None:
-    own = getattr(kind, method)
-
+def _watched(own: Callable[..., Any], name: str, group_of: Callable[[Any], Any]) -> Callable[..., Any]:
     @functools.wraps(own)
     def watched(self: Any, *args: Any, **kwargs: Any) -> Any:
         for guard in _guards:
             guard.before(name, group_of(self))
         return own(self, *args, **kwargs)
 
-    setattr(kind, method, watched)
+    return watched

@@ -7,7 +7,6 @@ accelerate.
 
 from __future__ import annotations
 
-import functools
 import importlib
 import os
 import sys
@@ -34,23 +33,17 @@ class TrainerFinder:
                 if name == "accelerate":
                     importlib.import_module("offbeat.integrations.accelerate_state")
                 else:
-                    distribute_trainers(module.Trainer)
+                    distribute_trainers()
 
             loader.exec_module = exec_module
         return spec
 
 
-def distribute_trainers(kind: Any) -> None:
-    """Let the constructor of the class ``kind`` distribute each trainer, also those of subclasses."""
+def distribute_trainers() -> None:
+    """Let the constructor of the Trainer distribute each trainer, also those of subclasses."""
     # the import also makes `main_process_first` work, which a program needs before it has a trainer
-    integration, create = importlib.import_module("offbeat.integrations.huggingface"), kind.__init__
-
-    @functools.wraps(create)
-    def __init__(trainer: Any, *args: Any, **kwargs: Any) -> None:
-        create(trainer, *args, **kwargs)
-        integration.distribute_by_default(trainer)
-
-    kind.__init__ = __init__
+    integration = importlib.import_module("offbeat.integrations.huggingface")
+    integration.after_constructor(integration.distribute_by_default)
 
 
 def run_hidden_module() -> None:

@@ -1,0 +1,122 @@
+"""All attributes of other libraries that offbeat replaces for a whole process. Only `replace` does so."""
+
+from __future__ import annotations
+
+import pkgutil
+import sys
+from collections.abc import Callable
+from typing import Any, NamedTuple
+
+from .._base.log import WORKER, show_by_default
+
+
+class Patch(NamedTuple):
+    """Some attributes of one object."""
+
+    target: str  # as ``module`` or ``module:Class``
+    names: tuple[str, ...]  # "a|b": whichever of these a version has
+    versions: str  # of the library, from the oldest that is supported to the newest that is tested
+    purpose: str  # follows "so that"
+    is_undone: bool = False  # when the worker leaves; else it lasts as long as the process
+
+
+TORCH, ACCELERATE, TRANSFORMERS, PYTHON = "2.6 to 2.13", "1.10 to 1.15", "5.6 to 5.24", "3.11 to 3.13"
+
+COLLECTIVES = Patch(
+    "torch.distributed:ProcessGroup",
+    (
+        "allreduce|allreduce_coalesced",
+        "allgather|allgather_coalesced|all_gather_single|_allgather_base",
+        "alltoall|alltoall_base|all_to_all_single",
+        "barrier|monitored_barrier",
+        "broadcast",
+        "gather",
+        "reduce",
+        "reduce_scatter|reduce_scatter_single|_reduce_scatter_base",
+        "scatter",
+    ),
+    TORCH,
+    "a collective that would hang raises an error",
+)
+DDP = Patch(
+    "torch.nn.parallel:DistributedDataParallel", ("forward",), TORCH, "a wrapper that would hang raises an error"
+)
+PROCESS_STATE = Patch(
+    "accelerate.state:PartialState",
+    (
+        *("is_main_process", "is_last_process", "is_local_main_process"),
+        *("on_main_process", "on_last_process", "on_process", "on_local_main_process", "on_local_process"),
+        *("wait_for_everyone", "main_process_first", "local_main_process_first"),
+    ),
+    ACCELERATE,
+    "only one worker is the main process, and barriers wait",
+)
+OPERATIONS = Patch(
+    "accelerate.utils",
+    ("gather", "gather_object", "reduce", "broadcast", "broadcast_object_list"),
+    ACCELERATE,
+    "a broadcast works, and a gather says whose data it covers",
+)
+MAIN_FIRST = Patch(
+    "transformers:TrainingArguments",
+    ("main_process_first",),
+    TRANSFORMERS,
+    "one worker of a machine prepares the data",
+)
+TRAINER = Patch(
+    "transformers.trainer:Trainer",
+    ("__init__",),
+    TRANSFORMERS,
+    "`--trainer` finds each trainer, and TRL can precompute at each worker",
+)
+EXIT = Patch("sys", ("exit",), PYTHON, "the run learns the status with which a script ends", is_undone=True)
+QUIT = Patch("_sitebuiltins:Quitter", ("__call__",), PYTHON, "it does so for `exit()` and `quit()`", is_undone=True)
+
+PATCHES = COLLECTIVES, DDP, PROCESS_STATE, OPERATIONS, MAIN_FIRST, TRAINER, EXIT, QUIT
+
+
+class Replaced(NamedTuple):
+    """An attribute that `replace` has set."""
+
+    owner: Any
+    name: str
+    original: Any
+    replacement: Any
+
+    def undo(self) -> bool:
+        """Put the original back. Returns False if something else has replaced the attribute since."""
+        if is_ours := getattr(self.owner, self.name) is self.replacement:
+            setattr(self.owner, self.name, self.original)
+        return is_ours
+
+
+def replace(patch: Patch, replacement_for: Callable[[str, Any], Any]) -> list[Replaced]:
+    """Apply a ``patch``. ``replacement_for`` gets an entry of its names, and an original attribute.
+
+    A target that the library lacks is named in a warning, and the others are still replaced.
+    """
+    assert patch in PATCHES
+    try:
+        owner = pkgutil.resolve_name(patch.target)
+    except (ImportError, AttributeError):
+        owner = None
+    done = []
+    for entry in patch.names:
+        names = [name for name in entry.split("|") if owner is not None and hasattr(owner, name)]
+        if not names:
+            _warn(patch, entry.partition("|")[0])
+        for name in names:
+            original = getattr(owner, name)
+            done.append(Replaced(owner, name, original, replacement_for(entry, original)))
+            setattr(owner, name, done[-1].replacement)
+    return done
+
+
+def _warn(patch: Patch, name: str) -> None:
+    library = patch.target.partition(":")[0].partition(".")[0]
+    version = getattr(sys.modules.get(library), "__version__", "of this version")
+    show_by_default()
+    WORKER.warning(
+        f"{library} {version} has no {patch.target.replace(':', '.')}.{name}, which offbeat replaces so that "
+        f"{patch.purpose}. That may not hold in this run: update offbeat, or install a version from {patch.versions}"
+    )
