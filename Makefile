@@ -53,8 +53,11 @@ test-all: install
 	$(BIN)/python tests/project/lowest.py $(PARALLEL)
 
 # Runs on SLURM, Ray, MPI, torchrun and Kubernetes' manifests, as far as they are installed: see docs/clusters.md. Needs root.
-test-clusters: install
+.venv/clusters: .venv/installed
 	$(BIN)/python -m pip install --quiet --disable-pip-version-check --constraint constraints.txt --editable '.[clusters]'
+	touch $@
+
+test-clusters: .venv/clusters
 	$(BIN)/python -m pytest $(PARALLEL) $(SHARE) tests/system/clusters
 
 # On Windows, under Wine: the tests of what depends on the system, real runs, and "Two PCs" with Linux, both ways round.

@@ -97,7 +97,9 @@ def test_the_command_line_imports_only_dependencies() -> None:
 
 
 def test_the_ci_script_lints_and_tests() -> None:
-    assert {"make lint", "make test", "make test-system", "make test-matrix"} <= set(read_text(".ci/run").splitlines())
+    assert {"make lint", "make test", "make test-system", "make test-matrix"} <= set(
+        re.findall(r"make [\w-]+", read_text(".ci/run"))
+    )
 
 
 def test_the_manifests_name_the_image_of_this_version() -> None:
