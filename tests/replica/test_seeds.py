@@ -92,7 +92,7 @@ def test_a_server_reports_duplicate_work(clock: Clock, has_loss: bool, duplicate
 
 
 def test_a_replica_gives_its_script_random_numbers_of_its_own(clock: Clock) -> None:
-    """In a run, two scripts with the same seed draw different numbers. Without a run, a script draws its usual ones."""
+    """In a run, two scripts with the same seed draw different numbers. The main worker draws those of the script alone."""
 
     def script(rendezvous: Rendezvous | None) -> tuple[float, ob.Replica]:
         torch.manual_seed(1337)
@@ -108,4 +108,4 @@ def test_a_replica_gives_its_script_random_numbers_of_its_own(clock: Clock) -> N
     torch.manual_seed(1337)
     nn.Linear(2, 1).double()
     assert alone == float(torch.rand(()))
-    assert len({alone, *drawn}) == 3
+    assert alone == drawn[0] != drawn[1]

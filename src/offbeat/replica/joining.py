@@ -100,7 +100,11 @@ def join_run(
     guard.joined(worker, owner, membership(rendezvous))
     if frozen is not None:
         frozen.joined(ranks)
-        seed_streams(worker.terms.seed, worker.terms.worker, worker.terms.step, ranks.rank)
+        terms = worker.terms
+        if any(
+            numbers := (terms.seed, terms.worker, terms.step, ranks.rank)
+        ):  # the main worker begins as it does alone
+            seed_streams(*numbers)
     _warn_of_optimizer(worker)
     return worker
 

@@ -146,18 +146,22 @@ def test_streams_are_divided_by_steps_as_well(clock: Clock) -> None:
 
 def test_a_pass_continues_after_the_minibatches_of_a_checkpoint(clock: Clock) -> None:
     """No worker gets the skipped minibatches. The others keep the order of a whole pass, and the next pass is whole."""
+
+    def seeded(epoch: int) -> DataLoader[Any]:
+        return DataLoader(number_dataset(), 2, shuffle=True, generator=torch.Generator().manual_seed(epoch))
+
     whole = standalone_replica()
-    order = [flatten(train_on(whole, whole.shard(loader(), epoch=epoch))) for epoch in (2, 3)]
+    order = [flatten(train_on(whole, whole.shard(seeded(epoch), epoch=epoch))) for epoch in (2, 3)]
     whole.leave()
     run = clock.serve(run_config())
     a, b = make_replicas(run)
     seen = train_by_turns(
-        train_on(a, a.shard(loader(), epoch=2, skip=5)), train_on(b, b.shard(loader(), epoch=2, skip=5))
+        train_on(a, a.shard(seeded(2), epoch=2, skip=5)), train_on(b, b.shard(seeded(2), epoch=2, skip=5))
     )
     assert sorted(flatten(seen)) == sorted(order[0][10:])
     assert a.passes.run_epoch() == 3
     b.leave()
-    shard = a.shard(loader(), epoch=3, skip=2)
+    shard = a.shard(seeded(3), epoch=3, skip=2)
     seen = [flatten(train_on(a, shard))]
     assert sorted(seen[0]) == sorted(order[1][4:])
     assert len(flatten(train_on(a, shard))) == DATASET_SIZE, "the skip has shortened the next pass as well"

@@ -1,7 +1,7 @@
 """One worker's part of a pass over data that have indices.
 
-Each worker lists the order of a pass from the same seed, and leases minibatches, which are indices into that order. The
-run gives each lease to one worker, and those of a lost worker to another one: see `offbeat.runtime.protocol.accounts.leases`.
+Each worker lists the order of a pass from the same origin, and leases minibatches, which are indices into that order.
+The run gives each lease to one worker, and those of a lost worker to another one: see `offbeat.runtime.protocol.accounts.leases`.
 """
 
 from __future__ import annotations
@@ -13,22 +13,26 @@ from collections.abc import Generator, Iterator
 from typing import Any, NamedTuple
 
 from ...core.method import ServerMethod, only_sends_gradients
-from ...core.seeds import derive
 from ...runtime.protocol.accounts.jobs import HelperJob
 from ...runtime.protocol.accounts.minibatches import UNOPENED, Lease, Opening, PassKey
 from ...runtime.protocol.accounts.requests import AskPlace, CheckIn, CompareData, EndPass, SkipFirst
 from ...runtime.worker.clocked_worker import ClockedWorker
 from ...runtime.worker.lease_book import Share, Stage, Ticket
 from .helped_pass import JobSource, helped_steps
-from .orders import Order, preserved
+from .orders import preserved
+from .pass_order import PassOrder
 from .passes import Passes, PassPlan
-from .sources import AccumulatedSource, DataSource
+from .sources import DataSource
 
 MAX_WAIT = 60.0
 """Seconds for which a worker that got nothing of a pass waits for the next pass to begin, and for which the main
 worker waits for the others' last minibatches."""
 VERDICT = 10.0
 """Seconds for which a newcomer whose data are in doubt waits for the comparison, before it trains on them."""
+UNKNOWN_ORDER = (
+    "it leaves out {} minibatches of pass {}, which its script has just shuffled. These are the ones that a checkpoint has "
+    "used only if the script seeds each epoch, or the run has a --seed: else save replica.data_state(), which has the order"
+)
 
 
 class Loading(NamedTuple):
@@ -54,8 +58,8 @@ class LeasedPass:
         self.worker = passes.worker
         self.plan = plan
         self.weight = weight
-        self.order = self._order(key)
-        self.opening = Opening(*key, source.length, source.digest(self.order), is_whole_run=plan.is_whole_run)
+        self.listing = PassOrder(passes.origins, source, key, plan.set_epoch)
+        self.opening = Opening(*key, source.length, self.listing.digest, is_whole_run=plan.is_whole_run)
         usual_length = source.length if plan.first is None else None
         self.first = passes.first(plan) if usual_length is None else key.number * usual_length
         """The position before the pass."""
@@ -70,10 +74,8 @@ class LeasedPass:
         self._rehearses = False
         self.loading: deque[Loading] = deque()
         self._ahead: deque[list[Any]] = deque()  # indices that `has_more` has leased, and the loader has not drawn
-        self._other: tuple[PassKey, Order | None] = (
-            key,
-            self.order,
-        )  # the pass of the last lease, which may be a later one
+        self._other: tuple[PassKey, PassOrder | None] | None = None  # the last other pass of which it had a lease
+        self._joins = self.worker.joins if passes.is_main else None  # see `_agree_again`
         self._served = False  # whether this loop has had a minibatch
         self._exhausted: int | None = None  # `LeaseBook.voidings` when the run had no more for it
         self._has_waited = False  # see `has_more`
@@ -81,18 +83,6 @@ class LeasedPass:
         self._share = Share(key)
         self._has_answered = False  # whether it has sent a sample because the run has asked for one
         self._own_only = False  # whether leases of other passes are refused
-
-    def _order(self, key: PassKey) -> Order:
-        source = self.source
-        set_epoch = self.plan.set_epoch
-
-        def minibatches() -> Iterator[list[Any]]:
-            set_epoch(key.number)
-            return source.order()
-
-        return Order(
-            minibatches, derive(self.worker.terms.seed, *key), source.owners, isinstance(source, AccumulatedSource)
-        )
 
     @property
     def end(self) -> int:
@@ -110,7 +100,7 @@ class LeasedPass:
         if self.opening.length is not None:
             return self.opening.length
         with preserved(self.source.owners):
-            return self.order.count(self.opening.limit)
+            return self.listing.order.count(self.opening.limit)
 
     def allow_jobs(self, micro_batches: int, rehearses: bool) -> None:
         """Let the worker help in this pass if its host says so: see `AskJob.micro_batches`. If it ``rehearses``, the
@@ -130,6 +120,10 @@ class LeasedPass:
         self._share = share
         passes.begin_leasing(self, self.opening.number)
         try:
+            if self.opening.limit != 0:
+                self.listing.begin()
+            if skip and self.listing.is_new:
+                passes.warn_host("skip", UNKNOWN_ORDER.format(skip, self.opening.number))
             if passes.is_new(self.source.data):
                 self._send_sample()
             passes.keep_last(self.opening)  # before a reserve could take it
@@ -137,8 +131,9 @@ class LeasedPass:
                 passes.request(SkipFirst(self.opening, count, is_start=count > skip or passes.share is None))
             while not whole:  # minibatches may come back after a loader that reads ahead has drawn the last one
                 if self._is_to_help:
+                    order = self.listing.order
                     yield from self._helped()
-                    whole = worker.left or self._is_to_help
+                    whole = worker.left or (self._is_to_help and order is self.listing.order)
                 else:
                     yield from self._leased()
                     whole = not ((self._has_run_out and self.has_more()) or self._is_to_help)
@@ -146,6 +141,20 @@ class LeasedPass:
             passes.end_leasing(self)
             worker.book.close_pass(self.opening, whole)
             self._give_back()
+            is_listed = (
+                whole and not worker.left and (self.listing.order.length is not None or self.source.length is not None)
+            )
+            is_listed = is_listed and not self.is_cut()
+            self.listing.end(None if is_listed else self.done)
+
+    def _agree_again(self) -> bool:
+        """Take the run's order if that may have changed, and return whether it has. The run may have gone back since the
+        worker last joined, and the main worker may begin a pass anew until another one has a part of it."""
+        if self._joins == self.worker.joins:
+            return False
+        self._joins = self.worker.joins
+        self._other = None
+        return self.listing.agree()
 
     def _leased(self) -> Iterator[Any]:
         """The minibatches that the worker leases, until its loader ends or it is to help."""
@@ -166,10 +175,13 @@ class LeasedPass:
     def _helped(self) -> Iterator[Any]:
         """The steps of the worker's jobs, until the pass is over or it is to take whole steps."""
         self._give_back()
+        self._joins = None
         worker = self.worker
         assert isinstance(worker, ClockedWorker)
         jobs = JobSource(self._ask_job, worker.decline, worker.now)
         for job, micro_batches in helped_steps(self.source, self._own_indices, jobs):
+            if self._agree_again():  # the step was loaded in the old order
+                break
             self.job = job
             self._served = True
             self.done = max(self.done, job.lease.minibatch + 1)
@@ -366,14 +378,14 @@ class LeasedPass:
 
     def _indices(self, lease: Lease) -> list[Any] | None:
         """The indices of a minibatch. None beyond the end of the pass, and for a pass whose order differs here."""
+        self._agree_again()
         if lease.key != self.opening.key:
-            if self._other[0] != lease.key:
+            if self._other is None or self._other[0] != lease.key:
                 with preserved(self.source.owners):
-                    order = self._order(lease.key)
-                    self._other = (
-                        lease.key,
-                        order if self.worker.book.drawn_order in (UNOPENED, self.source.digest(order)) else None,
-                    )
+                    other = PassOrder(self.passes.origins, self.source, lease.key, self.plan.set_epoch)
+                    if is_same := self.worker.book.drawn_order in (UNOPENED, other.digest):
+                        other.agree()
+                self._other = lease.key, other if is_same else None
                 self.plan.set_epoch(self.opening.number)
             if self._other[1] is None:
                 self._own_only = True
@@ -384,7 +396,7 @@ class LeasedPass:
                     f"shard: pass {self.opening.number} was over before this worker began it, so its loop gets one "
                     f"minibatch of pass {lease.number}{self.passes.hint_to_catch_up}",
                 )
-            return self._other[1][lease.minibatch]
+            return self._other[1].order[lease.minibatch]
         if isinstance(found := self._own_indices(lease.minibatch), int):
             self.passes.request(EndPass(self.opening, found))
             return None
@@ -392,8 +404,9 @@ class LeasedPass:
 
     def _own_indices(self, index: int) -> list[Any] | int:
         """The indices of a minibatch of this pass, or the length of the pass if it ends before."""
+        order = self.listing.order
         try:
-            return self.order[index]
+            return order[index]
         except IndexError:
-            assert self.order.length is not None
-            return self.order.length
+            assert order.length is not None
+            return order.length

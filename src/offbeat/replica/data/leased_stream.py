@@ -8,24 +8,29 @@ last items that it has passed over, and for an older one it reads the stream aga
 from __future__ import annotations
 
 from collections.abc import Generator, Iterable, Iterator
+from contextlib import closing
 from itertools import count
 from typing import Any
 
 from torch import Tensor
 from torch.utils._pytree import tree_leaves
 
-from ...core.seeds import derive
 from ...runtime.protocol.accounts.minibatches import PassKey
 from ...runtime.protocol.accounts.requests import AskPlace, SkipFirst
 from ...runtime.protocol.accounts.samples import Sample
 from ...runtime.worker.lease_book import Share
 from .leased_pass import LeasedPass
-from .orders import GeneratorStates, Order, digest
+from .orders import Order, digest
+from .pass_order import StreamOrder
 from .passes import Passes, PassPlan
 from .sources import DataSource, StreamSource
 
 KEPT_ITEMS, KEPT_BYTES = 4096, 1 << 28
 """Limits for the items of other workers that are kept."""
+REST = (
+    "an epoch of its stream ends with {} of the {} micro-batches of a step, and they make a step of their own. Alone, this "
+    "version of transformers adds them to the next step, so the weights differ: use transformers 5.27.1 or later"
+)
 END: Any = object()
 
 
@@ -33,7 +38,8 @@ class NumberedStream(DataSource):
     """One pass over a stream, whose items are read by their numbers."""
 
     def __init__(self, source: StreamSource, passes: Passes, key: PassKey, plan: PassPlan) -> None:
-        self.source, self.passes, self.key, self.plan = source, passes, key, plan
+        self.source, self.passes = source, passes
+        self.draws = StreamOrder(passes.origins, source, key, plan.set_epoch)
         self.name, self.length, self.owners, self.data = source.name, None, [], range(0)
         self.total: int | None = None
         """The number of items, once the end was read."""
@@ -42,8 +48,7 @@ class NumberedStream(DataSource):
         self._digest = digest(self._passed[0][0] if self.reach(1) else None)
 
     def _restart(self) -> None:
-        self.plan.set_epoch(self.key.number)
-        self._items = self.source.read(GeneratorStates(derive(self.passes.worker.terms.seed, *self.key)))
+        self._items = self.draws.read()
         self._passed: dict[int, tuple[Any, int]] = {}  # by number: an item and its bytes
         self.read = self._bytes = 0
 
@@ -76,7 +81,7 @@ class NumberedStream(DataSource):
         self._bytes -= size
         return True
 
-    def order(self) -> Iterator[list[Any]]:
+    def order(self, draws_seed: bool | None = None) -> Iterator[list[Any]]:
         return ([index] for index in count())
 
     def too_small(self, indices: list[Any]) -> bool:
@@ -102,7 +107,14 @@ class LeasedStream(LeasedPass):
     def items(self, skip: int, share: Share) -> Generator[Any]:
         if streamed := self.passes.request(AskPlace(self.opening)).streamed:  # it was begun in partitions
             self.passes.request(SkipFirst(self.opening, min(used for _, _, used in streamed)))
-        yield from super().items(skip, share)
+        try:
+            with closing(super().items(skip, share)) as items:
+                for item in items:
+                    if not self.plan.short_step and len(item) < (size := self.stream.source.accumulate or 0):
+                        self.passes.warn_host("rest", REST.format(len(item), size))
+                    yield item
+        finally:
+            self.stream.draws.follow()
 
     def _length(self) -> int:
         stream, limit = self.stream, self.opening.limit

@@ -1,10 +1,9 @@
-"""The order of a pass over the data. All workers list it from the same seed, and compare a digest of its beginning."""
+"""The order of a pass over the data. All workers list it from the same random states, and compare a digest."""
 
 from __future__ import annotations
 
 import hashlib
-import random
-import sys
+import operator
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager
@@ -14,6 +13,8 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from .generators import GeneratorStates
+
 AHEAD = 64
 """Number of minibatches that are listed at once, and that a digest covers."""
 COMPARED = 4096
@@ -22,100 +23,74 @@ WINDOW = 1024
 """Number of listed minibatches that are kept. For an older one, the order is listed again."""
 
 
-class GeneratorStates:
-    """Random states that replace those of the process inside of ``with states():``.
-
-    They are those of torch on the CPU, of Python's ``random``, of numpy, and of generators that ``owners`` have as
-    attributes. All start from ``seed``, and each ``with`` continues where the last one ended. Afterwards the process
-    has its own states again.
-    """
-
-    def __init__(self, seed: int, owners: Iterable[Any] = ()) -> None:
-        self.seed, self.states = seed, list[Any]()
-        self.sources: list[tuple[Callable[[], Any], Callable[[Any], Any], Callable[[int], Any]]] = []
-        """How to get, set and seed each state."""
-        torch_, python = torch.default_generator, random
-        self.sources.append((torch_.get_state, torch_.set_state, torch_.manual_seed))
-        self.sources.append((python.getstate, python.setstate, python.seed))
-        if numpy := sys.modules.get("numpy"):
-            self.sources.append((numpy.random.get_state, numpy.random.set_state, _32_bits(numpy.random.seed)))
-        for value in (value for owner in owners for value in getattr(owner, "__dict__", {}).values()):
-            if isinstance(value, torch.Generator):
-                self.sources.append((value.get_state, value.set_state, value.manual_seed))
-            elif isinstance(value, random.Random):
-                self.sources.append((value.getstate, value.setstate, value.seed))
-            elif numpy and isinstance(value, numpy.random.RandomState):
-                self.sources.append((value.get_state, value.set_state, _32_bits(value.seed)))
-            elif numpy and isinstance(value, numpy.random.Generator):
-                self.sources.append(_bit_generator(value.bit_generator))
-
-    @contextmanager
-    def __call__(self) -> Iterator[None]:
-        before = [get() for get, _, _ in self.sources]
-        for i, (_, put, seed) in enumerate(self.sources):
-            if self.states:
-                put(self.states[i])
-            else:
-                seed(self.seed)
-        try:
-            yield
-        finally:
-            self.states = [get() for get, _, _ in self.sources]
-            for (_, put, _), state in zip(self.sources, before, strict=True):
-                put(state)
-
-
-def _32_bits(seed: Callable[[int], Any]) -> Callable[[int], Any]:
-    return lambda value: seed(value % 2**32)
-
-
-def _bit_generator(bits: Any) -> tuple[Callable[[], Any], Callable[[Any], Any], Callable[[int], Any]]:
-    def put(state: Any) -> None:
-        bits.state = state
-
-    return lambda: bits.state, put, lambda seed: put(type(bits)(seed).state)
-
-
 class Order:
     """The minibatches of one pass, each a list of indices. They are listed when they are first needed."""
 
     def __init__(
-        self, batches: Callable[[], Iterable[list[Any]]], seed: int, owners: list[Any], is_accumulated: bool = False
+        self,
+        batches: Callable[[], Iterable[list[Any]]],
+        states: Callable[[], GeneratorStates],
+        owners: list[Any],
+        is_accumulated: bool = False,
     ) -> None:
-        """``batches()`` lists the pass from its beginning, with random numbers from ``seed``; ``owners`` as for
-        `GeneratorStates`. ``is_accumulated``: each item is a list of the minibatches of one step."""
-        self.batches, self.seed, self.owners, self.is_accumulated = batches, seed, owners, is_accumulated
+        """``batches()`` lists the pass from its beginning, with random numbers from ``states()``. It may change the
+        ``owners``. ``is_accumulated``: each item is a list of the minibatches of one step."""
+        self.batches, self.states, self.owners, self.is_accumulated = batches, states, owners, is_accumulated
         self.length: int | None = None
         """Minibatches in the pass; None until its end was listed."""
+        self.at_first: dict[str, str] = {}
+        """`GeneratorStates.drawn` after the first minibatch."""
+        self._before = SamplerState(owners)
         self._restart()
 
     def _restart(self) -> None:
-        self.generators = GeneratorStates(self.seed, self.owners)
+        self.generators = self.states()
         self.remaining: Iterator[list[Any]] | None = None
         self.window: deque[list[Any]] = deque()
         self.first = 0  # the index of the window's first minibatch
+        self._has_ended = False
 
-    def _extend(self) -> None:
+    def _extend(self, count: int = AHEAD) -> None:
         with self.generators():
             if self.remaining is None:
                 self.remaining = iter(self.batches())
-            more = list(islice(self.remaining, AHEAD))
+            more = list(islice(self.remaining, count))
         self.window.extend(more)
-        if len(more) < AHEAD:
+        if len(more) < count:
             self.length = self.first + len(self.window)
+            self._has_ended = True
         while len(self.window) > WINDOW:
             self.window.popleft()
             self.first += 1
+
+    def begin(self) -> set[str]:
+        """List the first minibatches. Returns the names of the generators from which they are drawn."""
+        self._extend(1)
+        self.at_first = self.generators.drawn()
+        self._extend(AHEAD - 1)
+        return set(self.generators.drawn())
+
+    def drawn_by(self, count: int | None) -> dict[str, str]:
+        """`GeneratorStates.drawn` after a loop over ``count`` minibatches; None: one that has come to the end."""
+        while count is None and not self._has_ended:
+            self._extend()
+        if count is None or self.generators.drawn() == self.at_first:
+            return self.generators.drawn()
+        with preserved(self.owners), (states := self.states())():
+            self._before.restore()
+            deque(islice(self.batches(), count), maxlen=0)
+        return states.drawn()
 
     def __getitem__(self, index: int) -> list[Any]:
         """The indices of a minibatch. Raises ``IndexError`` beyond the end of the pass."""
         if index < self.first:
             with preserved(self.owners):
+                self._before.restore()
                 self._restart()
                 while index >= self.first + len(self.window):
                     self._extend()
         while index >= self.first + len(self.window):
-            if self.length is not None:
+            if self._has_ended:
                 raise IndexError(index)
             self._extend()
         return self.window[index - self.first]
@@ -140,21 +115,49 @@ class Order:
         return hashed.hexdigest()
 
 
+class SamplerState:
+    """The present attributes of a loader and its samplers, with the contents of lists and arrays, which some shuffle in
+    place. The data set is not copied."""
+
+    def __init__(self, owners: list[Any]) -> None:
+        data = getattr(owners[0], "dataset", None) if owners else None
+        self._values = [(owner, dict(vars(owner))) for owner in owners]
+        values = (value for _, attributes in self._values for value in attributes.values() if value is not data)
+        self._contents = [(value, value.copy()) for value in values if isinstance(value, list) or _is_array(value)]
+
+    def _changed(self) -> list[tuple[Any, Any]]:
+        return [(value, content) for value, content in self._contents if not _is_same(value, content)]
+
+    def has_changed(self) -> bool:
+        """Whether a list or an array has other contents by now."""
+        return bool(self._changed())
+
+    def restore(self) -> None:
+        """Undo all changes since then."""
+        for value, content in self._changed():
+            value[:] = content
+        for owner, attributes in self._values:
+            vars(owner).update(attributes)
+
+
+def _is_array(value: Any) -> bool:
+    return type(value).__module__ == "numpy" and getattr(value, "ndim", 0) > 0
+
+
+def _is_same(a: Any, b: Any) -> bool:
+    if isinstance(a, list):
+        return len(a) == len(b) and all(map(operator.is_, a, b))
+    return bool(a.tobytes() == b.tobytes())
+
+
 @contextmanager
 def preserved(owners: list[Any]) -> Iterator[None]:
-    """Restore the attributes of samplers afterwards, including lists and arrays that some shuffle in place."""
-    before = [(owner, {name: _copied(value) for name, value in vars(owner).items()}) for owner in owners]
+    """Restore the `SamplerState` of samplers afterwards."""
+    before = SamplerState(owners)
     try:
         yield
     finally:
-        for owner, values in before:
-            vars(owner).update(values)
-
-
-def _copied(value: Any) -> Any:
-    if isinstance(value, list):
-        return list(value)
-    return value.copy() if type(value).__module__ == "numpy" and hasattr(value, "copy") else value
+        before.restore()
 
 
 def digest(item: Any) -> str:

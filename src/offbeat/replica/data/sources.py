@@ -24,7 +24,8 @@ from torch.utils.data.dataloader import _BaseDataLoaderIter
 from ..._base.porting import FROM_DDP
 from ...runtime.protocol.accounts.samples import Sample
 from ...runtime.worker.ranks import RankGroup
-from .orders import GeneratorStates, Order, digest
+from .generators import GeneratorStates
+from .orders import Order, digest
 from .samples import sample_of
 
 WorkerInit = Callable[[int], None]
@@ -64,9 +65,19 @@ class DataSource(ABC):
         """A sample of the `data`."""
         return sample_of(self.data)
 
+    @property
+    def draws_seed(self) -> bool:
+        """Whether a loop that begins now would draw a seed for a loader's processes, as a loader does even without any."""
+        return False
+
+    def set_seed_aside(self, is_as_alone: bool) -> None:
+        """Let `load` draw that seed from a generator of its own, because `order` draws it from the script's. If it
+        ``is_as_alone``, the two are equal."""
+        return
+
     @abstractmethod
-    def order(self) -> Iterator[list[Any]]:
-        """The indices of each minibatch of a pass."""
+    def order(self, draws_seed: bool | None = None) -> Iterator[list[Any]]:
+        """The indices of each minibatch of a pass. Unless ``draws_seed`` is None, a loader's own draws come first."""
 
     @abstractmethod
     def too_small(self, indices: list[Any]) -> bool:
@@ -96,7 +107,7 @@ class SequenceSource(DataSource):
                 f"shard: the {type(data).__name__} has {len(data)} items, and there are {ranks.size} ranks"
             )
 
-    def order(self) -> Iterator[list[Any]]:
+    def order(self, draws_seed: bool | None = None) -> Iterator[list[Any]]:
         return ([i * self.ranks.size + self.ranks.rank] for i in range(self.items))
 
     def too_small(self, indices: list[Any]) -> bool:
@@ -125,6 +136,7 @@ class LoaderSource(DataSource):
         """``wrap_init`` is applied to the ``worker_init_fn`` of the loader's copy."""
         self.loader, self.ranks, self.clones, self.wrap_init = loader, ranks, clones, wrap_init
         self.data = loader.dataset
+        self._seeds: torch.Generator | None = None  # see `set_seed_aside`
         self.name, self.batched = type(loader).__name__, loader.batch_sampler is not None
         self.examples_each = 1 if self.batched else ranks.size  # examples that one draw of `sampler` stands for
         samplers: tuple[Any, Any] = loader.sampler, loader.batch_sampler
@@ -160,10 +172,30 @@ class LoaderSource(DataSource):
 
         return Batching(batches.batch_size, len(batches.sampler), resized, step_of)
 
-    def order(self) -> Iterator[list[Any]]:
+    @property
+    def draws_seed(self) -> bool:
+        return not (self.loader.persistent_workers and self.loader in self.clones)
+
+    def set_seed_aside(self, is_as_alone: bool) -> None:
+        own = self.loader.generator or torch.default_generator
+        self._seeds = torch.Generator(own.device)
+        if is_as_alone:
+            self._seeds.set_state(own.get_state())
+        else:
+            self._seeds.manual_seed(int(torch.randint(1 << 62, (), device="cpu")))
+
+    def _draws(self, draws_seed: bool | None) -> Iterator[Any]:
+        """An iterator of the sampler, which is made as a `DataLoader` makes it."""
+        draws = iter(self.sampler)
+        if draws_seed:
+            torch.empty((), dtype=torch.int64).random_(generator=self.loader.generator)
+            draws = iter(self.sampler) if self.loader.num_workers else draws
+        return islice(draws, self.most)
+
+    def order(self, draws_seed: bool | None = None) -> Iterator[list[Any]]:
         if self.batched:
-            return (list(batch) for batch in islice(self.sampler, self.most))
-        size, indices = self.ranks.size, islice(self.sampler, self.most)
+            return (list(batch) for batch in self._draws(draws_seed))
+        size, indices = self.ranks.size, self._draws(draws_seed)
         groups = iter(lambda: list(islice(indices, size)), [])
         return (group[self.ranks.rank : self.ranks.rank + 1] for group in groups if len(group) == size)
 
@@ -211,6 +243,7 @@ class LoaderSource(DataSource):
             attributes["batch_sampler" if self.batched else "sampler"] = sampler
             attributes["worker_init_fn"] = self.wrap_init(loader.worker_init_fn)
             attributes["_iterator"] = iterator
+            attributes["generator"] = self._seeds or loader.generator
         return clone
 
 
@@ -253,8 +286,16 @@ class AccumulatedSource(DataSource):
 
         return inner._replace(size=self.count * inner.size, step_of=step_of)
 
-    def order(self) -> Iterator[list[Any]]:
-        whole = islice((indices for indices in self.source.order() if not self.source.too_small(indices)), self.most)
+    @property
+    def draws_seed(self) -> bool:
+        return self.source.draws_seed
+
+    def set_seed_aside(self, is_as_alone: bool) -> None:
+        self.source.set_seed_aside(is_as_alone)
+
+    def order(self, draws_seed: bool | None = None) -> Iterator[list[Any]]:
+        minibatches = self.source.order(draws_seed)
+        whole = islice((indices for indices in minibatches if not self.source.too_small(indices)), self.most)
         return iter(lambda: list(islice(whole, self.count)), [])
 
     def too_small(self, indices: list[Any]) -> bool:

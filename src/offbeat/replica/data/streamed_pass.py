@@ -10,11 +10,11 @@ from collections.abc import Generator, Iterator
 from itertools import chain, islice
 from typing import Any
 
-from ...core.seeds import derive
 from ...runtime.protocol.accounts.minibatches import Lease, Opening, PassKey
 from ...runtime.protocol.accounts.requests import AskPlace, PassPlace
 from ...runtime.worker.lease_book import Share, Ticket
-from .orders import GeneratorStates, digest
+from .orders import digest
+from .pass_order import StreamOrder
 from .passes import Passes, PassPlan
 from .sources import StreamSource
 
@@ -59,7 +59,15 @@ class StreamedPass:
                 f"as worker {terms.worker % terms.workers}: give the data set a length, or start the server with "
                 "--workers for all",
             )
-        self._own = self._read(skip)
+        order = StreamOrder(passes.origins, self.source, self.key, self.plan.set_epoch)
+        self._own = self._read(order.read(), skip)
+        try:
+            yield from self._begun(share)
+        finally:
+            order.follow()
+
+    def _begun(self, share: Share) -> Iterator[Any]:
+        passes = self.passes
         while self.has_more():
             index, item = self._ahead.popleft()
             lease = Lease(*self.key, index)
@@ -83,13 +91,11 @@ class StreamedPass:
     def _is_step(self, item: Any) -> bool:
         return self.plan.short_step or len(item) == self.source.accumulate
 
-    def _read(self, skip: int) -> Iterator[tuple[int, Any]]:
-        """The items that this rank has yet to use, each with the index of its minibatch."""
+    def _read(self, stream: Iterator[Any], skip: int) -> Iterator[tuple[int, Any]]:
+        """The items of the ``stream`` that this rank has yet to use, each with the index of its minibatch."""
         passes = self.passes
         terms = self.passes.worker.terms
         ranks = self.passes.ranks
-        self.plan.set_epoch(self.key.number)
-        stream = self.source.read(GeneratorStates(derive(terms.seed, *self.key)))
         if not (head := list(islice(stream, 1))):
             return
         place = self._open(head[0])

@@ -22,7 +22,7 @@ class RunConfig:
     workers: int = 1
     """How many workers were launched; more may join."""
     seed: int = 0
-    """The random seed of the run. The order of the data follows from it."""
+    """The random seed of the run. Unless it is 0, the order of a script's data follows from it."""
     transport: str = "auto"
     """How processes connect: by a Unix socket (``shared``), by ``tcp``, or ``auto``: a Unix socket within a machine."""
     timeout: float = 30.0

@@ -1,0 +1,145 @@
+"""Makes the order of each pass the one that the main worker's script would draw alone.
+
+The *origin* of a pass is the states that the generators of its sampler have when it begins. The first worker at a pass
+offers one, and all list the pass from the one that the run has. With shared steps, that is the main worker's, because
+helpers wait for it. With whole steps, another worker may be first. It offers the states at which its last listing has
+ended, which are the main worker's too unless the script draws other random numbers.
+
+A listing draws from copies, so that any worker can repeat it at any time. The script's own generators then follow these
+copies: when the pass begins, and when it ends.
+
+In a run with ``--seed``, and in those of earlier releases, each pass is listed from the run's seed instead.
+"""
+
+from __future__ import annotations
+
+import zlib
+from collections.abc import Callable, Iterable, Mapping
+from contextlib import suppress
+from typing import NamedTuple
+
+from ...core.seeds import derive
+from ...runtime.protocol.accounts.jobs import Role
+from ...runtime.protocol.accounts.minibatches import MAIN, PassKey
+from ...runtime.protocol.accounts.origins import SEEDED
+from ...runtime.protocol.accounts.requests import AskOrigin, HostRequest, NoteText
+from ...runtime.worker.driver import Driver
+from ...runtime.worker.ranks import RankGroup
+from .generators import GLOBAL, RandomSource, packed, unpacked
+
+
+class Origin(NamedTuple):
+    """What a worker needs, besides the sampler, to list a pass."""
+
+    states: dict[str, str]  # by the name of a generator. Others start from the run's seed.
+    draws_seed: bool = False  # whether a loader first draws the seed of its processes
+
+
+class RunOrigins:
+    """One worker's dealings with the origins of its run. ``ask`` returns the host's answer, and ``warn`` is
+    `Passes.warn_host`."""
+
+    def __init__(
+        self,
+        worker: Driver,
+        ranks: RankGroup,
+        ask: Callable[[HostRequest[NoteText]], NoteText],
+        warn: Callable[[str, str], None],
+    ) -> None:
+        self.listed: dict[int, int] = {}
+        """By series: the last pass that this process has begun with an origin."""
+        self._worker = worker
+        self._ranks = ranks
+        self._ask = ask
+        self._warn = warn
+        self.is_main = worker.terms.worker == MAIN
+        self._texts: dict[PassKey, str] = {}  # see `text`
+        self._loaded: dict[PassKey, str] = {}  # see `load`
+        self._ended: dict[str, str] = {}  # at another worker: the `GLOBAL` states after its last listing
+
+    def seed(self, key: PassKey) -> int:
+        """The seed of the generators for which the origin of a pass has no state."""
+        return derive(self._worker.terms.seed, *key)
+
+    def offer(self, sources: Mapping[str, RandomSource], names: Iterable[str], draws_seed: bool = False) -> Origin:
+        """The origin that this worker would give a pass that begins now, and draws from the ``sources`` of these
+        ``names``."""
+        states = {name: self._ended.get(name) or sources[name].text() for name in sorted(names)}
+        return Origin(*self._ranks.broadcast((states, draws_seed)))
+
+    def agree(self, key: PassKey, offer: Origin, needs_earlier: bool = False, replaces: bool = False) -> Origin | None:
+        """The run's origin of a pass, which becomes the ``offer`` if it has none. None: the run's seed decides. The flags
+        are those of `AskOrigin`."""
+        if self._worker.terms.seed:
+            return None
+        text = self._loaded.pop(key, "") or packed(offer)
+        if not self._worker.left:
+            text = self._ask(AskOrigin(*key, text, needs_earlier, replaces)).text or text
+        self._texts = {other: kept for other, kept in self._texts.items() if other.number + 2 > key.number} | {
+            key: text
+        }
+        return _parsed(text)
+
+    def text(self, key: PassKey) -> str:
+        """The origin of a recent pass, for a checkpoint that is saved within it; empty if it has none."""
+        return self._texts.get(key, "")
+
+    def load(self, key: PassKey, text: str) -> None:
+        """Offer the `text` of a checkpoint for its pass. Those of earlier releases have none, and the run's seed."""
+        self._loaded[key] = text or SEEDED
+
+    def read(self, key: PassKey) -> Origin | None:
+        """The run's origin of a pass, if it has one."""
+        return None if self._worker.terms.seed or self._worker.left else _parsed(self._ask(AskOrigin(*key)).text)
+
+    def follow(
+        self, sources: Mapping[str, RandomSource], before: dict[str, str], after: Mapping[str, str], is_own: bool
+    ) -> None:
+        """Advance the script's generators as a listing has advanced its copies, from ``before`` to ``after``. Then update
+        ``before``. ``is_own``: the pass has this worker's origin."""
+        self.tell_of_late(missing := after.keys() - before.keys())
+        for name, state in after.items():
+            if name in missing or name not in sources or state == before[name]:
+                continue
+            source = sources[name]
+            if name in GLOBAL and not self.is_main:
+                self._ended[name] = state
+            elif (own := source.text()) == before[name] or not (is_own or name in GLOBAL):
+                source.load(state)
+            elif is_own:  # else the next pass would draw the same numbers again
+                source.seed(derive(zlib.crc32(own.encode()), zlib.crc32(state.encode())))
+                self.tell("its data and other code take turns to draw from one generator during a pass")
+            before[name] = state
+
+    @property
+    def is_leading(self) -> bool:
+        """Whether the run promises this worker's script the order that it has alone."""
+        return self._worker.role is Role.LEADS
+
+    def tell(self, cause: str) -> None:
+        """In a run with shared steps, say that the order is not the script's own."""
+        if self.is_leading:
+            self._warn("order", f"the order of the data differs from that of the script alone, because {cause}")
+
+    def tell_of_late(self, names: Iterable[str]) -> None:
+        """`tell` of generators that the origin of a pass lacks, so that they have started from the run's seed."""
+        for name in names:
+            self.tell(f"its sampler begins to draw from the generator {name.split()[0]!r} only later in a pass")
+
+    def tell_of_seed(self) -> None:
+        """`tell` that a pass was listed from the run's seed."""
+        seed = self._worker.terms.seed
+        self.tell(f"--seed {seed} decides it" if seed else "an earlier release has begun the run, and its order stays")
+
+
+def _parsed(text: str) -> Origin | None:
+    """Raises ``ValueError``: another machine may have written anything."""
+    if text in ("", SEEDED):
+        return None
+    with suppress(ValueError):
+        match unpacked(text):
+            case [dict(states), bool(draws_seed)] if all(isinstance(state, str) for state in states.values()):
+                return Origin(states, draws_seed)
+    raise ValueError(
+        f"the run has an order of the data that offbeat has not written ({text[:40]!r}): start another run"
+    )

@@ -1,0 +1,160 @@
+"""The order of one pass at one worker, as the run's `origins` decide it."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from functools import partial
+from typing import Any
+
+from ...runtime.protocol.accounts.minibatches import PassKey
+from .generators import GLOBAL, GeneratorStates, generators_of
+from .orders import Order, SamplerState, preserved
+from .origins import Origin, RunOrigins
+from .sources import AccumulatedSource, DataSource, StreamSource
+
+
+class PassOrder:
+    """The order of the pass ``key`` over a ``source``. ``set_epoch`` is that of `PassPlan`.
+
+    It begins as a trial: a listing from the run's seed. That shows from which generators the sampler draws, and whether
+    all workers have the same sampler. If it draws from none, the trial is the order.
+    """
+
+    def __init__(self, origins: RunOrigins, source: DataSource, key: PassKey, set_epoch: Callable[[int], None]) -> None:
+        self.key = key
+        self.origin: Origin | None = None
+        """None while the order is the trial."""
+        self.is_own = False
+        """Whether the `origin` is the one that this worker has offered."""
+        self._origins = origins
+        self._source = source
+        self._set_epoch = set_epoch
+        self._before = SamplerState(source.owners)
+        self.order = self._listing(key, None)
+        self._drawn = self.order.begin()
+        self.digest = source.digest(self.order)
+        """Of the trial, so that it stays the same if the run goes back, and comes to this pass with another origin."""
+        self._needs_earlier = self._before.has_changed()
+        self._followed: dict[str, str] | None = None  # the states up to which the script's generators have followed
+
+    def _listing(self, key: PassKey, origin: Origin | None) -> Order:
+        source = self._source
+
+        def minibatches() -> Iterator[list[Any]]:
+            self._set_epoch(key.number)
+            return source.order(None if origin is None else origin.draws_seed)
+
+        states = partial(GeneratorStates, self._origins.seed(key), source.owners, origin and origin.states)
+        return Order(minibatches, states, source.owners, isinstance(source, AccumulatedSource))
+
+    def agree(self, replaces: bool = False) -> bool:
+        """Take the run's origin, or give it one. Returns whether the order has changed."""
+        if not self._drawn:
+            return False
+        offer = self.origin or self._offer()
+        origin = self._origins.agree(self.key, offer, self._needs_earlier, replaces)
+        if origin == self.origin:
+            return False
+        self.is_own = self.origin is None and origin == offer
+        self.origin = origin
+        self._followed = None
+        self._before.restore()
+        self.order = self._listing(self.key, origin)
+        self.order.begin()
+        return True
+
+    def _offer(self) -> Origin:
+        sources = generators_of(self._source.owners)
+        own = (name for name in sources if name not in GLOBAL or name in ("torch", *self._drawn))
+        return self._origins.offer(sources, own, self._source.draws_seed)
+
+    def begin(self) -> None:
+        """`agree` for the script's loop over this pass, and let its generators draw what they do when that begins."""
+        if not self._drawn:
+            return
+        self._catch_up()
+        is_again = self._origins.listed.get(self.key.series) == self.key.number
+        self.agree(replaces=is_again)
+        self._origins.listed[self.key.series] = self.key.number
+        if is_again and self.origin is not None and not self.is_own:
+            self._origins.tell("the script has begun a pass twice")
+        if self.origin is not None:
+            self._source.set_seed_aside(self.is_own and self._origins.is_main)
+            self._followed = dict(self.origin.states)
+            self._follow(self.order.at_first)
+
+    def end(self, done: int | None) -> None:
+        """Let them draw the rest. The loop has had ``done`` minibatches; None: all. Nothing is sent."""
+        if self.origin is not None:
+            if self._followed is not None and done != 0:
+                self._follow(self.order.drawn_by(done))
+        elif self._origins.is_leading and not self._drawn:
+            self._origins.tell_of_late(self.order.generators.drawn())
+        elif self._origins.is_leading and done != 0 and not self._is_fixed():
+            self._origins.tell_of_seed()
+
+    @property
+    def is_new(self) -> bool:
+        """Whether this worker's generators have just decided the order, so that an earlier process may have had another."""
+        return self.is_own and not self._is_fixed()
+
+    def _is_fixed(self) -> bool:
+        """Whether the sampler seeds its generators itself, as a Trainer's does."""
+        with preserved(self._source.owners):
+            states = partial(GeneratorStates, self._origins.seed(self.key) + 1, self._source.owners)
+            other = Order(self.order.batches, states, self._source.owners, self.order.is_accumulated)
+            return self._source.digest(other) == self.digest
+
+    def _follow(self, states: dict[str, str]) -> None:
+        assert self._followed is not None
+        self._origins.follow(self.order.generators.sources, self._followed, states, self.is_own)
+
+    def _catch_up(self) -> None:
+        """At a worker that has missed the epoch before this one, bring the loader's own generators to its end."""
+        series, number = self.key
+        origins = self._origins
+        own = {name: source for name, source in generators_of(self._source.owners).items() if name not in GLOBAL}
+        if not (own and self.key.is_in_epoch and origins.listed.get(series, -1) < number - 1):
+            return
+        if series not in origins.listed:
+            first = origins.read(PassKey(series, 0))
+            if first is None or any(first.states.get(name) != source.text() for name, source in own.items()):
+                return  # the script has seeded them for this epoch, or loaded them from a checkpoint
+        if (last := origins.read(earlier := PassKey(series, number - 1))) is not None:
+            with preserved(self._source.owners):
+                states = self._listing(earlier, last).drawn_by(None)
+            for name in own.keys() & states.keys():
+                own[name].load(states[name])
+
+
+class StreamOrder:
+    """The random numbers of the pass ``key`` over a stream. It cannot be read for a trial, so it always has an origin."""
+
+    def __init__(
+        self, origins: RunOrigins, source: StreamSource, key: PassKey, set_epoch: Callable[[int], None]
+    ) -> None:
+        self._origins = origins
+        self._source = source
+        self._key = key
+        self._set_epoch = set_epoch
+        offer = origins.offer(generators_of(), generators_of())
+        self._origin = origins.agree(key, offer)
+        self._is_own = self._origin == offer
+        self._followed = {} if self._origin is None else dict(self._origin.states)
+        self._states: GeneratorStates | None = None
+
+    def read(self) -> Iterator[Any]:
+        """The items of the stream, from its beginning."""
+        self._set_epoch(self._key.number)
+        is_first = self._states is None
+        self._states = GeneratorStates(self._origins.seed(self._key), (), self._origin and self._origin.states)
+        for item in self._source.read(self._states):
+            if is_first:
+                is_first = False
+                self.follow()
+            yield item
+
+    def follow(self) -> None:
+        """Let the script's generators draw what the stream has drawn. Nothing is sent."""
+        if self._origin is not None and self._states is not None:
+            self._origins.follow(self._states.sources, self._followed, self._states.drawn(), self._is_own)

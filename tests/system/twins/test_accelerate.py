@@ -1,0 +1,75 @@
+"""Twins of a script for accelerate."""
+
+from __future__ import annotations
+
+from random import Random
+
+import pytest
+import torch
+from torch.utils.data import DataLoader
+
+from tests.system.twins.rows import Outcome, Row, Seat, compare, table
+
+pytest.importorskip("accelerate")
+from offbeat.integrations.accelerate import Accelerator
+from tests.integrations.test_huggingface import Net, examples
+
+pytestmark = pytest.mark.filterwarnings("ignore::FutureWarning")
+
+
+def script(seat, backwards=1, has_scaler=False, generator=None, peeks=False, validates=False, **loading):
+    """Three epochs whose last steps are short."""
+    accelerator = Accelerator(cpu=True, gradient_accumulation_steps=4, rendezvous=seat.rendezvous)
+    if has_scaler:  # accelerate makes one only for a GPU
+        accelerator.scaler = torch.amp.GradScaler("cpu", 4.0, growth_interval=2)
+    model, logs = seat.paced(Net()), []
+    optimizer = torch.optim.AdamW(model.parameters(), 0.01)
+    generator = generator and torch.Generator().manual_seed(generator)
+    loaders = DataLoader(examples(54), 2, shuffle=True, generator=generator, **loading), DataLoader(examples(8), 4)
+    parts = model, optimizer, *loaders, torch.optim.lr_scheduler.LinearLR(optimizer)
+    model, optimizer, loader, validation, scheduler = accelerator.prepare(*parts)
+    accelerator.max_steps = 21
+    if peeks:
+        next(iter(loader))
+    for epoch in accelerator.epochs(3):
+        for batch in loader:
+            with accelerator.accumulate(model):
+                for _ in range(backwards):
+                    accelerator.backward(model(**batch)["loss"])
+                if accelerator.sync_gradients:
+                    norm = accelerator.clip_grad_norm_(model.parameters(), 1e9 if has_scaler else 0.5)
+                optimizer.step()
+                scheduler.step()
+                optimizer.zero_grad()
+            if accelerator.sync_gradients:
+                logs += [accelerator.global_step, accelerator.step_loss, float(norm), scheduler.get_last_lr()[0]]
+        with torch.no_grad():
+            logs += [float(model(**batch)["loss"]) for batch in (validation if validates else ())]
+        accelerator.save(accelerator.get_state_dict(model), seat.folder / f"epoch {epoch}.pt")
+    accelerator.end_training()
+    return Outcome(model, logs)
+
+
+@pytest.fixture(autouse=True)
+def _uneven(monkeypatch):
+    """The micro-batches seem to have different sizes, so that a worker gets any of them, in any order."""
+    rng = Random(0)
+    monkeypatch.setattr("offbeat.replica.data.sharing.steps.size_of", lambda _: rng.randrange(90, 110))
+
+
+@table(
+    Row("plain", script),
+    Row("own generator", script, {"generator": 3}),
+    Row("a validation", script, {"validates": True}),
+    Row("a look at the first minibatch", script, {"peeks": True}),
+    Row("persistent processes", script, {"num_workers": 1, "persistent_workers": True}),
+    Row("a scaler, and a guest stalls", script, {"has_scaler": True}, pcs={"stalls": (5,)}),
+)
+def test_a_script_is_its_twin(row, pcs, tmp_path):
+    compare(row, pcs, tmp_path)
+
+
+def test_a_script_with_two_backward_passes_for_a_micro_batch_keeps_whole_steps(pcs, tmp_path):
+    pcs.train(lambda rendezvous, paced: script(Seat(rendezvous, tmp_path, paced), backwards=2))
+    assert any("take whole steps" in text and "backward once" in text for text in pcs.run.notices())
+    assert pcs.run.machine.records.steps[1] > 5

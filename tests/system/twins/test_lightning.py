@@ -1,0 +1,98 @@
+"""Twins of Lightning's Trainer."""
+
+from __future__ import annotations
+
+from random import Random
+
+import pytest
+import torch
+from torch import nn
+from torch.utils.data import DataLoader
+
+from tests.system.twins.rows import Outcome, Row, compare, table
+
+L = pytest.importorskip("lightning")
+from offbeat.integrations.lightning import OffbeatStrategy  # noqa: E402
+from tests.integrations.test_huggingface import Net, examples  # noqa: E402
+
+pytestmark = pytest.mark.filterwarnings("ignore::UserWarning:lightning", "ignore::FutureWarning")
+
+
+class Module(L.LightningModule):
+    logs_epochs = True
+
+    def __init__(self, net) -> None:
+        super().__init__()
+        self.net, self.seen = net, []
+
+    def training_step(self, batch, batch_idx):
+        loss = self.net(**batch)["loss"] * (1 + batch_idx % 3) / (1 + self.global_step)
+        if self.logs_epochs:
+            self.log("loss", loss, on_step=False, on_epoch=True, batch_size=2)
+        return loss
+
+    def on_before_optimizer_step(self, optimizer):
+        self.seen += [self.global_step, float(nn.utils.get_total_norm(p.grad for p in self.parameters()))]
+
+    def validation_step(self, batch):
+        self.log("validation", loss := self.net(**batch)["loss"], batch_size=4)
+        self.seen += [self.global_step, float(loss)]
+
+    def configure_optimizers(self):
+        optimizer = torch.optim.AdamW(self.parameters(), 0.01)
+        return [optimizer], [{"scheduler": torch.optim.lr_scheduler.LinearLR(optimizer), "interval": "step"}]
+
+
+class Unlogged(Module):
+    """The mean of an epoch counts a micro-batch twice if the main worker repeats it for a guest that is late."""
+
+    logs_epochs = False
+
+
+class Annealing(Module):
+    calls = 0
+
+    def training_step(self, batch, batch_idx):
+        self.calls += 1
+        return super().training_step(batch, batch_idx) * self.calls
+
+
+def fit(seat, kind=Module, loading=dict, callbacks=list, **options):
+    """Three epochs whose last steps are short, with validations within them, a log and a checkpoint for each."""
+    usual = {
+        "accelerator": "cpu", "max_epochs": 3, "accumulate_grad_batches": 4, "gradient_clip_val": 0.1,
+        "val_check_interval": 16, "inference_mode": False, "enable_progress_bar": False, "enable_model_summary": False,
+    }  # fmt: skip
+    saving = L.pytorch.callbacks.ModelCheckpoint(seat.folder, save_top_k=-1, save_on_train_epoch_end=True)
+    trainer = L.Trainer(
+        strategy=OffbeatStrategy(rendezvous=seat.rendezvous) if seat.rendezvous else "auto",
+        logger=L.pytorch.loggers.CSVLogger(seat.folder),
+        callbacks=[saving, *callbacks()],
+        **usual | options,
+    )
+    module = kind(seat.paced(Net()))
+    trainer.fit(module, DataLoader(examples(54), 2, shuffle=True, **loading()), DataLoader(examples(4), 4))
+    return Outcome(module, module.seen)
+
+
+@pytest.fixture(autouse=True)
+def _uneven(monkeypatch):
+    """The micro-batches seem to have different sizes, so that a worker gets any of them, in any order."""
+    rng = Random(0)
+    monkeypatch.setattr("offbeat.replica.data.sharing.steps.size_of", lambda _: rng.randrange(90, 110))
+
+
+def own_generator():
+    return {"generator": torch.Generator().manual_seed(3)}
+
+
+@table(
+    Row("plain", fit),
+    Row("a guest stalls", fit, {"kind": Unlogged}, pcs={"stalls": (5,)}),
+    Row("own generator", fit, {"loading": own_generator}),
+    Row("limit_train_batches", fit, {"loading": own_generator, "limit_train_batches": 20}),
+    Row("loader processes", fit, {"loading": lambda: {"num_workers": 1}}),
+    Row("a counter anneals the loss", fit, {"kind": Annealing}, withdraws="calls"),
+)
+def test_a_fit_is_its_twin(row, pcs, tmp_path):
+    compare(row, pcs, tmp_path)

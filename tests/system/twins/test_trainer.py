@@ -1,0 +1,174 @@
+"""Twins of Hugging Face's Trainer, and of TRL's and PEFT's where these are installed."""
+
+from __future__ import annotations
+
+from itertools import count
+
+import pytest
+import torch
+from torch import nn
+from torch.utils.data import IterableDataset
+
+from offbeat._base.transformers_version import numbers
+from tests.system.twins.rows import Outcome, Row, compare, table
+
+transformers = pytest.importorskip("transformers")
+from offbeat.integrations.huggingface import SHORT_STEP, distribute  # noqa: E402
+from tests.integrations.test_huggingface import Events, Net, examples, trainer  # noqa: E402
+
+pytestmark = pytest.mark.filterwarnings("ignore::FutureWarning")
+
+
+def trained(plain, rendezvous):
+    (plain if rendezvous is None else distribute(plain, rendezvous=rendezvous)).train()
+    return plain
+
+
+class Monitor(transformers.TrainerCallback):
+    """Reads the gradients where AdaLoRA does."""
+
+    def __init__(self) -> None:
+        self.norms = []
+
+    def on_optimizer_step(self, *_, model, **__):
+        self.norms.append(float(nn.utils.get_total_norm(p.grad for p in model.parameters() if p.grad is not None)))
+
+
+def classifier(seat, change=None, **options):
+    """Two epochs whose last steps are short, with logs, evaluations and checkpoints. ``change`` gets the trainer."""
+    usual = {"data": examples(70), "train_sampling_strategy": "random", "gradient_accumulation_steps": 4}
+    usual |= {"save_strategy": "steps", "save_steps": 7, "logging_steps": 1}
+    events, monitor = Events(), Monitor()
+    plain = trainer(seat.folder, model=seat.paced(Net()), callbacks=[events, monitor], **usual | options)
+    if change is not None:
+        change(plain, seat)
+    trained(plain, seat.rendezvous)
+    assert not (seat.is_guest and plain.replica.state), "a helper needs no optimizer state"
+    seen = [(*event[:-1], event[-1].__name__) for event in events.seen]
+    return Outcome(plain.model, [plain.state.log_history, seen, monitor.norms, getattr(plain.state, "tokens", None)])
+
+
+class Stream(IterableDataset):
+    def __init__(self, count):
+        self.count = count
+
+    def __iter__(self):
+        return iter(examples(self.count))
+
+
+def wrapped(plain, seat):
+    inner = plain.training_step
+    plain.training_step = lambda model, inputs, *more: inner(model, {k: v[:1] for k, v in inputs.items()}, *more)
+
+
+def overflowing(plain, seat):
+    plain.accelerator.scaler = torch.amp.GradScaler("cpu", 2.0**22)
+    plain.model.register_forward_hook(lambda _, __, out: out | {"loss": out["loss"].half().float()})
+
+
+def short_of_memory(plain, seat):
+    def fail(*_):
+        if seat.is_guest and next(calls) == 6:
+            raise torch.OutOfMemoryError
+
+    calls = count()
+    plain.model.register_forward_hook(fail)
+
+
+def with_wrong_loss(plain, seat):
+    plain.model.register_forward_hook(lambda _, __, out: out | {"loss": out["loss"] * (3 if seat.is_guest else 1)})
+
+
+class CountsTokens(transformers.Trainer):
+    """As axolotl's does."""
+
+    def compute_loss(self, model, *args, **kwargs):
+        counts = vars(self.state).setdefault("tokens", {"total": torch.zeros(1)})
+        counts["total"] = counts["total"] + 3
+        return super().compute_loss(model, *args, **kwargs)
+
+
+class Annealing(transformers.Trainer):
+    calls = 0
+
+    def compute_loss(self, model, inputs, return_outputs=False, **kwargs):
+        loss, outputs = super().compute_loss(model, inputs, True, **kwargs)
+        self.calls += model.training
+        loss = loss + self.calls / 60 * outputs["logits"].square().mean()
+        return (loss, outputs) if return_outputs else loss
+
+
+class Generating(transformers.Trainer):
+    _buffered_inputs = None
+
+
+def llama():
+    torch.manual_seed(0)
+    sizes = {"hidden_size": 16, "intermediate_size": 16, "num_hidden_layers": 1, "num_attention_heads": 2}
+    return transformers.LlamaForCausalLM(transformers.LlamaConfig(vocab_size=12, **sizes))
+
+
+def tokenizer():
+    from tokenizers import Tokenizer, models, pre_tokenizers
+
+    words = Tokenizer(models.WordLevel({word: k for k, word in enumerate("0123456789pe")}, "p"))
+    words.pre_tokenizer = pre_tokenizers.Whitespace()
+    return transformers.PreTrainedTokenizerFast(tokenizer_object=words, pad_token="p", eos_token="e")
+
+
+def language_model(seat, name="SFT", lora=False, change=None, **options):
+    """A trainer of TRL on texts of uneven lengths."""
+    trl, datasets = pytest.importorskip("trl"), pytest.importorskip("datasets")
+    texts = [" " + " ".join(str(7 ** (2 + k % 11) + k)) for k in range(48)]
+    columns = {"text": texts} if name == "SFT" else {"prompt": texts, "chosen": texts, "rejected": texts[::-1]}
+    usual = {
+        "per_device_train_batch_size": 2, "gradient_accumulation_steps": 4, "num_train_epochs": 2, "learning_rate": 0.1,
+        "optim": "sgd", "logging_steps": 2, "save_steps": 8, "use_cpu": True, "bf16": False, "report_to": "none",
+        "disable_tqdm": True, "gradient_checkpointing": False, "dataloader_pin_memory": False,
+    }  # fmt: skip
+    model = llama()
+    if lora:
+        peft = pytest.importorskip("peft")
+        model = peft.get_peft_model(model, peft.LoraConfig(task_type="CAUSAL_LM", target_modules=["v_proj"]))
+    seat.paced(model.get_decoder().layers[0])
+    parts = {"train_dataset": datasets.Dataset.from_dict(columns), "processing_class": tokenizer()}
+    parts |= {"ref_model": llama()} if name == "DPO" and not lora else {}
+    args = getattr(trl, f"{name}Config")(str(seat.folder), **usual | options)
+    plain = getattr(trl, f"{name}Trainer")(model, args=args, **parts)
+    if change is not None:
+        change(plain, seat)
+    trained(plain, seat.rendezvous)
+    assert seat.is_guest or "num_tokens" in plain.state.log_history[0]
+    return Outcome(plain.model, plain.state.log_history)
+
+
+REST = "" if numbers(transformers.__version__) >= SHORT_STEP else "adds them to the next step, so the weights differ"
+UNCLIPPED = {"optim": "adamw_torch", "max_grad_norm": 0}
+
+
+@table(
+    Row("plain", classifier),
+    Row("a guest stalls", classifier, pcs={"stalls": (5,)}),
+    Row("--seed leaves its sampler alone", classifier, pcs={"seed": 5}),
+    Row("max_steps", classifier, {"max_steps": 13}),
+    Row("stream", classifier, {"max_steps": 17, "data": Stream(96)}),
+    Row("stream with a rest", classifier, {"max_steps": 17, "data": Stream(76)}, withdraws=REST),
+    Row("wrapped training_step", classifier, {"change": wrapped}),
+    Row("overflows", classifier, {"change": overflowing} | UNCLIPPED),
+    Row("short of memory", classifier, {"change": short_of_memory}, helped=0.05),
+    Row("a guest with a wrong loss", classifier, {"change": with_wrong_loss}, says="worker 1 differs", helped=0),
+    Row("axolotl's counts", classifier, {"kind": CountsTokens, "save_strategy": "no"}),
+    Row("a counter anneals the loss", classifier, {"kind": Annealing}, withdraws="changes trainer.calls"),
+    Row("SFT", language_model),
+    Row("SFT grouped by length", language_model, {"train_sampling_strategy": "group_by_length"}),
+    Row("SFT with LoRA", language_model, {"lora": True}),
+    Row("DPO", language_model, {"name": "DPO"}),
+)
+def test_a_trainer_is_its_twin(row, pcs, tmp_path):
+    compare(row, pcs, tmp_path)
+
+
+def test_a_trainer_that_generates_for_several_micro_batches_keeps_whole_steps(pcs, tmp_path):
+    _, _, guest = pcs.train(lambda place, paced: trained(trainer(tmp_path, model=paced(Net()), kind=Generating), place))
+    assert any("take whole steps" in text and "Generating generates" in text for text in pcs.run.notices())
+    assert guest.replica.state
