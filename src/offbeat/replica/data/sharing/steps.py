@@ -149,9 +149,11 @@ class SharedSteps:
         part = self._part = (
             self._leader_part(micro_batches, loading) if job is None else self._helper_part(micro_batches, job)
         )
+        self._passes.guard.on_error = part.close  # a traceback may keep this context open until the worker has left
         try:
             yield MicroBatches(micro_batches, part)
         finally:
+            self._passes.guard.on_error = None
             self._part = None
             part.is_past = True
             part.close()
@@ -160,10 +162,8 @@ class SharedSteps:
             if job is not None and not job.number:
                 share.strays += 1
             elif part.is_shared:
-                audited = min(part.taken, part.audited) / len(micro_batches)
                 share.minibatches += part.taken / len(micro_batches) - (job is None)  # a lease has counted as a whole
-                share.minibatches -= audited * self.hides_audits
-                share.audited += audited * (not self.hides_audits)
+                share.audited += min(part.taken, part.audited) / len(micro_batches)
 
     def _leader_part(self, micro_batches: list[Any], loading: float) -> StepPart:
         worker, dealer = self._worker, self._dealer
@@ -222,10 +222,11 @@ class SharedSteps:
             return Rehearsal(job)
         if self._habits is None:
             weights, buckets, now = sync.flat.tensors, self._worker.packers.buckets, self._worker.now
+            tell = partial(self._passes.warn_host, "no state")
             self._habits = ScriptHabits(
                 Arrivals(weights, buckets.last_of, now),
                 BackwardWatch(weights, buckets, now),
-                AfterStep(weights, sync.binding.all_given, partial(_follow_step, self._worker, sync)),
+                AfterStep(weights, sync.binding.all_given, partial(_follow_step, self._worker, sync), tell),
             )
         return HelperPart(job, micro_batches, self._scale() or 1.0, self._worker, sync, self._watchers, self._habits)
 
