@@ -5,6 +5,7 @@ from __future__ import annotations
 import multiprocessing
 import os
 import weakref
+from functools import partial
 from typing import NamedTuple
 
 from torch import nn
@@ -22,6 +23,7 @@ from ..runtime.worker.driver import MAX_NONFINITE, Conduct, Driver
 from ..runtime.worker.entry import enter
 from ..runtime.worker.frozen import FrozenState
 from ..runtime.worker.ranks import RankGroup
+from .emulation import watch_emulation
 from .exit import ExitGuard, failed, interrupted, was_done
 from .optim.lockstep import OptimizerLockstep
 from .optim.naming import name_of
@@ -100,6 +102,7 @@ def join_run(
     guard.joined(worker, owner, membership(rendezvous))
     if frozen is not None:
         frozen.joined(ranks)
+        watch_emulation(frozen.model, partial(_warn, worker))
         terms = worker.terms
         if any(
             numbers := (terms.seed, terms.worker, terms.step, ranks.rank)
@@ -115,8 +118,13 @@ def _warn_of_optimizer(worker: Driver) -> None:
     if worker.terms.worker or not isinstance(served, ServerOptimizer):
         return
     if caveat := served.method.caveat(served.rule):
-        WORKER.warning(caveat)
-        worker.report.warnings.append(caveat)
+        _warn(worker, caveat)
+
+
+def _warn(worker: Driver, text: str) -> None:
+    """Warn in the worker's log, and on the terminal."""
+    WORKER.warning(text)
+    worker.report.warnings.append(text)
 
 
 def membership(rendezvous: Rendezvous) -> tuple[object, ...] | None:

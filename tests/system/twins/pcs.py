@@ -64,9 +64,12 @@ class PCs:
 
 
 def _own_globals() -> Callable[[], None]:
-    """Returns a function that restores the random generators, accelerate's state and Lightning's rank."""
+    """Returns a function that restores the random generators, autocast, accelerate's state and Lightning's rank."""
     undo: list[Callable[[], Any]] = [
         partial(torch.set_rng_state, torch.get_rng_state()),
+        partial(torch.set_autocast_enabled, "cpu", torch.is_autocast_enabled("cpu")),
+        partial(torch.set_autocast_dtype, "cpu", torch.get_autocast_dtype("cpu")),
+        torch.clear_autocast_cache,
         partial(random.setstate, random.getstate()),
         partial(numpy.random.set_state, numpy.random.get_state()),
     ]
@@ -90,6 +93,7 @@ def pcs(clock: Clock, monkeypatch: pytest.MonkeyPatch) -> Iterator[PCs]:
 
     def with_own_globals(world: World) -> None:
         restore = _own_globals()
+        torch.set_autocast_enabled("cpu", False)
         suspend(world)
         restore()
 

@@ -57,24 +57,28 @@ class Stream(IterableDataset):
         return iter(random.sample(DATA, len(DATA)))
 
 
-def loop(seat, loader=shuffled, seed=0, steps=None, validates=False, layer=nn.Identity):
+def loop(seat, loader=shuffled, seed=0, steps=None, validates=False, layer=nn.Identity, by_card=False):
     """Three epochs, each of which may end after some ``steps``."""
     torch.manual_seed(seed)
     model = seat.paced(nn.Sequential(nn.Linear(4, 8), nn.Tanh(), layer(), nn.Linear(8, 2)))
     optimizer = torch.optim.AdamW(model.parameters(), 0.02)
     data, logs = loader(), []
+    scaler = torch.amp.GradScaler("cpu", 1024.0, enabled=by_card and seat.is_guest)
     if seat.rendezvous is not None:
         optimizer = ob.Replica(model, optimizer=optimizer, rendezvous=seat.rendezvous)
-        optimizer.share_steps()
+        optimizer.share_steps(scaler)
     for epoch in range(3) if seat.rendezvous is None else optimizer.epochs(3):
         groups = PlainStep.all_of(data) if seat.rendezvous is None else optimizer.shard(data, accumulate=4)
         for step in islice(groups, steps):
             for x, y in step:
-                loss = nn.functional.cross_entropy(model(x), y) / len(step)
-                loss.backward()
+                with torch.autocast("cpu", torch.float16 if seat.is_guest else torch.bfloat16, enabled=by_card):
+                    loss = nn.functional.cross_entropy(model(x), y) / len(step)
+                scaler.scale(loss).backward()
                 step.record(loss=loss)
+            scaler.unscale_(optimizer)
             logs += [float(nn.utils.clip_grad_norm_(model.parameters(), 0.5)), step.total("loss")]
-            optimizer.step()
+            scaler.step(optimizer)
+            scaler.update()
             optimizer.zero_grad()
         with torch.no_grad():
             logs += [float(model(x).sum()) for x, _ in DataLoader(DATA, 32, shuffle=True)] if validates else []
@@ -113,6 +117,7 @@ def sampled(name, loader, **options):
     Row("a late guest", loop, {"loader": own_generator}, helped=0.15, pcs={"delay": 40}),
     Row("a guest stalls", loop, pcs={"stalls": (5,)}),
     Row("batch norm", loop, {"layer": lambda: nn.BatchNorm1d(8, eps=0.1)}),
+    Row("float16 at the guest, bfloat16 at the main worker", loop, {"by_card": True}, tolerance=0.03),
     Row("--seed", loop, withdraws="differs from that of the script alone, because --seed 5", pcs={"seed": 5}),
     sampled("own generator", own_generator),
     sampled("loader processes", lambda: shuffled(num_workers=1)),

@@ -116,7 +116,7 @@ def tokenizer():
     return transformers.PreTrainedTokenizerFast(tokenizer_object=words, pad_token="p", eos_token="e")
 
 
-def language_model(seat, name="SFT", lora=False, change=None, **options):
+def language_model(seat, name="SFT", lora=False, by_card=False, change=None, **options):
     """A trainer of TRL on texts of uneven lengths."""
     trl, datasets = pytest.importorskip("trl"), pytest.importorskip("datasets")
     texts = [" " + " ".join(str(7 ** (2 + k % 11) + k)) for k in range(48)]
@@ -127,6 +127,8 @@ def language_model(seat, name="SFT", lora=False, change=None, **options):
         "disable_tqdm": True, "gradient_checkpointing": False, "dataloader_pin_memory": False,
     }  # fmt: skip
     model = llama()
+    if by_card:  # as unsloth chooses
+        model = model.to(torch.float16 if seat.is_guest else torch.bfloat16)
     if lora:
         peft = pytest.importorskip("peft")
         model = peft.get_peft_model(model, peft.LoraConfig(task_type="CAUSAL_LM", target_modules=["v_proj"]))
@@ -162,6 +164,7 @@ UNCLIPPED = {"optim": "adamw_torch", "max_grad_norm": 0}
     Row("SFT", language_model),
     Row("SFT grouped by length", language_model, {"train_sampling_strategy": "group_by_length"}),
     Row("SFT with LoRA", language_model, {"lora": True}),
+    Row("LoRA on a base in float16 at the guest", language_model, {"lora": True, "by_card": True}, tolerance=0.03),
     Row("DPO", language_model, {"name": "DPO"}),
 )
 def test_a_trainer_is_its_twin(row, pcs, tmp_path):

@@ -7,6 +7,7 @@ They are compared by digests, and a worker receives those that differ from the f
   `replica.buffers` can make buffers equal after a pass. A worker that leaves sends all changed tensors for the result.
 - Quantized and offloaded tensors are *sealed*: they never travel, because their bytes are elsewhere, or mean nothing
   without scales that are.
+- A tensor in float16 that the run has in bfloat16, or the reverse, does not travel either. It is compared up to rounding.
 """
 
 from __future__ import annotations
@@ -22,6 +23,7 @@ from torch.optim.swa_utils import AveragedModel
 from ...model.layout import local, unwrapped_name
 from ..protocol.tensors.description import AVERAGE, STATE_DTYPES, StateAccount, StateEntry, TensorChange
 from ..protocol.tensors.digests import digest, digest_and_sum
+from ..protocol.tensors.likeness import likeness
 from ..protocol.tensors.model_state import shaped
 from ..protocol.tensors.tensor_bytes import as_bytes, parts
 from ..protocol.wire.frames import StateTensor
@@ -62,6 +64,8 @@ class FrozenState:
         """The digest of each entry as the host knows it; None for one that is offloaded."""
         self.sums = [0] * len(found)
         """See `StateAccount.sums`."""
+        self.likenesses = [b""] * len(found)
+        """See `StateAccount.likenesses`."""
         self._samples: dict[int, int] = {}  # the `_sample_digest` of frozen parameters, by index
         self._measure(range(len(found)))
         self.received: list[int] = []
@@ -76,12 +80,15 @@ class FrozenState:
         compared = [not self.has_joined and compared for compared in self.compared]
         digests = [own if known else None for own, known in zip(self.digests, compared, strict=True)]
         earlier = self.digests if self.has_joined else ()
-        return StateAccount(self.entries, self.keys, digests, self.whole, self.sums, earlier, self.sealed)
+        return StateAccount(
+            self.entries, self.keys, digests, self.whole, self.sums, earlier, self.sealed, self.likenesses
+        )
 
     def _measure(self, entries: Iterable[int]) -> None:
         for k in entries:
             if not (t := _codes(self._tensor(k))).is_meta:
                 self.digests[k], self.sums[k] = digest_and_sum(t)
+                self.likenesses[k] = b"" if k in self.sealed else likeness(t)
                 if not self.entries[k].buffer:
                     self._samples[k] = _sample_digest(t)
 

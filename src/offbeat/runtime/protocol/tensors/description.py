@@ -24,8 +24,8 @@ SMALL = 4 << 20
 AVERAGE = "offbeat's average/"
 """What the names of the tensors of `Replica.moving_average` begin with. They travel like those that a script has added."""
 SAME_DTYPE = (
-    "load the model with the same dtype everywhere. If the program chooses by the GPU, set one that all of them have, "
-    "such as float16"
+    "load the model with the same dtype everywhere. Only frozen weights may be float16 on one machine and bfloat16 on "
+    "another, so if the program chooses by the GPU, keep the trained ones in float32"
 )
 ADAPTER_SCALE = "lora_alpha", "alpha", "alpha_pattern", "use_rslora"
 """The entries of PEFT's configurations that scale an adapter, and show in no tensor."""
@@ -85,6 +85,8 @@ class StateAccount(NamedTuple):
     sealed: Sequence[int] = ()
     """The entries that the worker can neither send nor overwrite. A quantized one has the digest of its codes, and an
     offloaded one has none."""
+    likenesses: Sequence[bytes] = ()
+    """The `likeness.likeness` of each entry, for a run that has it in the other half precision; empty: not known."""
 
     @property
     def small(self) -> set[int]:
@@ -98,7 +100,10 @@ class StateAccount(NamedTuple):
     def valid(self) -> bool:
         """Whether the description is valid, as far as it can be checked."""
         count = len(self.entries)
-        complete = len(self.digests) == count and {len(self.sums), len(self.earlier)} <= {0, count}
+        complete = len(self.digests) == count and {len(self.sums), len(self.earlier), len(self.likenesses)} <= {
+            0,
+            count,
+        }
         return complete and all(entry.valid for entry in self.entries) and set(self.sealed) <= set(range(count))
 
 
