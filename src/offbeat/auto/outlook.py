@@ -10,6 +10,7 @@ import math
 from collections.abc import Mapping
 
 from ..core.clocked import Costs, Standby
+from ..methods.added_moves.gain import SHORT_RUN
 from ..methods.added_moves.plan import CROWDED
 from ..methods.added_moves.times import Bottleneck
 from ..shared_steps.buckets import BUCKETS
@@ -32,6 +33,13 @@ HELD_BACK = 0.75
 SLOW_STEPS = 2.0
 """A worker whose steps take this many times as long as the fastest one's is told that it stands by because of them."""
 THE_REST = "The speed-up at the same loss is usually lower: to measure it, compare with shorter runs of one worker"
+COSTLY_DELAY = 1.05
+"""A run of fewer than `SHORT_RUN` steps is told of its loss if the planner expects its delays to cost so many times the
+minibatches. In such a run, the loss is still falling fast at the end."""
+TOO_SHORT = (
+    "In a run of only {:,} steps, expect a higher loss than on one machine, because each worker learns of the others' "
+    "updates late: to make up for it, train for more epochs"
+)
 WHY_WHOLE = "They take whole steps, because shared ones need gradient accumulation, and in your own loop share_steps()"
 SHORTEST = 1.65, 4.1
 """The bits for each parameter in the shortest move and gradient of a shared step."""
@@ -98,6 +106,8 @@ class Outlook:
         self._gains, self._forecast_exchange = seen[1], max(figures["exchange"], QUICK)
         figures["crowding"] = self._crowding
         text = f"{_facts(figures)}; {_verdict(figures, overall, shortest, event.compute, *self._advice(figures))}"
+        if total and total < SHORT_RUN and figures["throughput"] > COSTLY_DELAY * figures["worth"]:
+            text = f"{text}. {TOO_SHORT.format(total)}"
         if not is_first or self._may_share:
             return text
         return ". ".join(filter(None, [text, WHY_WHOLE, self._how_to_share(figures, event.compute)]))

@@ -16,6 +16,7 @@ from ..auto.watchdog import Objective
 from ..kernels.devices import Reading
 from ..model.block_parameters import BlockParameters
 from ..model.vitals import VitalsGauge
+from ..runtime.protocol.accounts.jobs import Role
 from ..runtime.worker.driver import Remarks
 from ..runtime.worker.lease_book import Stage
 from .adjustment import Adjustment
@@ -33,6 +34,11 @@ MAX_EMPTY_STEPS = 8
 """How many steps in a row may find no gradient at all."""
 MAX_OVERFLOWS = 30
 """How many steps in a row a scaler may skip. By then it has divided its scale by a billion, so the scale is not the cause."""
+RIVALS = (
+    "its script steps {} optimizers itself. If they are rivals, as in a GAN, added updates can give a worse generator than "
+    'one machine, and the run cannot see that. Compare with the method for GANs, --method "local-sgd(period=2)", which '
+    "averages the updates and so needs more epochs: see docs/recipes/gan.md"
+)
 
 
 class _NotFinite(Exception):
@@ -101,6 +107,10 @@ class Stepper:
         """Continue from a step that the script has taken itself."""
         self.passes.skips.before_step(is_own=True)
         self.sync.steps_itself = True
+        worker, count = self.worker, len(self.binding.optimizers)
+        adds_updates = worker.is_clocked and worker.terms.has_several and worker.role is Role.STEPS
+        if count > 1 and adds_updates and self.passes.is_main:
+            self.passes.warn_host("rivals", RIVALS.format(count))
         for adjustment in self._adjustments:
             adjustment.order_hooks()
         remarks = self._remarks(False, None, own_steps=True)
