@@ -19,16 +19,13 @@ pytestmark = pytest.mark.filterwarnings("ignore::UserWarning:lightning", "ignore
 
 
 class Module(L.LightningModule):
-    logs_epochs = True
-
     def __init__(self, net) -> None:
         super().__init__()
         self.net, self.seen = net, []
 
     def training_step(self, batch, batch_idx):
         loss = self.net(**batch)["loss"] * (1 + batch_idx % 3) / (1 + self.global_step)
-        if self.logs_epochs:
-            self.log("loss", loss, on_step=False, on_epoch=True, batch_size=2)
+        self.log("loss", loss, on_step=False, on_epoch=True, batch_size=2)
         return loss
 
     def on_before_optimizer_step(self, optimizer):
@@ -41,12 +38,6 @@ class Module(L.LightningModule):
     def configure_optimizers(self):
         optimizer = torch.optim.AdamW(self.parameters(), 0.01)
         return [optimizer], [{"scheduler": torch.optim.lr_scheduler.LinearLR(optimizer), "interval": "step"}]
-
-
-class Unlogged(Module):
-    """The mean of an epoch counts a micro-batch twice if the main worker repeats it for a guest that is late."""
-
-    logs_epochs = False
 
 
 class Annealing(Module):
@@ -88,7 +79,7 @@ def own_generator():
 
 @table(
     Row("plain", fit),
-    Row("a guest stalls", fit, {"kind": Unlogged}, pcs={"stalls": (5,)}),
+    Row("a guest stalls", fit, pcs={"stalls": (5,)}),
     Row("own generator", fit, {"loading": own_generator}),
     Row("limit_train_batches", fit, {"loading": own_generator, "limit_train_batches": 20}),
     Row("loader processes", fit, {"loading": lambda: {"num_workers": 1}}),
