@@ -16,19 +16,15 @@ from torch.utils.data import DataLoader
 import offbeat as ob
 from tests import ROOT
 from tests.integrations.test_huggingface import Net, examples, trainer
-from tests.integrations.test_shared_steps import (
-    Accelerator,
-    L,
-    OffbeatStrategy,
-    assert_same,
-    pcs,  # noqa: F401
-    rank_zero_only,
-    trained,
-    transformers,
-)
+from tests.system.twins.pcs import pcs  # noqa: F401
+from tests.system.twins.test_trainer import trained, transformers
 
-accelerate, torchmetrics = pytest.importorskip("accelerate"), pytest.importorskip("torchmetrics")
+accelerate, torchmetrics, L = map(pytest.importorskip, ["accelerate", "torchmetrics", "lightning"])
+from lightning.pytorch.utilities import rank_zero_only  # noqa: E402
+
+from offbeat.integrations.accelerate import Accelerator  # noqa: E402
 from offbeat.integrations.fabric import Fabric  # noqa: E402
+from offbeat.integrations.lightning import OffbeatStrategy  # noqa: E402
 
 pytestmark = pytest.mark.filterwarnings("ignore::UserWarning:lightning", "ignore::FutureWarning")
 MAIN, SAME = "is true only at the main worker", "is the same as alone"
@@ -188,6 +184,11 @@ def with_fabric(rendezvous, model, in_step, folder):
 
 SCRIPTS = {"Trainer": with_trainer, "accelerate": with_accelerate, "Lightning": with_lightning, "Fabric": with_fabric}
 STEPS = pytest.mark.parametrize("steps", ["never", "auto"], ids=["whole steps", "shared steps"])
+
+
+def assert_same(*models):
+    for model in models[1:]:
+        torch.testing.assert_close(list(model.parameters()), list(models[0].parameters()), rtol=0, atol=2e-6)
 
 
 def enters(context) -> bool:

@@ -50,7 +50,7 @@ def test_a_pretrained_base_stays_out_of_the_runs_folder(serve: Serve, tmp_path) 
 @pytest.mark.parametrize(
     ("dtype", "config", "words"),
     [
-        (torch.float16, {}, "same dtype everywhere.* such as float16"),
+        (torch.float32, {}, "same dtype everywhere. Only frozen weights may be float16"),
         (torch.bfloat16, {"lora_alpha": 4}, "lora_alpha is 4 in the worker's adapter and 8 in the run's"),
         (torch.bfloat16, {"use_rslora": True}, "use_rslora is True"),
     ],

@@ -107,7 +107,7 @@ class LaunchCommand(Command):
     """Fraction of the run, from 0 to 1, over which the learning rate warms up. With a script, this requires --method
     and --gradients."""
     seed: int = 0
-    """Random seed for the initial weights and the order of the data."""
+    """Random seed for a task's initial weights and the order of the data; 0 leaves a script's order to its own seed."""
     speed: Speed | None = None
     """Minimum seconds per gradient, such as "Fixed(0.02)". Workers sleep for the rest, to imitate a cluster."""
     faults: Annotated[tuple[Fault, ...], NONE] = ()

@@ -93,7 +93,7 @@ class Serve(Command):
     gradients: Annotated[int | None, arg(metavar="INT", help_behavior_hint="(default: until the loops end)")] = None
     """Length of the run: the total number of minibatch gradients of all workers."""
     seed: int = 0
-    """Random seed for the order of the data."""
+    """Random seed for the order of the data; 0 leaves a script's order to its own seed."""
     transport: Literal["auto", "shared", "tcp"] = "auto"
     """How processes connect. auto uses Unix sockets within a machine, and TCP between machines. shared admits only
     workers of this machine."""

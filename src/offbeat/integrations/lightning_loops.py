@@ -183,7 +183,7 @@ class _Setup:
     """What the loop over the epochs keeps before the training begins."""
 
     is_running: bool = False  # whether the Trainer sets up its training data
-    loaded: dict[str, int] | None = None  # the fields of the `FitPlace` in a checkpoint
+    loaded: dict[str, Any] | None = None  # the fields of the `FitPlace` in a checkpoint, and its epoch's origin
 
 
 def is_setting_up(trainer: Any) -> bool:
@@ -215,7 +215,10 @@ class _FitLoop(FitLoopBase):
 
     def on_save_checkpoint(self) -> dict[str, Any]:
         fit = self.trainer.strategy.fit
-        place = self._offbeat.loaded if fit is None else fit.place._asdict()
+        place = self._offbeat.loaded
+        if fit is not None:
+            origin = fit.harness.origin_of(fit.place.epoch)
+            place = fit.place._asdict() | ({"origin": origin} if origin else {})
         return {} if place is None else {"offbeat": place}  # not the loader's own state: a copy of it is read
 
     def on_load_checkpoint(self, state: dict[str, Any]) -> None:
@@ -234,7 +237,11 @@ class _FitLoop(FitLoopBase):
                 "different workers: combine the data sets (torch.utils.data.StackDataset) in one loader"
             )
         if loaded is not None:
-            fit.place = FitPlace(**{"first": loaded["epoch"] * fit.epoch_length} | loaded)
+            fit.place = FitPlace(
+                loaded["epoch"], loaded.get("first", loaded["epoch"] * fit.epoch_length), loaded["done"]
+            )
+            if fit.place.done:
+                fit.harness.load_origin(fit.place.epoch, loaded.get("origin", ""))
         else:
             batches = self.epoch_loop.batch_progress
             is_within = self.epoch_progress.current.started > self.epoch_progress.current.processed

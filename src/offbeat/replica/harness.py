@@ -14,6 +14,7 @@ from torch import Tensor
 
 from ..runtime.protocol.accounts.done import Tally
 from ..runtime.protocol.accounts.jobs import Role
+from ..runtime.protocol.accounts.minibatches import EPOCHS, PassKey
 from ..runtime.protocol.accounts.requests import AskTally
 from ..runtime.worker.clocked_worker import ClockedWorker
 from ..runtime.worker.rehearsals import Rehearsals
@@ -136,6 +137,14 @@ class Harness:
     def shard(self, loader: Iterable[Any], epoch: int, accumulate: int, plan: PassPlan) -> Shard[MicroBatches[Any]]:
         """As `Replica.shard`, with the library's ``plan``."""
         return Shard(self._passes, self.replica, loader, epoch, accumulate, plan=plan, sharing=self._sharing)
+
+    def origin_of(self, epoch: int) -> str:
+        """What decides the order of the present epoch, for a checkpoint: see `RunOrigins.text`."""
+        return self._passes.origins.text(PassKey(EPOCHS, epoch))
+
+    def load_origin(self, epoch: int, text: str) -> None:
+        """Continue an epoch in the order that `origin_of` has returned."""
+        self._passes.origins.load(PassKey(EPOCHS, epoch), text)
 
     @property
     def is_in_pass(self) -> bool:

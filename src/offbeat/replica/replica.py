@@ -96,10 +96,10 @@ class Replica(Optimizer):
     ``optimizer``, the replica shares its parameter groups and state. If the script changes the learning rate during
     training, by hand or with ``ReduceLROnPlateau``, the change applies to all workers, even if only one makes it.
 
-    **Random numbers.** In a run with several workers, the replica seeds torch (on all devices), ``random`` and numpy.
-    The seed is derived from the script's own seed, the run's seed, the worker's number and its step count. So workers
-    draw different minibatches, and a restarted worker does not repeat its earlier ones. If you use your own generator,
-    include ``replica.id`` in its seed.
+    **Random numbers.** The main worker begins with the script's own random numbers. At other workers, after a restart
+    and with ``--seed``, the replica seeds torch (on all devices), ``random`` and numpy. The seed is derived from the
+    script's own seed, the run's seed, the worker's number and its step count. So workers draw different minibatches, and
+    a restarted worker does not repeat its earlier ones. If you use your own generator, include ``replica.id`` in its seed.
 
     **Failures.** A worker that loses its connection retries for ``OFFBEAT_PATIENCE`` seconds. On SIGTERM it finishes
     its step, leaves the run and exits, unless the script has installed its own SIGTERM handler first. See
@@ -609,8 +609,8 @@ class Replica(Optimizer):
 
         - *A `DataLoader` with a map-style dataset.* Each minibatch goes to the next free worker. So fast workers get
           more, and the minibatches of a failed worker go to another one. The loader builds the minibatches as usual.
-          Their order depends only on the run's seed and the pass, because the global random states of torch, Python and
-          numpy, and the generators of the loader and its samplers, are seeded while the order is drawn. All workers
+          Their order is the one that the main worker's script draws, from the global generators of torch, Python and
+          numpy, and from those of the loader and its samplers. The run gives it to the other workers. All workers
           need the same data, and the same product of ``batch_size`` and ``accumulate``; in a run with an invitation, a
           loader with a ``batch_size`` may have any. To check the data, 16 examples
           are read twice. The ranks of a ``group`` split each minibatch: rank r of G gets the examples r, r + G, ...

@@ -21,7 +21,8 @@ from torch.utils.data import (
 )
 
 import offbeat as ob
-from offbeat.replica.data.orders import AHEAD, WINDOW, GeneratorStates, Order
+from offbeat.replica.data.generators import GeneratorStates
+from offbeat.replica.data.orders import AHEAD, WINDOW, Order
 from offbeat.runtime.protocol.accounts.minibatches import COUNTED, Lease
 from tests.support.loaders import (
     DATASET_SIZE,
@@ -296,14 +297,18 @@ def test_passes_that_differ_among_workers_are_refused(clock: Clock) -> None:
 def test_only_a_window_of_an_order_is_in_memory() -> None:
     """Older entries are drawn again, with the same result."""
     sampler = BatchSampler(RandomSampler(number_dataset(), replacement=True, num_samples=10**10), 4, False)
-    order = Order(lambda: iter(sampler), 3, [sampler])
+
+    def listed(seed: int) -> Order:
+        return Order(lambda: iter(sampler), lambda: GeneratorStates(seed, [sampler]), [sampler])
+
+    order = listed(3)
     early, digest = [order[k] for k in range(200)], order.digest()
     for k in range(200, 3 * WINDOW):
         order[k]
     assert len(order.window) <= WINDOW + AHEAD
     assert [order[k] for k in range(0, 200, 7)] == early[::7]
-    assert Order(lambda: iter(sampler), 3, [sampler]).digest() == digest != Order(lambda: iter(sampler), 4, []).digest()
-    short = Order(lambda: iter([[0], [1]]), 0, [])
+    assert listed(3).digest() == digest != listed(4).digest()
+    short = Order(lambda: iter([[0], [1]]), lambda: GeneratorStates(0), [])
     assert short[1] == [1]
     with pytest.raises(IndexError):
         short[2]
@@ -468,6 +473,7 @@ def test_workers_may_divide_a_step_into_minibatches_of_their_own_size(clock: Clo
     results = []
     for name, shapes in ("equal", [(6, None)] * 3), ("mixed", [(6, None), (2, 3), (3, 2)]):
         run, steps = clock.serve(run_config(method, workers=1), folder=name), []
+        torch.manual_seed(0)
         for worker, (batch, accumulate) in enumerate(shapes):
             model = nn.Linear(1, 1, bias=False, dtype=torch.float64)
             nn.init.zeros_(model.weight)

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
+from functools import partial
 from typing import Any
 
 from torch.utils.data import DataLoader, SequentialSampler
@@ -10,7 +12,7 @@ from ...runtime.protocol.accounts.minibatches import PassKey
 from .passes import Passes
 
 PLACE = "offbeat"
-"""The only key of a state. Its value has the number of a pass, and how many of its minibatches are done."""
+"""The only key of a state. Its value has the number of a pass, how many of its minibatches are done, and its origin."""
 
 
 class LoaderState:
@@ -18,6 +20,7 @@ class LoaderState:
 
     def __init__(self, loader: Any) -> None:
         self.loader = loader
+        self.origin: Callable[[], str] = str  # returns that of the present pass
         self.number = self.done = 0  # the pass, and its minibatches up to the last one that this worker has begun
 
     @classmethod
@@ -40,14 +43,17 @@ class LoaderState:
         return None
 
     def __call__(self) -> dict[str, Any]:
-        return self.loader.next_iter_state or {PLACE: [self.number, self.done]}
+        return self.loader.next_iter_state or {PLACE: [self.number, self.done, self.origin() if self.done else ""]}
 
     def begin(self, passes: Passes, epoch: int | None, label: int | None) -> PassKey:
         """Begin a pass of ``epoch``, where a loaded state says. Returns its `Passes.next_key`."""
         loader = self.loader
         state, loader.next_iter_state, loader._initial_iter_for_state_dict = loader.next_iter_state, None, False
-        number, self.done = (None, 0) if state is None else state.get(PLACE) or (None, _yielded(state))
+        number, self.done, *origin = (None, 0) if state is None else state.get(PLACE) or (None, _yielded(state))
         key = _, self.number = passes.next_key(epoch, label, number or 0)
+        self.origin = partial(passes.origins.text, key)
+        if self.done and number == self.number:
+            passes.origins.load(key, "".join(origin))
         if self.done and number != self.number and not isinstance(loader.sampler, SequentialSampler):
             saved = "without shard" if number is None else f"in pass {number}"
             passes.warn_once(

@@ -23,6 +23,7 @@ from ..model_sync import ModelSync
 from .attendance import Attendance
 from .cursor import Cursor, tolerance
 from .fillers import Fillers
+from .origins import RunOrigins
 from .run_length import RunLength
 from .run_notes import RunNotes
 from .script_epoch import ScriptEpochs, script_epoch
@@ -84,6 +85,7 @@ class Passes:
         self.skips = skips
         self.is_main = worker.terms.worker == 0
         self.notes = RunNotes(self.request, self.is_main)
+        self.origins = RunOrigins(worker, ranks, self.request, self.warn_host)
         self.cursor = Cursor(max_steps)
         self.fillers = Fillers(self.cursor)
         self.attendance = Attendance(worker, self.cursor, self.request)
@@ -122,6 +124,7 @@ class Passes:
         self._resumed: Done | None = None  # see `resume`
         self._is_outrun = False  # whether the run has left the pass of that checkpoint far behind
         self._script_epochs = ScriptEpochs()
+        self._entered_with = 0  # the `minibatches` before the last pass
         self._counted = 0  # passes that have begun outside of any epoch
         self._current: int | None = None  # the epoch of the loop over `epochs`
         self._main_epoch: int | None = None  # see `reach_epoch`
@@ -229,6 +232,7 @@ class Passes:
     def enter(self, key: PassKey, has_fixed_data: bool) -> None:
         """Record that the loop over a pass begins."""
         self.running += 1
+        self._entered_with = self.minibatches
         self.number = key.number
         self.has_fixed_data = has_fixed_data
 
@@ -356,8 +360,9 @@ class Passes:
         return PassKey(self._in_epoch - 1, index)
 
     def repeat_epoch(self) -> None:
-        """Let the next pass of the present epoch be its first one again."""
+        """Let the next pass of the present epoch be its first one again. The last one has had no step."""
         self._epoch = -1
+        self.minibatches = self._entered_with  # else a scheduler would count them for its first step
 
     def is_new(self, data: object) -> bool:
         """Whether ``data`` are yet to be compared with those of other workers. They count as compared from now on."""

@@ -15,7 +15,7 @@ from torch import Tensor
 from torch.utils.data import DataLoader
 
 from ...runtime.protocol.accounts.samples import Column, Sample
-from .orders import GeneratorStates
+from .generators import GeneratorStates
 
 EXAMPLES, PARTS, ELEMENTS = 16, 8, 16
 """Limits: the examples in a sample, the parts of an example, and the elements that `_summary` picks from a tensor."""

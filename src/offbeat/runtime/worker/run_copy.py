@@ -78,6 +78,7 @@ class RunCopy:
         """Keep those frozen parameters and buffers, once they are the run's, that the script might not make again."""
         if self._frozen is None and frozen.entries:
             account = StateAccount(frozen.entries, frozen.keys, frozen.digests, frozen.whole, sealed=frozen.sealed)
+            account = account._replace(likenesses=frozen.likenesses)
             kept = (account.small | set(frozen.received)) - set(frozen.sealed)
             self.state = ModelState(account, {k: frozen.bytes_of(k).clone() for k in kept}).content()
         self._frozen = frozen

@@ -26,6 +26,7 @@ PASS = Opening(0, 0, 4, "sequence a")
 REQUESTS = (
     r.CheckIn(), r.LeaseRequest(PASS, 2), r.AskPlace(PASS), r.EndPass(PASS, 3), r.SkipFirst(PASS, 1), r.KeepLast(PASS),
     r.CompareData(PASS, [Column(0, 0.0, [1.0])]), r.AskEpoch(2), r.StopRun(), r.AskDone(0), r.ContinueFrom(Done(0, 1, 4, [])),
+    r.AskOrigin(0, 1, "states"),
     r.ReadNote("best"), r.WriteNote("best", "a"), r.ShareRates(SharedRates(1, 0, 1, 0, (0.1,), (1.0,))),
     r.AddPart(Part(PassKey(0, 0), "1", 1.0, 4.0, (1,))), r.AskTally(), r.AskStandby(), r.Tell("it is late"),
     r.ShareSteps(8), r.Lead(True, 3), r.StayNear(20), r.AskJob(PASS, 8), r.AskMove(),

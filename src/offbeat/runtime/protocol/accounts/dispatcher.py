@@ -10,9 +10,10 @@ from .done import Tallies
 from .epoch_sums import EpochSums
 from .jobs import Role
 from .leases import Leases
-from .minibatches import MAIN, Opening
+from .minibatches import MAIN, Opening, PassKey
 from .note_table import TABLE
 from .notes import Notes
+from .origins import SEEDED, Origins
 from .pass_table import KEPT
 from .samples import Samples
 from .shared_rates import SharedRates, newer
@@ -25,6 +26,7 @@ class Dispatcher:
     def __init__(self, leases: Leases) -> None:
         self.leases = leases
         self.notes = Notes(TABLE)
+        self.origins = Origins(leases.passes)
         self.name_of: Callable[[int], str] = "worker {}".format  # in notices; a host adds the worker's machine
         self.samples = Samples(KEPT, lambda worker: self.name_of(worker))
         self.tether = Tether(leases)
@@ -81,7 +83,9 @@ class Dispatcher:
         """Whether a request would decide the run's start in the place of worker 0, or move the run on to a later pass."""
         leases = self.leases
         opening = opened_by(request)
-        decides = isinstance(request, r.AskEpoch | r.ContinueFrom) or getattr(request, "keeps_earlier", False)
+        decides = isinstance(request, r.AskEpoch | r.ContinueFrom | r.AskOrigin) or getattr(
+            request, "keeps_earlier", False
+        )
         if (opening or decides) and self.holds_back(worker):
             self._held_back.add(worker)
             return True
@@ -89,10 +93,28 @@ class Dispatcher:
         stay = leases.roster.stay(worker)
         if isinstance(request, r.AddPart):
             stay.is_ahead = leases.is_ahead(worker, request.part.key)
+        if isinstance(request, r.AskOrigin) and request.offer:
+            stay.is_ahead = self._awaits_origin(worker, PassKey(request.series, request.number))
+            return stay.is_ahead
         if opening is None:
             return False
         stay.is_ahead = leases.is_ahead(worker, opening.key) and self._will_be_reached(worker)
         return stay.is_ahead or self.tether.holds_before(worker, opening.key)
+
+    def _awaits_origin(self, worker: int, key: PassKey) -> bool:
+        """Whether a worker is to help in a pass whose order the main worker has yet to draw."""
+        leases = self.leases
+        main = leases.roster[MAIN]
+        has_come = (
+            main.has_finished or main.may_return or leases.roster.stay(MAIN).reached.get(key.series, -1) >= key.number
+        )
+        is_open = not (self.origins.of(key) or leases.passes.is_over(key) or leases.is_closed)
+        return self.role_of(worker) in (Role.HELPS, Role.CALLED) and key.has_positions and is_open and not has_come
+
+    def _done(self, series: int) -> r.DoneSoFar:
+        done = self.leases.done(series)
+        rests = [rest._replace(origin=self.origins.of(PassKey(series, rest.number))) for rest in done.rests]
+        return r.DoneSoFar(done._replace(rests=rests))
 
     def _will_be_reached(self, worker: int) -> bool:
         """Whether others would bring the run to the pass of a worker that waits there."""
@@ -136,10 +158,17 @@ class Dispatcher:
             case r.StopRun():
                 leases.stopped = True
             case r.AskDone(series):
-                return r.DoneSoFar(leases.done(series))
+                return self._done(series)
             case r.ContinueFrom(done):
+                rests = () if leases.has_begun else done.rests
                 leases.continue_from(done)
-                return r.DoneSoFar(leases.done(done.series))
+                for rest in rests:
+                    self.origins.agree(PassKey(done.series, rest.number), rest.origin or SEEDED)
+                return self._done(done.series)
+            case r.AskOrigin(series, number, offer, needs_earlier, replaces):
+                if replaces and worker == MAIN and leases.shares_steps:
+                    self.origins.withdraw(PassKey(series, number))
+                return r.NoteText(self.origins.agree(PassKey(series, number), offer, needs_earlier))
             case r.ReadNote(name):
                 return r.NoteText(self.notes.read(name))
             case r.WriteNote(name, text, keeps_earlier):
@@ -178,6 +207,7 @@ class Dispatcher:
         """The state for a snapshot."""
         return self.leases.state() | {
             "notes": dict(self.notes.texts),
+            "origins": self.origins.state(),
             "samples": self.samples.state(),
             "tallies": self.tallies.state(),
             "rates": self.shared_rates and tuple(self.shared_rates),
@@ -187,6 +217,7 @@ class Dispatcher:
         """Continue from a `state`, without any worker."""
         self.leases.load(state)
         self.notes.texts = dict(state.get("notes", {}))
+        self.origins.load(state.get("origins"))
         self.samples.load(state.get("samples", ()))
         self.tallies.load(state.get("tallies", {}))
         self.shared_rates = SharedRates(*state["rates"]) if state.get("rates") else None

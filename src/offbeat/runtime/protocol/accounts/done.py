@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterable, Mapping, Sequence
-from typing import NamedTuple
+from typing import Annotated, NamedTuple
+
+import msgspec
 
 from ..fields import Count, Short
 
@@ -19,6 +21,7 @@ class Rest(NamedTuple):
     next: Count
     left: Sequence[Count]  # the minibatches before `next` that are not in the model
     streamed: Sequence[tuple[Count, Count, Count]]
+    origin: Annotated[str, msgspec.Meta(max_length=1 << 18)] = ""  # see `Origins`; empty: it is listed from the seed
 
 
 class Done(NamedTuple):

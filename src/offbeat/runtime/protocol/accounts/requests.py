@@ -310,6 +310,19 @@ class WriteNote(HostRequest[NoteText]):
     """Whether ``text`` is dropped if that note has one."""
 
 
+class AskOrigin(HostRequest[NoteText]):
+    """Requests the origin of a pass: see `origins`. Helpers wait for that of the main worker."""
+
+    series: int
+    number: Count
+    offer: Annotated[str, msgspec.Meta(max_length=1 << 18)] = ""
+    """Becomes its origin if it has none."""
+    needs_earlier: bool = False
+    """Whether its order also depends on the origins of earlier passes, as with a sampler that shuffles in place."""
+    replaces: bool = False
+    """Whether the main worker's script begins the pass anew. With shared steps, that counts while none of it is used."""
+
+
 def note_request(name: str, text: str | None) -> HostRequest[NoteText]:
     """The request for a note, which sets it first if there is a ``text``."""
     return ReadNote(name) if text is None else WriteNote(name, text)
@@ -352,6 +365,6 @@ class AskTally(HostRequest[OwnTally]):
 AnyRequest = (
     CheckIn | LeaseRequest | AskPlace | EndPass | SkipFirst | KeepLast | CompareData | AskEpoch | StopRun | AskDone
     | ContinueFrom | ReadNote | WriteNote | ShareRates | AddPart | AskTally | AskStandby | Tell | ShareSteps | AskJob
-    | StayNear | Lead | AskMove
+    | StayNear | Lead | AskMove | AskOrigin
 )  # fmt: skip
 AnyResponse = Noted | Grant | PassPlace | RunEpoch | DoneSoFar | NoteText | SumSoFar | OwnTally | Assignment

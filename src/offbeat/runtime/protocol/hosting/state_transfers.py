@@ -95,14 +95,13 @@ class StateTransfers(Generic[S]):
         it has another model."""
         state, account = self.model_state, hello.state if hello.state.valid else StateAccount()
         provided, self._vault_error = state.compare(account), ""  # there may be room by now
-        lacking = (
-            set(range(len(state.entries))) - set(state.data) - {*provided, *account.sealed, *self._awaited_entries()}
-        )
+        kept = {*account.sealed, *state.converted(account)}  # it can send none of them
+        lacking = set(range(len(state.entries))) - set(state.data) - {*provided, *kept, *self._awaited_entries()}
         requested = lacking & account.small
         wanted = lacking - _base_of(hello, account)
         if session.is_local and account.whole and self._has_room(wanted - requested):
             requested |= wanted
-        session.missing_entries, session.sealed = requested, set(account.sealed)
+        session.missing_entries, session.sealed = requested, kept
         session.inherited = {k: changed.data for k in provided if (changed := state.latest(k)) is not None}
         session.unsent = deque((k, offset) for k in provided for offset in offsets(state.entries[k].bytes))
         return sorted(requested), provided
@@ -339,7 +338,9 @@ class StateTransfers(Generic[S]):
         ask, arrived = session.buffers
         if len(arrived) < len(set(ask.entries)):
             return
-        merged = self.model_state.combine_buffers(ask.worker, ask.rule, arrived)
+        hello = self.sessions[ask.worker].hello if ask.worker in self.sessions else None
+        converted = self.model_state.converted(hello.state) if hello is not None and hello.state.valid else {}
+        merged = self.model_state.combine_buffers(ask.worker, ask.rule, arrived, converted)
         self._send(session, f.BufferAnswer(list(merged)))
         for k, data in merged.items():
             for offset, part in parts(data):

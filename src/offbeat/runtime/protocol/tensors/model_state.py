@@ -9,7 +9,7 @@ and sends them when it leaves. The host keeps one `Changed` version of each, for
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, NamedTuple, Protocol, Self
 
 import torch
@@ -18,6 +18,7 @@ from torch import Tensor
 from ....kernels.vector import dense
 from .description import AVERAGE, SAME_DTYPE, STATE_DTYPES, StateAccount, StateEntry, difference
 from .digests import digest
+from .likeness import HALVES, are_alike
 from .tensor_bytes import as_bytes
 
 
@@ -62,6 +63,8 @@ class ModelState:
         self.digests = [] if account is None else list(account.digests)  # of the run's entries; None: unknown
         self.sums: dict[int, int] = {}
         """The `digests.WordSum` of entries whose digest is unknown, by index, from an older run."""
+        self.likenesses = {} if account is None else dict(enumerate(account.likenesses))
+        """See `StateAccount.likenesses`; by index."""
         self.is_restored = False
         self.small = set[int]() if account is None else account.small
         self.in_vault = set[int]()
@@ -114,10 +117,18 @@ class ModelState:
         if self.account is None or self._lacks_offloaded(account):
             self.account, self.digests, self.small = account, list(account.earlier or account.digests), account.small
             self.data, self.sums, self.in_vault = {}, {}, set()
-        if different := difference(account.entries, self.entries, "of frozen parameters and buffers, number"):
+            self.likenesses = dict(enumerate(account.likenesses))
+        converted = self.converted(account)
+        entries = [self.entries[k] if k in converted else entry for k, entry in enumerate(account.entries)]
+        if different := difference(entries, self.entries, "of frozen parameters and buffers, number"):
             is_same_model = _without_dtypes(account.entries) == _without_dtypes(self.entries)
             raise ValueError(f"{different}: {SAME_DTYPE if is_same_model else 'start the same script everywhere'}")
-        differ = [k for k, own in enumerate(account.digests) if own is not None and self._differs(k, own, account)]
+        compared = {k: own for k, own in enumerate(account.digests) if own is not None}
+        rounded = (converted.keys() & compared.keys()) - set(account.sealed)
+        self._require_alike(account, sorted(rounded))
+        differ = [k for k, own in compared.items() if k not in rounded and self._differs(k, own, account)]
+        for k in compared.keys() - rounded - set(differ) if account.likenesses else ():
+            self.likenesses.setdefault(k, account.likenesses[k])  # earlier releases have stored none
         if quantized := sorted(set(differ).intersection(account.sealed)):
             raise ValueError(
                 f"{self.entries[quantized[0]]} is quantized, and differs from the first worker's ({len(quantized)} such "
@@ -125,6 +136,28 @@ class ModelState:
                 'of devices round FP4 differently, so set bnb_4bit_quant_type="nf4", or load a quantized checkpoint'
             )
         return differ
+
+    def converted(self, account: StateAccount) -> dict[int, StateEntry]:
+        """The entries of a worker that are of float16 where the run has bfloat16, or the reverse, by index."""
+        return {
+            k: own
+            for k, (own, run) in enumerate(zip(account.entries, self.entries, strict=False))
+            if {own.dtype, run.dtype} == set(HALVES) and own._replace(dtype=run.dtype) == run
+        }
+
+    def _require_alike(self, account: StateAccount, numbers: list[int]) -> None:
+        """Raise ``ValueError`` unless these `converted` entries differ from the run's only by rounding."""
+        for k in numbers:
+            own, run = account.entries[k], self.entries[k].dtype.removeprefix("torch.")
+            if k not in self.likenesses or not account.likenesses:
+                raise ValueError(f"{own} cannot be compared with the run's, of {run}: load the model with that dtype")
+            if self.latest(k) is not None and not own.buffer:
+                raise ValueError(f"{own} has changed in the run, which has it in {run}: load the model with that dtype")
+            if not are_alike(account.likenesses[k], self.likenesses[k]):
+                raise ValueError(
+                    f"{own} differs from the run's, of {run}, by more than rounding: load the same checkpoint and "
+                    f"revision everywhere, or load the model in {run}, so that this worker can take the run's"
+                )
 
     def _lacks_offloaded(self, account: StateAccount) -> bool:
         """Whether the run has the entries of ``account`` except its offloaded ones, as earlier releases stored them."""
@@ -170,15 +203,19 @@ class ModelState:
         del self.data[number]
         self.in_vault.discard(number)
 
-    def combine_buffers(self, worker: int, rule: str, sent: dict[int, Tensor]) -> dict[int, Tensor]:
+    def combine_buffers(
+        self, worker: int, rule: str, sent: dict[int, Tensor], converted: Mapping[int, StateEntry]
+    ) -> dict[int, Tensor]:
         """Keep the buffers that a worker ``sent`` after a pass, as bytes by index, and return the combined ones.
 
         ``rule`` is ``average`` for the mean over all workers, or ``first`` for the buffers of the worker with the
-        lowest number. Each worker counts with the buffers that it sent last, so none waits for another.
+        lowest number. Each worker counts with the buffers that it sent last, so none waits for another. It gets them in
+        its own dtypes, of which some may be `converted`.
         """
-        self.buffers[worker] = {k: shaped(data, self.entries[k]).clone() for k, data in sent.items()}
+        own = {k: shaped(data, converted.get(k, self.entries[k])).clone() for k, data in sent.items()}
+        self.buffers[worker] = own
         combined = self.buffers[min(self.buffers)] if rule == "first" else average(self.buffers)
-        return {k: as_bytes(combined[k]) for k in sent if k in combined}
+        return {k: as_bytes(combined[k].to(own[k].dtype)) for k in sent if k in combined}
 
     def changes(self) -> dict[str, Any]:
         """What training has changed, as entries of a snapshot."""
@@ -195,9 +232,10 @@ class ModelState:
         their indices. It may be called while the run goes on."""
         account, sums, data = self.account or StateAccount(), dict(self.sums), dict(self.data)
         fields = [[tuple(entry) for entry in account.entries], list(account.keys), list(self.digests), account.whole]
+        likenesses = {k: one.hex() for k, one in dict(self.likenesses).items()}
         in_vault = sorted(self.in_vault & set(data))
         data = {k: data[k] for k in sorted(set(data) - set(in_vault))}
-        return {"account": fields, "data": data, "sums": sums, "vault": in_vault}
+        return {"account": fields, "data": data, "sums": sums, "vault": in_vault, "likenesses": likenesses}
 
     @classmethod
     def restored(cls, content: dict[str, Any]) -> Self:
@@ -209,6 +247,7 @@ class ModelState:
             digests = [digest(data[k]) if k in data else None for k in range(len(entries))]
         state = cls(StateAccount([StateEntry(*e) for e in entries], [tuple(k) for k in keys], digests, whole), data)
         state.sums, state.is_restored = sums, True
+        state.likenesses = {k: bytes.fromhex(one) for k, one in content.get("likenesses", {}).items()}
         state.restore_changes(content)
         return state
 
