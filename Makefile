@@ -86,8 +86,11 @@ check: lint test
 bench: install
 	$(BIN)/python -m benchmarks
 
-performance: bench
-	$(BIN)/python -m benchmarks.support.page docs/performance.md
+# Measures the tables of docs/performance.md again.
+PUBLISHED := median shared_cost codings kernels
+performance: install
+	$(BIN)/python -m benchmarks $(PUBLISHED)
+	$(BIN)/python -m benchmarks.support.page $(PUBLISHED)
 
 # The site, into build/site. A warning ends it; with --quiet it would not.
 docs: install

@@ -34,6 +34,7 @@ from typing import Any, NamedTuple
 from .support.fleet import FAILURES, fleet
 from .support.measure import Row
 from .support.median_job import ACCUMULATION, PARAMETERS, TEXTS
+from .support.record import Record
 
 SCRIPT = Path(__file__).parent / "peers" / "median_trainer.py"
 WARM_UP = 6
@@ -155,6 +156,15 @@ def measure(names: Sequence[str], ways: Collection[str], settings: Settings, kee
 
 def run() -> list[Row]:
     return measure(list(CASES), WAYS, Settings())
+
+
+def summary(record: Record) -> list[Sequence[str]]:
+    figures = {(row.group, row.what): f"{row.median:.2f}" for row in record.rows}
+    lines = [("PCs, texts and link", "offbeat", "DDP with 16-bit gradients")]
+    for case in CASES.values():
+        ours, ddp = (figures.get((case.title, f"{way}: speed-up"), "-") for way in ("offbeat", "DDP"))
+        lines.append((case.title, f"**{ours}**", ddp))
+    return list(lines)
 
 
 def main(argv: Sequence[str] | None = None) -> None:

@@ -12,14 +12,13 @@ first micro-batch of a step is timed apart from the later ones, because it write
 worker has such a first one and clips, but only the main worker steps.
 
 The first four steps and the last one do not count, nor does any in which the main worker computed all micro-batches. The
-run writes no periodic snapshots, unless `--every` asks for them. The script keeps the memory of freed tensors, so that it
+run writes a checkpoint every 20 s, which costs time and memory too. The script keeps the memory of freed tensors, so that it
 causes few page faults itself. The remaining ones count, and each row names its own. It also names the time in
 the system, which includes that for the network.
 
 The memory is a process's peak over the whole run, in copies of the model. The main worker's is compared with the lone
 script's. So is the helper's, without the optimizer's two moments, which it does not need. The host's is compared with a process
 that has only imported torch and offbeat. The lone script has a replica too, and the last row says what creating that takes.
-Snapshots can raise the peaks, so measure the memory with `--every 20` too.
 
 This benchmark needs root, `ip` and `tc`, and 5 GB of memory.
 """
@@ -51,6 +50,7 @@ from .support.fleet import FAILURES, Failed, Fleet, fleet
 from .support.footprint import INTERVAL, family, memory
 from .support.measure import Row
 from .support.median_job import ACCUMULATION
+from .support.record import Record
 
 SCRIPT = Path(__file__).parent / "peers" / "adapters.py"
 WARM_UP, REPEATS = 4, 9
@@ -211,7 +211,7 @@ class Settings:
     bits: float = 5.0
     steps: int = 12
     seconds: float = 1.0  # for which a micro-batch sleeps
-    every: float = 86400.0  # seconds between snapshots
+    every: float = 20.0  # seconds between snapshots
 
     def train(self, size: int, keep: Path | None) -> Run:
         """Run the script on so many machines."""
@@ -235,6 +235,14 @@ def measure(settings: Settings, keep: Path | None = None) -> list[Row]:
 
 def run() -> list[Row]:
     return measure(Settings())
+
+
+def summary(record: Record) -> list[Sequence[str]]:
+    figures = {(row.what, row.unit): f"{row.median:.1f}" for row in record.rows}
+    parts = [("the main worker",) * 2, ("the helper",) * 2, ("the host and its launcher", "the host")]
+    lines = ((name, figures[whole, "encodings"], figures[name, "copies"]) for whole, name in parts)
+    unit = f"processor time of a step, in encodings of {float(figures['a bare encoding', 'ms']):.0f} ms"
+    return [("", unit, "extra memory, in copies of the model"), *lines]
 
 
 def main(argv: Sequence[str] | None = None) -> None:

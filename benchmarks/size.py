@@ -48,7 +48,7 @@ TINY = 10_000
 """Parameters of the model with which the memory that does not depend on the model is measured."""
 ROUNDS = 5
 """Rounds that are timed, after one to warm up. Together they are one period of DecoupledDiLoCo."""
-PUBLISHED = Path("docs/performance/size.json")
+PUBLISHED = Path("benchmarks/results/size.json")
 
 
 class Case(NamedTuple):

@@ -64,21 +64,22 @@ def test_a_picture_can_be_drawn_of_any_rows() -> None:
         assert 4_000 < len(image) < 120_000
 
 
-def test_each_result_with_a_figure_gets_a_page_with_its_method_and_picture(tmp_path: Path) -> None:
-    for record in (replace(RECORD, name="size"), replace(RECORD, name="gpu", rows=ROWS[2:3])):
-        record.write(tmp_path)
-        (tmp_path / f"{record.name}.png").write_bytes(png(partial(draw, record)))
-    page.main(tmp_path / "speed.md", tmp_path)
-    assert sorted(path.name for path in (tmp_path / "speed").iterdir()) == ["size.json", "size.md"]
-    assert [path.name for path in (tmp_path / "images").iterdir()] == ["bench-size.png"]
-    text = (tmp_path / "speed" / "size.md").read_text("utf-8")
-    assert "```text\npython -m benchmarks.size" in text
-    assert "](../images/bench-size.png)" in text
+def test_a_page_gets_the_table_of_a_stored_result_with_its_command(tmp_path: Path) -> None:
+    replace(RECORD, name="size").write(tmp_path)
+    text = page.filled("Before.\n<!-- results: size -->\nOld.\n<!-- end -->\nAfter.", tmp_path)
+    assert text.startswith("Before.\n<!-- results: size -->\n\n| ")
+    assert text.endswith("\n\n<!-- end -->\nAfter.")
     assert "| a server | ours | steps/s | 1,000 | 900 to 1,100 | 3 |" in text
-    assert "| aim |" not in text
-    assert "| broken |" not in text
-    assert "Not measured: broken." in text
-    assert "a | b, cores: 2" in text
+    assert not any(part in text for part in ("Old.", "| aim |", "| broken |"))
+    assert all(part in text for part in ("Not measured: broken.", "`python -m benchmarks speed`", "a | b, cores: 2"))
+    assert "python" not in page.filled("<!-- results: size, brief -->\n<!-- end -->", tmp_path)
+
+
+@pytest.mark.parametrize("path", page.PAGES, ids=lambda path: path.name)
+def test_the_manual_has_the_stored_results(path: Path) -> None:
+    text = path.read_text("utf-8")
+    assert page.PLACE.search(text)
+    assert text == page.filled(text)
 
 
 def test_the_ratio_to_a_benchmark_that_did_not_run_is_nan() -> None:

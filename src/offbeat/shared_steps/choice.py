@@ -6,6 +6,7 @@ import math
 from collections.abc import Callable, Mapping, Sequence
 from typing import Literal, NamedTuple, get_args
 
+from .codecs import Bits
 from .codings import Coding
 from .plan import MAIN, WorkerSpeed, split
 from .times import total_computing
@@ -151,9 +152,9 @@ class Evidence(NamedTuple):
             return (
                 f"An audit cannot tell whether they compute the same function, since {self.obstacle}. The script trains"
             )
-        return (
-            f"The script trains as it would alone{'' if self.is_audited else ' if all have the same code and files'},"
-        )
+        condition = "" if self.is_audited else " if all have the same code and files"
+        is_exact = self.coding.move is self.coding.gradient is Bits.DENSE
+        return f"The script trains as it would alone{condition},{'' if is_exact else ' apart from that rounding,'}"
 
 
 class Judge:
