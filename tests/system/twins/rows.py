@@ -89,7 +89,7 @@ def compare(row: Row, pcs: PCs, folder: Path) -> None:
         seed_all(0)
         return row.program(Seat(rendezvous, own, watched), **row.options)
 
-    vars(pcs).update(row.pcs)
+    vars(pcs).update({"second": 0.25} | row.pcs)
     alone, main, guest = pcs.train(program)
     notices = pcs.run.trace().notices
     terminal = "\n".join(notice.text for notice in notices)

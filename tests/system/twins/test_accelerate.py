@@ -17,12 +17,23 @@ from tests.integrations.test_huggingface import Net, examples
 pytestmark = pytest.mark.filterwarnings("ignore::FutureWarning")
 
 
-def script(seat, backwards=1, has_scaler=False, generator=None, peeks=False, validates=False, **loading):
+def script(
+    seat,
+    backwards=1,
+    has_scaler=False,
+    generator=None,
+    peeks=False,
+    validates=False,
+    teaches=False,
+    reseeds=False,
+    **loading,
+):
     """Three epochs whose last steps are short."""
     accelerator = Accelerator(cpu=True, gradient_accumulation_steps=4, rendezvous=seat.rendezvous)
     if has_scaler:  # accelerate makes one only for a GPU
         accelerator.scaler = torch.amp.GradScaler("cpu", 4.0, growth_interval=2)
     model, logs = seat.paced(Net()), []
+    teacher = Net().requires_grad_(False)
     optimizer = torch.optim.AdamW(model.parameters(), 0.01)
     generator = generator and torch.Generator().manual_seed(generator)
     loaders = DataLoader(examples(54), 2, shuffle=True, generator=generator, **loading), DataLoader(examples(8), 4)
@@ -32,10 +43,14 @@ def script(seat, backwards=1, has_scaler=False, generator=None, peeks=False, val
     if peeks:
         next(iter(loader))
     for epoch in accelerator.epochs(3):
+        if reseeds:
+            torch.manual_seed(epoch)
         for batch in loader:
             with accelerator.accumulate(model):
                 for _ in range(backwards):
-                    accelerator.backward(model(**batch)["loss"])
+                    out = model(**batch)
+                    pull = (out["logits"] - teacher(batch["x"] / 2)["logits"]).square().mean() if teaches else 0
+                    accelerator.backward(out["loss"] + 3 * pull)
                 if accelerator.sync_gradients:
                     norm = accelerator.clip_grad_norm_(model.parameters(), 1e9 if has_scaler else 0.5)
                 optimizer.step()
@@ -43,6 +58,8 @@ def script(seat, backwards=1, has_scaler=False, generator=None, peeks=False, val
                 optimizer.zero_grad()
             if accelerator.sync_gradients:
                 logs += [accelerator.global_step, accelerator.step_loss, float(norm), scheduler.get_last_lr()[0]]
+                if teaches and accelerator.global_step > 1:  # no helper goes through the first step
+                    torch._foreach_lerp_(list(teacher.parameters()), [p.detach() for p in model.parameters()], 0.3)
         with torch.no_grad():
             logs += [float(model(**batch)["loss"]) for batch in (validation if validates else ())]
         accelerator.save(accelerator.get_state_dict(model), seat.folder / f"epoch {epoch}.pt")
@@ -60,6 +77,8 @@ def _uneven(monkeypatch):
 @table(
     Row("plain", script),
     Row("own generator", script, {"generator": 3}),
+    Row("a seed for each epoch", script, {"reseeds": True}),
+    Row("a teacher", script, {"teaches": True}),
     Row("a validation", script, {"validates": True}),
     Row("a look at the first minibatch", script, {"peeks": True}),
     Row("persistent processes", script, {"num_workers": 1, "persistent_workers": True}),

@@ -15,6 +15,7 @@ L = pytest.importorskip("lightning")
 from offbeat.integrations.lightning import OffbeatStrategy  # noqa: E402
 from tests.integrations.test_huggingface import Net, examples  # noqa: E402
 
+CALLBACKS = L.pytorch.callbacks
 pytestmark = pytest.mark.filterwarnings("ignore::UserWarning:lightning", "ignore::FutureWarning")
 
 
@@ -48,13 +49,55 @@ class Annealing(Module):
         return super().training_step(batch, batch_idx) * self.calls
 
 
+class Taught(Module):
+    """The loss pulls towards a moving average of the net, which follows each step."""
+
+    def __init__(self, net) -> None:
+        super().__init__(net)
+        self.teacher = Net().requires_grad_(False)
+
+    def training_step(self, batch, batch_idx):
+        out = self.net(**batch)
+        return out["loss"] + 3 * (out["logits"] - self.teacher(batch["x"] / 2)["logits"]).square().mean()
+
+    def on_before_optimizer_step(self, optimizer):
+        pass
+
+    def optimizer_step(self, *args, **kwargs):
+        super().optimizer_step(*args, **kwargs)
+        self.average()
+
+    @torch.no_grad()
+    def average(self):
+        torch._foreach_lerp_(list(self.teacher.parameters()), list(self.net.parameters()), 0.2)
+
+
+class TaughtByMicroBatches(Taught):
+    optimizer_step = Module.optimizer_step
+
+    def on_train_batch_end(self, *_):
+        self.average()
+
+
+class Finetuned(Module):
+    @property
+    def backbone(self):
+        return self.net.inside
+
+    def on_before_optimizer_step(self, optimizer):
+        self.seen += [group["lr"] for group in optimizer.param_groups]
+
+    def configure_optimizers(self):
+        return torch.optim.AdamW([p for p in self.parameters() if p.requires_grad], 0.01)
+
+
 def fit(seat, kind=Module, loading=dict, callbacks=list, **options):
     """Three epochs whose last steps are short, with validations within them, a log and a checkpoint for each."""
     usual = {
         "accelerator": "cpu", "max_epochs": 3, "accumulate_grad_batches": 4, "gradient_clip_val": 0.1,
         "val_check_interval": 16, "inference_mode": False, "enable_progress_bar": False, "enable_model_summary": False,
     }  # fmt: skip
-    saving = L.pytorch.callbacks.ModelCheckpoint(seat.folder, save_top_k=-1, save_on_train_epoch_end=True)
+    saving = CALLBACKS.ModelCheckpoint(seat.folder, save_top_k=-1, save_on_train_epoch_end=True)
     trainer = L.Trainer(
         strategy=OffbeatStrategy(rendezvous=seat.rendezvous) if seat.rendezvous else "auto",
         logger=L.pytorch.loggers.CSVLogger(seat.folder),
@@ -83,6 +126,17 @@ def own_generator():
     Row("own generator", fit, {"loading": own_generator}),
     Row("limit_train_batches", fit, {"loading": own_generator, "limit_train_batches": 20}),
     Row("loader processes", fit, {"loading": lambda: {"num_workers": 1}}),
+    Row("a teacher", fit, {"kind": Taught}),
+    Row("a teacher for each micro-batch", fit, {"kind": TaughtByMicroBatches}, withdraws="teacher"),
+    Row("BackboneFinetuning", fit, {"kind": Finetuned, "callbacks": lambda: [CALLBACKS.BackboneFinetuning(1)]}),
+    Row(
+        "accumulation falls",
+        fit,
+        {
+            "accumulate_grad_batches": 1,
+            "callbacks": lambda: [CALLBACKS.GradientAccumulationScheduler({0: 8, 1: 4, 2: 2})],
+        },
+    ),
     Row("a counter anneals the loss", fit, {"kind": Annealing}, withdraws="calls"),
 )
 def test_a_fit_is_its_twin(row, pcs, tmp_path):

@@ -8,7 +8,7 @@ from itertools import islice
 import numpy
 import torch
 from torch import nn
-from torch.utils.data import DataLoader, IterableDataset, RandomSampler, WeightedRandomSampler
+from torch.utils.data import DataLoader, IterableDataset, RandomSampler, SubsetRandomSampler, WeightedRandomSampler
 
 import offbeat as ob
 from tests.system.twins.rows import Outcome, Row, compare, table
@@ -50,6 +50,16 @@ class Noisy(list):
     def __getitem__(self, index):
         x, y = super().__getitem__(index)
         return x + 0.1 * torch.randn(4), y
+
+
+class Counting(Buckets):
+    """Seeds a generator with the number of loops so far."""
+
+    loops = 0
+
+    def __iter__(self):
+        self.loops += 1
+        yield from random.Random(self.loops).sample(self.batches, len(self.batches))
 
 
 class Stream(IterableDataset):
@@ -114,7 +124,7 @@ def sampled(name, loader, **options):
     Row("global generator", loop),
     Row("another seed", loop, {"seed": 7}),
     Row("a validation draws too", loop, {"validates": True}),
-    Row("a late guest", loop, {"loader": own_generator}, helped=0.15, pcs={"delay": 40}),
+    Row("a late guest", loop, {"loader": own_generator}, helped=0.15, pcs={"delay": 10}),
     Row("a guest stalls", loop, pcs={"stalls": (5,)}),
     Row("batch norm", loop, {"layer": lambda: nn.BatchNorm1d(8, eps=0.1)}),
     Row("float16 at the guest, bfloat16 at the main worker", loop, {"by_card": True}, tolerance=0.03),
@@ -128,6 +138,12 @@ def sampled(name, loader, **options):
     sampled("numpy in place", lambda: DataLoader(DATA, batch_sampler=Buckets(numpy.random.default_rng(1)))),
     sampled("eager sampler", lambda: DataLoader(DATA, batch_sampler=Chunks(None))),
     sampled("eager sampler with processes", lambda: DataLoader(DATA, batch_sampler=Chunks(None), num_workers=1)),
+    sampled("counts its loops", lambda: DataLoader(DATA, batch_sampler=Counting(None))),
+    sampled("a subset", lambda: DataLoader(DATA, 2, sampler=SubsetRandomSampler(range(8, 64)), drop_last=True)),
+    sampled("no batches", lambda: DataLoader(list(DataLoader(DATA, 2)), None, shuffle=True)),
+    sampled("noise", lambda: DataLoader(Noisy(DATA), 2, shuffle=True), withdraws="random"),
+    sampled("noise in processes", lambda: DataLoader(Noisy(DATA), 2, shuffle=True, num_workers=1), withdraws="random"),
+    Row("epochs end by break", loop, {"loader": own_generator, "steps": 5}),
     sampled("shuffled stream", lambda: DataLoader(Stream(), 2)),
 )
 def test_a_loop_is_its_twin(row, pcs, tmp_path):

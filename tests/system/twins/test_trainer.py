@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from functools import partial
 from itertools import count
 
 import pytest
@@ -34,10 +35,11 @@ class Monitor(transformers.TrainerCallback):
         self.norms.append(float(nn.utils.get_total_norm(p.grad for p in model.parameters() if p.grad is not None)))
 
 
-def classifier(seat, change=None, **options):
+def classifier(seat, change=None, at_guest=None, **options):
     """Two epochs whose last steps are short, with logs, evaluations and checkpoints. ``change`` gets the trainer."""
     usual = {"data": examples(70), "train_sampling_strategy": "random", "gradient_accumulation_steps": 4}
     usual |= {"save_strategy": "steps", "save_steps": 7, "logging_steps": 1}
+    options |= at_guest if at_guest and seat.is_guest else {}
     events, monitor = Events(), Monitor()
     plain = trainer(seat.folder, model=seat.paced(Net()), callbacks=[events, monitor], **usual | options)
     if change is not None:
@@ -98,6 +100,50 @@ class Annealing(transformers.Trainer):
         return (loss, outputs) if return_outputs else loss
 
 
+def after_steps(plain, act, every=1):
+    class Acting(transformers.TrainerCallback):
+        def on_step_end(self, args, state, control, **_):
+            if state.global_step % every == 0:
+                with torch.no_grad():
+                    act()
+
+    plain.add_callback(Acting())
+
+
+def with_teacher(plain, seat, only_at_main=False):
+    """The loss pulls towards a moving average of the model."""
+    teacher = Net().requires_grad_(False)
+
+    def pulled(model, args, kwargs, out):
+        return out | {"loss": out["loss"] + 3 * (out["logits"] - teacher(kwargs["x"] / 2)["logits"]).square().mean()}
+
+    def average():
+        if not only_at_main or plain.is_world_process_zero():
+            torch._foreach_lerp_(list(teacher.parameters()), list(plain.model.parameters()), 0.5)
+
+    plain.model.register_forward_hook(pulled, with_kwargs=True)
+    after_steps(plain, average)
+
+
+def unfreezing(plain, seat):
+    class Unfreezing(transformers.TrainerCallback):
+        def on_epoch_begin(self, args, state, control, model, **_):
+            model.inside.requires_grad_(state.epoch >= 1)
+
+    plain.add_callback(Unfreezing())
+
+
+def merging(plain, seat):
+    """As ReLoRA does."""
+
+    def merge():
+        for layer in (one for one in plain.model.modules() if hasattr(one, "lora_B")):
+            layer.base_layer.weight += layer.get_delta_weight("default")
+            layer.lora_B["default"].weight.zero_()
+
+    after_steps(plain, merge, every=3)
+
+
 class Generating(transformers.Trainer):
     _buffered_inputs = None
 
@@ -145,6 +191,7 @@ def language_model(seat, name="SFT", lora=False, by_card=False, change=None, **o
 
 
 REST = "" if numbers(transformers.__version__) >= SHORT_STEP else "adds them to the next step, so the weights differ"
+HALVED = {"per_device_train_batch_size": 1, "gradient_accumulation_steps": 8}
 UNCLIPPED = {"optim": "adamw_torch", "max_grad_norm": 0}
 
 
@@ -161,11 +208,24 @@ UNCLIPPED = {"optim": "adamw_torch", "max_grad_norm": 0}
     Row("a guest with a wrong loss", classifier, {"change": with_wrong_loss}, says="worker 1 differs", helped=0),
     Row("axolotl's counts", classifier, {"kind": CountsTokens, "save_strategy": "no"}),
     Row("a counter anneals the loss", classifier, {"kind": Annealing}, withdraws="changes trainer.calls"),
+    Row("a teacher", classifier, {"change": with_teacher}),
+    Row(
+        "a teacher at the main worker",
+        classifier,
+        {"change": partial(with_teacher, only_at_main=True)},
+        withdraws="worker 1 differs",
+        helped=0,
+    ),
+    Row("unfreezing", classifier, {"change": unfreezing}),
+    Row("a guest with half the batch", classifier, {"at_guest": HALVED, "data": examples(72)}, helped=0.15),
+    Row("the best model", classifier, {"save_strategy": "epoch", "load_best_model_at_end": True}),
     Row("SFT", language_model),
     Row("SFT grouped by length", language_model, {"train_sampling_strategy": "group_by_length"}),
     Row("SFT with LoRA", language_model, {"lora": True}),
     Row("LoRA on a base in float16 at the guest", language_model, {"lora": True, "by_card": True}, tolerance=0.03),
+    Row("LoRA with merges", language_model, {"lora": True, "change": merging}),
     Row("DPO", language_model, {"name": "DPO"}),
+    Row("DPO with sync_ref_model", language_model, {"name": "DPO", "sync_ref_model": True, "ref_model_sync_steps": 2}),
 )
 def test_a_trainer_is_its_twin(row, pcs, tmp_path):
     compare(row, pcs, tmp_path)
