@@ -3,8 +3,8 @@
 The script's loop gets only this worker's micro-batches, and the last ``backward`` of a step completes its gradient. If
 a helper's share comes back then, ``sync_gradients`` turns False again, and the loop goes on with that share.
 
-That needs one ``backward`` for each micro-batch, inside of ``accumulate``. So the main worker takes its first step
-alone, and the run keeps whole steps if the script does anything else.
+That needs one ``backward`` for each micro-batch, inside of ``accumulate``. So the main worker gives out no job
+before it has seen that in one micro-batch, and the run keeps whole steps if the script does anything else.
 """
 
 from __future__ import annotations
@@ -37,6 +37,7 @@ class StepFeed:
         self._harness = harness
         self._backwards: list[int] = []  # calls for each micro-batch so far
         self._returned: int | None = None  # a micro-batch that has come back from a helper
+        self._is_regular = True
         self._rates: list[float] = []  # before the present one
 
     def __iter__(self) -> Iterator[Any]:
@@ -51,6 +52,8 @@ class StepFeed:
             self._backwards.append(0)
             self._rates = self._harness.rates()
             yield self.step.all[index]
+            if self._is_regular and self._backwards == [1]:
+                self._harness.give_out_jobs(True)
 
     def give_up(self) -> bool:
         """See `StepPart.give_up`."""
@@ -65,14 +68,14 @@ class StepFeed:
             self._harness.note_advancing("the learning rate")
         self._backwards[-1] += 1
         if self._backwards[-1] > 1 or not is_accumulating:
+            self._is_regular = False
             self._harness.keep_whole_steps(IRREGULAR)
         if self.is_last and (returned := self.step.part.next()) is not None:
             self._returned = returned
             self.is_last = self._accelerator.sync_gradients = False
 
     def before_step(self) -> None:
-        """Begin to share steps if this one shows that the script allows it."""
-        if all(self._backwards):
-            self._harness.give_out_jobs(True)
-        elif not self.step.part.is_shared:
+        """Keep whole steps if the script has called ``backward`` by itself."""
+        if not any(self._backwards) and not self._harness.is_helper:
             self._harness.keep_whole_steps(IRREGULAR)
+            self.step.part.next()

@@ -184,7 +184,7 @@ class Harness:
 
     def give_out_jobs(self, gives: bool) -> None:
         """Say whether the main worker may give out micro-batches yet. Helpers wait meanwhile."""
-        self._sharing.deals = gives
+        self._sharing.give_out_jobs(gives)
 
     def hide_audits(self) -> None:
         """Say that the program's sums travel with the gradients, so that an audit's micro-batch does not count in them."""

@@ -105,6 +105,8 @@ class Auditor:
         """By helper: how it differs. The engine removes what it has told the user."""
         self.are_rare = False
         """Whether an audit is due only for a reason: a doubt, a helper's parts, or gradients of an `ODD` length."""
+        self.is_random = False
+        """Whether the main worker has drawn random numbers in an audit."""
         self._names = names
         self._longest = 0.0
         self._evaluated, self._evaluated_gap = -math.inf, FIRST_GAP  # the step of the last audit after an evaluation
@@ -158,6 +160,7 @@ class Auditor:
 
     def add_own(self, audit: Audit, finding: AuditResult, bits: Bits) -> None:
         """Add the main worker's ``finding``. The helpers have had its weights with these ``bits``."""
+        self.is_random |= finding.is_random
         for worker, standing in self.standings.items():
             if standing.open is not None and standing.open.audit[:2] == audit[:2]:
                 standing.open.own, standing.open.bits = finding, bits

@@ -18,10 +18,15 @@ class Capacity:
     limit: float = math.inf  # it gets only smaller ones
     until: int = 0  # the step at which that ends
     ban: int = FIRST_BAN
+    has_broken_off: bool = False
 
-    def fail(self, size: float, step: int, smallest: float) -> bool:
+    def fail(self, size: float, step: int, smallest: float, is_broken_off: bool) -> bool:
         """Record that the helper has failed on a micro-batch. Returns whether its ``size`` may be the cause. Until the
-        helper has computed any, it is hoped to manage the ``smallest`` one of the ``step``."""
+        helper has computed any, it is hoped to manage the ``smallest`` one of the ``step``. See `Timing` for
+        ``is_broken_off``: a script may begin with a look at one micro-batch."""
+        if is_broken_off and not (self.largest or self.has_broken_off):
+            self.has_broken_off = True
+            return False
         if (fitting := self.largest or smallest) >= size:
             return False
         self.limit, self.until, self.ban = (fitting + size) / 2, step + self.ban, GROWTH * self.ban

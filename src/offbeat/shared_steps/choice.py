@@ -142,6 +142,7 @@ class Evidence(NamedTuple):
     advancing: str = ""  # state that follows only one worker's micro-batches
     obstacle: str = ""  # why an audit cannot tell whether the workers compute the same function
     is_audited: bool = True
+    is_random: bool = False  # whether micro-batches draw random numbers, which differ from worker to worker
 
     @property
     def promise(self) -> str:
@@ -154,7 +155,8 @@ class Evidence(NamedTuple):
             )
         condition = "" if self.is_audited else " if all have the same code and files"
         is_exact = self.coding.move is self.coding.gradient is Bits.DENSE
-        return f"The script trains as it would alone{condition},{'' if is_exact else ' apart from that rounding,'}"
+        apart = " and ".join(["that rounding"] * (not is_exact) + ["its random numbers"] * self.is_random)
+        return f"The script trains as it would alone{condition},{apart and f' apart from {apart},'}"
 
 
 class Judge:

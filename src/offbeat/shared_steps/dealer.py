@@ -112,6 +112,8 @@ class Dealer:
         self.auditor = auditor
         self.too_small: list[int] = []
         """The helpers that have just got a `Capacity.limit`. The engine removes those of which it has told the user."""
+        self.may_deal = True
+        """If not, the main worker computes the micro-batches itself for the time being."""
         self.helpers: dict[int, Helper] = {}
         self.measures = Measures(codings)
         self.judge = Judge(is_forced)
@@ -197,7 +199,7 @@ class Dealer:
         capacity, sizes = self.measures.capacities[worker], job.sizes | job.audited
         capacity.largest = max([capacity.largest, *(sizes.get(index, 0.0) for index in timing.computed)])
         failed = min((sizes.get(index, 0.0) for index in timing.failed), default=0.0)
-        if capacity.fail(failed, self.step, min(self._sizes)):
+        if capacity.fail(failed, self.step, min(self._sizes), timing.is_broken_off):
             self.too_small.append(worker)
 
     def distrust(self, worker: int) -> None:
@@ -307,7 +309,7 @@ class Dealer:
     def _deal(self, now: float) -> Deal | None:
         """Share the queue with the helpers that are idle. One that joins or reports during a step gets a part of its
         rest."""
-        if len(self._queue) < 2 or self._free < math.inf or self.step <= self._alone_until:
+        if len(self._queue) < 2 or self._free < math.inf or self.step <= self._alone_until or not self.may_deal:
             return None
         idle = [worker for worker, each in self.helpers.items() if each.job is None and worker not in self._considered]
         if not idle:
@@ -443,4 +445,5 @@ class Dealer:
         if evidence is not None and (auditor := self.auditor) is not None:
             obstacle, is_audited = auditor.obstacle(self.helpers), auditor.has_checked(self.helpers)
             evidence = evidence._replace(advancing=advancing, obstacle=obstacle, is_audited=is_audited)
+            evidence = evidence._replace(is_random=auditor.is_random)
         return self.judge.judge(evidence, self.step, now, left)

@@ -75,6 +75,7 @@ class Timing(NamedTuple):
     main_out: Transit = Transit()  # of the move, from the main worker to the host
     main_in: Transit = Transit()  # of the gradient, from the host to the main worker
     failed: tuple[int, ...] = ()  # the micro-batches that the helper's script has skipped, or has left half-way
+    is_broken_off: bool = False  # whether its script has left the loop there, which need not be for an error
 
 
 class Recent(deque[float]):

@@ -58,7 +58,7 @@ def script(
                 optimizer.zero_grad()
             if accelerator.sync_gradients:
                 logs += [accelerator.global_step, accelerator.step_loss, float(norm), scheduler.get_last_lr()[0]]
-                if teaches and accelerator.global_step > 1:  # no helper goes through the first step
+                if teaches:
                     torch._foreach_lerp_(list(teacher.parameters()), [p.detach() for p in model.parameters()], 0.3)
         with torch.no_grad():
             logs += [float(model(**batch)["loss"]) for batch in (validation if validates else ())]

@@ -186,6 +186,8 @@ class HelperPart(StepPart):
         self._end(JobDone(self._job.number, timing, absent, records, traces, frozen, finding))
 
     def give_up(self) -> bool:
+        self._failed += [] if self._present is None else [self._present]
+        self._present = None
         self.close()
         self._queue.clear()
         self._sync.flat.zero_grad(set_to_none=not self._sync.flat.keeps_gradients)
@@ -194,7 +196,7 @@ class HelperPart(StepPart):
     def close(self) -> None:
         """Give the job up, unless it has ended."""
         failed = self._failed if self._present is None else [*self._failed, self._present]
-        self._end(JobDone(self._job.number, Timing({}, failed=tuple(failed))))
+        self._end(JobDone(self._job.number, Timing({}, failed=tuple(failed), is_broken_off=self._present is not None)))
 
     def _end(self, done: JobDone) -> None:
         if not self._is_closed:

@@ -53,8 +53,6 @@ class SharedSteps:
     def __init__(self, passes: Passes, model: nn.Module, wish: Wish) -> None:
         self.is_enabled = False
         """Whether the script expects `MicroBatches`."""
-        self.deals = True
-        """Whether the main worker may give out jobs. An integration may first watch a step."""
         self.batch = 0
         """The examples in a step of the last pass for training, if that has one minibatch; else 0."""
         self.hides_audits = False
@@ -78,6 +76,7 @@ class SharedSteps:
         self._habits: ScriptHabits | None = None  # of a helper
         self._spares_sums = False  # see `begin_pass`
         self._has_told_batch = False
+        self._may_deal = True
         self._part: StepPart | None = None  # of the present step
 
     def enable(self, scaler: Any) -> None:
@@ -93,6 +92,12 @@ class SharedSteps:
             self._obstacle = obstacle
             if not isinstance(self._part, LeaderPart):  # else its jobs are to be completed first
                 self._declare()
+
+    def give_out_jobs(self, gives: bool) -> None:
+        """See `Harness.give_out_jobs`."""
+        self._may_deal = gives
+        if self._dealer is not None:
+            self._dealer.may_deal = gives
 
     # passes
 
@@ -128,6 +133,7 @@ class SharedSteps:
         is_forced = self._wish == "always"
         if self._dealer is None and not self._obstacle:
             self._dealer = Dealer(worker.codings, is_forced, Auditor(self._passes.model.flat.names))
+            self._dealer.may_deal = self._may_deal
         shares = self._may_share and self._dealer is not None and self._dealer.judge.shares
         if not shares and worker.engine is not None:
             self._passes.model.change_engine(worker.resign)
@@ -182,7 +188,7 @@ class SharedSteps:
         ):
             self._declare(verdict.text)
         dealer.begin([max(1, size_of(micro_batch)) for micro_batch in micro_batches], worker.now(), loading, self.first)
-        if worker.role is not Role.LEADS or not self.deals or worker.book.last_begun is None:
+        if worker.role is not Role.LEADS or worker.book.last_begun is None:
             return StepPart(len(micro_batches))
         if self._showings != self._passes.model.showings:
             self._showings = self._passes.model.showings
