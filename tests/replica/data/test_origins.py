@@ -12,7 +12,7 @@ from torch import nn
 from torch.utils.data import DataLoader, RandomSampler
 
 import offbeat as ob
-from offbeat.replica.data.generators import packed
+from offbeat.replica.data.generators import generators_of, packed
 from offbeat.runtime.protocol.accounts.dispatcher import Dispatcher
 from offbeat.runtime.protocol.accounts.leases import Leases
 from offbeat.runtime.protocol.accounts.minibatches import Opening, PassKey
@@ -168,7 +168,9 @@ def test_a_worker_takes_the_order_of_a_run_that_has_come_to_its_pass_anew(clock)
     loop = train_on(replica, replica.shard(own_generator(), epoch=0))
     next(loop)
     other = torch.Generator().manual_seed(4)
-    run.machine.dispatcher.origins.load([[0, 0, packed([{"generator 0": str(other.get_state().tolist())}, True])]])
+    run.machine.dispatcher.origins.load(
+        [[0, 0, packed([{"generator 0": generators_of([loader(generator=other)])["generator 0"].text()}, True])]]
+    )
     run.cut(0)
     clock.sleep(1)
     assert list(loop)[-8:] == plain(lambda: loader(generator=other))[0][0][-8:]
@@ -200,7 +202,7 @@ def test_an_order_that_cannot_be_the_lone_one_is_named_and_not_repeated(pcs, kin
 
 @pytest.mark.parametrize(
     ("text", "words"),
-    [("?!", "offbeat has not written"), (packed([{"torch": "[1]"}, True]), "the generator 'torch' does not take")],
+    [("?!", "offbeat has not written"), (packed([{"torch": '"00"'}, True]), "the generator 'torch' does not take")],
 )
 def test_an_invalid_origin_is_named(clock, text, words):
     run = clock.serve(run_config(workers=1))

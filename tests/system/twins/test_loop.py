@@ -144,6 +144,7 @@ def sampled(name, loader, **options):
     sampled("noise", lambda: DataLoader(Noisy(DATA), 2, shuffle=True), withdraws="random"),
     sampled("noise in processes", lambda: DataLoader(Noisy(DATA), 2, shuffle=True, num_workers=1), withdraws="random"),
     Row("epochs end by break", loop, {"loader": own_generator, "steps": 5}),
+    sampled("shuffled stream and --seed", lambda: DataLoader(Stream(), 2), withdraws="--seed 5", pcs={"seed": 5}),
     sampled("shuffled stream", lambda: DataLoader(Stream(), 2)),
 )
 def test_a_loop_is_its_twin(row, pcs, tmp_path):

@@ -200,7 +200,7 @@ UNCLIPPED = {"optim": "adamw_torch", "max_grad_norm": 0}
     Row("a guest stalls", classifier, pcs={"stalls": (5,)}),
     Row("--seed leaves its sampler alone", classifier, pcs={"seed": 5}),
     Row("max_steps", classifier, {"max_steps": 13}),
-    Row("stream", classifier, {"max_steps": 17, "data": Stream(96)}),
+    Row("stream", classifier, {"max_steps": 17, "data": Stream(96)}, pcs={"seed": 5}),
     Row("stream with a rest", classifier, {"max_steps": 17, "data": Stream(76)}, withdraws=REST),
     Row("wrapped training_step", classifier, {"change": wrapped}),
     Row("overflows", classifier, {"change": overflowing} | UNCLIPPED),

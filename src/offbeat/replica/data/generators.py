@@ -13,6 +13,8 @@ from typing import Any, NamedTuple
 
 import torch
 
+from ...runtime.protocol.tensors.tensor_bytes import view
+
 GLOBAL = "torch", "random", "numpy"
 """The names of the process's own generators. That of torch is the CPU's."""
 MOST_BYTES = 1 << 22
@@ -60,7 +62,9 @@ def generators_of(owners: Iterable[Any] = ()) -> dict[str, RandomSource]:
 
 def _of_torch(generator: torch.Generator) -> RandomSource:
     def put(state: Any) -> None:
-        generator.set_state(torch.as_tensor(state, dtype=torch.uint8, device="cpu"))
+        generator.set_state(
+            torch.frombuffer(bytearray.fromhex(state), dtype=torch.uint8) if type(state) is str else state
+        )
 
     return RandomSource(generator.get_state, put, generator.manual_seed)
 
@@ -81,6 +85,8 @@ def _of_bits(bits: Any) -> RandomSource:
 
 
 def _text(state: Any) -> str:
+    if isinstance(state, torch.Tensor):
+        return f'"{view(state).hex()}"'
     return json.dumps(state, default=lambda array: array.tolist(), separators=(",", ":"))
 
 
@@ -99,7 +105,7 @@ class GeneratorStates:
                 source.seed(seed)
                 if given and name in given:
                     _load(source, name, given[name])
-        self._first = self._states
+        self._first = self._texts()
 
     @contextmanager
     def __call__(self) -> Iterator[None]:
@@ -115,8 +121,10 @@ class GeneratorStates:
 
     def drawn(self) -> dict[str, str]:
         """The present states of the generators from which numbers were drawn."""
-        texts = {name: _text(state) for name, state in self._states.items()}
-        return {name: text for name, text in texts.items() if text != _text(self._first[name])}
+        return {name: text for name, text in self._texts().items() if text != self._first[name]}
+
+    def _texts(self) -> dict[str, str]:
+        return {name: _text(state) for name, state in self._states.items()}
 
 
 def _load(source: RandomSource, name: str, text: str) -> None:

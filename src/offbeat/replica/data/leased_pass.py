@@ -181,6 +181,7 @@ class LeasedPass:
         jobs = JobSource(self._ask_job, worker.decline, worker.now)
         for job, micro_batches in helped_steps(self.source, self._own_indices, jobs):
             if self._agree_again():  # the step was loaded in the old order
+                worker.decline(job)
                 break
             self.job = job
             self._served = True

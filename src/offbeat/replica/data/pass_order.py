@@ -6,6 +6,8 @@ from collections.abc import Callable, Iterator
 from functools import partial
 from typing import Any
 
+import torch
+
 from ...runtime.protocol.accounts.minibatches import PassKey
 from .generators import GLOBAL, GeneratorStates, generators_of
 from .orders import Order, SamplerState, preserved
@@ -118,7 +120,7 @@ class PassOrder:
             return
         if series not in origins.listed:
             first = origins.read(PassKey(series, 0))
-            if first is None or any(first.states.get(name) != source.text() for name, source in own.items()):
+            if first is None or origins.offer(own, own).states.items() - first.states.items():
                 return  # the script has seeded them for this epoch, or loaded them from a checkpoint
         if (last := origins.read(earlier := PassKey(series, number - 1))) is not None:
             with preserved(self._source.owners):
@@ -156,5 +158,15 @@ class StreamOrder:
 
     def follow(self) -> None:
         """Let the script's generators draw what the stream has drawn. Nothing is sent."""
-        if self._origin is not None and self._states is not None:
+        if self._states is None:
+            return
+        if self._origin is not None:
             self._origins.follow(self._states.sources, self._followed, self._states.drawn(), self._is_own)
+        elif self._origins.is_leading and self._is_random(self._states):
+            self._origins.tell_of_seed()
+
+    def _is_random(self, states: GeneratorStates) -> bool:
+        """Whether the stream has drawn more than the seed that any loader draws."""
+        with (loader := GeneratorStates(self._origins.seed(self._key)))():
+            torch.empty((), dtype=torch.int64).random_()
+        return states.drawn() not in ({}, loader.drawn())

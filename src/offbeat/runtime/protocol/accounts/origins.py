@@ -14,6 +14,8 @@ SEEDED = "seed"
 """The origin of a pass that is listed from the run's seed, as all were before runs had origins."""
 MOST = 256
 """How many origins of passes that are over a run keeps."""
+LIMIT = 4 * MOST
+"""How many it keeps in all, also of passes that workers never open."""
 
 
 class Origins:
@@ -35,6 +37,8 @@ class Origins:
             over = sorted(other for other in self._texts if other.series == key.series and self._passes.is_over(other))
             for other in over[1 : -MOST if needs_earlier else -1]:  # a restarted worker reads the first and the last
                 del self._texts[other]
+            if len(self._texts) > LIMIT:
+                del self._texts[next(iter(self._texts))]
         return self.of(key)
 
     def withdraw(self, key: PassKey) -> None:
