@@ -44,6 +44,10 @@ HELPERS_RATE = (
     "its module sets the learning rate for a micro-batch, and in a shared step that counts only if the main worker computes "
     "that one. Unless each micro-batch sets it, do so in optimizer_step or on_train_epoch_start"
 )
+NONE_LEFT = (
+    "its module sets the learning rate in a step's first micro-batch, so it computes that one as well as the last. With an "
+    "accumulation of 2, that leaves none for helpers: set the rate in optimizer_step"
+)
 
 
 def attach(trainer: Any) -> None:
@@ -401,6 +405,8 @@ class _Epoch:
             self.fit.sets_rates |= not self.ends_step
             if self.fit.harness.is_helper:
                 self.fit.harness.warn_host("helper's rate", HELPERS_RATE)
+            elif self.fit.sets_rates and self.accumulate == 2 and self._is_shared:
+                self.fit.harness.warn_host("first rate", NONE_LEFT)
 
     def _count_to(self, index: int, is_begun: bool = False) -> None:
         """Bring the Trainer's counts to the micro-batch ``index`` of a shared step, as if it had computed all before."""
