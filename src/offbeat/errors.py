@@ -33,6 +33,17 @@ class WorkerLost(Failure):
     """No worker is left to compute the remaining gradients."""
 
 
+class MustRestart(SystemExit):
+    """The run has gone back to a checkpoint. The main worker's script is ahead of it, so its process ends, and its
+    launcher starts it again. It is a ``SystemExit``, so that no script takes it for an error that it could handle."""
+
+    STATUS = 75
+
+    def __init__(self, reason: str) -> None:
+        super().__init__(self.STATUS)
+        self.reason = reason
+
+
 class LinkLost(ConnectionError):
     """The connection to another process is lost, or cannot be made. The message names that process and the reason."""
 

@@ -14,7 +14,7 @@ import offbeat as ob
 from offbeat import cli
 from offbeat.experiment.excerpt import Excerpt, read_bounded
 from offbeat.runtime.host import trace_writer
-from offbeat.runtime.host.host import snapshot_interval
+from offbeat.runtime.protocol.host import snapshot_interval
 from offbeat.simulator.run import Run
 from offbeat.trace import Incident, Notice, line
 from offbeat.watch import overview

@@ -15,6 +15,7 @@ import sys
 import threading
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import ExitStack, contextmanager
 from functools import cache
 from typing import Any
 
@@ -94,6 +95,17 @@ def _downloadable(parts: Iterable[Tensor], buffer: Tensor) -> list[Tensor]:
             return [b.concatenated(parts, buffer.dtype, part.device)]
         address += part.numel() * buffer.itemsize
     return parts
+
+
+@contextmanager
+def beside_script(devices: Iterable[torch.device]) -> Iterator[None]:
+    """Inside of ``with``, this thread's copies from ``devices`` do not queue behind the script's kernels. So they may
+    only read what is complete."""
+    with ExitStack() as stack:
+        for device in devices:
+            if hasattr(module := _streams(device), "stream"):
+                stack.enter_context(module.stream(module.Stream(device)))
+        yield
 
 
 class Fence:

@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import contextlib
 import hashlib
+import shutil
 from pathlib import Path
 
 from .._base.files import replace_text
 from ..runtime.host.archive import SNAPSHOTS, STATE
+from ..runtime.host.checkpoint_file import OF_RUN
 from ..runtime.host.model_file import MODEL
 from ..runtime.host.snapshot import list_snapshots
 from .folder import FolderInUse, FolderLock
@@ -39,6 +41,7 @@ def saved_at(folder: Path) -> float | None:
 
 def discard(folder: Path) -> None:
     """Delete the copy of a run that is over."""
+    shutil.rmtree(folder / OF_RUN, ignore_errors=True)
     with contextlib.suppress(OSError):
         for path in *list_snapshots(folder / SNAPSHOTS), folder / SNAPSHOTS / STATE:
             path.unlink(missing_ok=True)

@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from ..runtime.protocol.tensors.values import Values
+from .checkpoints import Checkpoints
 from .custody import Contents
 from .data.passes import Passes
 from .exit import Duties
@@ -25,12 +26,15 @@ class Departure(Duties):
     kept: KeptObjects
     intervals: Intervals
     files: WorkerFiles | None
+    checkpoints: Checkpoints
 
     def may_hand_in(self, done: bool) -> bool:
         return self.sync.may_hand_in(done)
 
-    def save_objects(self) -> None:
-        self.kept.save()
+    def save_objects(self, done: bool, has_failed: bool) -> None:
+        if has_failed:
+            self.checkpoints.note_failure()
+        self.kept.save(self.checkpoints.prepare_last(done))
 
     def close_passes(self, done: bool) -> None:
         if done:
@@ -41,11 +45,16 @@ class Departure(Duties):
     def values(self) -> Values | None:
         return self.sync.values
 
+    def after_hand_in(self) -> None:
+        self.checkpoints.ask_last()
+
     def save_files(self, done: bool, sends: bool) -> None:
+        has_optimizer = self.checkpoints.write_last()
         if self.files is not None:
             # a stop has ended its wait for a lost host, and the optimizer had completed its step before
             was_waiting = self.sync.custody.unfinished is Contents.REPLY and self.passes.guard.terminating()
-            self.files.save(self.passes.global_step, done, sends or was_waiting)
+            self.files.save(self.passes.global_step, not (done or has_optimizer), sends or was_waiting)
 
     def close(self) -> None:
         self.stepper.close()
+        self.checkpoints.close()

@@ -40,7 +40,7 @@ from typing import TYPE_CHECKING, Any
 
 from .._base.children import KILLED
 from .._base.stopping import Request, follow_parent, terminate_self
-from ..errors import LinkLost
+from ..errors import LinkLost, MustRestart
 from ..runtime.io.system import SYSTEM, System
 from ..runtime.shutdown import GRACE, SAME_SIGNAL, grace, stop_status
 from .loader_signals import DeferredSigterm
@@ -91,8 +91,8 @@ class Duties:
         """Pass on the script's edits if its work is ``done``. Returns whether the worker may send its state."""
         return False
 
-    def save_objects(self) -> None:
-        """Give the run the objects that the script keeps there."""
+    def save_objects(self, done: bool, has_failed: bool) -> None:
+        """Give the run the objects that the script keeps there. It ``has_failed`` if an error has ended it."""
 
     def close_passes(self, done: bool) -> None:
         """Account for the last minibatches of a script that is ``done``, or whose last steps the run gets."""
@@ -101,6 +101,9 @@ class Duties:
     def values(self) -> Values | None:
         """See `Farewell.values`."""
         return None
+
+    def after_hand_in(self) -> None:
+        """See `Farewell.after_hand_in`."""
 
     def save_files(self, done: bool, sends: bool) -> None:
         """Write what the worker keeps on its own machine, once it has left."""
@@ -220,7 +223,7 @@ class ExitGuard:
                     finally:
                         self._note_read()
                         if sends and not self.has_ranks:  # ranks leave one by one
-                            self._save()
+                            self._save(done, has_failed=is_interrupted and not self.terminating())
                         if not driver.left:
                             self._depart(driver, done, sends, may_return)
         finally:
@@ -230,12 +233,12 @@ class ExitGuard:
         duties = self._duties
         if done or sends:
             duties.close_passes(done)
-        driver.leave(done, sends, duties.values, may_return)
+        driver.leave(done, sends, duties.values, may_return, duties.after_hand_in)
         duties.save_files(done, sends)
 
-    def _save(self) -> None:
+    def _save(self, done: bool, has_failed: bool) -> None:
         try:
-            self._duties.save_objects()
+            self._duties.save_objects(done, has_failed)
         except (OSError, ValueError) as error:
             self.log.warning(f"the last changes of the script's registered objects are not kept: {error}")
 
@@ -282,7 +285,11 @@ class ExitGuard:
 
     def _exit(self) -> None:
         error = sys.exc_info()[1]  # set in a child of multiprocessing that ends by an exception
-        self.end(error, is_certain=error is not None or _process.status is not None or not self._membership)
+        try:
+            self.end(error, is_certain=error is not None or _process.status is not None or not self._membership)
+        except MustRestart:  # Python would ignore its status here, and the launcher would take the run for complete
+            _flush_output()
+            os._exit(MustRestart.STATUS)
 
     def _collected(self, owner: object) -> None:
         if self.driver is not None and not self.driver.left and not self.forked:
@@ -387,9 +394,7 @@ class _Process:
                     f"worker {guard.driver.terms.worker} is cut off while it sends {guard.driver.sending}: set "
                     f"OFFBEAT_GRACE to more than {self.grace:g} seconds to give it the time"
                 )
-        for stream in (sys.stdout, sys.stderr):
-            with contextlib.suppress(Exception):
-                stream.flush()
+        _flush_output()
         self.ending = True
         os.kill(os.getpid(), signal.SIGTERM)
         time.sleep(1.0)
@@ -502,6 +507,12 @@ class _ExitRecorder:
 def _last_error() -> BaseException | None:
     """The last exception that was not caught, of the script or of an interactive session."""
     return getattr(sys, "last_value", None)
+
+
+def _flush_output() -> None:
+    for stream in (sys.stdout, sys.stderr):
+        with contextlib.suppress(Exception):
+            stream.flush()
 
 
 def _in_main_thread() -> bool:

@@ -6,9 +6,11 @@ Only the main worker writes them, so that they are those of one script. Each wor
 from __future__ import annotations
 
 import base64
+import copy
 import io
 import pickle
-from collections.abc import MutableMapping
+from collections.abc import Mapping, MutableMapping
+from contextlib import suppress
 from typing import Any
 
 import torch
@@ -70,12 +72,21 @@ class KeptObjects:
         if self._is_writing and self.passes.ranks.any(self.passes.worker.now() >= self._due):
             self.save()
 
-    def save(self) -> None:
-        """Give the run the states that have changed. Of one that no longer fits, the run keeps the last that did."""
+    def states(self) -> dict[Note[str], Any]:
+        """Copies of the present states, for a later `save`. One that cannot be copied is left out."""
+        states = {}
+        for note, kept in self._objects.items():
+            with suppress(TypeError, RuntimeError, copy.Error):
+                states[note] = copy.deepcopy(_state_of(kept))
+        return states
+
+    def save(self, states: Mapping[Note[str], Any] | None = None) -> None:
+        """Give the run the states that have changed, or else earlier `states`. Of one that no longer fits, the run keeps
+        the last that did."""
         self._due = self.passes.worker.now() + INTERVAL
         for note, kept in self._objects.items() if self._is_writing else ():
             try:
-                text = _text_of(kept, known=self._texts[note])
+                text = _text_of(kept, self._texts[note], (states or {}).get(note))
             except ValueError as error:  # a restart would restore the object, and fail again
                 self.passes.warn_host(
                     note.key, f"{error}. Until then, the run keeps its last state that could be saved"
@@ -102,12 +113,12 @@ def _placed_like(state: Any, present: Any) -> Any:
     )
 
 
-def _text_of(kept: Any, known: str = "") -> str:
-    """The state of an object. Raises ``ValueError`` if it is too large, or if reading it would have to run code.
+def _text_of(kept: Any, known: str = "", state: Any = None) -> str:
+    """The state of an object, or its earlier ``state``. Raises ``ValueError`` if it is too large, or if reading it would have to run code.
 
     ``known`` is a text that has been read before.
     """
-    state = _state_of(kept)
+    state = _state_of(kept) if state is None else state
     file = io.BytesIO()
     try:
         torch.save(tree_map(_plain, state), file)

@@ -288,6 +288,12 @@ class ModelSync:
         self.show_own(steps=True)
         self.pass_edits()
 
+    def commit_edits(self) -> None:
+        """`settle`, and count the model as training from now on, even if its step never comes."""
+        self.settle()
+        self.custody.record_edits(are_training=True)
+        self.custody.record(Contents.TRAINING)
+
     def follow(self, ask: Callable[[], HelperJob | None]) -> HelperJob | None:
         """The job for which a helper ``ask``s. The run's model replaces whatever its own holds. For a job that is no
         rehearsal, its engine does that while the script computes, until `end_job`."""

@@ -33,6 +33,7 @@ from ..runtime.worker.ranks import RankGroup
 from .average import RunDecay
 from .buffers import RULES, BufferPolicy, Policy
 from .bystanders import MetricWatch, report_plain_fabric
+from .checkpoints import Checkpoints
 from .data.data_state import data_state, load_data_state
 from .data.drawn import require_same
 from .data.passes import Passes
@@ -66,6 +67,7 @@ from .prepared import EACH_IS_MAIN, is_prepared, require_step
 from .process import process_of
 from .process_group import GroupGuard, has_process_group, refuse_ranks
 from .result import Result
+from .script_state import Schedule
 from .stepper import Closure, Loss, Stepper
 from .worker_files import WorkerFiles
 
@@ -217,18 +219,23 @@ class Replica(Optimizer):
         self.passes = passes = Passes(worker, ranks, guard, self._sync, skips, is_alone, max_steps)
         folder = worker_folder(rendezvous)
         self._files = WorkerFiles(folder, worker, binding) if folder and ranks.size == 1 else None
-        self._restored = restored = self._restore_optimizers()
-        if restored is not None:
-            worker.log.info(f"worker {worker.terms.worker} continues with its optimizer's state")
         holder = weakref.ref(self)  # a replica leaves its run when the script drops it
         self._rates = RunRates(partial(_groups, binding.given, holder), passes, not binding.optional)
         self._schedulers = Schedulers(passes, self._rates)
         self._settings = RunSettings(binding.given, passes, self._rates, self._schedulers)
         self._kept = KeptObjects(passes)
         self._intervals = Intervals(passes, self._kept)
+        schedule = Schedule(self._rates, self._schedulers)
+        self._checkpoints = checkpoints = Checkpoints(passes, module, self._files, self._kept, schedule)
+        passes.before_shared_step.append(checkpoints.begin_step)
+        self._restored = restored = None if checkpoints.restores else self._restore_optimizers()
+        if restored is not None:
+            worker.log.info(f"worker {worker.terms.worker} continues with its optimizer's state")
         self._sharing = SharedSteps(passes, module, rendezvous.share_steps)
         self._stepper = Stepper(passes, self._sync, self._rates, watchdog, restored, self._sharing.figures)
-        guard.take_on(Departure(self._sync, passes, self._stepper, self._kept, self._intervals, self._files))
+        guard.take_on(
+            Departure(self._sync, passes, self._stepper, self._kept, self._intervals, self._files, checkpoints)
+        )
 
         register(worker, rendezvous)
 
@@ -466,6 +473,7 @@ class Replica(Optimizer):
         if callable(loss):
             loss, closure = None, loss
         require_step(self._binding.all_given)
+        self._checkpoints.before_step()
         is_void = self._sync.recover()
         if self.passes.fillers.replaces_step() or not self._sharing.takes_step(grad_scaler, closure is not None):
             self._scaler_reader.read(self, self._binding.all_given, grad_scaler)  # the scaler expects its checks
@@ -539,6 +547,7 @@ class Replica(Optimizer):
 
         Raises ``RuntimeError`` in the same cases as `step`, and if the method needs gradients.
         """
+        self._checkpoints.before_step()
         self._check()
         if self._sync.recover():
             return
@@ -562,11 +571,16 @@ class Replica(Optimizer):
             with self.worker.waiting():
                 if ended and not passes.running:  # the pass ended before this step: its data were read ahead
                     self._sync.show_shipped(has_trained=True)
+                self._checkpoints.after_step()
                 self._sharing.after_step()
                 self._kept.after_step()
                 if self._files is not None:
                     self._files.after_step()
-            if self.ranks.any(self._guard.terminating()) and self.worker.may_leave:
+            if (
+                self.ranks.any(self._guard.terminating())
+                and self.worker.may_leave
+                and not self._checkpoints.stops_later
+            ):
                 WORKER.info(f"worker {self.id} leaves because it was asked to stop")
                 self._sync.vouch()
                 self.leave(done=False)
@@ -653,6 +667,7 @@ class Replica(Optimizer):
         also alone.
         """
         self._sharing.enable(scaler)
+        self._checkpoints.scaler = scaler if scaler is not None and scaler.is_enabled() else None
 
     def epochs(self, *bounds: int, scheduler: Any = None) -> Iterator[int]:
         """Iterate over epochs, starting at the run's current one: ``for epoch in replica.epochs(20)``.

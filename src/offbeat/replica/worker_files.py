@@ -2,12 +2,14 @@
 
 An optimizer's state and a moving average are several times as large as a message, and each worker has its own. So they
 never travel. The optimizer's state is written when the worker leaves before it is done. After a crash, a warm-up does
-nearly as well. Nothing can replace an average, so that is also written from time to time.
+nearly as well. Nothing can replace an average, so that is also written from time to time. With shared steps, the main
+worker's `Checkpoints` have both.
 """
 
 from __future__ import annotations
 
 import pickle
+from collections.abc import Collection
 from pathlib import Path
 from typing import Any
 
@@ -16,6 +18,7 @@ from torch.optim.swa_utils import AveragedModel
 
 from .._base import formats
 from .._base.files import remove, whole_file
+from ..runtime.host.checkpoint_file import Checkpoint
 from ..runtime.worker.driver import Driver
 from .average import RunDecay
 from .optim.optimizer import OptimizerBinding
@@ -31,7 +34,9 @@ class WorkerFiles:
     """The files of ``worker`` in ``folder``. No fault of them ends a script: it is logged, with what is lost."""
 
     def __init__(self, folder: Path, worker: Driver, binding: OptimizerBinding) -> None:
-        self._folder, self._worker, self._binding = folder, worker, binding
+        self.folder, self._worker, self._binding = folder, worker, binding
+        self.has_restored = False
+        """Whether `restore_optimizers` has."""
         self._first_groups = [[counting_entries(group) for group in one.param_groups] for one in self._optimizers]
         self._average: tuple[AveragedModel, RunDecay] | None = None
         self._began = self._worker.now()
@@ -48,26 +53,50 @@ class WorkerFiles:
     def restore_optimizers(self) -> int | None:
         """Give the optimizers their states. Returns the run's step when these were written; None if they begin anew."""
         content = self._read(OPTIMIZER, "the optimizer's state") if self._optimizers else None
-        if content is None or content["method"] != repr(self._worker.terms.method):  # else the run has rolled back
-            return None
+        self.has_restored = content is not None and self._load_optimizers(content, OPTIMIZER)
+        return int(content["step"]) if content is not None and self.has_restored else None
+
+    def _load_optimizers(self, content: dict[str, Any], name: str | Path) -> bool:
+        """Returns whether the ``content`` of the file ``name`` fits them."""
+        if content["method"] != repr(self._worker.terms.method):  # the run has rolled back
+            return False
         if content["layout"] != self._layout():
-            self._warn(OPTIMIZER, "is of another optimizer", "the optimizer's state begins anew")
-            return None
+            self._warn(name, "is of another optimizer", "the optimizer's state begins anew")
+            return False
         for optimizer, state, first in zip(self._optimizers, content["states"], content["first_groups"], strict=True):
             load_state(optimizer, state, first)
         for masters, places in zip(self._binding.masters, content["masters"], strict=True):
             masters.places.update(places)
             masters.follow()
-        return int(content["step"])
+        return True
+
+    def states(self) -> dict[str, Any]:
+        """What a checkpoint has of the optimizers and the average, by name. Their tensors are not copied."""
+        states = {"optimizer": self._optimizer_content()} if self._optimizers else {}
+        return states if self._average is None else states | {"moving average": _average_content(*self._average)}
+
+    def load_states(self, checkpoint: Checkpoint, devices: Collection[torch.device], with_average: bool) -> bool:
+        """Restore the `states` in a ``checkpoint``. Returns whether the optimizers have theirs."""
+        if with_average and self._average is not None and checkpoint.has("moving average"):
+            self._load_average(checkpoint.state("moving average"), checkpoint.path)
+        self._binding.clear_state()  # a library may have loaded another one, which would take memory meanwhile
+        if not checkpoint.has("optimizer"):
+            return False
+        return self._load_optimizers(checkpoint.state("optimizer", devices), checkpoint.path)
 
     def keep_average(self, average: AveragedModel, decay: RunDecay) -> None:
         """Restore ``average``, and keep it from now on."""
-        self._average, own = (average, decay), average.state_dict()
-        if (content := self._read(AVERAGE, "the moving average")) is None:
-            if self._worker.terms.step:
-                self._warn(AVERAGE, "is missing", "the moving average begins anew")
-        elif _shapes(content["state"]) != _shapes(own):
-            self._warn(AVERAGE, "is of another model", "the moving average begins anew")
+        self._average = average, decay
+        if (content := self._read(AVERAGE, "the moving average")) is not None:
+            self._load_average(content, AVERAGE)
+        elif self._worker.terms.step and not self._worker.terms.checkpoint:
+            self._warn(AVERAGE, "is missing", "the moving average begins anew")
+
+    def _load_average(self, content: dict[str, Any], name: str | Path) -> None:
+        assert self._average is not None
+        average, decay = self._average
+        if _shapes(content["state"]) != _shapes(average.state_dict()):
+            self._warn(name, "is of another model", "the moving average begins anew")
         else:
             average.load_state_dict(content["state"])
             decay.last_step = content["step"]
@@ -80,23 +109,24 @@ class WorkerFiles:
             usual = min(max(SHORTEST, AGE_SHARE * (now - self._began)), LONGEST)
             self._due = now + max(usual, (now - began) / TIME_SHARE)
 
-    def save(self, step: int, done: bool, is_intact: bool) -> None:
+    def save(self, step: int, with_optimizers: bool, is_intact: bool) -> None:
         """Write the files of a worker that has left at this ``step`` of the run. Unless its state ``is_intact``, it may be
         in the middle of anything, and the files stay as they are."""
         if is_intact:
             self._write_average()
-        if done:
+        if not with_optimizers:
             self._remove(OPTIMIZER)
         elif is_intact and any(any(one.state.values()) for one in self._optimizers):
-            content = {
-                "method": repr(self._worker.terms.method),
-                "layout": self._layout(),
-                "step": step,
-                "states": [one.state_dict() for one in self._optimizers],
-                "first_groups": self._first_groups,
-                "masters": [list(masters.places) for masters in self._binding.masters],
-            }
-            self._write(OPTIMIZER, content, "the optimizer's state")
+            self._write(OPTIMIZER, self._optimizer_content() | {"step": step}, "the optimizer's state")
+
+    def _optimizer_content(self) -> dict[str, Any]:
+        return {
+            "method": repr(self._worker.terms.method),
+            "layout": self._layout(),
+            "states": [one.state_dict() for one in self._optimizers],
+            "first_groups": self._first_groups,
+            "masters": [list(masters.places) for masters in self._binding.masters],
+        }
 
     def _layout(self) -> list[Any]:
         return [
@@ -106,14 +136,13 @@ class WorkerFiles:
 
     def _write_average(self) -> None:
         if self._average is not None and int(self._average[0].n_averaged):
-            average, decay = self._average
-            self._write(AVERAGE, {"step": decay.last_step, "state": average.state_dict()}, "the moving average")
+            self._write(AVERAGE, _average_content(*self._average), "the moving average")
 
     def _write(self, name: str, content: dict[str, Any], what: str) -> None:
         self._worker.sending = f"{what} to its disk"
         try:
-            self._folder.mkdir(parents=True, exist_ok=True)
-            with whole_file(self._folder / name) as file:
+            self.folder.mkdir(parents=True, exist_ok=True)
+            with whole_file(self.folder / name) as file:
                 torch.save({"format": formats.WORKER} | content, file)
         except (OSError, RuntimeError, TypeError, AttributeError, pickle.PickleError) as error:
             self._warn(name, f"cannot be written ({error})", f"a restart would lack {what} of now")
@@ -122,7 +151,7 @@ class WorkerFiles:
 
     def _read(self, name: str, what: str) -> dict[str, Any] | None:
         try:
-            content: dict[str, Any] = torch.load(self._folder / name, "cpu", weights_only=True)
+            content: dict[str, Any] = torch.load(self.folder / name, "cpu", weights_only=True)
             if formats.check(content["format"], formats.WORKER, name):
                 return content
             problem = "it is not offbeat's"
@@ -136,12 +165,16 @@ class WorkerFiles:
     def _remove(self, *names: str) -> None:
         for name in names:
             try:
-                remove(self._folder / name)
+                remove(self.folder / name)
             except OSError as error:
                 self._warn(name, f"cannot be deleted ({error})", "delete it before the run is resumed")
 
-    def _warn(self, name: str, problem: str, consequence: str) -> None:
-        self._worker.log.warning(f"worker {self._worker.terms.worker}: {self._folder / name} {problem}: {consequence}")
+    def _warn(self, name: str | Path, problem: str, consequence: str) -> None:
+        self._worker.log.warning(f"worker {self._worker.terms.worker}: {self.folder / name} {problem}: {consequence}")
+
+
+def _average_content(average: AveragedModel, decay: RunDecay) -> dict[str, Any]:
+    return {"step": decay.last_step, "state": average.state_dict()}
 
 
 def _shapes(state: dict[str, Any]) -> dict[str, Any]:

@@ -63,7 +63,7 @@ class PC:
         if process.wait(process.is_stopped, loaded):
             return
         rendezvous = Rendezvous((f"{HOST}:1",), TOKEN, worker, patience=math.inf, timeout=TIMEOUT, system=process)
-        files = {"worker_folder": str(folder / "workers"), "copy_to": str(folder) if worker else ""}
+        files = {"worker_folder": str(folder / "workers" / "0"), "copy_to": str(folder) if worker else ""}
         rendezvous = replace(rendezvous, share_steps=home.share_steps)
         self.script = home.script(
             home.traits, home.diary, self.machine, home.config.method, replace(rendezvous, **files)

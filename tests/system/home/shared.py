@@ -1,6 +1,6 @@
-"""Schedules with shared steps, whose oracle is sharp. Whatever happens to the guests, and across a pause or a resume, the
-weights, buffers and logs equal those of the script alone, to rounding. A crash of the first PC loses its optimizer's
-state, and then each example must still be in the model exactly as often as alone."""
+"""Schedules with shared steps, whose oracle is sharp. Whatever happens to any PC or to the host, the weights, buffers and
+logs equal those of the script alone, to rounding. Only a takeover may lack a checkpoint.
+The terminal must then say so, and each example must still be in the model exactly as often as alone."""
 
 from __future__ import annotations
 
@@ -14,14 +14,14 @@ import torch
 from torch import nn
 
 import offbeat as ob
+from offbeat.runtime.host.host import NONE_COPIED
 
 from . import oracle
 from .schedule import Schedule, playing
 from .script import Diary, Machine, ReadingAhead
 
 OF_GUESTS = "cut", "restart", "error", "refusal", "bad card", "pause", "freeze", "leave for good"
-ORDERLY = "pause", "resume"
-CRASHES = "cut", "restart", "error", "host crash", "power cut", "takeover"
+OF_FIRST = "pause", "resume", "cut", "restart", "error", "freeze", "host crash", "power cut", "takeover"
 
 
 @dataclass(frozen=True)
@@ -135,7 +135,7 @@ def drawn(seed: int) -> Schedule:
     rng = Random(f"{seed}, shared")
     paces = (1.0, *(rng.choice([0.5, 1.0, 1.0, 2.0]) for _ in range(rng.choice([1, 2, 3]))))
     events = [(rng.choice(OF_GUESTS), rng.randrange(1, len(paces))) for _ in range(rng.choice([0, 1, 2, 4, 6]))]
-    for kind in rng.choices(rng.choice([ORDERLY, CRASHES]), k=rng.choice([0, 0, 1, 2])):
+    for kind in rng.choices(OF_FIRST, k=rng.choice([0, 1, 1, 2, 4])):
         events.append((kind, int(kind == "takeover")))
     return Schedule(
         SharedTraits.drawn(rng),
@@ -155,12 +155,6 @@ def alone(traits: SharedTraits) -> SharedDiary:
     return diary
 
 
-def keeps_state(schedule: Schedule) -> bool:
-    """Whether the main worker keeps all its state. One that is stopped in a step has not clamped after it."""
-    of_main = [kind for _, kind, pc in schedule.events if pc == 0 or kind == "takeover"]
-    return all(kind in ORDERLY and not schedule.traits.clamps for kind in of_main)
-
-
 def play(schedule: Schedule, log=None) -> list[str]:
     """Play a schedule. Returns how its outcome differs from that of the script alone."""
     with playing(schedule, log) as played:
@@ -170,24 +164,25 @@ def play(schedule: Schedule, log=None) -> list[str]:
             return [f"the run has not ended after {played.world.now:.0f} s: {home.lines[-2:]}"]
         if not (path := home.launcher.pc.folder / "run/model.pt").exists():
             return [f"there is no model: {home.launcher.supervisor.why}", *oracle.errors(home)]
-        found = [*oracle.errors(home), *_differences(schedule, home.diary, torch.load(path))]
+        is_exact = not any(NONE_COPIED in text for text in home.terminal)
+        found = [*oracle.errors(home), *_differences(schedule, home.diary, torch.load(path), is_exact)]
         found += [line for line in home.lines if line.startswith("refused") and "number" not in line][:1]
         return found + [f"the owner had to resume the run {played.resumes} times"] * (played.resumes > 0)
 
 
-def _differences(schedule: Schedule, diary: SharedDiary, model: dict):
+def _differences(schedule: Schedule, diary: SharedDiary, model: dict, is_exact: bool):
     right = alone(schedule.traits)
     tolerance = {torch.float64: 1e-9, torch.float32: 1e-4, torch.bfloat16: 0.03}[schedule.traits.dtype]
-    for name in model if keeps_state(schedule) else ["uses"]:
+    for name in model if is_exact else ["uses"]:
         if not (distance := float((model[name] - right.finals[0][name]).abs().max())) <= tolerance:
             yield f"{name} of model.pt is off by {distance:.2g}"
-    for step, figures in right.logs.items() if keeps_state(schedule) else ():
+    for step, figures in right.logs.items() if is_exact else ():
         if not torch.allclose(
             torch.tensor(diary.logs.get(step, torch.nan)), torch.tensor(figures), 1e-6, 10 * tolerance
         ):
             yield f"the log of step {step} is {diary.logs.get(step)}, and {figures} alone"
             break
-    for worker, final in diary.finals.items() if keeps_state(schedule) else ():
+    for worker, final in diary.finals.items() if is_exact else ():
         if not all(torch.equal(final[name], model[name]) for name, _ in Net(schedule.traits).named_parameters()):
             yield f"worker {worker} has ended with other weights than model.pt"
     if any(states for worker, states in diary.states.items() if worker):

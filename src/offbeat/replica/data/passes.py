@@ -117,6 +117,10 @@ class Passes:
         """Called with the number of a pass that begins."""
         self.before_minibatch: list[Callable[[int, int], None]] = []
         """Called before each minibatch, with the passes and the minibatches that precede it in the run."""
+        self.before_shared_step: list[Callable[[], None]] = []
+        """Called before the script gets a step of micro-batches for training."""
+        self.lapse = ""
+        """Why shared steps can no longer give the result of the script alone, to follow "since"; empty if they can."""
         self._keeps_last = False  # see `expect_intervals`
         self._keeps_objects = False  # see `expect_objects`
         self._resumed: Done | None = None  # see `resume`

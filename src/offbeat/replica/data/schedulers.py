@@ -82,6 +82,8 @@ class Schedulers:
     def __init__(self, passes: Passes, rates: RunRates) -> None:
         self.passes = passes
         self.rates = rates
+        self.others: list[Any] = []
+        """Schedulers of a library that it steps by a metric."""
         self._given: list[Any] = []  # by `add`; the index of each names its note
         self._followed: list[Any] = []
         self._unused: list[Any] = []  # those that have not stepped here yet
@@ -93,6 +95,11 @@ class Schedulers:
     def counting(self) -> list[Any]:
         """The schedulers that were given, and that count their steps."""
         return [scheduler for scheduler in self._given if not _takes_argument(scheduler)]
+
+    @property
+    def all(self) -> list[Any]:
+        """The schedulers that the replica knows."""
+        return list({id(each): each for each in (*self._given, *self._followed, *self.others)}.values())
 
     def add(self, scheduler: Any) -> None:
         """Let a scheduler of the script follow the run. Alone, and if it needs an argument, it stays as it is."""

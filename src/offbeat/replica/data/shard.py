@@ -212,7 +212,10 @@ class Shard(Generic[T]):
             current.allow_jobs(micro_batches, rehearses=self._is_watched or self._plan.needs_step)
             began = (now := self._passes.worker.now)()
             for item in items:
-                with sharing.step(item, current.job, share, now() - began) as step:
+                loading = now() - began
+                for prepare in self._passes.before_shared_step:
+                    prepare()
+                with sharing.step(item, current.job, share, loading) as step:
                     yield step
                 began = now()
 

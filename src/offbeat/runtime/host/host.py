@@ -38,26 +38,30 @@ from ...trace import Event as Gradient
 from ..io.actor import Actor
 from ..io.system import SYSTEM, System
 from ..protocol.accounts.course import End
+from ..protocol.accounts.minibatches import MAIN
 from ..protocol.accounts.note_table import OUTPUT
 from ..protocol.accounts.requests import Lead
 from ..protocol.clocked_server import ClockedServerMachine
 from ..protocol.config import RunConfig
 from ..protocol.coordinator import CoordinatorMachine
+from ..protocol.host import INTERVAL, snapshot_interval
 from ..protocol.hosting.admission import Parse
 from ..protocol.hosting.needs import MIN_STAGING
 from ..protocol.hosting.sessions import State
 from ..protocol.server import ServerMachine
 from ..protocol.wire.events import Effect, Event, Link, Received, Record, Save, Transmit
-from ..protocol.wire.frames import AskHost, Frame, Guest, Hello, Model, Push
+from ..protocol.wire.frames import AskHost, Frame, Guest, Hello, Jobs, Model, PartTaken, Push
 from ..shutdown import SAME_SIGNAL, SIGNAL_SKEW
 from . import snapshot
 from .archive import Archive
+from .checkpoint_file import Checkpoint
+from .checkpoints import CheckpointStore, gone_back, line_of
 from .computations import Computations
 from .model_file import BEST_MODEL, files_of, model_content, write_model
 from .notice_board import NoticeBoard
 from .reception import Reception
 from .snapshot_format_1 import is_format_1, migrated
-from .trace_writer import WriteReporter
+from .trace_writer import WriteReporter, length_before
 from .traffic import TrafficCounter, carried
 from .weights import Weights
 
@@ -67,8 +71,6 @@ PATIENCE, STOP_PATIENCE = 120.0, 60.0
 """Seconds for which failed writes of the last files are retried: at the end of the run, and after `Host.stop`."""
 EVALUATION_PATIENCE = 600.0
 """Seconds for which the host waits for the last evaluation."""
-INTERVAL, LONG_INTERVAL, COST_FACTOR = 30.0, 600.0, 20.0
-"""See `snapshot_interval`."""
 COPY_RATE = 5e8
 """Bytes per second at which a snapshot is expected to enter the file system's cache: see `Host.save`."""
 BRIEF = 0.1
@@ -77,6 +79,18 @@ ENDING_FACTOR = 10.0
 """When a run's work is done, a snapshot waits for the end for at most this multiple of its expected time."""
 MODEL_PATIENCE = 2.0
 """Seconds for which a coordinator that is asked to stop waits for the models of its peers, or its grace if longer."""
+NO_CHECKPOINT = (
+    "{} has no intact checkpoint of the run's last steps, so worker 0 continues from the host's model, and its "
+    "optimizer begins anew"
+)
+NONE_COPIED = (
+    "no checkpoint had reached this machine's copy of the run. So that has the model as the helpers had it, but not the "
+    "state of the optimizer, which begins anew"
+)
+UNSEEN = (
+    "no checkpoint of worker 0 has appeared in {}, so a crash would cost its optimizer's state. If it runs on another "
+    "machine, give both a shared disk, and set its OFFBEAT_WORKER_FOLDER to workers/0 in the run's folder"
+)
 
 
 class Host(Actor[ServerMachine | CoordinatorMachine]):
@@ -108,6 +122,8 @@ class Host(Actor[ServerMachine | CoordinatorMachine]):
         self.system, self.now = system, system.now
         self.board = NoticeBoard(log)
         self.archive = Archive(folder, self.board.log)
+        self.checkpoints = CheckpointStore(folder, self.board.log)
+        self._has_seen_checkpoints = False  # or has said that it sees none
         self.traffic = TrafficCounter()
         self.throughput = Throughput()  # since this process began
         self.machine = self._new_machine(config)
@@ -210,6 +226,7 @@ class Host(Actor[ServerMachine | CoordinatorMachine]):
                     self.archive.trace.add(load._replace(seconds=self.seconds, worker=-1))
                     self._record_traffic()
             self._go_back_if_due()
+            self._serve_checkpoints()
             self.flush()
             if (self.snapshot_requested or self._is_time_to_save(snapshot_due)) and not self._expects_end():
                 self.snapshot_requested = False
@@ -313,8 +330,65 @@ class Host(Actor[ServerMachine | CoordinatorMachine]):
             self.perform(self.machine.disconnect_all())
             self.config = replace(self.config, method=self.machine.other_method)
             self.machine = self._new_machine(self.config, self.machine.resumed)
-        if self.machine.over:
+        may_deliver = isinstance(frame, PartTaken | Jobs) and self.machine.deliveries.names
+        if self.machine.over or self.machine.awaits_checkpoint or may_deliver:
             self.attention.set()
+
+    def _serve_checkpoints(self) -> None:
+        """Go back to a checkpoint if the main worker waits for that, and send the guests the parts that are due."""
+        with self.lock:
+            machine, line = self.machine, self.machine.dispatcher.line.number
+        if machine.awaits_checkpoint:
+            self._return_to(self.checkpoints.newest(line), line)
+        elif line and isinstance(machine, ClockedServerMachine):
+            name, size = self.checkpoints.latest(line)
+            if not (name or self._has_seen_checkpoints) and machine.checkpoints > 1:
+                self.board.log.warning(UNSEEN.format(self.checkpoints.folder))
+            self._has_seen_checkpoints |= bool(name) or machine.checkpoints > 1
+            self._deliver(name, size)
+
+    def _deliver(self, newest: str, size: int) -> None:
+        """Send the guests the next parts of checkpoints. The ``newest`` one has this ``size``."""
+        with self.lock:
+            deliveries = self.machine.deliveries
+            parts = list(deliveries.due(self.machine.sessions.values(), newest, size, self.now()))
+            under_way = deliveries.names
+        for session, frame, length in parts:
+            try:
+                data = self.checkpoints.part(frame.name, frame.offset, length)
+            except OSError:  # the main worker has replaced it before its first part
+                with self.lock:
+                    deliveries.forget(session)
+                continue
+            with self.network.locked():
+                if session.state is not State.GONE:
+                    self.perform([Transmit(session.link, frame, data)])
+        self.checkpoints.close(under_way)
+
+    def _return_to(self, checkpoint: Checkpoint | None, line: int) -> None:
+        """Let the main worker join, at the newest ``checkpoint`` of a ``line`` if that has one."""
+        with self.lock:
+            old = self.machine
+            present, stands_at = old.snapshot(), old.dispatcher.line.stands_at
+        is_due = checkpoint is not None and checkpoint.name != stands_at
+        content = gone_back(present, checkpoint, old.admission.dtype) if checkpoint and is_due else None
+        if checkpoint is None and not stands_at:
+            self.board.log.warning(NO_CHECKPOINT.format(self.checkpoints.folder))
+        with self.archive.writing:
+            with self.network.locked():
+                if checkpoint is None or content is None or old.dispatcher.line.number != line:
+                    self.act(old.admit_main)
+                    return
+                old.now = self.now()
+                self.perform(old.hand_over("the run goes back to a checkpoint"))
+                text = f"the run goes back to {_described(checkpoint, old.gradients - sum(content['steps'].values()))}"
+                machine = self._new_machine(self.config)
+                entries = len(self.archive.trace.pending)
+                self.perform(machine.go_back(old, content | {"seconds": self.seconds}, text))
+                self.machine = machine
+                self.act(machine.admit_main)
+            self.archive.trace.flush(entries)
+            self.archive.trace.cut(length_before(self.archive.trace.path, MAIN, content["steps"].get(MAIN, 0)))
 
     def _go_back_if_due(self) -> None:
         """Carry out the pilot's change: to the model of the best snapshot, or back to the one that this has replaced."""
@@ -520,6 +594,9 @@ class Host(Actor[ServerMachine | CoordinatorMachine]):
             with self.archive.writing:
                 complete = self.archive.trace.close() and complete
         self.has_passed = self.has_passed and complete
+        self.checkpoints.close()
+        if complete and MAIN in self.machine.finished:
+            self.checkpoints.discard()
         if self.reception is not None and self.is_final:
             if complete and self.machine.running:
                 self._hand_out(self.reception, watch)
@@ -691,9 +768,16 @@ class Host(Actor[ServerMachine | CoordinatorMachine]):
         self.machine = self._machine_for(content)
         self.config = self.machine.config
         self.machine.transfers.model_state = self.archive.read_state()
+        line = line_of(content)
+        checkpoint = self.checkpoints.newest(line.number) if line.number else None
+        if checkpoint is not None and checkpoint.name != line.stands_at:
+            content.pop("state", None)
+            content.pop("x", None)
+            self._resume_at(checkpoint, content, restarted)
+            return True
         effects = self.machine.resume(content, str(path), self.now(), restarted)
         lost, seconds = self.archive.open(content["trace"], self._header())
-        self.perform(effects)
+        self.perform(effects + self.machine.admit_main(self.now()))
         text = f"resumed from {path.name} at {self.machine.gradients:,} gradients; "
         if content["trace"] or not self.machine.gradients:
             text += f"lost since then: {lost:,} gradients, {max(0.0, seconds - content['seconds']):.1f} s"
@@ -705,7 +789,25 @@ class Host(Actor[ServerMachine | CoordinatorMachine]):
         if any(key.is_in_epoch for key in self.machine.leases.passes):
             text += f", in epoch {self.machine.leases.epoch()}"
         self.board.log.warning(text)
+        if line.number and not line.stands_at:
+            is_copy = "numbers" in content
+            self.board.log.warning((NONE_COPIED if is_copy else NO_CHECKPOINT).format(self.checkpoints.folder))
         return True
+
+    def _resume_at(self, checkpoint: Checkpoint, present: dict[str, Any], restarted: bool) -> None:
+        """`resume` from a ``checkpoint`` of the line that the newest snapshot has. ``present`` is that one's content."""
+        machine = self.machine
+        machine.admission.resume(present, str(checkpoint.path))
+        content = gone_back(present, checkpoint, machine.admission.dtype)
+        effects = machine.resume(content, str(checkpoint.path), self.now(), restarted)
+        size = length_before(self.folder / "trace.jsonl", MAIN, content["steps"].get(MAIN, 0))
+        lost, _ = self.archive.open(size if present["trace"] else 0, self._header())
+        self.perform([*effects, *machine.admit_main(self.now()), Save()])
+        repeated = max(lost, sum(present["steps"].values()) - machine.gradients)
+        text = f"resumed from {_described(checkpoint, repeated)}"
+        if not present["trace"]:
+            text += ", and any that this machine's copy lacks. The trace begins here"
+        self.board.log.warning(text)
 
     def _require_fit(self, path: Path, outline: dict[str, Any]) -> None:
         """Raise ``ValueError`` if a snapshot is of another run, or too large. Its ``outline`` has no numbers.
@@ -864,20 +966,18 @@ class Evaluator:
             )
 
 
-def snapshot_interval(age: float, duration: float) -> float:
-    """Seconds until the next snapshot of a run of this ``age``, unless `RunConfig.every` says, if one has this ``duration``.
-
-    Neither writing them nor a crash costs more than one part in `COST_FACTOR`. Rare ones spare the disk of a long run.
-    """
-    return max(INTERVAL, min(LONG_INTERVAL, age / COST_FACTOR), COST_FACTOR * duration)
-
-
 def machine_kind(method: Method | None) -> type[CoordinatorMachine | ServerMachine]:
     """The class of the machine that hosts a run with ``method``; a server's for None, if the first worker is to name
     it."""
     if isinstance(method, ClockedMethod | Automatic):
         return ClockedServerMachine
     return CoordinatorMachine if isinstance(method, GossipMethod | PeriodicMethod) else ServerMachine
+
+
+def _described(checkpoint: Checkpoint, repeated: int) -> str:
+    """The end of a sentence about a run that continues from a ``checkpoint``, and has had ``repeated`` steps since."""
+    steps = f"{repeated:,} steps" if repeated > 1 else "1 step" if repeated == 1 else "no step"
+    return f"the checkpoint of step {checkpoint.position:,}, and repeats {steps}"
 
 
 def _rate(moments: deque[tuple[float, int]]) -> float:

@@ -8,6 +8,7 @@ Format 4 has each tensor that a script has changed, and a longer description of 
 Format 5 has the `RunValues`, and more numbers at the end of the automatic mode's state: see `ServerMachine.restore`.
 Format 6 may be a guest's copy, which has the model and some numbers in the place of a server's state: see `RunCopy`.
 Format 7 has the 128-bit XXH3 as its hash. Earlier ones have SHA-256, which takes longer than writing the file.
+Format 8 has the `CheckpointLine`, and the helpers' shares of the work.
 """
 
 from __future__ import annotations
@@ -37,7 +38,8 @@ from ..protocol.tensors.tensor_bytes import aligned_bytes, view
 
 MAGIC = formats.SNAPSHOT.encode() + b"\n"
 IN_ONE_PIECE = b"offbeat snapshot 1\n", b"offbeat snapshot 2\n"
-EARLIER = *IN_ONE_PIECE, *(b"offbeat snapshot %d\n" % number for number in (3, 4, 5, 6))
+WITH_SHA = *IN_ONE_PIECE, *(b"offbeat snapshot %d\n" % number for number in (3, 4, 5, 6))
+EARLIER = *WITH_SHA, b"offbeat snapshot 7\n"
 HEAD = len(MAGIC) + 33
 """Bytes before a snapshot's content: the name of the format, and the content's hash."""
 LONGEST_LINE = 65
@@ -162,7 +164,7 @@ def read(path: Path, check: Check | None = None) -> dict[str, Any]:
             formats.check(name.removesuffix(b"\n").decode("latin-1"), formats.SNAPSHOT, str(path))
         if name not in (*EARLIER, MAGIC) or not file.peek(1):
             raise Damaged(f"{path} is not a snapshot")
-        algorithm: Any = xxh3_128 if name == MAGIC else "sha256"
+        algorithm: Any = "sha256" if name in WITH_SHA else xxh3_128
         if hashlib.file_digest(file, algorithm).hexdigest().encode() + b"\n" != digest:
             raise Damaged(f"{path} does not match its hash: it was cut short or changed")
 

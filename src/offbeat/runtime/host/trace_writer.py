@@ -90,6 +90,14 @@ class TraceWriter:
             self._reported += missing
         return True
 
+    def cut(self, size: int) -> None:
+        """Drop what was flushed after the first ``size`` bytes, which must be whole lines."""
+        if self._file is not None:
+            self._file.close()
+        self._file, self.size = None, min(size, self.size)
+        if self.size:  # else they have the header
+            self._lines.clear()
+
     def sync(self) -> None:
         """Make flushed lines survive a power cut. Raises ``OSError``."""
         if self._file is not None and not self.closed:
@@ -133,6 +141,24 @@ def intact_length(path: Path, size: int) -> int:
                 return start + whole
             size = start
     return 0
+
+
+def length_before(path: Path, worker: int, step: int) -> int:
+    """The bytes of a trace before the gradients of a ``worker`` from its ``step`` on. It is read from its end."""
+    length = end = intact_length(path, path.stat().st_size) if path.exists() else 0
+    while end:
+        start = intact_length(path, end - RECENT) if end > RECENT else 0
+        with open(path, "rb") as file:
+            file.seek(start)
+            lines = file.read(end - start).splitlines(keepends=True)
+        for text in reversed(lines):
+            end -= len(text)
+            with contextlib.suppress(ValueError, TypeError, KeyError):  # a line that is damaged, or is not a gradient
+                if (entry := json.loads(text))["worker"] == worker:
+                    if entry["step"] < step:
+                        return length
+                    length = end
+    return length
 
 
 def gradients_after(path: Path, size: int) -> tuple[int, float]:

@@ -52,4 +52,6 @@ def _subject(frame: f.Frame) -> str:
             return "models"
         case f.StateTensor():
             return "frozen and buffers"
+        case f.CheckpointPart():
+            return "checkpoints"
     return "messages"

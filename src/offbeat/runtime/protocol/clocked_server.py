@@ -26,18 +26,20 @@ from ...kernels.vector import is_large
 from ...shared_steps.codecs import Bits
 from ...shared_steps.times import Transit
 from ...trace import Decision, Notice, Operations
-from .accounts.requests import AskStandby
+from .accounts.checkpoint_line import name_of
+from .accounts.jobs import Role
+from .accounts.requests import AskCheckpoint, AskStandby, CheckpointTerms
 from .config import RunConfig
-from .host import OUTLINE_INTERVAL
+from .host import OUTLINE_INTERVAL, snapshot_interval
 from .hosting.admission import Parse, Refusal
-from .hosting.outlines import OLD_COPY, Entries, entries_of
+from .hosting.outlines import OLD_COPY, Entries, encode_changes, entries_of
 from .hosting.sessions import State
 from .hosting.shared_host import ArrivedMove, MethodServer, SharedHost, is_near
 from .hosting.turns import Turns
 from .server import ServerMachine, Visit, WorkerSession
 from .tensors.parcel import Payload
 from .wire import frames as f
-from .wire.events import INFO
+from .wire.events import INFO, Save
 
 JUST_NOW = 0.5
 """Seconds after the last reply of a round in which no message of the next one is expected."""
@@ -60,6 +62,7 @@ class ClockedServerMachine(ServerMachine):
         self._round_version = -1  # the `ParameterServer.version` at the end of that round
         self._outlined = -math.inf  # when the last outline was taken
         self._turns = Turns()
+        self.checkpoints = 0  # that the main worker has begun
         self._queued: dict[WorkerSession, tuple[float, Message]] = {}  # replies, each with the time of its turn
         self._recorded = 0  # the last round whose plan is in the trace
         self._benched: set[int] = set()  # the workers of which the log has last said that they stand by
@@ -179,6 +182,8 @@ class ClockedServerMachine(ServerMachine):
 
     def _respond(self, session: WorkerSession, frame: f.AskHost) -> f.HostAnswer:
         reply = super()._respond(session, frame)
+        if isinstance(frame.request, AskCheckpoint) and self.dispatcher.role_of(session.worker) is Role.LEADS:
+            return f.HostAnswer(self._checkpoint_terms(session, frame.request))
         if isinstance(frame.request, AskStandby):
             reply.answer.bulletin.waits = self._is_spare(session)
         return reply
@@ -355,6 +360,23 @@ class ClockedServerMachine(ServerMachine):
             self._send_outline(session, self._round_outline, held[0])
 
     # snapshots
+
+    def _checkpoint_terms(self, session: WorkerSession, request: AskCheckpoint) -> CheckpointTerms:
+        """Begin a checkpoint of the run as it is now, and with it a line if there is none."""
+        line, records = self.dispatcher.line, self.records
+        records.add_leases(session, f.Progress(used=list(request.spent)))
+        if not line.number:
+            line.number = self.incarnation = self.incarnation + 1
+            self._emit(Save())  # a host that resumes looks only for the checkpoints of its snapshot's line
+        name = name_of(line.number, records.steps.get(session.worker, 0))
+        own = {"inherited": dict(records.inherited), "helped": dict(records.helped)}
+        outline = encode_changes({}, entries_of(self.outline() | own | {"changed": list(self.model_state.changed)}))
+        line.stands_at = name if request.is_last else ""
+        self.checkpoints += 1
+        every = self.config.every
+        terms = CheckpointTerms(name, outline, every or snapshot_interval(self.seconds, 0.0), every is not None)
+        self.dispatcher.complete(terms.bulletin, session.worker)
+        return terms
 
     def _saved(self, state: Any) -> dict[str, Any]:
         return self.method.saved(state)

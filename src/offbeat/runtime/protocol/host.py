@@ -28,10 +28,12 @@ from ...trace import Incident, Notice
 from .accounts.course import MAIN_PATIENCE, Course, End
 from .accounts.dispatcher import Dispatcher
 from .accounts.leases import Leases
+from .accounts.minibatches import MAIN
 from .accounts.requests import ReadNote, WriteNote
 from .config import RunConfig
 from .hosting.admission import Admission, NumberInUse, OtherKind, Parse, Refusal
 from .hosting.calls import Calls
+from .hosting.deliveries import Deliveries
 from .hosting.needs import Needs
 from .hosting.outlines import Entries, encode_changes, entries_of
 from .hosting.records import Records
@@ -60,16 +62,32 @@ from .wire.events import (
 )
 from .wire.form import Form
 
+INTERVAL, LONG_INTERVAL, COST_FACTOR = 30.0, 600.0, 20.0
+"""See `snapshot_interval`."""
 OUTLINE_INTERVAL = 30.0
 """Seconds between two outlines for a worker that has to copy its model for each."""
 NOTICEABLE = 10.0
 """Seconds after which the terminal says that a worker waits for the start."""
 
 
+def snapshot_interval(age: float, duration: float) -> float:
+    """Seconds until the next snapshot of a run of this ``age``, unless `RunConfig.every` says, if one has this ``duration``.
+
+    Neither writing them nor a crash costs more than one part in `COST_FACTOR`. Rare ones spare the disk of a long run.
+    """
+    return max(INTERVAL, min(LONG_INTERVAL, age / COST_FACTOR), COST_FACTOR * duration)
+
+
 class NotFiniteRefusal(Refusal):
     """A worker's message is not finite, or would make the model non-finite."""
 
     code = "diverged"
+
+
+class RestartRefusal(Refusal):
+    """The main worker's script is ahead of the checkpoint to which the run has gone back."""
+
+    code = "restart"
 
 
 class HostMachine(ABC, Generic[S]):
@@ -115,6 +133,9 @@ class HostMachine(ABC, Generic[S]):
         self.incarnation = epoch  # the last number that was given
         self.other_method: Method | None = None  # the first worker's method, if it needs the other kind of host
         self.needs_successor = False  # whether it needs the other class of server: see `succeed`
+        self.awaits_checkpoint = False
+        """Whether the main worker waits until a driver has gone back to the newest checkpoint: see `admit_main`."""
+        self._is_checkpoint_chosen = False  # until the main worker has joined
         self.last_left: int | None = None  # the worker whose session has ended last
         self.first_model: Tensor | None = None  # of a small model [d], for a rollback before any snapshot is judged
         self.memory_limit = math.inf
@@ -125,6 +146,7 @@ class HostMachine(ABC, Generic[S]):
         """Seconds for which the host has computed so far. A driver sets it."""
         self._values: RunValues | None = None
         self.shortage = ""  # why the run could not begin with the last worker's model, if memory was the reason
+        self.deliveries = Deliveries()
         self._next_beat = now + config.beat  # when heartbeats are sent next
 
     # implemented by the kinds of hosts
@@ -357,7 +379,9 @@ class HostMachine(ABC, Generic[S]):
             else:
                 self._dismiss(session, repr(other.method), "kind")
         except Refusal as refusal:
-            if not (isinstance(refusal, NumberInUse) and refusal.logged):
+            if isinstance(refusal, RestartRefusal):
+                self.records.announce(Notice(self.seconds, self.gradients, "warning", str(refusal)))
+            elif not (isinstance(refusal, NumberInUse) and refusal.logged):
                 self.records.log_refusal(str(refusal))
             self._dismiss(session, str(refusal), refusal.code)
         except f.Corrupt as corrupt:
@@ -365,7 +389,10 @@ class HostMachine(ABC, Generic[S]):
             self._dismiss(session, str(corrupt), "lost")
 
     def _on_frame(self, session: S, frame: f.Frame, payload: Payload) -> None:
+        self.deliveries.observe(session, frame, self.now)
         match frame:
+            case f.PartTaken():
+                pass
             case f.Heartbeat():
                 session.computing = frame.computing
                 if frame.has_stepped:
@@ -442,6 +469,9 @@ class HostMachine(ABC, Generic[S]):
         joining = {s.worker: s.process for s in self.links.values() if s.state == State.JOINING}
         alive = {w: (s.process, self.now - s.last_received < 3 * self.config.beat) for w, s in self.sessions.items()}
         worker = self.admission.choose_number(hello, alive, joining, self.finished)
+        if worker == MAIN and self._waits_for_checkpoint(hello):
+            session.state, self.awaits_checkpoint = State.QUEUED, True
+            return
         try:
             requested, provided = self.transfers.agree(session, hello)
         except ValueError as error:
@@ -468,11 +498,33 @@ class HostMachine(ABC, Generic[S]):
             config.transport,
             blocks=self._guess(session, hello) if first else [],
             has_invitation=config.has_invitation,
+            checkpoint=self.dispatcher.line.stands_at if worker == MAIN else "",
             **extra,
         )
         self._send(session, welcome)
         self._complete_joining(session)
         self.transfers.pass_on()
+
+    def _waits_for_checkpoint(self, hello: f.Hello) -> bool:
+        """Whether the run is to go back before the main worker joins. Raises `Refusal` if it has, and needs a new process.
+
+        A script that trains cannot go back. Without a launcher nobody might start it again, so it goes on as it is.
+        """
+        line = self.dispatcher.line
+        if hello.standing == "goes on" or (hello.standing == "cut off" and not self.config.has_launcher):
+            line.end()
+        if line.number and self._is_checkpoint_chosen and hello.standing == "cut off":
+            raise RestartRefusal("worker 0 has lost its connection: it starts again, to continue from the checkpoint")
+        return bool(line.number) and not self._is_checkpoint_chosen
+
+    def admit_main(self, now: float) -> list[Effect]:
+        """Let the main worker join, because the run stands at its newest checkpoint, or has none to go back to."""
+        self.now, self._effects = now, []
+        self.awaits_checkpoint, self._is_checkpoint_chosen = False, True
+        if not self.dispatcher.line.stands_at:
+            self.dispatcher.line.end()
+        self._admit_queued()
+        return self._effects
 
     def _guess(self, session: S, hello: f.Hello) -> list[int]:
         """Set `Session.guess` for the first worker, if the host has `weights`. Returns `Welcome.blocks`."""
@@ -531,6 +583,7 @@ class HostMachine(ABC, Generic[S]):
             self._end_session(old, False)
         worker = session.worker
         self.sessions[worker] = session
+        self._is_checkpoint_chosen &= worker != MAIN
         self.course.lost.discard(worker)
         self.course.stranded.discard(worker)
         self.course.waiting.pop(worker, None)
@@ -629,6 +682,8 @@ class HostMachine(ABC, Generic[S]):
             return
         if not self.resumed or session.moments or (self.gradients and self.leases.is_exhausted):
             self.course.finish(session.worker)
+            if session.worker == MAIN:
+                self.dispatcher.line.end()
 
     def _enders(self) -> list[S]:
         """The separate connections of workers that have sent `AwaitEnd`."""
@@ -674,6 +729,7 @@ class HostMachine(ABC, Generic[S]):
         joining, session.state = session.state == State.JOINING, State.GONE
         self._emit(Close(session.link))
         self.calls.on_end(session)
+        self.deliveries.forget(session)
         if joining and not self.running:
             self._admit_queued()  # one of them becomes the first worker
         if self.sessions.get(session.worker) is not session:
@@ -727,12 +783,12 @@ class HostMachine(ABC, Generic[S]):
         assert self.admission.automatic is not None
         return self.admission.automatic.running(change.method, self.gradients, self.config.workers)
 
-    def hand_over(self) -> list[Effect]:
+    def hand_over(self, reason: str = "the run rolls back to another model") -> list[Effect]:
         """Let all workers join again, because a machine with an earlier model takes over. None counts as crashed."""
         self._effects = []
         for session in list(self.links.values()):
             if session.state != State.STAYING:
-                self._send_refusal(session.link, "the run rolls back to another model", "lost")
+                self._send_refusal(session.link, reason, "lost")
         for session in list(self.links.values()):
             if session.state != State.STAYING:
                 self._end_session(session, True)
@@ -749,6 +805,7 @@ class HostMachine(ABC, Generic[S]):
         self.transfers.model_state, self.resumed, self._first_steps = old.model_state, old.resumed, old._first_steps
         self._begin_run(x)
         self._continue_from(content)
+        self.dispatcher.line.end()
         self.course.has_begun = old.course.has_begun
         self.leases.roster.inherit(old.leases.roster)
         records, pilot, change = self.records, old.records.pilot, old.change
@@ -757,6 +814,16 @@ class HostMachine(ABC, Generic[S]):
         records.pilot, records.told = pilot, old.records.told
         records.kept.forget(change.is_undo)
         records.announce(pilot.changed(self.seconds))
+        self._emit(Save())
+        return self._effects
+
+    def go_back(self, old: HostMachine[Any], content: dict[str, Any], text: str) -> list[Effect]:
+        """Continue the run of ``old`` from the ``content`` of a checkpoint, with no workers. ``text`` says so."""
+        self.transfers.model_state = old.model_state
+        self.resume(content, "the checkpoint", self.now)
+        self.course.has_begun, self.course.stranded = False, {MAIN}
+        self.records.told, self.records.devices = old.records.told, old.records.devices
+        self.records.announce(Notice(self.seconds, self.gradients, "warning", text))
         self._emit(Save())
         return self._effects
 
@@ -796,6 +863,7 @@ class HostMachine(ABC, Generic[S]):
             "incarnation": self.incarnation,
             "steps": dict(self.records.steps),
             "inherited": dict(self.records.inherited),
+            "helped": dict(self.records.helped),
             "joins": dict(self.joins),
             "finished": sorted(self.finished),
             "leases": self.dispatcher.state(),
@@ -807,7 +875,7 @@ class HostMachine(ABC, Generic[S]):
     def outline(self) -> dict[str, Any]:
         """What a worker needs beside the model and its buffers to make a snapshot. It refers to no file of this host."""
         without_files = {"changed": [], "values": {}, "kept": asdict(BestModel(0)), "trace": 0}
-        return self.snapshot() | without_files | {"inherited": dict(self.records.steps)}
+        return self.snapshot() | without_files | {"inherited": dict(self.records.steps), "helped": {}}
 
     def _send_outline(self, session: S, entries: Entries, version: int | None = None) -> None:
         self._send(session, f.Outline(encode_changes(session.outline, entries), version))
@@ -860,6 +928,7 @@ class HostMachine(ABC, Generic[S]):
         self.incarnation, self.records.steps = max(self.incarnation, content["incarnation"]), dict(content["steps"])
         self.joins, self.records.kept = dict(content["joins"]), BestModel(**content.get("kept", {"best": 0}))
         self.records.inherited = dict(content.get("inherited", {}))
+        self.records.helped.update(content.get("helped", {}))
         self.dispatcher.load(content["leases"])
         self.course.has_main = not self.admission.problem
         self.began = self.now - content["seconds"]

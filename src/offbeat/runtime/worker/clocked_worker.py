@@ -7,8 +7,8 @@ gives it up, between two steps.
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
-from contextlib import suppress
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager, nullcontext, suppress
 from functools import cached_property
 from typing import Any
 
@@ -20,7 +20,7 @@ from ...core.descent import Tempo
 from ...core.loops import Gradient, Loop, flushing_loop, hurried_loop, loop, returning_loop
 from ...core.method import Message
 from ...core.tree import leaves
-from ...errors import Diverged, LinkLost
+from ...errors import Diverged, LinkLost, MessageRejected, MustRestart, UpdateRefused
 from ...kernels import pages
 from ...shared_steps.codecs import Bits
 from ...shared_steps.codings import Coding, Packers
@@ -30,10 +30,12 @@ from ...shared_steps.times import Timing
 from ..protocol.accounts.jobs import HelperJob, Role
 from ..protocol.accounts.minibatches import Opening
 from ..protocol.accounts.requests import (
+    AskCheckpoint,
     AskJob,
     AskMove,
     AskStandby,
     Assignment,
+    CheckpointTerms,
     Grant,
     Handback,
     Lead,
@@ -49,7 +51,7 @@ from .exchange import RemoteServer, own_copy
 from .helping import TICK, Helping
 from .host_link import HostLink
 from .leading import Leading
-from .lease_book import Stage
+from .lease_book import Stage, Ticket
 from .rehearsals import Rehearsals
 from .standalone import StandaloneServer
 from .worker import Worker
@@ -404,6 +406,51 @@ class ClockedWorker(Worker):
             frame, report, self.packers.buckets.tensors(self.x) if weights is None else weights, self.left
         )
         self._stand_at(self.node.state)
+
+    def note_shared_step(self) -> None:
+        """Record that the script has begun a shared step. From now on it cannot follow a run that goes back."""
+        self._remote.applicant.standing = "cut off"
+
+    def ask_checkpoint(self, spent: Sequence[Ticket], is_last: bool = False) -> CheckpointTerms:
+        """Send `AskCheckpoint`, once the host has all steps. ``spent`` are the tickets that the last step has postponed.
+        Unless it ``is_last``, the worker joins again if it must, and then gets no checkpoint."""
+        spent, joins = [ticket for ticket in spent if ticket.stage is Stage.BEGUN], self.joins
+        request = AskCheckpoint([ticket.lease for ticket in spent], is_last)
+
+        def ask() -> CheckpointTerms:
+            return self._ask_now(request) if joins == self.joins else CheckpointTerms()
+
+        terms = ask() if is_last else self._after_reply(ask)
+        self.learn(terms.bulletin)
+        self.book.move(spent if terms.name else (), Stage.COMMITTED)
+        return terms
+
+    def start_again(self, reason: str) -> None:
+        with self._going_on():
+            super().start_again(reason)
+
+    def _rejoin(self, lost: LinkLost) -> None:
+        try:
+            with self._going_on() if isinstance(lost, MessageRejected | UpdateRefused) else nullcontext():
+                super()._rejoin(lost)
+        except MustRestart as restart:
+            self.log.warning(restart.reason)
+            self.left = True
+            self._drop_engine()
+            raise
+
+    @contextmanager
+    def _going_on(self) -> Iterator[None]:
+        """Inside of ``with``, the worker joins again for a fault of its own. From a checkpoint, it would meet that again."""
+        if not self.can_share:
+            yield
+            return
+        applicant = self._remote.applicant
+        standing, applicant.standing = applicant.standing, "goes on"
+        try:
+            yield
+        finally:
+            applicant.standing = standing
 
     def await_news(self, until: float) -> None:
         """Wait until there is news about a helper, or for the time ``until``."""

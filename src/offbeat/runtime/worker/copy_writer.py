@@ -2,22 +2,28 @@
 
 from __future__ import annotations
 
+import errno
 import logging
 import math
 import os
+import shutil
 import threading
 from collections.abc import Callable, Iterator
+from contextlib import suppress
 from pathlib import Path
 
 from torch import Tensor
 
+from ..._base import files
 from ...kernels import background
 from ...kernels.batch import export
 from ...kernels.vector import Vector
-from ..host import snapshot
+from ..host import checkpoint_file, snapshot
 from ..host.archive import SNAPSHOTS, STATE
 from ..host.trace_writer import WriteReporter
 from ..io.system import SYSTEM, System
+from ..protocol.tensors.tensor_bytes import view
+from ..protocol.wire import frames as f
 from .run_copy import Moment, RunCopy
 
 MAX_AGE = 540.0
@@ -39,20 +45,31 @@ class CopyWriter:
         self.reporter = WriteReporter("this machine's copy of the run", folder, log)
         self._written = self._retry_at = -math.inf  # the `Moment.time` of the copy on the disk
         self._joins: int | None = None  # and its `Moment.joins`
-        self._system, self._closing = system, system.event()
+        self._checkpoint = CheckpointCopy(folder, log)
+        self._system, self._attention, self._is_closing = system, system.event(), False
+        copy.on_part = self._attention.set
 
     def start(self) -> None:
         self._system.at_exit(self._close, self._system.thread("offbeat's copy of the run", self._run))
 
     def _close(self, thread: threading.Thread) -> None:
         """Write what is due, and end the ``thread``."""
-        self._closing.set()
+        self._is_closing = True
+        self._attention.set()
         thread.join()
 
     def _run(self) -> None:
-        while not (self._closing.wait(TICK) or self.copy.has_left()):
+        while not (self._is_closing or self.copy.has_left()):
+            self._attention.wait(TICK)
+            self._attention.clear()
             self.write_if_due(self._system.now())
+            if self.copy.parts:
+                host, frame, data = self.copy.parts.popleft()
+                wants_more = self._checkpoint.add(frame, data)
+                if host.lost is None:
+                    host.send(f.PartTaken(wants_more))
         self.write_if_due(self._system.now())
+        self._checkpoint.abort()
         self.copy.moment = None
 
     def write_if_due(self, now: float) -> None:
@@ -80,6 +97,59 @@ class CopyWriter:
         path = snapshot.write(self.folder, number + 1, content, keep)
         made = self._system.time_of_day() - (self._system.now() - moment.time)
         os.utime(path, (made, made))  # terminals show this as the age of the copy
+
+
+class CheckpointCopy:
+    """Puts a checkpoint together in the run's ``folder``, where a takeover finds it. Only the newest one stays."""
+
+    def __init__(self, folder: Path, log: logging.Logger) -> None:
+        self._folder = folder / checkpoint_file.OF_RUN
+        self._reporter = WriteReporter("this machine's copy of a checkpoint", folder, log)
+        self._path: Path | None = None  # of the incomplete file
+        self._size = 0  # its bytes
+
+    def add(self, frame: f.CheckpointPart, data: Tensor) -> bool:
+        """Write a part. Returns whether the rest of its checkpoint is wanted."""
+        path = checkpoint_file.path_of(self._folder, frame.name)
+        part = path.with_name(f"{path.name}.part")
+        try:
+            if not frame.offset:
+                self._begin(part, frame.size)
+            if (part, frame.offset) != (self._path, self._size):
+                return False
+            with open(part, "ab") as file:
+                self._size += file.write(view(data))
+            if self._size == frame.size:
+                self._complete(part, path)
+        except (OSError, ValueError) as error:
+            self._reporter.failed(error if isinstance(error, OSError) else OSError(str(error)))
+            self.abort()
+            return False
+        return True
+
+    def _begin(self, part: Path, size: int) -> None:
+        self._folder.mkdir(parents=True, exist_ok=True)
+        checkpoint_file.prune(self._folder, checkpoint_file.names_in(self._folder))
+        if shutil.disk_usage(self._folder).free < size:
+            raise OSError(errno.ENOSPC, f"it needs {size / 1e6:,.0f} MB of free space")
+        self._path, self._size = part, 0
+
+    def _complete(self, part: Path, path: Path) -> None:
+        with open(part, "rb") as file:
+            checkpoint_file.require_intact(file, part)
+        files.sync(part)
+        files.replace(part, path)
+        files.sync(self._folder)
+        checkpoint_file.prune(self._folder, [path.stem])
+        self._path = None
+        self._reporter.succeeded()
+
+    def abort(self) -> None:
+        """Delete the incomplete file, if there is one."""
+        path, self._path = self._path, None
+        if path is not None:
+            with suppress(OSError):
+                path.unlink()
 
 
 def _computed(x: Tensor) -> Tensor:

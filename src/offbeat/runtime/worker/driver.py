@@ -47,6 +47,7 @@ class Terms(NamedTuple):
     step: int  # gradients that earlier incarnations of this worker have taken
     reply: Message  # the server's first reply; None without a server
     has_invitation: bool = False  # see `RunConfig.has_invitation`
+    checkpoint: str = ""  # see `Welcome.checkpoint`
 
     @property
     def has_several(self) -> bool:
@@ -110,6 +111,8 @@ class Farewell(NamedTuple):
     """The weights that its script has set after its last step, for the run's result."""
     may_return: bool = False
     """See `Progress.may_return`."""
+    after_hand_in: Callable[[], None] = lambda: None
+    """Called when the server has got its last steps, and may still be asked."""
 
 
 PLAIN, NO_REMARKS = Conduct(), Remarks()
@@ -134,6 +137,7 @@ class Driver(ABC):
         self.others = Tally()  # the last `Bulletin.others`
         self.front: Lease | None = None  # the last `Bulletin.front`
         self.role = Role.STEPS  # its `Bulletin.role`
+        self.wants_checkpoint = False  # and its `Bulletin.wants_checkpoint`
         self.run_round = RunRound()  # and its `Bulletin.round`
         self.minibatches_left: int | None = None  # the last `Bulletin.left`
         self.slips = 0  # the most `Bulletin.slips` in this incarnation
@@ -270,7 +274,8 @@ class Driver(ABC):
     def learn(self, bulletin: Bulletin) -> None:
         """Keep what an answer says about the run."""
         self.learn_rates(bulletin.shared_rates)
-        self.role = bulletin.role or self.role
+        if bulletin.role is not None:
+            self.role, self.wants_checkpoint = bulletin.role, bulletin.wants_checkpoint
         self.minibatches_left = self.minibatches_left if bulletin.left is None else bulletin.left
         self.slips = max(self.slips, bulletin.slips)
         self.wants_sample |= bulletin.wants_sample
@@ -481,12 +486,19 @@ class Driver(ABC):
         self._rejoin(LinkLost(reason))
         self._begin_gradient()
 
-    def leave(self, done: bool, sends: bool = True, values: Values | None = None, may_return: bool = False) -> None:
+    def leave(
+        self,
+        done: bool,
+        sends: bool = True,
+        values: Values | None = None,
+        may_return: bool = False,
+        after_hand_in: Callable[[], None] = lambda: None,
+    ) -> None:
         """Leave the run, unless the worker has left. The arguments are the fields of `Farewell`."""
         with self.lock:
             if not self.left:
                 self.left = True
-                self._leave(Farewell(done, sends, values, may_return))
+                self._leave(Farewell(done, sends, values, may_return, after_hand_in))
 
     @abstractmethod
     def _leave(self, farewell: Farewell) -> None:

@@ -230,7 +230,8 @@ class RemoteServer(Exchange):
             replies.append(self._completed(host, reply, base))
         self.history = frame.history
         first = self._combined(replies, self._united)
-        return Terms(terms.worker, method, terms.seed, terms.workers, self.servers[0].step, first, terms.has_invitation)
+        rest = self.servers[0].step, first, terms.has_invitation, terms.checkpoint
+        return Terms(terms.worker, method, terms.seed, terms.workers, *rest)
 
     def _prepare_for(self, method: ServerMethod, x0: Tensor) -> None:
         self.network.urgent = method.late > 0  # replies arrive during the script's own computation

@@ -16,7 +16,7 @@ from torch import Tensor
 
 from ..._base.formats import OtherVersion
 from ..._base.log import WORKER
-from ...errors import LinkLost, MessageRejected, NumberTaken, UpdateRefused
+from ...errors import LinkLost, MessageRejected, MustRestart, NumberTaken, UpdateRefused
 from ...kernels import background
 from ..io.network import ProcessNetwork
 from ..io.reactor import Owner
@@ -24,7 +24,7 @@ from ..io.system import SYSTEM, System
 from ..protocol.accounts.requests import A, HostRequest, Response
 from ..protocol.tensors.description import StateAccount
 from ..protocol.tensors.parcel import Payload
-from ..protocol.tensors.tensor_bytes import offsets, part_size
+from ..protocol.tensors.tensor_bytes import PART, offsets, part_size
 from ..protocol.wire import frames as f
 from ..protocol.wire.events import Closed, DeadlinePassed, Event, Link, Opened, PartReceived, Received
 from ..protocol.wire.progress import INTERVAL, TransferProgress
@@ -89,6 +89,7 @@ class HostLink:
         self.has_stepped = False  # since the last heartbeat
         self.ends_round = False  # `Heartbeat.ends_round`, since the last reply
         self.outlines: deque[f.Outline] = deque(maxlen=0)  # a `RunCopy` puts its own here
+        self.take_part: Callable[[f.CheckpointPart, Tensor], None] | None = None  # a `RunCopy` sets it
         self.news: deque[HelperNews] = deque()
         self.whole_steps: dict[int, f.WholeSteps] = {}  # the last about each worker, until it is taken
         self.pieces: PieceTaker | None = None  # without one, pieces are dropped
@@ -131,6 +132,9 @@ class HostLink:
                     self.supply(frame)
                 elif isinstance(frame, f.Outline):
                     self.outlines.append(frame)
+                elif isinstance(frame, f.CheckpointPart):
+                    if self.take_part is not None and isinstance(payload, Tensor):
+                        self.take_part(frame, payload)
                 elif isinstance(frame, AboutHelper):
                     self.news.append(HelperNews(frame, now))
                 elif isinstance(frame, f.WholeSteps):
@@ -158,6 +162,8 @@ class HostLink:
         if isinstance(frame, f.StateTensor):
             size = self.entry_sizes[frame.number] if frame.number < len(self.entry_sizes) else -1
             allowed = part_size(size, frame.offset) if frame.offset in offsets(size) else -1
+        elif isinstance(frame, f.CheckpointPart):
+            allowed = min(PART, frame.size - frame.offset) if frame.name and self.take_part is not None else -1
         elif isinstance(frame, f.AskState):
             self._admit_request(frame)
         elif isinstance(frame, f.Reply):
@@ -350,8 +356,11 @@ def checked_answer(request: HostRequest[A], answer: Response, name: str) -> A:
     return answer
 
 
-def refusal(frame: f.Refused, name: str) -> Exception:
-    """The exception for a host's refusal: a `LinkLost` if the worker may join again, else a ``ValueError``."""
+def refusal(frame: f.Refused, name: str) -> BaseException:
+    """The exception for a host's refusal: a `LinkLost` if the worker may join again, `MustRestart` if another process of
+    it may, else a ``ValueError``."""
+    if frame.code == "restart":
+        return MustRestart(frame.reason)
     if frame.code == "taken":
         return NumberTaken(f"{name} refuses this worker: {frame.reason}", frame.timeout)
     if frame.code == "diverged":

@@ -19,6 +19,7 @@ from ...core.method import Method
 from ...core.rates import local_rule
 from ...errors import LinkLost, NumberTaken
 from ..io.network import ProcessNetwork
+from ..protocol.accounts.checkpoint_line import Standing
 from ..protocol.hosting.admission import OtherKind, Parse
 from ..protocol.hosting.needs import PROCESS, training_copies, worker_shortage
 from ..protocol.wire import frames as f
@@ -52,12 +53,13 @@ class Applicant:
     def __post_init__(self) -> None:
         self.worker = self.run.worker  # its number, once the launcher or a host has given it one
         self.process = secrets.token_hex(8)
+        self.standing: Standing = "new"
         self._has_room = False
 
     def hello(self, shard: tuple[int, int], **more: Any) -> f.Hello:
         """The `Hello` for the host of this ``shard``, with ``more`` fields. Only the first host may choose a number."""
         named, dtype = self.run.worker is not None or shard[0] > 0, DTYPES.index(self.model.dtype)
-        more["keeps_copy"] = self.copy is not None
+        more |= {"keeps_copy": self.copy is not None, "standing": self.standing}
         return f.Hello(self.process, self.model.size, dtype, self.worker, named, shard, **self.introduction, **more)
 
     def agree_on_terms(self, host: HostLink, hello: f.Hello, with_frozen: bool = True) -> f.Welcome:

@@ -11,6 +11,7 @@ import math
 import weakref
 from collections import deque
 from collections.abc import Callable
+from functools import partial
 from typing import Any, NamedTuple
 
 import torch
@@ -45,6 +46,9 @@ class RunCopy:
         """The `ModelState.content` of the frozen parameters and buffers, until it is written."""
         self.has_left: Callable[[], bool] = lambda: False
         """Returns whether the worker has left the run."""
+        self.parts: deque[tuple[HostLink, f.CheckpointPart, Tensor]] = deque(maxlen=1)
+        """The part of a checkpoint that has arrived, until it is written. The host sends no other before its receipt."""
+        self.on_part: Callable[[], None] = lambda: None
         self._host: HostLink | None = None
         self._frozen: FrozenState | None = None
         self._arrived: deque[f.Outline] = deque()
@@ -66,9 +70,14 @@ class RunCopy:
         self.update(driver)
 
     def follow(self, host: HostLink) -> None:
-        """Take the outlines of a new connection."""
+        """Take the outlines and the checkpoints of a new connection."""
+        host.take_part = partial(self._take_part, host)
         host.outlines = self._arrived = deque()
         self._host, self._entries, self._last = host, {}, None
+
+    def _take_part(self, host: HostLink, frame: f.CheckpointPart, data: Tensor) -> None:
+        self.parts.append((host, frame, data))
+        self.on_part()
 
     def lose_host(self) -> None:
         """Record that the worker has to join again."""
@@ -93,11 +102,11 @@ class RunCopy:
             return
         now, self._last = self._host.network.now(), None
         if self._frozen is not None and now >= self._looked + BUFFER_INTERVAL:
-            self._changed, self._looked = _changes(self._frozen), now
+            self._changed, self._looked = changes_of(self._frozen), now
         self.moment = Moment(outline_of(self._entries) | {"x": x, "changed": self._changed}, now, driver.joins)
 
 
-def _changes(frozen: FrozenState) -> list[Any]:
+def changes_of(frozen: FrozenState) -> list[Any]:
     """The tensors outside of the model's vector that the script has changed, as in `ModelState.changes`."""
     found: dict[int, tuple[Any, list[Tensor]]] = {}
     for frame, part in frozen.changed(False):

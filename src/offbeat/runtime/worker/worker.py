@@ -248,6 +248,7 @@ class Worker(Driver):
                 allowed = 0 if isinstance(self.method, GradientServer) else self.conduct.max_nonfinite
                 if sends and self.nonfinite <= allowed:
                     self._hand_in()
+                    farewell.after_hand_in()
                 last = Progress(warnings=self.report.warnings)
                 last.used = self._take_report().used if done and sends else []
                 self.exchange.leave(done, self._add_rest(last, farewell._replace(done=done)), farewell.values)

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from dataclasses import astuple
 from typing import Any, assert_never, cast
 
 from . import requests as r
+from .checkpoint_line import CheckpointLine
 from .done import Tallies
 from .epoch_sums import EpochSums
 from .jobs import Role
@@ -30,6 +32,7 @@ class Dispatcher:
         self.tether = Tether(leases)
         self.sums = EpochSums()
         self.tallies = Tallies()
+        self.line = CheckpointLine()
         self.shared_rates: SharedRates | None = None  # the newest that a script has set
         self.holds_back: Callable[[int], bool] = lambda worker: False  # see `Course.holds_back`
         self.role_of: Callable[[int], Role] = lambda worker: Role.STEPS
@@ -149,6 +152,8 @@ class Dispatcher:
                 self.learn_rates(None if worker in leases.helpers else rates)
             case r.AddPart(part):
                 return r.SumSoFar(self.sums.add(worker, part, leases.not_beyond(part.key)))
+            case r.AskCheckpoint():
+                return r.CheckpointTerms()
             case r.AskTally():
                 return r.OwnTally(self.tallies.of(worker))
             case r.AskJob() | r.AskMove() | r.Lead():
@@ -172,6 +177,7 @@ class Dispatcher:
             bulletin.left = max(0, total - self.leases.used)
         bulletin.slips = self.tether.slips
         bulletin.role = self.role_of(worker)
+        bulletin.wants_checkpoint = bulletin.role is Role.LEADS and not self.line.number
         bulletin.is_doubted = self.samples.is_pending(worker, self.leases.roster.present)
 
     def state(self) -> dict[str, Any]:
@@ -180,6 +186,7 @@ class Dispatcher:
             "notes": dict(self.notes.texts),
             "samples": self.samples.state(),
             "tallies": self.tallies.state(),
+            "line": astuple(self.line),
             "rates": self.shared_rates and tuple(self.shared_rates),
         }
 
@@ -189,6 +196,7 @@ class Dispatcher:
         self.notes.texts = dict(state.get("notes", {}))
         self.samples.load(state.get("samples", ()))
         self.tallies.load(state.get("tallies", {}))
+        self.line = CheckpointLine(*state.get("line", ()))
         self.shared_rates = SharedRates(*state["rates"]) if state.get("rates") else None
 
 

@@ -14,6 +14,7 @@ import msgspec
 
 from ...._base.log import printable
 from ..fields import Count, Short
+from .checkpoint_line import CheckpointName
 from .done import Done, Tally
 from .epoch_sums import Part, Whole
 from .jobs import HelperJob, Role
@@ -64,6 +65,8 @@ class Bulletin(msgspec.Struct, array_like=True):
     """For worker 0: the minibatches that the run has yet to use; None: unknown."""
     slips: Count = 0
     """Grows whenever other workers have gone far beyond the main one, and the `Tether` has not held them."""
+    wants_checkpoint: bool = False
+    """For a main worker that shares its steps: whether the run has no checkpoint to which it could go back."""
 
     def __post_init__(self) -> None:
         self.refused = self.refused and printable(self.refused)  # it becomes the text of an exception
@@ -237,6 +240,28 @@ class Lead(HostRequest[Assignment]):
     """Of the server's model that it holds."""
 
 
+class CheckpointTerms(Response):
+    """The host's part of a checkpoint."""
+
+    name: CheckpointName = ""
+    """Empty: the run cannot have one now."""
+    outline: bytes = b""
+    """The run's accounts, as the first `Outline.data`."""
+    interval: Annotated[float, msgspec.Meta(ge=0, le=1e12)] = 0.0
+    """Seconds until the next one."""
+    is_fixed: bool = False
+    """Whether the user has set these, so that they hold whatever a checkpoint costs."""
+
+
+class AskCheckpoint(HostRequest[CheckpointTerms]):
+    """Requests the host's part of a checkpoint, for a main worker that shares its steps and has sent all of them."""
+
+    spent: Sequence[Lease] = ()
+    """The minibatches of steps that have overflowed. They are used from now on, and not only with the next step."""
+    is_last: bool = False
+    """Whether the host has the exact weights, and the worker leaves."""
+
+
 # the course of the run
 
 
@@ -352,6 +377,8 @@ class AskTally(HostRequest[OwnTally]):
 AnyRequest = (
     CheckIn | LeaseRequest | AskPlace | EndPass | SkipFirst | KeepLast | CompareData | AskEpoch | StopRun | AskDone
     | ContinueFrom | ReadNote | WriteNote | ShareRates | AddPart | AskTally | AskStandby | Tell | ShareSteps | AskJob
-    | StayNear | Lead | AskMove
+    | AskCheckpoint | StayNear | Lead | AskMove
 )  # fmt: skip
-AnyResponse = Noted | Grant | PassPlace | RunEpoch | DoneSoFar | NoteText | SumSoFar | OwnTally | Assignment
+AnyResponse = (
+    CheckpointTerms | Noted | Grant | PassPlace | RunEpoch | DoneSoFar | NoteText | SumSoFar | OwnTally | Assignment
+)

@@ -19,6 +19,7 @@ from ....trace import Incident, Load, Note, Notice, Traffic
 from ..accounts.course import Course
 from ..accounts.dispatcher import Dispatcher, opened_by
 from ..accounts.done import Tally
+from ..accounts.jobs import Role
 from ..accounts.minibatches import MAIN, Lease, remedy
 from ..accounts.requests import A, CompareData, HostRequest, LeaseRequest, Tell
 from ..wire import frames as f
@@ -191,6 +192,9 @@ class Records:
         self.last_gradient_at = now
         if session.worker == 0:
             self.course.begin()
+        self.dispatcher.line.stands_at = ""
+        if self.dispatcher.role_of(session.worker) is not Role.LEADS:
+            self.dispatcher.line.end()
         losses, compute, waited, rates = (
             _padded(values, count) for values in (report.losses, report.compute, report.waited, report.rates)
         )

@@ -49,7 +49,7 @@ Kinds = frozenset[type[f.Frame]]
 KEPT = 50
 """How many `moments` of a session give its pace."""
 ANYTIME: Kinds = frozenset({f.Heartbeat, f.Refused})
-JOINED: Kinds = ANYTIME | {f.Progress, f.Leaving, f.StateTensor, f.SetValues}
+JOINED: Kinds = ANYTIME | {f.Progress, f.Leaving, f.StateTensor, f.SetValues, f.PartTaken}
 SHARED: Kinds = frozenset({f.Publish, f.PieceTaken, f.Jobs, f.GradientPiece, f.JobDone})
 DUE: dict[State, Kinds] = {
     State.CONNECTED: ANYTIME | {f.Hello, f.AskBuffers, f.OfferState, f.StateTensor, f.AwaitEnd, f.AskRelay, f.TakeCall},
@@ -63,7 +63,7 @@ DUE: dict[State, Kinds] = {
     State.PUBLISHING: ANYTIME | {f.MovePiece},
     State.HELD: ANYTIME | {f.AskSums},
     State.SUMMING: ANYTIME | {f.Sums},
-    State.WAITING: ANYTIME | {f.PieceTaken},
+    State.WAITING: ANYTIME | {f.PieceTaken, f.PartTaken},
     State.ENTERING: JOINED | {f.Enter},
     State.FOUNDING: JOINED | {f.BeginRound, f.DonorLost},
     State.STARTING: JOINED | {f.BeginRound, f.DonorLost},

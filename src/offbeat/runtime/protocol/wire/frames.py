@@ -29,6 +29,7 @@ from ....shared_steps.audits import AuditResult
 from ....shared_steps.codecs import Bits
 from ....shared_steps.times import Seconds, Timing, Transit
 from ....trace import Load
+from ..accounts.checkpoint_line import CheckpointName, Standing
 from ..accounts.jobs import HelperJob
 from ..accounts.minibatches import Lease, Opening
 from ..accounts.requests import AnyRequest, AnyResponse, Grant, HostRequest, LeaseRequest, Response
@@ -116,6 +117,8 @@ class Hello(Frame, tag=1):
     """Whether the worker keeps a copy of the run, for which it needs `Outline` frames."""
     is_adapter: bool = False
     """Whether the worker trains adapters of a pretrained model, whose frozen parameters are not a part of the result."""
+    standing: Standing = "new"
+    """Of the main worker: by this the host decides whether the run goes back to a checkpoint."""
 
 
 class Refused(Frame, tag=2):
@@ -132,6 +135,7 @@ class Refused(Frame, tag=2):
     - ``diverged``: what the worker sent is not finite, or would make the model so.
     - ``spoilt``: the worker's update is absurd or not finite, perhaps by a fault of its machine. It must join again, and
       keep nothing of its model.
+    - ``restart``: the run has gone back to a checkpoint, from which a new process of the main worker is to continue.
     - ``lost``: only this connection is over, and the worker may join again.
     """
     timeout: float = 0.0
@@ -178,6 +182,8 @@ class Welcome(Frame, tag=3):
     """If ``first``: the digests of the blocks of weights that the host has. The worker leaves equal ones out."""
     has_invitation: bool = False
     """See `RunConfig.has_invitation`."""
+    checkpoint: CheckpointName = ""
+    """For the main worker: the checkpoint at which the run stands, if it does."""
 
 
 class StateTensor(Frame, tag=4):
@@ -944,6 +950,26 @@ class WholeSteps(Frame, tag=72):
     """Of its message and of the reply before."""
     latency: Seconds = 0.0
     """Of both together."""
+
+
+# a guest's copy of a checkpoint
+
+
+class CheckpointPart(Frame, tag=80):
+    """Host to a worker that keeps a copy of the run, at any time: the next bytes of the file of a checkpoint.
+    Payload: at most `tensor_bytes.PART` bytes. Answer: `PartTaken`."""
+
+    name: CheckpointName
+    offset: Count
+    size: Count
+    """Of the whole file."""
+
+
+class PartTaken(Frame, tag=81):
+    """Worker to host, at any time: a `CheckpointPart` is written, so that the host may send another one."""
+
+    wants_more: bool = True
+    """Of that checkpoint."""
 
 
 KINDS: tuple[type[Frame], ...] = tuple(

@@ -1,0 +1,394 @@
+"""`Checkpoints`: with shared steps, the main worker saves its state at the start of a step, and goes back to it.
+
+At that moment the script has done all that follows a step, and nothing of the next. The host adds the accounts, and
+`checkpoint_file` has the format. The file is written while the step is computed, and the optimizer waits for the rest.
+
+When a new process of the main worker joins, the host goes back to the newest checkpoint, and names it. The process
+restores it at the start of its own first step. So it replaces whatever the script or a library has loaded before, from
+checkpoints of other steps.
+"""
+
+from __future__ import annotations
+
+import errno
+import math
+import shutil
+import threading
+from collections.abc import Callable
+from enum import Enum, auto
+from functools import partial
+from pathlib import Path
+from typing import Any, NamedTuple, cast
+
+from torch import nn
+
+from .._base.formats import OtherVersion
+from ..runtime.host.checkpoint_file import CHECKPOINTS, Checkpoint, Draft, Torn, names_in, path_of, prune
+from ..runtime.host.snapshot import Damaged
+from ..runtime.protocol.accounts.checkpoint_line import place_of
+from ..runtime.protocol.accounts.jobs import Role
+from ..runtime.protocol.accounts.requests import CheckpointTerms
+from ..runtime.worker.clocked_worker import ClockedWorker
+from ..runtime.worker.lease_book import Stage, Ticket
+from ..runtime.worker.run_copy import changes_of
+from .data.passes import Passes
+from .kept import KeptObjects
+from .script_state import Schedule, generator_states, load_buffers, load_generator_states, small_buffers
+from .worker_files import WorkerFiles
+
+COST_FACTOR = 50.0
+"""Checkpoints are at least this many times as far apart as one takes to reach the disk, unless the user has said."""
+LONG_STEP = 1.0
+"""Seconds of a step from which the next one keeps the `Moment` of its start, since a stop may not wait for its end."""
+PATIENCE, SLOWEST = 30.0, 2e7
+"""A step waits for a checkpoint for `PATIENCE` seconds, and for as long as that takes at `SLOWEST` bytes a second."""
+LACKING = "the state of its optimizer, its scaler and its random numbers"
+NO_FOLDER = ". To keep checkpoints, set OFFBEAT_WORKER_FOLDER to workers/0 in the run's folder"
+
+
+class Phase(Enum):
+    """Where the script of a main worker is."""
+
+    ELSEWHERE = auto()  # where no checkpoint can be taken
+    COMPUTING = auto()  # a shared step has begun, and its optimizer has not
+    STEPPING = auto()
+    BETWEEN = auto()  # after such a step
+
+
+class Moment(NamedTuple):
+    """Copies of the script's small states, after the run's step at ``position``."""
+
+    position: int
+    states: dict[str, Any]  # by name
+    objects: dict[Any, Any]  # see `KeptObjects.states`
+    is_between: bool  # whether the script may have more to do for that step
+
+
+class Kept(NamedTuple):
+    """A part of the script's state."""
+
+    get: Callable[[], Any]
+    put: Callable[[Any], object]
+
+
+class Writing:
+    """A ``draft`` on its way to ``path``, after the step at ``position``. `run` is for a thread of its own."""
+
+    thread: threading.Thread | None = None
+
+    def __init__(self, draft: Draft, path: Path, terms: CheckpointTerms, position: int, worker: ClockedWorker) -> None:
+        self.draft, self.path, self.terms, self.position = draft, path, terms, position
+        self.patience = PATIENCE + draft.size / SLOWEST
+        self.has_read = worker.conduct.system.event()
+        """Is set when the script's tensors may change again."""
+        self.error: Exception | None = None
+        self.began = worker.now()
+        self.ended: float | None = None
+        self._now = worker.now
+
+    def run(self, kept: str) -> None:
+        """Write the file. Of the earlier ones, only that named ``kept`` stays."""
+        folder = self.path.parent
+        try:
+            folder.mkdir(parents=True, exist_ok=True)
+            prune(folder, [kept])
+            if (free := shutil.disk_usage(folder).free) < (size := self.draft.size):
+                raise OSError(errno.ENOSPC, f"it needs {size / 1e6:,.0f} MB, and {free / 1e6:,.0f} MB are free")
+            self.draft.write(self.path, self.terms.outline, self.position, self.has_read.set)
+        except Exception as error:  # it belongs to the script's thread
+            self.error = error
+        self.ended = self._now()
+        self.has_read.set()
+
+
+class Checkpoints:
+    """Those of the replica with this ``model``. Without ``files`` it has no folder, and keeps none. A worker that does not
+    lead shared steps does nothing here."""
+
+    def __init__(
+        self, passes: Passes, model: nn.Module, files: WorkerFiles | None, objects: KeptObjects, schedule: Schedule
+    ) -> None:
+        self.scaler: Any = None
+        """The script's ``GradScaler``, if it has one."""
+        self.loaded_step: int | None = None
+        """The step of a checkpoint of its own from which a library has loaded the optimizer."""
+        self._passes, self._files, self._objects, self._schedule = passes, files, objects, schedule
+        self._worker = cast(ClockedWorker, passes.worker)
+        self._is_main = passes.is_main and isinstance(passes.worker, ClockedWorker) and passes.worker.can_share
+        self._folder = files.folder / CHECKPOINTS if files is not None and self._is_main else None
+        self._devices = devices = {p.device for p in passes.model.flat.tensors}
+        self._parts = {
+            "generators": Kept(partial(generator_states, devices), partial(load_generator_states, devices=devices)),
+            "buffers": Kept(partial(small_buffers, model), partial(load_buffers, model=model)),
+        }
+        self._phase = Phase.ELSEWHERE
+        self._moment: Moment | None = None  # of the present step, or of a worker that leaves
+        self._terms: CheckpointTerms | None = None  # for the checkpoint of a worker that leaves
+        self._writing: Writing | None = None
+        self._waits_at_once = False  # whether the script changes its tensors while it computes a step
+        self._spent: list[Ticket] = []  # see `ClockedWorker.ask_checkpoint`
+        self._joins: int | None = None  # the worker's `joins` at its first shared step
+        self._began = self._due = -math.inf  # when the last step has begun, and when the next checkpoint is due
+        self._interval = 0.0  # seconds
+        self._newest = ""  # the name of the last checkpoint that is complete
+        self._is_exact = False  # whether the run stands at `_pending`. If not, only the optimizer's state is of use.
+        self._pending = self._open()  # until it is restored
+
+    # what a checkpoint has
+
+    @property
+    def restores(self) -> bool:
+        """Whether the first step will restore the optimizer."""
+        return self._pending is not None
+
+    def keep(self, name: str, get: Callable[[], Any]) -> Any:
+        """Let checkpoints have the small state that ``get`` returns, as a copy. Returns that of the checkpoint from which
+        this process continues, or None."""
+        self._parts[name] = Kept(get, lambda state: None)
+        pending = self._pending if self._is_exact else None
+        return pending.state(name) if pending is not None and pending.has(name) else None
+
+    def _capture(self, is_between: bool) -> Moment:
+        states = {name: part.get() for name, part in self._parts.items()} | {"schedule": self._schedule.state()}
+        if self.scaler is not None:
+            states["scaler"] = self.scaler.state_dict()
+        return Moment(self._passes.position - (not is_between), states, self._objects.states(), is_between)
+
+    def _draft(self, moment: Moment) -> Draft:
+        assert self._files is not None
+        passes, frozen = self._passes, self._passes.model.buffers.frozen
+        states = moment.states | self._files.states() | {"changed": [] if frozen is None else changes_of(frozen)}
+        draft, lapse = Draft(passes.model.flat.tensors), passes.lapse
+        for name, state in states.items():
+            try:
+                draft.add(name, state)
+            except ValueError as error:
+                text = f"its checkpoints lack the state of its {name}, because {error}: a restart would not be exact"
+                passes.warn_host(f"checkpoint of {name}", text)
+                lapse = lapse or f"a checkpoint has lacked the state of its {name}"
+        draft.add("own", {"lapse": lapse, "interval": self._interval, "is_between": moment.is_between})
+        draft.seal()
+        return draft
+
+    # going back
+
+    def _open(self) -> Checkpoint | None:
+        """The checkpoint at which the run stands, or else one that has this worker's last optimizer."""
+        terms = self._worker.terms
+        if self._folder is None:
+            return None
+        if not (terms.checkpoint or terms.step):  # they are of another run
+            prune(self._folder)
+            return None
+        own = (name for name in names_in(self._folder) if place_of(name)[1] == terms.step)
+        if not (name := terms.checkpoint or next(own, "")):
+            return None
+        path = path_of(self._folder, name)
+        try:
+            checkpoint = Checkpoint(path)
+        except (Damaged, OtherVersion, OSError) as error:
+            self._passes.warn_host("checkpoint", f"it cannot continue from {path} ({error})")
+            return None
+        self._is_exact, self._newest = bool(terms.checkpoint), name
+        return checkpoint
+
+    def _restore(self, is_at_start: bool) -> None:
+        """Restore the pending checkpoint. Unless a step ``is_at_start``, it is too late for all but the optimizer."""
+        checkpoint, self._pending, passes = self._pending, None, self._passes
+        assert checkpoint is not None
+        assert self._files is not None
+        is_exact = self._is_exact = self._is_exact and is_at_start
+        if is_exact and self._worker.terms.step:  # the script may have set some again since the host has sent them
+            checkpoint.load_weights(passes.model.flat.tensors)
+        fits = self._files.load_states(checkpoint, self._devices, with_average=is_exact)
+        if is_at_start and self.scaler is not None and checkpoint.has("scaler"):
+            self.scaler.load_state_dict(checkpoint.state("scaler"))
+        if not is_exact:
+            passes.lapse = "the run has gone on without its main worker"
+            return
+        own = checkpoint.state("own")
+        if checkpoint.has("schedule"):
+            self._schedule.load(checkpoint.state("schedule"), may_lag=own["is_between"])
+        for name, part in self._parts.items():
+            if checkpoint.has(name):
+                part.put(checkpoint.state(name))
+        passes.lapse = own["lapse"] if fits else "its optimizer has begun anew"
+        self._interval = own["interval"]
+        self._due = self._worker.now() + self._interval
+        self._worker.log.info(f"worker 0 continues from its checkpoint of step {checkpoint.position:,}")
+
+    def _go_on_without(self) -> None:
+        """At the first shared step of a restarted process that has no checkpoint, say what it lacks."""
+        passes, step = self._passes, self._passes.position - 1
+        binding = passes.model.binding
+        if self.loaded_step == step:
+            return
+        passes.lapse = f"it has continued from step {step:,} without a checkpoint"
+        text = f"it continues from step {step:,} without a checkpoint of that step, so the result will not be exact"
+        if self._files is None or not self._files.has_restored:
+            text += f": it lacks {LACKING}"
+            if self.loaded_step is not None:
+                binding.clear_state()
+                text += (
+                    f". The optimizer of step {self.loaded_step:,} does not belong to these weights, and is not used"
+                )
+        passes.warn_host("no checkpoint", text + NO_FOLDER * (self._files is None))
+
+    # a step
+
+    def begin_step(self) -> None:
+        """Call this before the script gets a step that may be shared. Raises ``SystemExit`` if it is asked to stop."""
+        passes, worker = self._passes, self._worker
+        if not self._is_main or worker.left:
+            return
+        with passes.guard.driving(), worker.waiting():
+            self._await_reading()
+            has_remainder = self._phase is Phase.COMPUTING and passes.model.flat.has_gradients()
+            self._phase, self._moment = Phase.ELSEWHERE, None
+            if self._pending is not None:
+                self._restore(is_at_start=True)
+            if worker.role is not Role.LEADS:
+                return
+            self._follow_joins()
+            if self._folder is not None:
+                self._phase = Phase.COMPUTING
+                if not has_remainder:  # the script adds up the gradients of several such steps
+                    self._begin_shared_step()
+
+    def _follow_joins(self) -> None:
+        worker = self._worker
+        if self._joins is None:
+            self._joins = worker.joins
+            worker.note_shared_step()
+            if worker.terms.step and not (self._is_exact or self._passes.lapse or self._passes.guard.steps):
+                self._go_on_without()
+        elif self._joins != worker.joins:
+            self._passes.lapse = self._passes.lapse or "its main worker has had to reload the run's model"
+
+    def _begin_shared_step(self) -> None:
+        worker, guard, now = self._worker, self._passes.guard, self._worker.now()
+        self._collect()
+        is_long, self._began = now >= self._began + LONG_STEP, now
+        is_due = self._writing is None and (now >= self._due or worker.wants_checkpoint)
+        if not ((is_stopped := guard.terminating()) or is_due or is_long):
+            return
+        self._passes.model.commit_edits()
+        self._moment = moment = self._capture(is_between=False)
+        if is_stopped:
+            worker.log.info("worker 0 leaves because it was asked to stop")
+            guard.leave(done=False)
+            raise SystemExit(guard.stop_status)
+        if is_due:
+            self._objects.save()
+            if worker.report.losses:
+                self._passes.model.master()
+            if (terms := worker.ask_checkpoint(self._spent)).name:
+                writing = self._begin_writing(terms, moment)
+                writing.thread = worker.conduct.system.thread(
+                    "offbeat's checkpoint", partial(writing.run, self._newest)
+                )
+            if self._waits_at_once:
+                self._await_reading()
+
+    def before_step(self) -> None:
+        """Call this before an optimizer changes the weights."""
+        if not self._is_main:
+            return
+        with self._worker.lock, self._worker.waiting():  # another thread may be writing the last checkpoint
+            self._await_reading()
+            if self._pending is not None and not self._worker.left:  # the script no longer shares its steps
+                self._restore(is_at_start=False)
+            self._phase = Phase.STEPPING if self._phase is Phase.COMPUTING else Phase.ELSEWHERE
+            self._moment = None
+
+    def after_step(self) -> None:
+        if self._phase is Phase.STEPPING:
+            self._phase, self._spent = Phase.BETWEEN, self._worker.book.at(Stage.BEGUN)
+
+    @property
+    def stops_later(self) -> bool:
+        """Whether a worker that is asked to stop is to leave at the start of its next step, with a checkpoint."""
+        return self._phase is Phase.BETWEEN
+
+    # writing
+
+    def _begin_writing(self, terms: CheckpointTerms, moment: Moment) -> Writing:
+        assert self._folder is not None
+        self._interval = terms.interval if terms.is_fixed else max(terms.interval, self._interval)
+        path = path_of(self._folder, terms.name)
+        self._writing = Writing(self._draft(moment), path, terms, moment.position, self._worker)
+        return self._writing
+
+    def _await_reading(self) -> None:
+        """Wait until the script's tensors may change."""
+        writing = self._writing
+        if writing is None or not writing.draft.is_wanted or writing.has_read.wait(writing.patience):
+            return
+        writing.draft.is_wanted = False
+        self._warn_of(writing, f"its disk has not taken it within {writing.patience:.0f} s")
+
+    def _collect(self) -> None:
+        """Take the outcome of a checkpoint whose thread has ended."""
+        if (writing := self._writing) is None or writing.ended is None:
+            return
+        self._writing, terms = None, writing.terms
+        cost = 0.0 if terms.is_fixed else COST_FACTOR * (writing.ended - writing.began)
+        self._interval = max(terms.interval, cost)
+        self._due = writing.began + self._interval
+        if writing.error is None:
+            self._newest = terms.name
+        elif not isinstance(writing.error, Torn):
+            self._warn_of(writing, getattr(writing.error, "strerror", None) or repr(writing.error))
+        elif writing.draft.is_wanted and (self._waits_at_once or self._worker.left):
+            self._warn_of(writing, "the script has changed its tensors meanwhile")
+        elif writing.draft.is_wanted:
+            self._waits_at_once, self._due = True, -math.inf
+
+    def _warn_of(self, writing: Writing, cause: str) -> None:
+        fallback = "go back to an earlier one" if self._newest else f"lack {LACKING}"
+        self._passes.warn_host(
+            f"checkpoint: {cause.partition(',')[0]}",
+            f"its checkpoint of step {writing.position:,} cannot be written to {writing.path.parent} ({cause}), so a "
+            f"restart would {fallback}. It tries again with the next one: see that the disk works and has room",
+        )
+
+    # leaving
+
+    def note_failure(self) -> None:
+        """Record that the script ends with an error. After a step, it may then have done half of what follows that."""
+        if self._phase is Phase.BETWEEN:
+            self._phase = Phase.ELSEWHERE
+
+    def prepare_last(self, done: bool) -> dict[Any, Any] | None:
+        """Choose the moment of the last checkpoint, for a worker that leaves and may send its steps. Returns the states
+        of the script's objects at that moment; None if there is no such checkpoint."""
+        if done or self._worker.role is not Role.LEADS:
+            self._moment = None
+        elif self._phase is Phase.BETWEEN:
+            self._moment = self._capture(is_between=True)
+        return None if self._moment is None else self._moment.objects
+
+    def ask_last(self) -> None:
+        """Get the accounts for that checkpoint, once the host has all steps. Raises `LinkLost`."""
+        if self._moment is not None:
+            self._terms = self._worker.ask_checkpoint(self._spent, is_last=True)
+
+    def write_last(self) -> bool:
+        """Write that checkpoint, once the worker has left. Returns whether a restart would get its optimizer from one."""
+        worker, terms, moment = self._worker, self._terms, self._moment
+        if terms is not None and terms.name and moment is not None:
+            worker.sending = "its checkpoint to its disk"
+            self.close()
+            if self._writing is None:
+                self._begin_writing(terms, moment).run(self._newest)
+                self._collect()
+            worker.sending = ""
+        return bool(self._newest) and (worker.role is Role.LEADS or self._pending is not None)
+
+    def close(self) -> None:
+        """End the thread of a checkpoint. One that has read all tensors is completed."""
+        writing = self._writing
+        if writing is not None and writing.thread is not None and not self._passes.guard.forked:
+            writing.draft.is_wanted = False
+            writing.thread.join(writing.patience)
+            self._collect()

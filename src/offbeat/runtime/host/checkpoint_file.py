@@ -1,0 +1,286 @@
+"""The file of a checkpoint: the main worker's state at one step, with the run's accounts of that step.
+
+The main worker writes it, and its host reads it. It has a line with the name of its format, a line with the 128-bit XXH3
+of the rest, the length of a description in 8 bytes, the description as ``torch.save`` writes it, and then the bytes of
+all tensors. The first tensors are the weights. The description has the host's outline, and the script's states by name,
+which the host does not read.
+
+A `Draft` copies no tensor. It is written while the step is computed, in which the weights and the optimizer's state stay
+as they are. A checksum of each tensor shows if they have not.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import io
+import math
+import pickle
+from collections.abc import Callable, Collection, Iterator, Sequence
+from contextlib import suppress
+from pathlib import Path
+from typing import Any, BinaryIO, NamedTuple
+
+import torch
+from torch import Tensor
+from torch.utils._pytree import tree_map
+from xxhash import xxh3_128
+
+from ..._base import formats
+from ..._base.files import whole_file
+from ...kernels import blocks, pages
+from ...kernels.devices import beside_script
+from ...kernels.home import views
+from ...kernels.vector import Vector, is_large
+from ..protocol.accounts.checkpoint_line import place_of
+from ..protocol.hosting.outlines import decode_changes, outline_of
+from ..protocol.tensors.description import STATE_DTYPES
+from ..protocol.tensors.tensor_bytes import view
+from .snapshot import LONGEST_LINE, Damaged
+
+CHECKPOINTS = "checkpoints"
+"""The folder of the files, in that of the main worker."""
+OF_RUN = Path("workers", "0", CHECKPOINTS)
+"""The same, in the folder of the run, or of a guest's copy."""
+SUFFIX = ".checkpoint"
+MAGIC = formats.CHECKPOINT.encode() + b"\n"
+HEAD = len(MAGIC) + 33
+"""Bytes before the content."""
+AT_ONCE = 16 << 20
+"""The most bytes of a tensor that are copied to or from the file at once."""
+WORDS = {1: torch.uint8, 2: torch.int16, 4: torch.int32, 8: torch.int64}
+"""By the size of an element: the integers as which a checksum reads it."""
+PLACE = "offbeat tensor"
+"""The only key of a dictionary that stands for a tensor in a state. Its value is the tensor's index."""
+
+
+class Torn(Exception):
+    """A tensor has changed before it was written, or the checkpoint is no longer wanted."""
+
+
+class StoredTensor(NamedTuple):
+    """A tensor in a description. The file has its elements in row-major order."""
+
+    dtype: str
+    shape: tuple[int, ...]
+    strides: tuple[int, ...]  # fused optimizers need those of the parameter
+    device: str
+
+    @property
+    def bytes(self) -> int:
+        return math.prod(self.shape) * STATE_DTYPES[self.dtype].itemsize
+
+
+def path_of(folder: Path, name: str) -> Path:
+    return folder / f"{name}{SUFFIX}"
+
+
+def names_in(folder: Path, line: int | None = None) -> list[str]:
+    """Those of the complete checkpoints in a folder, or only of one ``line``, the newest first."""
+    places = {}
+    for path in folder.glob(f"*{SUFFIX}"):
+        with suppress(ValueError):
+            places[path.stem] = place_of(path.stem)
+    return [name for name in sorted(places, key=places.__getitem__, reverse=True) if line in (None, places[name][0])]
+
+
+def prune(folder: Path, kept: Collection[str] = ()) -> None:
+    """Delete all checkpoints but those ``kept``, and what is left of incomplete ones."""
+    for path in set(folder.glob(f"*{SUFFIX}*")) - {path_of(folder, name) for name in kept}:
+        with suppress(OSError):  # on Windows, the host may have it open: the next call tries again
+            path.unlink()
+
+
+class Draft:
+    """A checkpoint that is yet to be written, of these ``weights``."""
+
+    def __init__(self, weights: Sequence[Tensor]) -> None:
+        self.is_wanted = True
+        """Another thread may clear this, which ends `write`."""
+        self._tensors = [t.detach() for t in weights]
+        self._weights = len(self._tensors)
+        self._states: dict[str, Tensor] = {}
+        self._checksums: list[int] = []
+
+    @property
+    def size(self) -> int:
+        """The bytes of its tensors."""
+        return sum(t.nbytes for t in self._tensors)
+
+    def add(self, name: str, state: Any) -> None:
+        """Add a ``state``. Raises ``ValueError`` unless it can be read back without running code."""
+        tensors = list(self._tensors)
+
+        def described(value: Any) -> Any:
+            if _is_plain(value):
+                tensors.append(value.detach())
+                return {PLACE: len(tensors) - 1}
+            return value.item() if type(value).__module__ == "numpy" and getattr(value, "ndim", 1) == 0 else value
+
+        try:
+            torch.save(tree_map(described, state), file := io.BytesIO())
+            torch.load(io.BytesIO(file.getbuffer()), "meta", weights_only=True)
+        except (pickle.PickleError, AttributeError, TypeError, RuntimeError):
+            raise ValueError("it has other things than numbers, text, tensors, and lists and dictionaries") from None
+        self._tensors, self._states[name] = tensors, _as_tensor(file.getvalue())
+
+    def seal(self) -> None:
+        """Make the tensors as they are now those of the checkpoint. It waits for their devices."""
+        sums = [_checksum(t) for t in self._tensors]
+        self._checksums = list(map(int, sums))
+
+    def write(self, path: Path, outline: bytes, position: int, on_read: Callable[[], None]) -> None:
+        """Write the file, for the step after ``position``. ``on_read`` is called when the tensors may change again, before
+        anything waits for the disk. Raises `Torn` and ``OSError``, and then leaves nothing behind."""
+        stored = [
+            (str(t.dtype), tuple(t.shape), torch.empty_like(t, device="meta").stride(), str(t.device))
+            for t in self._tensors
+        ]
+        content = {"outline": _as_tensor(outline), "position": position, "weights": self._weights}
+        torch.save(content | {"tensors": stored, "states": self._states}, description := io.BytesIO())
+        with whole_file(path) as file:
+            file.write(bytes(HEAD))
+            digest = xxh3_128()
+            for data in description.tell().to_bytes(8, "little"), description.getbuffer():
+                file.write(data)
+                digest.update(data)
+            for data in self._read():
+                file.write(data)
+                digest.update(data)
+            on_read()
+            file.seek(0)
+            file.write(MAGIC + digest.hexdigest().encode() + b"\n")
+
+    def _read(self) -> Iterator[memoryview]:
+        """The bytes of all tensors, in one buffer that is used again."""
+        tensors, self._tensors = self._tensors, []
+        buffer = torch.empty(AT_ONCE, dtype=torch.uint8, device="cpu")
+        with beside_script({t.device for t in tensors}):
+            for t, checksum in zip(tensors, self._checksums, strict=True):
+                for piece in _pieces(t):
+                    if not self.is_wanted:
+                        raise Torn
+                    data = buffer[: piece.nbytes]
+                    checksum -= int(_checksum(data.view(t.dtype).view(piece.shape).copy_(piece)))
+                    yield view(data)
+                if checksum % 256**t.itemsize:
+                    raise Torn
+
+
+class Checkpoint:
+    """The file at ``path``. Reading it never runs code that it may contain.
+
+    Raises `Damaged` unless it is intact, `OtherVersion` for an unknown version of the format, and ``OSError``.
+    """
+
+    def __init__(self, path: Path) -> None:
+        self.path, self.name = path, path.stem
+        with open(path, "rb") as file:
+            require_intact(file, path)
+            file.seek(HEAD)
+            length = min(int.from_bytes(file.read(8), "little"), path.stat().st_size)
+            try:
+                content = torch.load(io.BytesIO(file.read(length)), "cpu", weights_only=True)
+                self.position = int(content["position"])
+                """The steps of the run that it has."""
+                self.outline = outline_of(decode_changes(bytes(view(content["outline"]))))
+                """See `HostMachine.outline`."""
+                self._states: dict[str, Tensor] = dict(content["states"])
+                self._tensors = [StoredTensor(*each) for each in content["tensors"]]
+                self.weights = self._tensors[: content["weights"]]
+                self._offsets = [file.tell()]
+                for stored in self._tensors:
+                    self._offsets.append(self._offsets[-1] + stored.bytes)
+            except (pickle.UnpicklingError, RuntimeError, EOFError, LookupError, TypeError, ValueError) as error:
+                raise Damaged(f"{path} cannot be read ({str(error).partition(chr(10))[0][:200]})") from None
+
+    def has(self, name: str) -> bool:
+        return name in self._states
+
+    def state(self, name: str, devices: Collection[torch.device] = ()) -> Any:
+        """What `Draft.add` was given. A tensor is where it was if that is one of these ``devices``, else in main memory."""
+        state = torch.load(io.BytesIO(view(self._states[name])), "cpu", weights_only=True)
+        places = set(map(str, devices))
+        with open(self.path, "rb") as file:
+
+            def filled(value: Any) -> Any:
+                if not _is_place(value):
+                    return value
+                dtype, shape, strides, device = self._tensors[value[PLACE]]
+                device = device if device in places else "cpu"
+                t = torch.empty_strided(shape, strides, dtype=STATE_DTYPES[dtype], device=device)
+                for piece, saved in self._paired(file, value[PLACE], t):
+                    piece.copy_(saved)
+                return t
+
+            return tree_map(filled, state, is_leaf=_is_place)
+
+    def load_weights(self, weights: Sequence[Tensor]) -> None:
+        """Write the weights into these tensors of their shapes. One that has them already is not touched."""
+        with open(self.path, "rb") as file:
+            for k, t in enumerate(weights):
+                for piece, saved in self._paired(file, k, t.detach()):
+                    if not torch.equal(piece, saved := saved.to(piece.device)):
+                        piece.copy_(saved)
+
+    def vector(self, dtype: torch.dtype) -> Tensor:
+        """The weights [d]; in blocks if they are many."""
+        size, filled = sum(math.prod(stored.shape) for stored in self.weights), 0
+        parts = [pages.empty(min(blocks.BLOCK, size - start), dtype) for start in range(0, size, blocks.BLOCK)]
+        with open(self.path, "rb") as file:
+            file.seek(self._offsets[0])
+            for stored in self.weights:
+                end = filled + math.prod(stored.shape)
+                while filled < end:
+                    block, offset = divmod(filled, blocks.BLOCK)
+                    target = parts[block][offset : offset + end - filled]
+                    target.copy_(self._next(file, len(target), STATE_DTYPES[stored.dtype]))
+                    filled += len(target)
+        return Vector.stored(parts, dtype) if is_large(size) else torch.cat(parts)
+
+    def _paired(self, file: io.BufferedReader, k: int, t: Tensor) -> Iterator[tuple[Tensor, Tensor]]:
+        """The pieces of ``t``, each with the same piece of the stored tensor ``k``."""
+        file.seek(self._offsets[k])
+        for piece in _pieces(t):
+            yield piece, self._next(file, piece.numel(), STATE_DTYPES[self._tensors[k].dtype]).view(piece.shape)
+
+    def _next(self, file: io.BufferedReader, count: int, dtype: torch.dtype) -> Tensor:
+        values = torch.empty(count, dtype=dtype, device="cpu")
+        if file.readinto(view(values.view(torch.uint8))) != values.nbytes:
+            raise Damaged(f"{self.path} ends inside of a tensor")
+        return values
+
+
+def require_intact(file: BinaryIO, path: Path) -> None:
+    """Read a ``file`` from its start to its end. Raises as `Checkpoint`."""
+    name, digest = file.readline(LONGEST_LINE), file.readline(LONGEST_LINE)
+    if not formats.check(name.removesuffix(b"\n").decode("latin-1"), formats.CHECKPOINT, str(path)):
+        raise Damaged(f"{path} is not a checkpoint")
+    if hashlib.file_digest(file, xxh3_128).hexdigest().encode() + b"\n" != digest:  # type: ignore[arg-type]
+        raise Damaged(f"{path} does not match its hash: it was cut short or changed")
+
+
+def _is_plain(value: Any) -> bool:
+    """Whether this is a tensor that its elements describe."""
+    if type(value) not in (Tensor, torch.nn.Parameter) or value.layout is not torch.strided or value.is_meta:
+        return False
+    return str(value.dtype) in STATE_DTYPES and value.itemsize in WORDS
+
+
+def _is_place(value: Any) -> bool:
+    return isinstance(value, dict) and value.keys() == {PLACE}
+
+
+def _checksum(t: Tensor) -> Tensor:
+    """The sum of the elements as integers, which wraps around. It needs no memory, and the parts of ``t`` add up to it."""
+    return t.view(WORDS[t.itemsize]).sum(dtype=WORDS[t.itemsize])
+
+
+def _pieces(t: Tensor) -> Iterator[Tensor]:
+    """Views with all elements of ``t`` in row-major order, each of at most `AT_ONCE` bytes."""
+    step = AT_ONCE // t.itemsize
+    for start in range(0, t.numel(), step):
+        yield from views(t, start, min(start + step, t.numel()))
+
+
+def _as_tensor(data: bytes) -> Tensor:
+    return torch.frombuffer(bytearray(data), dtype=torch.uint8)
