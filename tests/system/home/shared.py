@@ -167,6 +167,7 @@ def play(schedule: Schedule, log=None) -> list[str]:
         is_exact = not any(NONE_COPIED in text for text in home.terminal)
         found = [*oracle.errors(home), *_differences(schedule, home.diary, torch.load(path), is_exact)]
         found += [line for line in home.lines if line.startswith("refused") and "number" not in line][:1]
+        found += [line[:200] for line in home.lines if line.startswith("the host failed")]
         return found + [f"the owner had to resume the run {played.resumes} times"] * (played.resumes > 0)
 
 

@@ -382,7 +382,7 @@ class Host(Actor[ServerMachine | CoordinatorMachine]):
                 old.now = self.now()
                 self.perform(old.hand_over("the run goes back to a checkpoint"))
                 text = f"the run goes back to {_described(checkpoint, old.gradients - sum(content['steps'].values()))}"
-                machine = self._new_machine(self.config)
+                machine = self._machine_for(content)
                 entries = len(self.archive.trace.pending)
                 self.perform(machine.go_back(old, content | {"seconds": self.seconds}, text))
                 self.machine = machine
