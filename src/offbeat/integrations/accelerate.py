@@ -318,7 +318,7 @@ class _Worker(AcceleratorBase):
     )
 
     def wait_for_everyone(self) -> None:
-        self._offbeat.end_if_due()
+        self._offbeat.end_if_due(moves_on=True)
         self._offbeat.show_after_break()
         super().wait_for_everyone()
 

@@ -238,6 +238,8 @@ class AccelerateTraining(StepCount):
             self.harness.keep_whole_steps("the script has several optimizers")
         for prepared in accelerator._schedulers:
             replica.schedule(prepared.scheduler)
+        for number, kept in enumerate(accelerator._custom_objects):
+            self.harness.keep_object(f"{type(kept).__name__} {number}", kept)
         if accelerator.max_steps is None and replica.main and self.harness.has_several:
             self.harness.warn_host("end", NO_END)
         return self.harness
@@ -258,10 +260,16 @@ class AccelerateTraining(StepCount):
         place, self._loaded, harness = self._loaded, None, self.harness
         assert place is not None
         step, self._may_skip = super().global_step, True
+        harness.note_loaded(step)
         self._number, self._first = place.get("pass", 0), place.get("first", 0)
         while length and self._first + length <= step:
             self._number, self._first = self._number + 1, self._first + length
-        whole = {"series": 0, "passes": self._number, "start": step}  # without a run, steps are taken in order
+        whole = {
+            "series": 0,
+            "passes": self._number,
+            "length": length or 0,
+            "start": step,
+        }  # without a run, steps are taken in order
         own = {"step": step, "pass": self._number, "first": self._first}
         state = (place if "series" in place else whole) | own
         is_start = harness.notes.agree(PLACE, state) == state
@@ -406,7 +414,7 @@ class AccelerateTraining(StepCount):
                     yield minibatch
                     while self._gradients == gradients and (skipped := skipped - 1) > 0:
                         yield minibatch  # the script skips what its checkpoint has done, which the run has left out
-                self.end_if_due(ends_step=True)
+                self.end_if_due(ends_step=True, moves_on=True)
             self._is_broken = False
         finally:
             self._close(steps, length, is_used=self._gradients > gradients or not self._is_broken)
@@ -426,7 +434,7 @@ class AccelerateTraining(StepCount):
         """End a pass. The garbage collector may call this, also after an error, so nothing is sent."""
         self._steps = None
         steps.close()
-        self.harness.leave_loop(self._is_over)
+        self.harness.leave_loop(self._is_over or self._is_last)
         if is_used:
             self._number, self._first = self._number + 1, self._first + (length or 0)
         else:  # the script has only looked at a minibatch
@@ -693,10 +701,17 @@ class AccelerateTraining(StepCount):
         if self.replica is not None and self._is_broken and self._steps is None and not self._is_over:
             self.harness.show_shipped()
 
-    def end_if_due(self, ends_step: bool = False) -> None:
-        """Finish, if this worker has taken its last step. ``ends_step``: no other optimizer steps for this minibatch."""
+    def end_if_due(self, ends_step: bool = False, moves_on: bool = False) -> None:
+        """Finish, if this worker has taken its last step. ``ends_step``: no other optimizer steps for this minibatch.
+
+        A worker that leads shared steps has the final weights already, and its script may still write to them. So it
+        finishes only when that script ``moves_on``, or has left its loop.
+        """
         if ends_step and self._stepped:
             self._exchange()
+        if self._is_last and self._steps is not None and not moves_on and self.harness.leads:
+            self.harness.leave_loop(is_over=True)
+            return
         stop, loaded = self.accelerator.max_steps, self._loaded
         was_over = loaded is not None and stop is not None and (loaded["step"] or 0) >= stop
         if (self._is_last or was_over) and not self._is_over:

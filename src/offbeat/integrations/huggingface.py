@@ -261,6 +261,7 @@ class _Distributed(TrainerBase):
         run.plan = PassPlan(start=run.start.skipped, stop=max_steps, short_step=short_step)
         if run.checkpoints is not None:
             run.continue_progress(run.checkpoints)
+            run.continue_counters()
         run.begin_logs()
         return run.start.epoch, 0
 
@@ -284,11 +285,15 @@ class _Distributed(TrainerBase):
             run.harness.keep_whole_steps(reason)
         prepared = super()._prepare_for_training(max_steps, loader, run.resumed)
         # the trainer has moved their states, or loaded older ones
-        run.harness.restore_optimizers(since=(run.resumed and saved_step(Path(run.resumed))) or 0)
+        run.harness.restore_optimizers(since=(loaded := (run.resumed and saved_step(Path(run.resumed))) or 0))
+        if loaded:
+            run.harness.note_loaded(loaded)
         name = type(self.lr_scheduler).__name__
         # these two step after the evaluations of worker 0, whose new learning rate becomes that of all workers
         if not (isinstance(self.lr_scheduler, torch.optim.lr_scheduler.ReduceLROnPlateau) or name == "GreedyLR"):
             run.harness.follow(self.lr_scheduler, lambda: run.harness.position - run.flow.overflows)
+        else:
+            run.harness.keep_scheduler(self.lr_scheduler)
         return prepared
 
     def _load_optimizer_and_scheduler(self, checkpoint: str | None) -> None:
@@ -324,16 +329,19 @@ class _Distributed(TrainerBase):
         run = self._offbeat
         loader, plan, epochs = train_dataloader, run.plan, self.state.num_train_epochs
         is_sized, is_first = has_length(loader), epoch == kwargs["epochs_trained"]
+        if is_first and is_sized and epoch and run.start.data is None and run.harness.replica.main:
+            run.harness.begin_after(epoch, kwargs["num_update_steps_per_epoch"])
         if epoch < min(run.harness.run_epoch(epochs if is_sized else 0), epochs - 1):
             return
         plan = plan._replace(set_epoch=lambda number: _set_epoch(loader, number))
         if is_first and self.args.ignore_data_skip and not is_sized:
             plan = plan._replace(first=plan.start)
+        run.restore_loss()
         run.flow.epoch_length, run.flow.lacking = kwargs["steps_in_epoch"], 0
         run.flow.steps = Steps(run.harness, loader, epoch, self.args.gradient_accumulation_steps, plan)
         with contextlib.closing(run.flow.steps) as steps:
             # as in the trainer, random states are loaded before the epoch, or after the minibatches that are skipped
-            resumed = run.origin if is_first else None
+            resumed = run.origin if is_first and not run.harness.has_checkpoint else None
             is_within = plan.start % kwargs["num_update_steps_per_epoch"] > 0
             super()._load_rng_state(None if is_within else resumed)
             if run.harness.is_helper:
@@ -416,6 +424,7 @@ class _Distributed(TrainerBase):
                 super()._maybe_log_save_evaluate(*args, **kwargs)
             if is_due:
                 run.record(last)
+        run.settled = self.state.global_step
 
     def _save_checkpoint(self, model: Any, trial: Any, *args: Any, **kwargs: Any) -> None:
         run = self._offbeat

@@ -65,6 +65,8 @@ class TrainerRun:
         self.is_by_default = False  # see `distribute_by_default`
         self.limit: int | None = None  # inside of `own_rotation`, the script's ``save_total_limit``
         self.data_state: dict[str, Any] | None = None  # inside of `saving`, if the run has several workers
+        self.settled = 0  # the last step for which the trainer has logged, evaluated and saved all that was due
+        self._unlogged: tuple[Tensor, int] | None = None  # see `restore_loss`
         self._harness: Harness | None = None
         self._logs: RunLogs | None = None
 
@@ -176,6 +178,33 @@ class TrainerRun:
             if self.copies is not None and (step := self.copies.nearest(best.step)) is not None:
                 text += f". Unless a better one follows, this machine's copy of step {step} is evaluated in its place"
             self.harness.warn_host("best", text)
+
+    def continue_counters(self) -> None:
+        """Let the run's checkpoints have what the trainer counts, and go back to that of the last one."""
+        state = self.trainer.state
+        if (saved := self.harness.keep_counters("trainer", self._counters)) is not None:
+            state.global_step, state.epoch, state.log_history = saved["step"], saved["epoch"], saved["logs"]
+            self.flow.overflows, self._unlogged = saved["overflows"], (saved["loss"], saved["unlogged"])
+        self.settled = state.global_step
+
+    def _counters(self) -> dict[str, Any]:
+        own, state = vars(self.trainer), self.trainer.state
+        return {
+            "step": self.settled,
+            "epoch": state.epoch,
+            "logs": list(state.log_history),
+            "overflows": self.flow.overflows,
+            "loss": own["_tr_loss"].clone(),
+            "unlogged": state.global_step - own["_globalstep_last_logged"],
+        }
+
+    def restore_loss(self) -> None:
+        """Give the trainer the sum and the number of the losses that it had not logged yet, once it has its variables."""
+        if self._unlogged is not None:
+            (loss, steps), own, self._unlogged = self._unlogged, vars(self.trainer), None
+            own["_tr_loss"] += loss.to(own["_tr_loss"].device)
+            own["_total_loss_scalar"] -= float(loss)  # the run's totals have it already
+            own["_globalstep_last_logged"] -= steps
 
     def join(self) -> Replica:
         if self.replica is not None and self.harness.has_left:

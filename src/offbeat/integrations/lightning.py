@@ -213,6 +213,11 @@ class OffbeatStrategy(SingleDeviceStrategy):
         harness.hide_audits()
         replica.share_steps(getattr(self.precision_plugin, "scaler", None))
         for callback in trainer.callbacks:
+            if callback not in (
+                *trainer.checkpoint_callbacks,
+                *trainer.early_stopping_callbacks,
+            ):  # see `CallbackStates`
+                harness.keep_object(callback.state_key, callback)
             if not type(callback).__module__.startswith(("lightning.", "pytorch_lightning.")):
                 harness.watch_state(type(callback).__name__, callback)
         for config in self.lr_scheduler_configs:
@@ -291,6 +296,8 @@ class OffbeatStrategy(SingleDeviceStrategy):
         return checkpoint
 
     def on_exception(self, exception: BaseException) -> None:
+        if self.fit is not None:
+            self.fit.harness.note_failure()
         self._leave(done=False)
 
     def teardown(self) -> None:

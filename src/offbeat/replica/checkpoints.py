@@ -121,6 +121,7 @@ class Checkpoints:
             "generators": Kept(partial(generator_states, devices), partial(load_generator_states, devices=devices)),
             "buffers": Kept(partial(small_buffers, model), partial(load_buffers, model=model)),
         }
+        self._large: dict[str, Any] = {}  # see `keep_object`
         self._phase = Phase.ELSEWHERE
         self._moment: Moment | None = None  # of the present step, or of a worker that leaves
         self._terms: CheckpointTerms | None = None  # for the checkpoint of a worker that leaves
@@ -141,7 +142,16 @@ class Checkpoints:
         """Whether the first step will restore the optimizer."""
         return self._pending is not None
 
-    def keep(self, name: str, get: Callable[[], Any]) -> Any:
+    @property
+    def is_exact(self) -> bool:
+        """Whether this process continues from a checkpoint, at which the run stands."""
+        return self._is_exact
+
+    def keep_object(self, name: str, kept: Any) -> None:
+        """Let checkpoints have the ``state_dict`` of an object, of any size. It is restored with the optimizer."""
+        self._large[name] = kept
+
+    def keep_counters(self, name: str, get: Callable[[], Any]) -> Any:
         """Let checkpoints have the small state that ``get`` returns, as a copy. Returns that of the checkpoint from which
         this process continues, or None."""
         self._parts[name] = Kept(get, lambda state: None)
@@ -158,6 +168,7 @@ class Checkpoints:
         assert self._files is not None
         passes, frozen = self._passes, self._passes.model.buffers.frozen
         states = moment.states | self._files.states() | {"changed": [] if frozen is None else changes_of(frozen)}
+        states |= {name: state for name, kept in self._large.items() if (state := kept.state_dict())}
         draft, lapse = Draft(passes.model.flat.tensors), passes.lapse
         for name, state in states.items():
             try:
@@ -165,7 +176,7 @@ class Checkpoints:
             except ValueError as error:
                 text = f"its checkpoints lack the state of its {name}, because {error}: a restart would not be exact"
                 passes.warn_host(f"checkpoint of {name}", text)
-                lapse = lapse or f"a checkpoint has lacked the state of its {name}"
+                lapse = lapse or f"a checkpoint has lacked the state of the {name}"
         draft.add("own", {"lapse": lapse, "interval": self._interval, "is_between": moment.is_between})
         draft.seal()
         return draft
@@ -204,7 +215,7 @@ class Checkpoints:
         if is_at_start and self.scaler is not None and checkpoint.has("scaler"):
             self.scaler.load_state_dict(checkpoint.state("scaler"))
         if not is_exact:
-            passes.lapse = "the run has gone on without its main worker"
+            passes.lapse = "the run has gone on without worker 0"
             return
         own = checkpoint.state("own")
         if checkpoint.has("schedule"):
@@ -212,7 +223,10 @@ class Checkpoints:
         for name, part in self._parts.items():
             if checkpoint.has(name):
                 part.put(checkpoint.state(name))
-        passes.lapse = own["lapse"] if fits else "its optimizer has begun anew"
+        for name, kept in self._large.items():
+            if checkpoint.has(name):
+                kept.load_state_dict(checkpoint.state(name, self._devices))
+        passes.lapse = own["lapse"] if fits else "the optimizer has begun anew"
         self._interval = own["interval"]
         self._due = self._worker.now() + self._interval
         self._worker.log.info(f"worker 0 continues from its checkpoint of step {checkpoint.position:,}")
@@ -223,7 +237,7 @@ class Checkpoints:
         binding = passes.model.binding
         if self.loaded_step == step:
             return
-        passes.lapse = f"it has continued from step {step:,} without a checkpoint"
+        passes.lapse = f"worker 0 has continued from step {step:,} without a checkpoint"
         text = f"it continues from step {step:,} without a checkpoint of that step, so the result will not be exact"
         if self._files is None or not self._files.has_restored:
             text += f": it lacks {LACKING}"
@@ -263,7 +277,7 @@ class Checkpoints:
             if worker.terms.step and not (self._is_exact or self._passes.lapse or self._passes.guard.steps):
                 self._go_on_without()
         elif self._joins != worker.joins:
-            self._passes.lapse = self._passes.lapse or "its main worker has had to reload the run's model"
+            self._passes.lapse = self._passes.lapse or "worker 0 has had to reload the run's model"
 
     def _begin_shared_step(self) -> None:
         worker, guard, now = self._worker, self._passes.guard, self._worker.now()

@@ -12,9 +12,10 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from ..runtime.protocol.accounts.done import Tally
+from ..runtime.protocol.accounts.done import Done, Tally
 from ..runtime.protocol.accounts.jobs import Role
-from ..runtime.protocol.accounts.requests import AskTally
+from ..runtime.protocol.accounts.minibatches import EPOCHS
+from ..runtime.protocol.accounts.requests import AskTally, ContinueFrom
 from ..runtime.worker.clocked_worker import ClockedWorker
 from ..runtime.worker.rehearsals import Rehearsals
 from ..shared_steps.dealer import First
@@ -128,6 +129,10 @@ class Harness:
         """Let `Replica.every` begin after the step ``origin``."""
         self._cursor.count_from(origin)
 
+    def begin_after(self, epochs: int, steps: int) -> None:
+        """Let a new run begin after so many ``epochs`` of these ``steps``, which its total then leaves out."""
+        self._passes.request(ContinueFrom(Done(EPOCHS, epochs, steps, (), epochs)))
+
     def stop_at(self, max_steps: int | None) -> None:
         self._cursor.stop_at(max_steps)
 
@@ -198,6 +203,11 @@ class Harness:
         self._sharing.state.add(name, thing, carried)
 
     @property
+    def leads(self) -> bool:
+        """Whether this is the main worker of shared steps, and has not left."""
+        return self._worker.role is Role.LEADS and not self._worker.left
+
+    @property
     def takes_all_steps(self) -> bool:
         """Whether no other worker takes any, as in a run with shared steps."""
         return not self.has_several or self._worker.role is Role.LEADS
@@ -244,6 +254,33 @@ class Harness:
         """Ask for the totals of this worker, and those of the others."""
         answer = self._passes.request(AskTally())
         return answer.tally, answer.bulletin.others
+
+    # the checkpoints of shared steps
+
+    @property
+    def has_checkpoint(self) -> bool:
+        """Whether this process continues from one of the run's own, which replaces what the library has loaded."""
+        return self.replica._checkpoints.is_exact
+
+    def keep_counters(self, name: str, get: Callable[[], Any]) -> Any:
+        """See `Checkpoints.keep_counters`."""
+        return self.replica._checkpoints.keep_counters(name, get)
+
+    def keep_object(self, name: str, kept: Any) -> None:
+        """See `Checkpoints.keep_object`."""
+        self.replica._checkpoints.keep_object(name, kept)
+
+    def keep_scheduler(self, scheduler: Any) -> None:
+        """Let them have the state of a ``scheduler`` that does not `follow` the run."""
+        self.replica._schedulers.others.append(scheduler)
+
+    def note_loaded(self, step: int) -> None:
+        """Record that the library has loaded the optimizer from a checkpoint of its own, of this ``step``."""
+        self.replica._checkpoints.loaded_step = step
+
+    def note_failure(self) -> None:
+        """Record that the library's loop ends with an error."""
+        self.replica._checkpoints.note_failure()
 
     # metrics of torchmetrics
 

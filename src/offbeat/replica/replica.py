@@ -768,6 +768,7 @@ class Replica(Optimizer):
             finally:
                 self._buffers.close()
             yield result
+            result.share_last_writes()
 
     def leave(self, done: bool = True) -> None:
         """Leave the run. With ``done=False``, the run waits for a replacement of this worker.

@@ -13,7 +13,9 @@ from ..core.fragments import Fragments
 from ..core.method import ServerMethod
 from ..errors import LinkLost
 from ..kernels.home import Home
+from ..model.block_parameters import BlockParameters
 from ..model.layout import layout_of
+from ..runtime.protocol.accounts.jobs import Role
 from ..runtime.protocol.accounts.notes import Note, T
 from ..runtime.protocol.tensors.values import overlaid
 from ..runtime.rendezvous import Rendezvous
@@ -44,6 +46,7 @@ class Result:
             WORKER.info(f"worker {self.worker} has ended its loop, and waits for the last steps of the others")
         leave()
         self._download(lacking)
+        self._watch()
 
     def _download(self, consequence: str) -> None:
         with self._connection(consequence):
@@ -68,6 +71,18 @@ class Result:
             if self.ending is not None:
                 x = self.sync.flat.read()
                 self.ending.set_result(x, self._fragments(len(x)))
+                self._watch()
+
+    def share_last_writes(self) -> None:
+        """After shared steps, give the run's result what the main worker's script has written since `fetch`."""
+        if self.ending is not None and self.sync.worker.role is Role.LEADS:
+            with contextlib.suppress(RuntimeError):  # the script has moved or cast its model
+                if self.sync.flat.touched():
+                    self.share_model()
+
+    def _watch(self) -> None:
+        if self.sync.worker.role is Role.LEADS and isinstance(flat := self.sync.flat, BlockParameters):
+            flat.watch()
 
     def share(self, name: str, text: str) -> str:
         """The ``text`` of worker 0, which becomes the note ``name``. Others wait until worker 0 has called `close`."""

@@ -211,8 +211,13 @@ class Shard(Generic[T]):
                 micro_batches = 0
             current.allow_jobs(micro_batches, rehearses=self._is_watched or self._plan.needs_step)
             began = (now := self._passes.worker.now)()
+            joins = position = 0  # of a helper's last job
             for item in items:
                 loading = now() - began
+                if current.job is not None:
+                    # the script's sums have the steps that the run repeats
+                    share.void += joins != self._passes.worker.joins and current.job.position <= position
+                    joins, position = self._passes.worker.joins, current.job.position
                 for prepare in self._passes.before_shared_step:
                     prepare()
                 with sharing.step(item, current.job, share, loading) as step:

@@ -167,7 +167,8 @@ class Leases:
             return leaves_gap
         if pass_.partitions:
             return False
-        return leaves_gap or not pass_.drained
+        is_left_to_main = self.shares_steps and worker != MAIN  # which takes the steps of a pass in their order
+        return leaves_gap or not (pass_.is_exhausted if is_left_to_main else pass_.drained)
 
     def _lead_to(self, worker: int, opening: Opening) -> None:
         """Prepare for a pass that may be newer than all others. If the worker `is_ahead`, those before it are owed."""
