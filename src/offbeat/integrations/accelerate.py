@@ -23,12 +23,13 @@ from typing import TYPE_CHECKING, Any
 import torch
 
 from .._base.json import dumps
+from ..compat.mixins import extend
 from ..core.method import Method
 from ..replica.replica import Replica
 from ..runtime.rendezvous import Rendezvous
 from .accelerate_count import StepCount
 from .accelerate_training import AccelerateTraining, SharedLoader
-from .trainers import DATA_STATE, extend
+from .trainers import DATA_STATE
 
 try:
     import accelerate
@@ -139,7 +140,8 @@ class Accelerator(accelerate.Accelerator):
         if isinstance(tensor, int | float):
             return self.reduce(torch.tensor(tensor, device=self.device), reduction, scale).item()
         covered = recursively_apply(lambda part: self._offbeat.reduced(part, reduction), tensor)
-        return super().reduce(covered, reduction, scale)
+        with self._offbeat.reducing(tensor):
+            return super().reduce(covered, reduction, scale)
 
     @property
     def step_loss(self) -> float:

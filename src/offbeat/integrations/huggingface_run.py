@@ -15,6 +15,7 @@ import torch
 from torch import Tensor
 from transformers.trainer_callback import ExportableState
 
+from ..compat.mixins import extend
 from ..replica.data.passes import PassPlan
 from ..replica.harness import Harness
 from ..replica.process import process_of
@@ -35,7 +36,7 @@ from .huggingface_checkpoints import (
 from .huggingface_flow import RunFlow
 from .huggingface_logs import RunLogs
 from .huggingface_sharing import SharedStep
-from .trainers import extend, join
+from .trainers import join
 
 USE_EVALUATION = "measure it in an evaluation. The logged loss covers all workers"
 
@@ -98,7 +99,7 @@ class TrainerRun:
     @contextlib.contextmanager
     def computing(self) -> Iterator[None]:
         """The context of a micro-batch. What TRL gathers in it goes into its metrics, which a `SharedStep` completes."""
-        is_trl = type(self.trainer).compute_loss.__module__.startswith("trl.")
+        is_trl = hasattr(self.trainer, "_metrics")  # unsloth copies its trainers into other modules
         if is_trl and self.shared_step is None and self.harness.others.steps:
             self.process.note_own_minibatches("with whole steps, each metric that TRL gathers", USE_EVALUATION)
         self.is_computing = True

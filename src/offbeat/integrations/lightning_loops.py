@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from torch import OutOfMemoryError, Tensor
 
+from ..compat.mixins import extend
 from ..replica.data.following import advance
 from ..replica.data.passes import PassPlan
 from ..replica.data.sharing.micro_batches import MicroBatches
@@ -24,7 +25,7 @@ from ..runtime.protocol.accounts.note_table import CALLBACKS
 from .lightning_callbacks import CallbackStates
 from .lightning_finetuning import Unfreezing
 from .lightning_logs import EpochLogs
-from .trainers import Steps, extend, run_identity
+from .trainers import Steps, run_identity
 
 if TYPE_CHECKING:
     from lightning.pytorch.loops.fit_loop import _FitLoop as FitLoopBase
@@ -182,7 +183,7 @@ class _Setup:
     """What the loop over the epochs keeps before the training begins."""
 
     is_running: bool = False  # whether the Trainer sets up its training data
-    loaded: dict[str, int] | None = None  # the fields of the `FitPlace` in a checkpoint
+    loaded: dict[str, Any] | None = None  # the fields of the `FitPlace` in a checkpoint, and its epoch's origin
 
 
 def is_setting_up(trainer: Any) -> bool:
@@ -214,7 +215,10 @@ class _FitLoop(FitLoopBase):
 
     def on_save_checkpoint(self) -> dict[str, Any]:
         fit = self.trainer.strategy.fit
-        place = self._offbeat.loaded if fit is None else fit.place._asdict()
+        place = self._offbeat.loaded
+        if fit is not None:
+            origin = fit.harness.origin_of(fit.place.epoch)
+            place = fit.place._asdict() | ({"origin": origin} if origin else {})
         return {} if place is None else {"offbeat": place}  # not the loader's own state: a copy of it is read
 
     def on_load_checkpoint(self, state: dict[str, Any]) -> None:
@@ -233,7 +237,11 @@ class _FitLoop(FitLoopBase):
                 "different workers: combine the data sets (torch.utils.data.StackDataset) in one loader"
             )
         if loaded is not None:
-            fit.place = FitPlace(**{"first": loaded["epoch"] * fit.epoch_length} | loaded)
+            fit.place = FitPlace(
+                loaded["epoch"], loaded.get("first", loaded["epoch"] * fit.epoch_length), loaded["done"]
+            )
+            if fit.place.done:
+                fit.harness.load_origin(fit.place.epoch, loaded.get("origin", ""))
         else:
             batches = self.epoch_loop.batch_progress
             is_within = self.epoch_progress.current.started > self.epoch_progress.current.processed
@@ -263,7 +271,8 @@ class _FitLoop(FitLoopBase):
         if fit.is_training and fit.replica.main and trainer.should_stop:
             fit.replica.stop()
         result = fit.finish()
-        for callback in trainer.checkpoint_callbacks if fit.harness.has_several else ():
+        lacks_steps = not fit.harness.takes_all_steps or fit.harness.others.steps > 0
+        for callback in trainer.checkpoint_callbacks if lacks_steps else ():
             # it counts this worker's steps, and would miss the run's last one
             if getattr(callback, "_every_n_train_steps", 0) and not callback._should_skip_saving_checkpoint(trainer):
                 callback._save_topk_checkpoint(trainer, metrics := callback._monitor_candidates(trainer))
@@ -337,6 +346,7 @@ class _Epoch:
             fit.harness.keep_whole_steps("training_step reads its minibatches itself")
         self._logs = EpochLogs(trainer, fit.harness)
         self._is_shared = False  # whether any step was
+        self._taken_to = self.plan.start  # the position up to which this worker has taken all steps
         self._rates: list[float] = []  # before a hook of a minibatch
         self._minibatches = self._read()
 
@@ -352,6 +362,7 @@ class _Epoch:
             fit.place = FitPlace(steps.epoch, steps.first, max(steps.done, fit.place.done))
             self.step = step
             self._is_shared |= step.part.is_shared
+            self._taken_to += fit.harness.position == self._taken_to + 1
             if (
                 not step.part.is_shared
                 and fit.harness.position > fit.trainer.fit_loop.epoch_loop._batches_that_stepped + 1
@@ -368,8 +379,10 @@ class _Epoch:
                 if steps.exhausted or not is_end:  # else minibatches follow that another worker has left
                     self.reached = max(self.reached, reached)
                 self._note_rates()
-                with self._logs.left_out() if step.part.is_audit else contextlib.nullcontext():
-                    yield step.all[index], self.fetcher.fetched, 0
+                if fit.harness.is_helper:
+                    self._logs.begin_micro_batch()
+                yield step.all[index], self.fetcher.fetched, 0
+                self._logs.end_micro_batch(step.part)
 
     @contextlib.contextmanager
     def training_step(self) -> Iterator[None]:
@@ -405,8 +418,10 @@ class _Epoch:
         what comes back from a helper cannot go through the loop. ``compute`` gets it, with its ``batch_idx``."""
         if (step := self.step) is None or not (step.part.is_shared and self.ends_step):
             return
+        self._logs.end_micro_batch(step.part)
         while (index := step.part.next()) is not None:
             compute(step.all[index], (self.steps.done - 1) * self.accumulate + index)
+        self._logs.end_step(step.part)
         self._count_to(len(step) - 1, is_begun=True)
 
     def end(self) -> None:
@@ -422,7 +437,7 @@ class _Epoch:
         summable = {} if is_stopped else self._logs.summable(self._is_shared)
         if summable or not is_last:
             next(steps, None)  # the pass ends, and the model gets the shipped parameters
-            self._logs.add_up(summable)
+            self._logs.add_up(summable, has_all_steps=self._taken_to == steps.end)
         if is_last:
             steps.close()
             fit.finish()

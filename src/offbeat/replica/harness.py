@@ -14,7 +14,7 @@ from torch import Tensor
 
 from ..runtime.protocol.accounts.done import Done, Tally
 from ..runtime.protocol.accounts.jobs import Role
-from ..runtime.protocol.accounts.minibatches import EPOCHS
+from ..runtime.protocol.accounts.minibatches import EPOCHS, PassKey
 from ..runtime.protocol.accounts.requests import AskTally, ContinueFrom
 from ..runtime.worker.clocked_worker import ClockedWorker
 from ..runtime.worker.rehearsals import Rehearsals
@@ -142,6 +142,14 @@ class Harness:
         """As `Replica.shard`, with the library's ``plan``."""
         return Shard(self._passes, self.replica, loader, epoch, accumulate, plan=plan, sharing=self._sharing)
 
+    def origin_of(self, epoch: int) -> str:
+        """What decides the order of the present epoch, for a checkpoint: see `RunOrigins.text`."""
+        return self._passes.origins.text(PassKey(EPOCHS, epoch))
+
+    def load_origin(self, epoch: int, text: str) -> None:
+        """Continue an epoch in the order that `origin_of` has returned."""
+        self._passes.origins.load(PassKey(EPOCHS, epoch), text)
+
     @property
     def is_in_pass(self) -> bool:
         return self._passes.running > 0
@@ -183,7 +191,7 @@ class Harness:
         self._sharing.deals = gives
 
     def hide_audits(self) -> None:
-        """Say that the program's sums leave out a micro-batch that a helper computes only for an audit."""
+        """Say that the program's sums travel with the gradients, so that an audit's micro-batch does not count in them."""
         self._sharing.hides_audits = True
 
     def keep_first(self, first: First) -> None:

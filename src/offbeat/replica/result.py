@@ -42,7 +42,7 @@ class Result:
         lacking = "its model lacks the last steps of the run, which model.pt has"
         with self._connection(lacking):
             self.ending = Ending(self.rendezvous, self.worker)
-        if self.sync.worker.terms.has_several:
+        if self.sync.worker.terms.has_several and self.sync.worker.role is Role.STEPS:
             WORKER.info(f"worker {self.worker} has ended its loop, and waits for the last steps of the others")
         leave()
         self._download(lacking)
