@@ -45,14 +45,14 @@ def disturbed(clock, event, at, every):
 
 def assert_as_alone(run, found, due, prefix=""):
     assert run.starts == 2
-    assert not run.said("worker 0: it")
+    assert run.said("worker 0: it") == run.said("is ahead of the run, which keeps its own place")
     torch.testing.assert_close(found.state_dict(), due.state_dict(), rtol=0, atol=1e-6)
     torch.testing.assert_close(run.model, dict(found.state_dict()), rtol=0, atol=0)
 
 
 def train(folder, rendezvous, paced=lambda model: model, overflows=False):
     own = {"data": examples(102), "save_strategy": "steps", "save_steps": 7, "eval_strategy": "no"}
-    plain = trainer(folder, model=paced(Net()), gradient_accumulation_steps=4, optim="adamw_torch", **own)
+    plain = trainer(folder, model=paced(Net(0.2)), gradient_accumulation_steps=4, optim="adamw_torch", **own)
     if overflows:
         plain.accelerator.scaler = torch.amp.GradScaler("cpu", 2.0**22)
         plain.model.register_forward_hook(lambda _, __, out: out | {"loss": out["loss"].half().float()})
@@ -78,7 +78,7 @@ def test_a_trainer_does_not_continue_later_weights_with_the_optimizer_of_its_che
     run = disturbed(clock, "kill", 47, 12.0)
     run.before_start = lambda: shutil.rmtree(run.folder / OF_RUN, ignore_errors=True)
     run.train(lambda place, paced: train(tmp_path / "out", place, paced))
-    assert run.said("The optimizer of step 7 does not belong to these weights, and is not used")
+    assert run.said("The optimizer of step 7 is of other weights, and is not used")
 
 
 def test_the_total_of_a_trainer_that_continues_a_plain_checkpoint_leaves_out_its_epochs(clock, tmp_path):

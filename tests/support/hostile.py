@@ -39,7 +39,7 @@ EXAMPLES = (
     f.ResultPart(b"part"), f.SetValues(True), f.Outline(b"entries", 1),
     f.HelperJoined(1, False), f.HelperLeft(1), f.Jobs({}), f.JobDone(1, Timing({0: 0.1})), f.JobDropped(1, 1),
     f.Publish(0, 1, Bits.FOUR, [1]), f.MovePiece(1, 0, Bits.FOUR, 1.0), f.PieceTaken(), f.GradientPiece(1, 0, Bits.FOUR, 1.0),
-    f.WholeSteps(1, 0.5, Transit()),
+    f.WholeSteps(1, 0.5, Transit()), f.CheckpointPart("1-000000000001", 0, 9), f.PartTaken(),
 )  # fmt: skip
 """One valid frame of each kind."""
 assert [type(frame) for frame in EXAMPLES] == list(f.KINDS)

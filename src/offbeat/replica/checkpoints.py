@@ -33,20 +33,20 @@ from ..runtime.worker.lease_book import Stage, Ticket
 from ..runtime.worker.run_copy import changes_of
 from .data.passes import Passes
 from .kept import KeptObjects
-from .script_state import Schedule, generator_states, load_buffers, load_generator_states, small_buffers
+from .script_state import ScheduleState, generator_states, load_buffers, load_generator_states, small_buffers
 from .worker_files import WorkerFiles
 
 COST_FACTOR = 50.0
 """Checkpoints are at least this many times as far apart as one takes to reach the disk, unless the user has said."""
 LONG_STEP = 1.0
-"""Seconds of a step from which the next one keeps the `Moment` of its start, since a stop may not wait for its end."""
+"""Seconds of a step from which the next one keeps the `ScriptMoment` of its start, since a stop may not wait for its end."""
 PATIENCE, SLOWEST = 30.0, 2e7
 """A step waits for a checkpoint for `PATIENCE` seconds, and for as long as that takes at `SLOWEST` bytes a second."""
 LACKING = "the state of its optimizer, its scaler and its random numbers"
 NO_FOLDER = ". To keep checkpoints, set OFFBEAT_WORKER_FOLDER to workers/0 in the run's folder"
 
 
-class Phase(Enum):
+class StepPhase(Enum):
     """Where the script of a main worker is."""
 
     ELSEWHERE = auto()  # where no checkpoint can be taken
@@ -55,7 +55,7 @@ class Phase(Enum):
     BETWEEN = auto()  # after such a step
 
 
-class Moment(NamedTuple):
+class ScriptMoment(NamedTuple):
     """Copies of the script's small states, after the run's step at ``position``."""
 
     position: int
@@ -106,7 +106,7 @@ class Checkpoints:
     lead shared steps does nothing here."""
 
     def __init__(
-        self, passes: Passes, model: nn.Module, files: WorkerFiles | None, objects: KeptObjects, schedule: Schedule
+        self, passes: Passes, model: nn.Module, files: WorkerFiles | None, objects: KeptObjects, schedule: ScheduleState
     ) -> None:
         self.scaler: Any = None
         """The script's ``GradScaler``, if it has one."""
@@ -122,8 +122,8 @@ class Checkpoints:
             "buffers": Kept(partial(small_buffers, model), partial(load_buffers, model=model)),
         }
         self._large: dict[str, Any] = {}  # see `keep_object`
-        self._phase = Phase.ELSEWHERE
-        self._moment: Moment | None = None  # of the present step, or of a worker that leaves
+        self._phase = StepPhase.ELSEWHERE
+        self._moment: ScriptMoment | None = None  # of the present step, or of a worker that leaves
         self._terms: CheckpointTerms | None = None  # for the checkpoint of a worker that leaves
         self._writing: Writing | None = None
         self._waits_at_once = False  # whether the script changes its tensors while it computes a step
@@ -158,13 +158,13 @@ class Checkpoints:
         pending = self._pending if self._is_exact else None
         return pending.state(name) if pending is not None and pending.has(name) else None
 
-    def _capture(self, is_between: bool) -> Moment:
+    def _capture(self, is_between: bool) -> ScriptMoment:
         states = {name: part.get() for name, part in self._parts.items()} | {"schedule": self._schedule.state()}
         if self.scaler is not None:
             states["scaler"] = self.scaler.state_dict()
-        return Moment(self._passes.position - (not is_between), states, self._objects.states(), is_between)
+        return ScriptMoment(self._passes.position - (not is_between), states, self._objects.states(), is_between)
 
-    def _draft(self, moment: Moment) -> Draft:
+    def _draft(self, moment: ScriptMoment) -> Draft:
         assert self._files is not None
         passes, frozen = self._passes, self._passes.model.buffers.frozen
         states = moment.states | self._files.states() | {"changed": [] if frozen is None else changes_of(frozen)}
@@ -215,7 +215,7 @@ class Checkpoints:
         if is_at_start and self.scaler is not None and checkpoint.has("scaler"):
             self.scaler.load_state_dict(checkpoint.state("scaler"))
         if not is_exact:
-            passes.lapse = "the run has gone on without worker 0"
+            passes.note_lapse("the run has gone on without worker 0")
             return
         own = checkpoint.state("own")
         if checkpoint.has("schedule"):
@@ -226,7 +226,7 @@ class Checkpoints:
         for name, kept in self._large.items():
             if checkpoint.has(name):
                 kept.load_state_dict(checkpoint.state(name, self._devices))
-        passes.lapse = own["lapse"] if fits else "the optimizer has begun anew"
+        passes.note_lapse(own["lapse"] if fits else "the optimizer has begun anew")
         self._interval = own["interval"]
         self._due = self._worker.now() + self._interval
         self._worker.log.info(f"worker 0 continues from its checkpoint of step {checkpoint.position:,}")
@@ -237,15 +237,13 @@ class Checkpoints:
         binding = passes.model.binding
         if self.loaded_step == step:
             return
-        passes.lapse = f"worker 0 has continued from step {step:,} without a checkpoint"
+        passes.note_lapse(f"worker 0 has continued from step {step:,} without a checkpoint")
         text = f"it continues from step {step:,} without a checkpoint of that step, so the result will not be exact"
         if self._files is None or not self._files.has_restored:
             text += f": it lacks {LACKING}"
             if self.loaded_step is not None:
                 binding.clear_state()
-                text += (
-                    f". The optimizer of step {self.loaded_step:,} does not belong to these weights, and is not used"
-                )
+                text += f". The optimizer of step {self.loaded_step:,} is of other weights, and is not used"
         passes.warn_host("no checkpoint", text + NO_FOLDER * (self._files is None))
 
     # a step
@@ -257,15 +255,15 @@ class Checkpoints:
             return
         with passes.guard.driving(), worker.waiting():
             self._await_reading()
-            has_remainder = self._phase is Phase.COMPUTING and passes.model.flat.has_gradients()
-            self._phase, self._moment = Phase.ELSEWHERE, None
+            has_remainder = self._phase is StepPhase.COMPUTING and passes.model.flat.has_gradients()
+            self._phase, self._moment = StepPhase.ELSEWHERE, None
             if self._pending is not None:
                 self._restore(is_at_start=True)
             if worker.role is not Role.LEADS:
                 return
             self._follow_joins()
             if self._folder is not None:
-                self._phase = Phase.COMPUTING
+                self._phase = StepPhase.COMPUTING
                 if not has_remainder:  # the script adds up the gradients of several such steps
                     self._begin_shared_step()
 
@@ -277,7 +275,7 @@ class Checkpoints:
             if worker.terms.step and not (self._is_exact or self._passes.lapse or self._passes.guard.steps):
                 self._go_on_without()
         elif self._joins != worker.joins:
-            self._passes.lapse = self._passes.lapse or "worker 0 has had to reload the run's model"
+            self._passes.note_lapse("worker 0 has had to reload the run's model")
 
     def _begin_shared_step(self) -> None:
         worker, guard, now = self._worker, self._passes.guard, self._worker.now()
@@ -298,35 +296,34 @@ class Checkpoints:
                 self._passes.model.master()
             if (terms := worker.ask_checkpoint(self._spent)).name:
                 writing = self._begin_writing(terms, moment)
-                writing.thread = worker.conduct.system.thread(
-                    "offbeat's checkpoint", partial(writing.run, self._newest)
-                )
+                run = partial(writing.run, self._newest)
+                writing.thread = worker.conduct.system.thread("offbeat's checkpoint", run)
             if self._waits_at_once:
                 self._await_reading()
 
     def before_step(self) -> None:
         """Call this before an optimizer changes the weights."""
-        if not self._is_main:
+        if self._phase is StepPhase.ELSEWHERE and self._pending is None and self._writing is None:
             return
         with self._worker.lock, self._worker.waiting():  # another thread may be writing the last checkpoint
             self._await_reading()
             if self._pending is not None and not self._worker.left:  # the script no longer shares its steps
                 self._restore(is_at_start=False)
-            self._phase = Phase.STEPPING if self._phase is Phase.COMPUTING else Phase.ELSEWHERE
+            self._phase = StepPhase.STEPPING if self._phase is StepPhase.COMPUTING else StepPhase.ELSEWHERE
             self._moment = None
 
     def after_step(self) -> None:
-        if self._phase is Phase.STEPPING:
-            self._phase, self._spent = Phase.BETWEEN, self._worker.book.at(Stage.BEGUN)
+        if self._phase is StepPhase.STEPPING:
+            self._phase, self._spent = StepPhase.BETWEEN, self._worker.book.at(Stage.BEGUN)
 
     @property
     def stops_later(self) -> bool:
         """Whether a worker that is asked to stop is to leave at the start of its next step, with a checkpoint."""
-        return self._phase is Phase.BETWEEN
+        return self._phase is StepPhase.BETWEEN
 
     # writing
 
-    def _begin_writing(self, terms: CheckpointTerms, moment: Moment) -> Writing:
+    def _begin_writing(self, terms: CheckpointTerms, moment: ScriptMoment) -> Writing:
         assert self._folder is not None
         self._interval = terms.interval if terms.is_fixed else max(terms.interval, self._interval)
         path = path_of(self._folder, terms.name)
@@ -370,15 +367,15 @@ class Checkpoints:
 
     def note_failure(self) -> None:
         """Record that the script ends with an error. After a step, it may then have done half of what follows that."""
-        if self._phase is Phase.BETWEEN:
-            self._phase = Phase.ELSEWHERE
+        if self._phase is StepPhase.BETWEEN:
+            self._phase = StepPhase.ELSEWHERE
 
     def prepare_last(self, done: bool) -> dict[Any, Any] | None:
         """Choose the moment of the last checkpoint, for a worker that leaves and may send its steps. Returns the states
         of the script's objects at that moment; None if there is no such checkpoint."""
         if done or self._worker.role is not Role.LEADS:
             self._moment = None
-        elif self._phase is Phase.BETWEEN:
+        elif self._phase is StepPhase.BETWEEN:
             self._moment = self._capture(is_between=True)
         return None if self._moment is None else self._moment.objects
 

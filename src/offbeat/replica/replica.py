@@ -67,7 +67,7 @@ from .prepared import EACH_IS_MAIN, is_prepared, require_step
 from .process import process_of
 from .process_group import GroupGuard, has_process_group, refuse_ranks
 from .result import Result
-from .script_state import Schedule
+from .script_state import ScheduleState
 from .stepper import Closure, Loss, Stepper
 from .worker_files import WorkerFiles
 
@@ -225,7 +225,7 @@ class Replica(Optimizer):
         self._settings = RunSettings(binding.given, passes, self._rates, self._schedulers)
         self._kept = KeptObjects(passes)
         self._intervals = Intervals(passes, self._kept)
-        schedule = Schedule(self._rates, self._schedulers)
+        schedule = ScheduleState(self._rates, self._schedulers)
         self._checkpoints = checkpoints = Checkpoints(passes, module, self._files, self._kept, schedule)
         passes.before_shared_step.append(checkpoints.begin_step)
         self._restored = restored = None if checkpoints.restores else self._restore_optimizers()

@@ -5,8 +5,6 @@ Each has a function that returns a copy, and one that goes back to it.
 
 from __future__ import annotations
 
-import random
-import sys
 from collections.abc import Collection, Iterator
 from typing import Any
 
@@ -14,6 +12,7 @@ import torch
 from torch import Tensor, nn
 from torch.utils._pytree import keystr, tree_leaves_with_path, tree_map_with_path
 
+from .data.generators import generators_of
 from .data.rates import RunRates
 from .data.schedulers import Schedulers
 from .optim.state import SETTINGS
@@ -25,22 +24,18 @@ COUNTERS = "['last_epoch']", "['_step_count']", "['_last_lr']"
 
 
 def generator_states(devices: Collection[torch.device]) -> dict[str, Any]:
-    """Those of torch, on the CPU and on these ``devices``, of Python, and of numpy if it is imported."""
-    states: dict[str, Any] = {"cpu": torch.get_rng_state(), "python": random.getstate()}
-    states |= {str(device): module.get_rng_state(device) for device, module in _modules_of(devices)}
-    if numpy := sys.modules.get("numpy"):
-        states["numpy"] = [each.tolist() if hasattr(each, "tolist") else each for each in numpy.random.get_state()]
-    return states
+    """Those of the process, and those of torch on these ``devices``."""
+    states = {name: source.text() for name, source in generators_of().items()}
+    return states | {str(device): module.get_rng_state(device) for device, module in _modules_of(devices)}
 
 
 def load_generator_states(states: dict[str, Any], devices: Collection[torch.device]) -> None:
-    torch.set_rng_state(states["cpu"])
-    random.setstate(states["python"])
+    for name, source in generators_of().items():
+        if name in states:
+            source.load(states[name])
     for device, module in _modules_of(devices):
         if str(device) in states:  # the run may have moved to another kind of card
             module.set_rng_state(states[str(device)], device)
-    if "numpy" in states and (numpy := sys.modules.get("numpy")):
-        numpy.random.set_state(tuple(states["numpy"]))
 
 
 def _modules_of(devices: Collection[torch.device]) -> Iterator[tuple[torch.device, Any]]:
@@ -60,7 +55,7 @@ def load_buffers(saved: dict[str, Tensor], model: nn.Module) -> None:
             t.detach().copy_(saved[name])
 
 
-class Schedule:
+class ScheduleState:
     """The numbers of the script's parameter groups and of its ``schedulers``.
 
     Those that training has changed are restored. The others are the script's settings. If its user has changed one of

@@ -228,7 +228,7 @@ FRAMES = [
     f.AskBuffers(0, "first", []), f.Leaving(True), f.Enter(0), f.DonorLost(0, 0), f.BeginRound(0), f.AskAverage(0, 0, []), f.StepsEnded(0), f.Averaged(0, 0), f.Heartbeat(), f.Refused("lost"),
     f.SetValues(True), f.StateTaken(), f.OfferState(1), f.AskSums(), f.Sums([]), f.AwaitEnd(0, "now"), f.AskRelay(2, "a process", 0, 0), f.TakeCall(2, "a process", 0, 0),
     f.Jobs({}), f.JobDone(1, Timing({})), f.Publish(0, 1, Bits.FOUR, []), f.MovePiece(1, 0, Bits.FOUR, 0.0), f.PieceTaken(),
-    f.GradientPiece(1, 0, Bits.FOUR, 0.0),
+    f.GradientPiece(1, 0, Bits.FOUR, 0.0), f.PartTaken(),
 ]  # fmt: skip
 """One frame of each kind that a worker may send in some state."""
 STATES = [State.ENTERING, State.FOUNDING, State.STARTING, State.TRAINING, State.AVERAGING, State.DONE]

@@ -294,6 +294,10 @@ class Passes:
     def note_sum(self) -> None:
         self.has_sums = True
 
+    def note_lapse(self, cause: str) -> None:
+        """Set the `lapse`, unless there is one."""
+        self.lapse = self.lapse or cause
+
     def expect_objects(self) -> None:
         """Record that the script has registered objects, which the run restores."""
         self._keeps_objects = True

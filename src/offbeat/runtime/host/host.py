@@ -372,7 +372,7 @@ class Host(Actor[ServerMachine | CoordinatorMachine]):
             present, stands_at = old.snapshot(), old.dispatcher.line.stands_at
         is_due = checkpoint is not None and checkpoint.name != stands_at
         content = gone_back(present, checkpoint, old.admission.dtype) if checkpoint and is_due else None
-        if checkpoint is None and not stands_at:
+        if checkpoint is None and old.gradients and not stands_at:
             self.board.log.warning(NO_CHECKPOINT.format(self.checkpoints.folder))
         with self.archive.writing:
             with self.network.locked():
@@ -789,7 +789,7 @@ class Host(Actor[ServerMachine | CoordinatorMachine]):
         if any(key.is_in_epoch for key in self.machine.leases.passes):
             text += f", in epoch {self.machine.leases.epoch()}"
         self.board.log.warning(text)
-        if line.number and not line.stands_at:
+        if line.number and self.machine.gradients and not line.stands_at:
             is_copy = "numbers" in content
             self.board.log.warning((NONE_COPIED if is_copy else NO_CHECKPOINT).format(self.checkpoints.folder))
         return True

@@ -8,7 +8,7 @@ Format 4 has each tensor that a script has changed, and a longer description of 
 Format 5 has the `RunValues`, and more numbers at the end of the automatic mode's state: see `ServerMachine.restore`.
 Format 6 may be a guest's copy, which has the model and some numbers in the place of a server's state: see `RunCopy`.
 Format 7 has the 128-bit XXH3 as its hash. Earlier ones have SHA-256, which takes longer than writing the file.
-Format 8 has the `CheckpointLine`, and the helpers' shares of the work.
+Format 8 has the `CheckpointLine`, the `Origins`, and the helpers' shares of the work.
 """
 
 from __future__ import annotations

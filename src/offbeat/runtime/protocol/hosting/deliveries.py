@@ -26,7 +26,7 @@ gets a new one after `LONGEST_PAUSE` seconds."""
 
 
 @dataclass
-class Delivery:
+class GuestDelivery:
     """The last checkpoint that one guest was to get."""
 
     began: float
@@ -42,7 +42,7 @@ class Deliveries:
     """Those of one host. All times are seconds of its clock."""
 
     def __init__(self) -> None:
-        self._deliveries: dict[Session, Delivery] = {}
+        self._deliveries: dict[Session, GuestDelivery] = {}
         self._busy_until = -math.inf
 
     @property
@@ -82,7 +82,7 @@ class Deliveries:
     ) -> Iterator[tuple[Session, f.CheckpointPart, int]]:
         """The parts to send now, each with its bytes. The ``newest`` checkpoint has this ``size``; empty: there is none."""
         for session in (session for session in sessions if session.keeps_copy):
-            delivery = self._deliveries.setdefault(session, Delivery(now))
+            delivery = self._deliveries.setdefault(session, GuestDelivery(now))
             if delivery.sent_at is not None or now < self._busy_until:
                 continue
             is_new = newest not in ("", delivery.name) and now >= delivery.began + min(size / BUDGET, LONGEST_PAUSE)

@@ -22,7 +22,7 @@ class State(Enum):
 
     CONNECTED = "has not sent its Hello"
     STAYING = "waits for the end of the run"
-    QUEUED = "waits until the first worker has sent the model"
+    QUEUED = "waits until the run has its model"
     JOINING = "sends what its Welcome requests"
     SUPPLYING = "sends frozen parameters for another worker"
     ENDING = "waits for the other workers, or saves the result"
@@ -49,8 +49,8 @@ Kinds = frozenset[type[f.Frame]]
 KEPT = 50
 """How many `moments` of a session give its pace."""
 ANYTIME: Kinds = frozenset({f.Heartbeat, f.Refused})
-JOINED: Kinds = ANYTIME | {f.Progress, f.Leaving, f.StateTensor, f.SetValues, f.PartTaken}
-SHARED: Kinds = frozenset({f.Publish, f.PieceTaken, f.Jobs, f.GradientPiece, f.JobDone})
+JOINED: Kinds = ANYTIME | {f.Progress, f.Leaving, f.StateTensor, f.SetValues}
+SHARED: Kinds = frozenset({f.Publish, f.PieceTaken, f.Jobs, f.GradientPiece, f.JobDone, f.PartTaken})
 DUE: dict[State, Kinds] = {
     State.CONNECTED: ANYTIME | {f.Hello, f.AskBuffers, f.OfferState, f.StateTensor, f.AwaitEnd, f.AskRelay, f.TakeCall},
     State.STAYING: ANYTIME,

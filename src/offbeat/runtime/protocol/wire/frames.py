@@ -955,7 +955,7 @@ class WholeSteps(Frame, tag=72):
 # a guest's copy of a checkpoint
 
 
-class CheckpointPart(Frame, tag=80):
+class CheckpointPart(Frame, tag=73):
     """Host to a worker that keeps a copy of the run, at any time: the next bytes of the file of a checkpoint.
     Payload: at most `tensor_bytes.PART` bytes. Answer: `PartTaken`."""
 
@@ -965,7 +965,7 @@ class CheckpointPart(Frame, tag=80):
     """Of the whole file."""
 
 
-class PartTaken(Frame, tag=81):
+class PartTaken(Frame, tag=74):
     """Worker to host, at any time: a `CheckpointPart` is written, so that the host may send another one."""
 
     wants_more: bool = True

@@ -1,0 +1,110 @@
+"""The file of a checkpoint, and how a host finds the one to go back to."""
+
+import io
+import json
+
+import pytest
+import torch
+
+from offbeat._base import formats
+from offbeat.runtime.host import checkpoint_file, trace_writer
+from offbeat.runtime.host.checkpoint_file import HEAD, OF_RUN, Checkpoint, Draft, Torn, names_in, path_of, prune
+from offbeat.runtime.host.checkpoints import CheckpointStore
+from offbeat.runtime.host.snapshot import Damaged
+from offbeat.runtime.protocol.accounts.checkpoint_line import name_of
+from offbeat.runtime.protocol.hosting.outlines import encode_changes, entries_of
+from tests.base.test_formats import fields
+from tests.support.runs import make_logger
+from tests.system.disaster.schedule import small_blocks
+
+pytestmark = [pytest.mark.quick, pytest.mark.portable]
+
+
+@pytest.fixture(autouse=True)
+def small_pieces(monkeypatch):
+    monkeypatch.setattr(checkpoint_file, "AT_ONCE", 64)
+
+
+def weights():
+    last = torch.randn(3, 5, 2, 2).to(memory_format=torch.channels_last)
+    return [torch.randn(7, 33).bfloat16(), last, torch.randn(()), torch.zeros(0), torch.randn(9, 4).t()]
+
+
+def write(folder, line=5, steps=3, draft=None, meanwhile=lambda: None, name=None):
+    draft = draft or Draft(weights())
+    draft.seal()
+    meanwhile()
+    folder.mkdir(parents=True, exist_ok=True)
+    outline = encode_changes({}, entries_of({"leases": {"line": (line, "")}}))
+    draft.write(path := path_of(folder, name or name_of(line, steps)), outline, steps, lambda: None)
+    return path
+
+
+@pytest.mark.parametrize("block", [128, 1 << 18])
+def test_a_checkpoint_gives_back_its_weights_and_states_bit_for_bit(tmp_path, block):
+    draft = Draft(own := weights())
+    state = {"state": {0: {"step": torch.tensor(3), "m": own[1] * 2, "on": torch.rand(70) > 0.5}}, "betas": (0.9, 0.99)}
+    draft.add("optimizer", state | {"sparse": torch.eye(2).to_sparse()})
+    checkpoint = Checkpoint(write(tmp_path, draft=draft))
+    found = checkpoint.state("optimizer")
+    assert found.pop("sparse").is_sparse
+    torch.testing.assert_close(found, state, atol=0, rtol=0, check_stride=True)
+    checkpoint.load_weights(other := weights())
+    torch.testing.assert_close(other, own, atol=0, rtol=0)
+    with small_blocks(block):
+        assert torch.equal(checkpoint.vector(torch.float32), torch.cat([t.float().flatten() for t in own]))
+    data = checkpoint.path.read_bytes()[HEAD:]
+    description = torch.load(io.BytesIO(data[8 : 8 + int.from_bytes(data[:8], "little")]))
+    assert {"": set(description)} == fields(formats.CHECKPOINT)
+
+
+@pytest.mark.parametrize("k", [0, 1, 2, 4])
+def test_a_tensor_that_changes_before_it_is_written_leaves_no_file(tmp_path, k):
+    own = weights()
+    with pytest.raises(Torn):
+        write(tmp_path, draft=Draft(own), meanwhile=lambda: own[k].data.mul_(1.5))
+    assert not list(tmp_path.iterdir())
+
+
+def test_a_state_that_would_run_code_is_refused():
+    for state in {"rate": lambda: 1}, {"path": io.BytesIO()}:
+        with pytest.raises(ValueError, match="other things than numbers"):
+            Draft([]).add("object", state)
+
+
+@pytest.mark.parametrize("damage", [lambda data: data[:-1], lambda data: data[:-1] + b"?", lambda data: b""])
+def test_a_damaged_file_is_refused(tmp_path, damage):
+    (path := write(tmp_path)).write_bytes(damage(path.read_bytes()))
+    with pytest.raises(Damaged, match=path.name):
+        Checkpoint(path)
+
+
+def test_a_host_takes_the_newest_intact_one_of_its_line(tmp_path):
+    folder, log = tmp_path / OF_RUN, []
+    for line, steps in (5, 3), (5, 10), (6, 40):
+        write(folder, line, steps)
+    write(folder, 6, 30, name=name_of(5, 30))
+    write(folder, 5, 20).write_bytes(b"cut")
+    (folder / "mine.checkpoint").touch()
+    assert CheckpointStore(tmp_path, make_logger(log)).newest(5).position == 10
+    assert ["is of another run" in log[0], "is not a checkpoint" in log[1]] == [True, True]
+    prune(folder, [name_of(5, 3)])
+    assert names_in(folder) == [name_of(5, 3)]
+
+
+def test_a_checkpoint_of_another_version_is_not_skipped(tmp_path):
+    path = write(tmp_path / OF_RUN)
+    path.write_bytes(path.read_bytes().replace(b"checkpoint 1", b"checkpoint 2", 1))
+    with pytest.raises(formats.OtherVersion, match="install a newer offbeat"):
+        CheckpointStore(tmp_path, make_logger()).newest(5)
+
+
+@pytest.mark.parametrize(("step", "lines"), [(0, 1), (3, 7), (9, 19)])
+def test_a_trace_is_cut_before_the_first_step_that_is_repeated(tmp_path, monkeypatch, step, lines):
+    monkeypatch.setattr(trace_writer, "RECENT", 100)
+    entries = [{"format": formats.TRACE}]
+    for k in range(9):
+        entries += [{"worker": 0, "step": k}, {"incident": {"worker": 0}}]
+    texts = [json.dumps(entry).encode() + b"\n" for entry in entries]
+    (path := tmp_path / "trace.jsonl").write_bytes(b"".join(texts) + b'{"worker": 0, "st')
+    assert trace_writer.length_before(path, 0, step) == len(b"".join(texts[:lines]))
