@@ -6,6 +6,7 @@ import math
 from collections.abc import Callable, Mapping, Sequence
 from typing import Literal, NamedTuple, get_args
 
+from .codecs import Bits
 from .codings import Coding
 from .plan import MAIN, WorkerSpeed, split
 from .times import total_computing
@@ -141,6 +142,7 @@ class Evidence(NamedTuple):
     advancing: str = ""  # state that follows only one worker's micro-batches
     obstacle: str = ""  # why an audit cannot tell whether the workers compute the same function
     is_audited: bool = True
+    is_random: bool = False  # whether micro-batches draw random numbers, which differ from worker to worker
 
     @property
     def promise(self) -> str:
@@ -151,9 +153,10 @@ class Evidence(NamedTuple):
             return (
                 f"An audit cannot tell whether they compute the same function, since {self.obstacle}. The script trains"
             )
-        return (
-            f"The script trains as it would alone{'' if self.is_audited else ' if all have the same code and files'},"
-        )
+        condition = "" if self.is_audited else " if all have the same code and files"
+        is_exact = self.coding.move is self.coding.gradient is Bits.DENSE
+        apart = " and ".join(["that rounding"] * (not is_exact) + ["its random numbers"] * self.is_random)
+        return f"The script trains as it would alone{condition},{apart and f' apart from {apart},'}"
 
 
 class Judge:
