@@ -9,12 +9,14 @@ from dataclasses import dataclass, field
 from functools import cache
 from pathlib import Path
 from random import Random
+from unittest import mock
 
 import torch
 from torch import nn
 
 import offbeat as ob
 from offbeat.runtime.host.host import NONE_COPIED
+from tests.support.world import World
 
 from . import oracle
 from .schedule import Schedule, playing
@@ -78,6 +80,7 @@ def tokens(examples):
 class SharedScript:
     def __init__(self, traits, diary, machine, method, rendezvous=None):
         self.traits, self.diary, self.machine = traits, diary, machine
+        torch.manual_seed(0)
         self.model = model = Net(traits).to(traits.dtype)
         self.optimizer = torch.optim.AdamW(model.learning(), 0.02, weight_decay=0.1)
         self.scheduler = torch.optim.lr_scheduler.LambdaLR(self.optimizer, lambda step: 1 / (1 + step / 20))
@@ -155,9 +158,16 @@ def alone(traits: SharedTraits) -> SharedDiary:
     return diary
 
 
+def _with_own_generator(world: World, suspend=World.suspend) -> None:
+    """Each process has its own random numbers, which decide the order of its data."""
+    state = torch.get_rng_state()
+    suspend(world)
+    torch.set_rng_state(state)
+
+
 def play(schedule: Schedule, log=None) -> list[str]:
     """Play a schedule. Returns how its outcome differs from that of the script alone."""
-    with playing(schedule, log) as played:
+    with playing(schedule, log) as played, mock.patch.object(World, "suspend", _with_own_generator):
         home = played.home
         home.script, home.diary, home.share_steps = SharedScript, SharedDiary(), "always"
         if not played.run():
