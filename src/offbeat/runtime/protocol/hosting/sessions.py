@@ -22,7 +22,7 @@ class State(Enum):
 
     CONNECTED = "has not sent its Hello"
     STAYING = "waits for the end of the run"
-    QUEUED = "waits until the first worker has sent the model"
+    QUEUED = "waits until the run has its model"
     JOINING = "sends what its Welcome requests"
     SUPPLYING = "sends frozen parameters for another worker"
     ENDING = "waits for the other workers, or saves the result"
@@ -50,7 +50,7 @@ KEPT = 50
 """How many `moments` of a session give its pace."""
 ANYTIME: Kinds = frozenset({f.Heartbeat, f.Refused})
 JOINED: Kinds = ANYTIME | {f.Progress, f.Leaving, f.StateTensor, f.SetValues}
-SHARED: Kinds = frozenset({f.Publish, f.PieceTaken, f.Jobs, f.GradientPiece, f.JobDone})
+SHARED: Kinds = frozenset({f.Publish, f.PieceTaken, f.Jobs, f.GradientPiece, f.JobDone, f.PartTaken})
 DUE: dict[State, Kinds] = {
     State.CONNECTED: ANYTIME | {f.Hello, f.AskBuffers, f.OfferState, f.StateTensor, f.AwaitEnd, f.AskRelay, f.TakeCall},
     State.STAYING: ANYTIME,
@@ -63,7 +63,7 @@ DUE: dict[State, Kinds] = {
     State.PUBLISHING: ANYTIME | {f.MovePiece},
     State.HELD: ANYTIME | {f.AskSums},
     State.SUMMING: ANYTIME | {f.Sums},
-    State.WAITING: ANYTIME | {f.PieceTaken},
+    State.WAITING: ANYTIME | {f.PieceTaken, f.PartTaken},
     State.ENTERING: JOINED | {f.Enter},
     State.FOUNDING: JOINED | {f.BeginRound, f.DonorLost},
     State.STARTING: JOINED | {f.BeginRound, f.DonorLost},
