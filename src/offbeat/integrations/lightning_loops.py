@@ -251,6 +251,7 @@ class _FitLoop(FitLoopBase):
             is_within = self.epoch_progress.current.started > self.epoch_progress.current.processed
             done = batches.current.ready // trainer.accumulate_grad_batches if is_within else 0
             fit.place = FitPlace(self.epoch_progress.current.processed, trainer.global_step - done, done)
+        _continue_counters(self, fit)
         _agree_with_main(self, fit)
         fit.restore_callbacks()
         _count_earlier_steps(self.epoch_loop, fit.harness.earlier_steps)
@@ -287,6 +288,41 @@ class _FitLoop(FitLoopBase):
             fit.states.load(states, saves=False)
 
 
+def _continue_counters(loop: Any, fit: LightningFit) -> None:
+    """Let the run's checkpoints have what the loops count. That of the last one replaces that of ``ckpt_path``."""
+    epochs, batches, harness = loop.epoch_loop, loop.epoch_loop.batch_progress, fit.harness
+    automatic, manual = epochs.automatic_optimization.optim_progress, epochs.manual_optimization.optim_step_progress
+
+    def counters() -> dict[str, Any]:
+        return {
+            "place": tuple(fit.place),
+            "stepped": epochs._batches_that_stepped,
+            "earlier batches": batches.total.completed - batches.current.completed,
+            "automatic": automatic.state_dict(),
+            "manual": manual.state_dict(),
+        }
+
+    if position := fit.place.first + fit.place.done:
+        harness.note_loaded(position)
+    if (saved := harness.keep_counters("trainer", counters)) is None:
+        if fit.place.epoch and fit.replica.main and fit.place.first == fit.place.epoch * fit.epoch_length:
+            harness.begin_after(fit.place.epoch, fit.epoch_length)
+        return
+    fit.place, epochs._batches_that_stepped = FitPlace(*saved["place"]), saved["stepped"]
+    automatic.load_state_dict(saved["automatic"])
+    manual.load_state_dict(saved["manual"])
+    for name in "ready", "started", "processed", "completed":
+        setattr(batches.total, name, saved["earlier batches"])
+    _begin_epoch(loop, fit.place.epoch)
+
+
+def _begin_epoch(loop: Any, epoch: int) -> None:
+    current = loop.epoch_progress.current
+    current.ready = current.started = current.processed = current.completed = epoch
+    loop.on_iteration_done()  # it no longer resumes within an epoch
+    loop.epoch_loop.on_iteration_done()
+
+
 def _agree_with_main(loop: Any, fit: LightningFit) -> None:
     """Train no longer than worker 0, and let it miss no validation within an epoch."""
     trainer = loop.trainer
@@ -310,9 +346,7 @@ def _follow_run(loop: Any, fit: LightningFit) -> None:
     if epoch > current.processed:
         fit.place = fit.place.in_epoch(current.processed, length)._replace(done=0).in_epoch(epoch, length)
         Unfreezing(trainer).catch_up(range(current.processed, epoch))
-        current.ready = current.started = current.processed = current.completed = epoch
-        loop.on_iteration_done()  # it no longer resumes within an epoch
-        loop.epoch_loop.on_iteration_done()
+        _begin_epoch(loop, epoch)
 
 
 def _count_earlier_steps(loop: Any, steps: int) -> None:

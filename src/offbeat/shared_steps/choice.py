@@ -143,12 +143,15 @@ class Evidence(NamedTuple):
     obstacle: str = ""  # why an audit cannot tell whether the workers compute the same function
     is_audited: bool = True
     is_random: bool = False  # whether micro-batches draw random numbers, which differ from worker to worker
+    lapse: str = ""  # what a restart has lost
 
     @property
     def promise(self) -> str:
         """What the user may expect of the result, as the start of a sentence that goes on with the speed-up."""
         if self.advancing:
             return f"The result may differ from that of the script alone, because of {self.advancing}. It trains"
+        if self.lapse:
+            return f"The result will differ from that of the script alone, since {self.lapse}. It trains"
         if self.obstacle:
             return (
                 f"An audit cannot tell whether they compute the same function, since {self.obstacle}. The script trains"
@@ -201,7 +204,7 @@ class Judge:
         workers, speedup = len(evidence.prospect.speeds), evidence.prospect.shared
         has_changed = max(speedup, self._told[1]) > NOTABLE**2 * min(speedup, self._told[1])
         self._changed = (self._changed or step) if has_changed else None
-        caveat = evidence.advancing or evidence.obstacle
+        caveat = evidence.advancing or evidence.lapse or evidence.obstacle
         if workers <= self._told[0] and caveat == self._told[2] and step < (self._changed or step) + STEADY:
             return None
         self._told, self._changed = (workers, speedup, caveat), None

@@ -434,9 +434,9 @@ class Dealer:
             figures["byte_seconds"] = median_low(speed.down + speed.up for speed in links) / self.coding.bytes
         return figures
 
-    def verdict(self, now: float, steps_left: float | None, advancing: str = "") -> StepChoice | None:
+    def verdict(self, now: float, steps_left: float | None, advancing: str = "", lapse: str = "") -> StepChoice | None:
         """The way of the run, if there is something to tell. Call it before each step, also before a whole one. A run
-        of unknown length is expected to last as long again. ``advancing``: see `Evidence`."""
+        of unknown length is expected to last as long again. See `Evidence` for the last two."""
         is_settled = all(times.jobs > EVIDENCE for times in self.measures.helpers.values())
         if is_settled and self.step % REVIEWED:
             return None
@@ -445,5 +445,5 @@ class Dealer:
         if evidence is not None and (auditor := self.auditor) is not None:
             obstacle, is_audited = auditor.obstacle(self.helpers), auditor.has_checked(self.helpers)
             evidence = evidence._replace(advancing=advancing, obstacle=obstacle, is_audited=is_audited)
-            evidence = evidence._replace(is_random=auditor.is_random)
+            evidence = evidence._replace(is_random=auditor.is_random, lapse=lapse)
         return self.judge.judge(evidence, self.step, now, left)

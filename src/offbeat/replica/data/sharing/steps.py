@@ -182,10 +182,8 @@ class SharedSteps:
         take_news(worker, dealer)
         assert dealer.auditor is not None
         dealer.auditor.are_rare = self._spares_sums
-        if (
-            self._may_share
-            and (verdict := dealer.verdict(worker.now(), worker.minibatches_left, self.state.advancing)) is not None
-        ):
+        caveats = self.state.advancing, self._passes.lapse
+        if self._may_share and (verdict := dealer.verdict(worker.now(), worker.minibatches_left, *caveats)) is not None:
             self._declare(verdict.text)
         dealer.begin([max(1, size_of(micro_batch)) for micro_batch in micro_batches], worker.now(), loading, self.first)
         if worker.role is not Role.LEADS or worker.book.last_begun is None:
