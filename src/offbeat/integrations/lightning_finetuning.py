@@ -44,9 +44,7 @@ class Unfreezing:
                 raise ValueError(text)
         return text
 
-    def catch_up(self, epochs: range) -> None:
-        """Let the callbacks begin these ``epochs``, which the worker skips."""
-        trainer = self._trainer
-        for trainer.fit_loop.epoch_progress.current.processed in epochs if self._callbacks else ():
-            for callback in self._callbacks:
-                callback.on_train_epoch_start(trainer, trainer.lightning_module)
+    def begin_epoch(self) -> None:
+        """Let the callbacks begin the trainer's present epoch, which the worker skips."""
+        for callback in self._callbacks:
+            callback.on_train_epoch_start(self._trainer, self._trainer.lightning_module)

@@ -317,7 +317,10 @@ def _continue_counters(loop: Any, fit: LightningFit) -> None:
 
 
 def _begin_epoch(loop: Any, epoch: int) -> None:
-    current = loop.epoch_progress.current
+    current, unfreezing = loop.epoch_progress.current, Unfreezing(loop.trainer)
+    for skipped in range(current.processed, epoch):
+        current.processed = current.completed = skipped
+        unfreezing.begin_epoch()
     current.ready = current.started = current.processed = current.completed = epoch
     loop.on_iteration_done()  # it no longer resumes within an epoch
     loop.epoch_loop.on_iteration_done()
@@ -345,7 +348,6 @@ def _follow_run(loop: Any, fit: LightningFit) -> None:
     epoch = int(min(fit.harness.run_epoch(max(trainer.max_epochs, 0)), last))
     if epoch > current.processed:
         fit.place = fit.place.in_epoch(current.processed, length)._replace(done=0).in_epoch(epoch, length)
-        Unfreezing(trainer).catch_up(range(current.processed, epoch))
         _begin_epoch(loop, epoch)
 
 
@@ -438,7 +440,8 @@ class _Epoch:
         if self._rates != self.fit.harness.rates():
             self.fit.sets_rates |= not self.ends_step
             if self.fit.harness.is_helper:
-                self.fit.harness.warn_host("helper's rate", HELPERS_RATE)
+                if self.step is not None and not self.step.part.is_audit:
+                    self.fit.harness.warn_host("helper's rate", HELPERS_RATE)
             elif self.fit.sets_rates and self.accumulate == 2 and self._is_shared:
                 self.fit.harness.warn_host("first rate", NONE_LEFT)
 
@@ -555,6 +558,8 @@ class _EpochLoop(EpochLoopBase):
             super().on_advance_end(data_fetcher)
             return
         fit = epoch.fit
+        if epoch.step is not None:
+            epoch.step.part.end_micro_batch()
         validates = fit.replica.main and self._should_check_val_fx(data_fetcher)
         with fit.replica.shipped() if validates else contextlib.nullcontext():
             super().on_advance_end(data_fetcher)

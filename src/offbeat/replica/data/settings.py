@@ -85,6 +85,12 @@ class RunSettings:
 
     def _agree(self, own: Settings, run: Settings) -> None:
         """Take what differs in the ``run``'s settings."""
+        if (
+            own["pass"] > run["pass"]
+            and own["optimizer"] == run["optimizer"]
+            and len(own["groups"]) > len(run["groups"])
+        ):
+            return  # a callback has unfrozen parameters since
         if (own["optimizer"], len(own["groups"])) != (run["optimizer"], len(run["groups"])):
             ours, theirs = (f"{each['optimizer']} with {len(each['groups'])} groups" for each in (own, run))
             self.passes.warn_host("optimizer", f"its optimizer differs from worker 0's: it is {ours}, and not {theirs}")

@@ -111,8 +111,7 @@ class LeaderPart(StepPart):
             self._flat.synchronize()
         if self._engine is not None and self._present is not None:
             self._statistics.note(self._present)
-        self._state.after()
-        self._end_audit()
+        self.end_micro_batch()
         with self._passes.guard.driving():
             self._present = self._run_dealer()
             if self._present is None:
@@ -139,6 +138,7 @@ class LeaderPart(StepPart):
 
     def end_micro_batch(self) -> None:
         self._state.after()
+        self._end_audit()
 
     def close(self) -> None:
         if self._probe is not None:
