@@ -29,18 +29,21 @@ def test_two_pcs_fine_tune_a_pretrained_model_and_the_result_loads(processes, mo
     except OSError as error:
         pytest.skip(f"{MODEL} cannot be downloaded: {error}")
     monkeypatch.chdir(processes.folder)
-    short = re.sub(r"max_steps=\d+", "max_steps=8", script("lora.py")).replace("\nTrainer(", f"{MEET}Trainer(")
+    short = re.sub(r"max_steps=\d+", "max_steps=8", (ROOT / "examples/lora.py").read_text("utf-8")).replace(
+        "\nTrainer(", f"{MEET}Trainer("
+    )
     (processes.folder / "lora.py").write_text(short)
 
     def start(*words):
         return processes.offbeat(*words, "--trainer", "lora.py", forked=False, HF_HUB_OFFLINE="1")
 
-    host = start("launch", "--invite", "--advertise", "127.0.0.1", "--share-steps", "always")
+    host = start("launch", "--invite", "--advertise", "127.0.0.1")
     wait_until(lambda: "invitation is only in" in processes.output(host), "the invitation")
     guest = start("join", Invitation.stored(processes.folder / "runs/launch").word)
     for process in host, guest:
         assert processes.wait(process) == 0, processes.output(process)
     assert "the run is complete: 8 of 8" in processes.output(guest)
+    assert "times as fast as the fastest worker alone" in processes.output(host)
 
     exec(script("ask.py"), names := {})
     assert "Send 12 chairs." in capsys.readouterr().out
