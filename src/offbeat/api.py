@@ -31,7 +31,7 @@ from .core.values import ByWorkers
 from .errors import Deadlock, Diverged, Failure, LinkLost, WorkerLost
 from .experiment import Comparison, Grid, compare, rerun, tune
 from .replica.data.sharing.micro_batches import MicroBatches
-from .replica.first import main_process_first
+from .replica.neighbours import main_process_first
 from .replica.replica import Replica
 from .simulator import presets
 from .simulator.chips import Chips

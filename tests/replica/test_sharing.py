@@ -27,9 +27,10 @@ class Team:
 
     layer = nn.Linear
 
-    def __init__(self, clock, method=None, wish="auto", dtype=torch.float32, latency=0.0002):
+    def __init__(self, clock, method=None, wish="auto", dtype=torch.float32, latency=0.0002, workers=None):
         clock.world.random_delay = lambda: latency
-        self.run = clock.serve(RunConfig(method or ob.Automatic(), has_invitation=True, has_launcher=True))
+        size = {"has_invitation": True} if workers is None else {"workers": workers}
+        self.run = clock.serve(RunConfig(method or ob.Automatic(), has_launcher=True, **size))
         self.wish, self.dtype = wish, dtype
         self.computed = Counter()
 
@@ -283,3 +284,15 @@ def test_an_added_gradient_keeps_the_layouts_and_the_absence_of_others():
     assert model[0].grad.is_sparse
     assert [p.grad.to_dense().flatten().tolist() for p in model[:3]] == [[1, 1, 2, 4], [5, 6, 7, 8], [8]]
     assert model[3].grad is None
+
+
+def test_the_steps_of_a_stream_are_shared_in_a_run_without_an_invitation(clock):
+    class Stream(torch.utils.data.IterableDataset):
+        def __iter__(self):
+            return iter(DATA)
+
+    team = Team(clock, workers=2)
+    main, _ = clock.map(partial(team.train, data=Stream()), range(2))
+    torch.testing.assert_close(main, team.train(None, data=Stream()))
+    assert team.steps == {0: 24}
+    assert team.computed[1] > 40

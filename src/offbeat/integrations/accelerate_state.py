@@ -158,7 +158,7 @@ def _adapt() -> None:
     }
 
     def of_state(name: str, own: Any) -> Any:
-        method = _answering(own.fget if isinstance(own, property) else own, answers[name])
+        method = _answering(getattr(own, "fget", own), answers[name])
         return property(method) if isinstance(own, property) else method
 
     def operation(name: str, own: Function) -> Function:

@@ -21,9 +21,9 @@ import torch
 from ..compat.mixins import extend
 from ..core.method import Method
 from ..replica.data.following import can_advance
-from ..replica.first import main_process_first
 from ..replica.harness import Harness
 from ..replica.joining import choose_method
+from ..replica.neighbours import main_process_first
 from ..replica.process import process_of
 from ..replica.replica import Replica
 from ..runtime.rendezvous import Rendezvous

@@ -17,8 +17,8 @@ from ..runtime.protocol.accounts.jobs import Role
 from ..runtime.protocol.accounts.minibatches import EPOCHS, PassKey
 from ..runtime.protocol.accounts.requests import AskTally, ContinueFrom
 from ..runtime.worker.clocked_worker import ClockedWorker
-from ..runtime.worker.rehearsals import Rehearsals
 from ..shared_steps.dealer import First
+from .data.dummy_steps import Rehearsals
 from .data.passes import PassPlan
 from .data.reduction import may_wait
 from .data.run_length import RunLength
@@ -223,7 +223,7 @@ class Harness:
     def expect_waits(self, in_any_step: bool = False) -> None:
         """The script may wait for all workers in its first step of a pass, or ``in_any_step``: see `Rehearsals`."""
         if isinstance(self._worker, ClockedWorker):
-            self._worker.rehearsals = Rehearsals(in_any_step)
+            self._worker.choose_job = Rehearsals(in_any_step).job
 
     def act_as_plain_optimizer(self) -> None:
         """Let the library unscale, clip, skip and clear gradients as it does for its own optimizer."""

@@ -1,14 +1,20 @@
-"""Barriers among the workers of one machine, before and after their training.
+"""Lets the workers of one machine wait for each other, by lock files. The system frees those of a process that ends.
 
-Scripts let their main process write a file, and wait at a barrier before they read it. So the other workers of a machine
-wait for its first one, which never waits for them. That one holds a lock file for each barrier that it has passed, and
-one that shows that it lives. The system frees all of them when it ends.
+`main_process_first` needs no replica, and no host. One lock is held during the first worker's block. That worker also
+holds another until it ends, which tells the rest that they are not the first.
+
+`Neighbours` are the barriers before and after the training. Scripts let their main process write a file, and wait at a
+barrier before they read it. So the other workers wait for the first one, which never waits for them. That one holds a lock
+for each barrier that it has passed, and one that shows that it lives.
 """
 
 from __future__ import annotations
 
 import contextlib
+import hashlib
+import itertools
 import os
+import tempfile
 import time
 from collections import Counter
 from collections.abc import Iterator
@@ -19,7 +25,6 @@ import torch
 
 from .._base.log import WORKER, show_by_default
 from ..runtime.rendezvous import Rendezvous
-from .first import REMINDER, machine_lock
 
 if TYPE_CHECKING:
     from filelock import FileLock
@@ -33,6 +38,77 @@ ABSENCE = 120.0
 PATIENCE = 86_400.0
 """Seconds for which it waits for one that lives. That may prepare a large dataset."""
 PAUSE = 0.05
+REMINDER = 60.0
+"""Seconds between two lines in the log of a worker that waits."""
+
+_blocks = itertools.count(1)
+_held: list[FileLock] = []
+
+
+@contextlib.contextmanager
+def main_process_first(timeout: float = 3600.0) -> Iterator[bool]:
+    """A context manager whose block one worker of each machine runs first, while the others on that machine wait.
+
+    Use it to download or prepare data. The others run the block afterwards, and find the files. It yields True at the
+    first worker, which is the one that arrives first. If that one fails, the next takes its place. All workers must
+    enter their blocks in the same order. It works before and after a `Replica` is created, and does nothing in a
+    script that runs alone.
+
+    Args:
+        timeout: The most seconds for which a worker waits.
+
+    Raises:
+        TimeoutError: If the first worker needs longer than that.
+
+    Examples:
+        >>> with ob.main_process_first() as is_first:
+        ...     print(is_first)
+        True
+    """
+    run, number = Rendezvous.read(), next(_blocks)
+    if not run.servers:
+        yield True
+        return
+    # runs in different folders may share a cache, but each has its own files too
+    busy, done = _machine_lock(run.token, number), _machine_lock(run.token, number, os.getcwd())
+    _acquire(busy, number, timeout)
+    try:
+        done.acquire(blocking=False)
+    except TimeoutError:
+        busy.release()
+    else:
+        try:
+            yield True
+            _held.append(done)
+        except BaseException:
+            done.release()
+            raise
+        finally:
+            busy.release()
+        return
+    yield False
+
+
+def _machine_lock(*key: object) -> FileLock:
+    """The lock that all of this user's processes on this machine get for a ``key``."""
+    from filelock import FileLock  # it takes long to import, and few scripts need it
+
+    name = hashlib.sha256(repr((Path.home(), *key)).encode()).hexdigest()[:32]
+    return FileLock(Path(tempfile.gettempdir(), f"offbeat-{name}.lock"), thread_local=False)
+
+
+def _acquire(lock: FileLock, number: int, timeout: float) -> None:
+    began, whom = time.perf_counter(), f"another worker of this machine in block {number} of main_process_first"
+    while True:
+        with contextlib.suppress(TimeoutError):
+            lock.acquire(max(0.0, min(REMINDER, began + timeout - time.perf_counter())))
+            return
+        if (waited := time.perf_counter() - began) >= timeout:
+            raise TimeoutError(
+                f"this worker has waited {timeout:g} s for {whom}: see its log, or pass a longer timeout"
+            )
+        show_by_default()
+        WORKER.info(f"this worker has waited {waited:.0f} s for {whom}")
 
 
 class Neighbours:
@@ -123,4 +199,4 @@ class Neighbours:
             return True
 
     def _lock(self, name: str) -> FileLock:
-        return machine_lock(self._token, self._folder, name)
+        return _machine_lock(self._token, self._folder, name)

@@ -16,9 +16,8 @@ from typing import Any, Self
 from .._base.log import WORKER, show_by_default
 from ..runtime.rendezvous import Rendezvous
 from .data.passes import Passes
-from .first import main_process_first
 from .joining import membership
-from .neighbours import Neighbours
+from .neighbours import Neighbours, main_process_first
 
 NO_WAIT = (
     "{} does not wait during the training, because each worker goes at its own pace. That matters only if the others read "

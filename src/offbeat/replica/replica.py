@@ -630,8 +630,8 @@ class Replica(Optimizer):
           are read twice. The ranks of a ``group`` split each minibatch: rank r of G gets the examples r, r + G, ...
         - *A sequence or a map-style dataset* is split in the same way, item by item.
         - *Any other iterable* is split in a fixed pattern: worker i of n gets the items i, i + n, ... A restarted
-          worker skips the items that it has already used. In a run with an invitation, each item goes to the next free
-          worker instead. In both cases, each worker reads all items.
+          worker skips the items that it has already used. In a run with an invitation or with `share_steps`, each item
+          goes to the next free worker instead. In both cases, each worker reads all items.
 
         Passes are numbered in the order in which the script starts them, which must be the same on all workers. To
         resume from your own checkpoint, use `load_data_state`. For one that was saved without `data_state`, pass the

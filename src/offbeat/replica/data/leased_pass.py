@@ -18,6 +18,7 @@ from ...runtime.protocol.accounts.minibatches import UNOPENED, Lease, Opening, P
 from ...runtime.protocol.accounts.requests import AskPlace, CheckIn, CompareData, EndPass, SkipFirst
 from ...runtime.worker.clocked_worker import ClockedWorker
 from ...runtime.worker.lease_book import Share, Stage, Ticket
+from .dummy_steps import rehearsal
 from .helped_pass import JobSource, helped_steps
 from .orders import preserved
 from .pass_order import PassOrder
@@ -201,7 +202,7 @@ class LeasedPass:
         if job is None and self._is_to_help and self._rehearses and not self._served:
             self._rehearses = False
             if not self.passes.stopped() and self.opening.limit != 0:
-                return HelperJob(0, Lease(*self.opening.key, 0), self.first + 1, [0])
+                return rehearsal(self.opening, 0)
         return job
 
     def _give_back(self) -> None:

@@ -1,4 +1,4 @@
-"""A pass over a stream in a run that other machines may join, so that fixed partitions are impossible.
+"""A pass over a stream without fixed partitions, because other machines may join, or steps may be shared.
 
 Its items are leased by their numbers, as the minibatches of a data set are. Each worker reads the whole stream, and uses
 the items that it has leased. A lease may lie behind what it has read, if another worker has returned it. So it keeps the

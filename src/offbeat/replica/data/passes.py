@@ -22,7 +22,7 @@ from ..exit import ExitGuard
 from ..model_sync import ModelSync
 from .attendance import Attendance
 from .cursor import Cursor, tolerance
-from .fillers import Fillers
+from .dummy_steps import Fillers
 from .origins import RunOrigins
 from .run_length import RunLength
 from .run_notes import RunNotes

@@ -130,7 +130,9 @@ class Shard(Generic[T]):
         passes = self._passes
         source = self._source
         if isinstance(source, StreamSource):
-            is_leased = passes.worker.terms.has_invitation and passes.ranks.size == 1
+            may_share = self._sharing is not None and self._sharing.may_share_stream(self._accumulate or 1)
+            is_repeatable = not isinstance(source.items, Iterator)  # whole steps may need an item again
+            is_leased = (passes.worker.terms.has_invitation or (may_share and is_repeatable)) and passes.ranks.size == 1
             return (LeasedStream if is_leased else StreamedPass)(passes, source, key, plan)
         if self._may_differ:
             return sized_pass(passes, source, key, plan)
@@ -201,7 +203,7 @@ class Shard(Generic[T]):
         current = self.current_pass
         with closing(items):
             if may_share and isinstance(current, StreamedPass):
-                sharing.rule_out("each of them reads its own part of a stream, in a run without --invite")
+                sharing.rule_out("each of them reads its own part of an iterator, in a run without --invite")
             length = None if isinstance(current, StreamedPass) else current.opening.length
             micro_batches = sharing.begin_pass(self._accumulate or 1, length) if may_share else 0
             if not may_share or isinstance(current, StreamedPass):

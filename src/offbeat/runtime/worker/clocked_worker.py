@@ -7,7 +7,7 @@ gives it up, between two steps.
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, nullcontext, suppress
 from functools import cached_property
 from typing import Any
@@ -52,7 +52,6 @@ from .helping import TICK, Helping
 from .host_link import HostLink
 from .leading import Leading
 from .lease_book import Stage, Ticket
-from .rehearsals import Rehearsals
 from .standalone import StandaloneServer
 from .worker import Worker
 
@@ -69,7 +68,8 @@ class ClockedWorker(Worker):
 
     method: ClockedMethod
     engine: Leading | Helping | None = None
-    rehearsals: Rehearsals | None = None
+    choose_job: Callable[[Opening, Assignment, float], HelperJob | None] | None = None
+    """Returns what a helper computes after an answer at some time, if that may be more than the answer's job."""
     _per_step = 1  # minibatches in the last step
     _answered = 0  # the last incarnation that has had a reply to a message, by its `joins`
 
@@ -496,8 +496,8 @@ class ClockedWorker(Worker):
             self.failures = 0
             self.learn(answer.bulletin)
             self._follow(engine, answer)
-            if self.rehearsals is not None:
-                answer.job = self.rehearsals.job(opening, answer, self.now())
+            if self.choose_job is not None:
+                answer.job = self.choose_job(opening, answer, self.now())
             is_idle = self.role is Role.HELPS and answer.job is None and not (answer.is_over or answer.bulletin.refused)
             answer.bulletin.waits |= is_idle and self.conduct.is_stopped()
             if answer.bulletin.waits or not is_idle:
