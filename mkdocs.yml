@@ -1,5 +1,5 @@
 site_name: offbeat
-site_description: Train PyTorch models without lockstep
+site_description: Train one PyTorch model on several PCs
 docs_dir: docs
 hooks: [docs/site.py]
 exclude_docs: |
@@ -66,14 +66,15 @@ nav:
       - tutorial.md
       - glossary.md
       - two-pcs.md
-      - guide/launch.md
-      - guide/automatic.md
       - guide/shared-steps.md
+      - guide/whole-steps.md
+      - guide/launch.md
       - choose.md
       - guide/machines.md
       - clusters.md
       - gpus.md
       - guide/faults.md
+      - guide/watchdog.md
       - guide/resources.md
       - guide/environment.md
       - watching.md
@@ -95,18 +96,17 @@ nav:
       - recipes/gan.md
       - recipes/get-batch.md
       - recipes/batch-norm.md
-      - recipes/weights.md
       - recipes/seeds.md
       - recipes/slow-links.md
       - recipes/internet.md
       - recipes/groups.md
       - recipes/finetune.md
-      - recipes/ddp.md
-      - recipes/programs.md
       - recipes/huggingface.md
+      - recipes/accelerate.md
+      - recipes/programs.md
       - recipes/lightning.md
-      - recipes/fabric.md
+      - recipes/ddp.md
       - recipes/processes.md
   - API: [api/index.md, compatibility.md]
   - Results: [evidence.md, performance.md]
-  - Project: [design.md, protocol.md, contributing.md, security.md, changelog.md]
+  - Project: [design.md, protocol.md, contributing.md, testing.md, security.md, changelog.md]
