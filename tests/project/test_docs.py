@@ -119,6 +119,13 @@ def blocks(path: Path) -> Iterator[Block]:
             raise AssertionError(f"{path}:{line}: an indented block is never run: fence it and name its language")
 
 
+def tutorial_script(**defaults: float) -> str:
+    """The script of the tutorial and of "Two PCs", with other ``defaults`` for some of its flags."""
+    (script,) = (block.code for block in blocks(DOCS / "tutorial.md") if block.title == "train.py")
+    assert all(f'"--{name}"' in script for name in defaults)
+    return script.replace("\nargs = ", f"\nparser.set_defaults(**{defaults})\nargs = ")
+
+
 def names(pages: list[Path]) -> list[str]:
     return [str(path.relative_to(ROOT)) for path in pages]
 

@@ -16,7 +16,7 @@ import torch
 import offbeat as ob
 from offbeat.cli.invitation import Invitation
 from tests import ROOT
-from tests.project.test_docs import DOCS, blocks
+from tests.project.test_docs import DOCS, blocks, tutorial_script
 from tests.support.gate import Gate
 from tests.support.runs import gradient_counts, wait_until
 from tests.support.terminals import Terminal
@@ -37,8 +37,8 @@ Start = Callable[[str, str], Terminal]
 
 @pytest.fixture
 def machines(tmp_path: Path) -> Iterator[Machines]:
-    """Each machine has the page's script, in which a gate holds each step."""
-    script = next(block.code for block in blocks(DOCS / "two-pcs.md") if block.title == "train.py")
+    """Each machine has the page's script, in which a gate holds each step. Its steps are whole, so all are in the trace."""
+    script = tutorial_script(epochs=50, batch=32, accumulate=1, sleep=0)
     made = Machines(tmp_path, "desktop", *GUESTS)
     try:
         for name in made.names:

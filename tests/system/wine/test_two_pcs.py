@@ -13,12 +13,13 @@ import torch
 import offbeat as ob
 from offbeat.cli.command import INTERRUPTED
 from tests import ROOT
-from tests.project.test_docs import blocks
+from tests.project.test_docs import tutorial_script
 from tests.support.runs import gradient_counts, wait_until
 from tests.support.terminals import Terminal
 
 WINDOWS = str(ROOT / "build/wine/python")
-(SCRIPT,) = (block.code for block in blocks(ROOT / "docs/two-pcs.md") if block.title == "train.py")
+SCRIPT = tutorial_script(batch=32, accumulate=1, sleep=0)
+"""Its steps are whole, so that the trace has those of each PC."""
 STOPS = """
     if __import__("os").path.exists("enough"):
         replica.stop()
