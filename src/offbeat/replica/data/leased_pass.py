@@ -141,11 +141,13 @@ class LeasedPass:
             passes.end_leasing(self)
             worker.book.close_pass(self.opening, whole)
             self._give_back()
-            is_listed = (
-                whole and not worker.left and (self.listing.order.length is not None or self.source.length is not None)
-            )
-            is_listed = is_listed and not self.is_cut()
-            self.listing.end(None if is_listed else self.done)
+            self.listing.end(None if whole and self._has_ended else self.done)
+
+    @property
+    def _has_ended(self) -> bool:
+        """Whether a plain loop would have come to the end of its sampler, if the run has nothing more of this pass."""
+        is_finite = self.source.length is not None or self.listing.order.length is not None
+        return is_finite and not (self.worker.left or self.is_cut())
 
     def _agree_again(self) -> bool:
         """Take the run's order if that may have changed, and return whether it has. The run may have gone back since the

@@ -81,7 +81,7 @@ class NumberedStream(DataSource):
         self._bytes -= size
         return True
 
-    def order(self, draws_seed: bool | None = None) -> Iterator[list[Any]]:
+    def order(self, draws_seed: bool = False) -> Iterator[list[Any]]:
         return ([index] for index in count())
 
     def too_small(self, indices: list[Any]) -> bool:

@@ -44,7 +44,7 @@ class PassOrder:
 
         def minibatches() -> Iterator[list[Any]]:
             self._set_epoch(key.number)
-            return source.order(None if origin is None else origin.draws_seed)
+            return source.order(origin is not None and origin.draws_seed)
 
         states = partial(GeneratorStates, self._origins.seed(key), source.owners, origin and origin.states)
         return Order(minibatches, states, source.owners, isinstance(source, AccumulatedSource))

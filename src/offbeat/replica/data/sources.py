@@ -76,8 +76,8 @@ class DataSource(ABC):
         return
 
     @abstractmethod
-    def order(self, draws_seed: bool | None = None) -> Iterator[list[Any]]:
-        """The indices of each minibatch of a pass. Unless ``draws_seed`` is None, a loader's own draws come first."""
+    def order(self, draws_seed: bool = False) -> Iterator[list[Any]]:
+        """The indices of each minibatch of a pass. With ``draws_seed``, a loader's own draw comes first."""
 
     @abstractmethod
     def too_small(self, indices: list[Any]) -> bool:
@@ -107,7 +107,7 @@ class SequenceSource(DataSource):
                 f"shard: the {type(data).__name__} has {len(data)} items, and there are {ranks.size} ranks"
             )
 
-    def order(self, draws_seed: bool | None = None) -> Iterator[list[Any]]:
+    def order(self, draws_seed: bool = False) -> Iterator[list[Any]]:
         return ([i * self.ranks.size + self.ranks.rank] for i in range(self.items))
 
     def too_small(self, indices: list[Any]) -> bool:
@@ -184,7 +184,7 @@ class LoaderSource(DataSource):
         else:
             self._seeds.manual_seed(int(torch.randint(1 << 62, (), device="cpu")))
 
-    def _draws(self, draws_seed: bool | None) -> Iterator[Any]:
+    def _draws(self, draws_seed: bool) -> Iterator[Any]:
         """An iterator of the sampler, which is made as a `DataLoader` makes it."""
         draws = iter(self.sampler)
         if draws_seed:
@@ -192,7 +192,7 @@ class LoaderSource(DataSource):
             draws = iter(self.sampler) if self.loader.num_workers else draws
         return islice(draws, self.most)
 
-    def order(self, draws_seed: bool | None = None) -> Iterator[list[Any]]:
+    def order(self, draws_seed: bool = False) -> Iterator[list[Any]]:
         if self.batched:
             return (list(batch) for batch in self._draws(draws_seed))
         size, indices = self.ranks.size, self._draws(draws_seed)
@@ -293,7 +293,7 @@ class AccumulatedSource(DataSource):
     def set_seed_aside(self, is_as_alone: bool) -> None:
         self.source.set_seed_aside(is_as_alone)
 
-    def order(self, draws_seed: bool | None = None) -> Iterator[list[Any]]:
+    def order(self, draws_seed: bool = False) -> Iterator[list[Any]]:
         minibatches = self.source.order(draws_seed)
         whole = islice((indices for indices in minibatches if not self.source.too_small(indices)), self.most)
         return iter(lambda: list(islice(whole, self.count)), [])
