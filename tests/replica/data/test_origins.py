@@ -221,3 +221,12 @@ def test_a_host_keeps_only_the_origins_that_a_worker_may_need(needs_earlier, kep
         assert host.answer(0, AskOrigin(0, number, "later")).text == str(number)
         host.leases.use(0, host.answer(0, LeaseRequest(Opening(0, number, 1, "order"), 1)).leases)
     assert [number for number in range(10) if host.origins.of(PassKey(0, number)) not in ("", SEEDED)] == kept
+
+
+def test_a_run_that_is_stopped_does_not_list_the_rest_of_a_huge_pass(clock):
+    replica = replica_of(clock.serve(run_config(workers=1)).rendezvous(0))
+    data = number_dataset()
+    huge = DataLoader(data, 2, sampler=RandomSampler(data, replacement=True, num_samples=10**12))
+    for _ in train_on(replica, replica.shard(huge)):
+        replica.stop()
+    assert replica.passes.minibatches < 100

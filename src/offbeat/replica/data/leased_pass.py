@@ -117,7 +117,7 @@ class LeasedPass:
         """This worker's minibatches, but none of the first ``skip`` of the pass. They are counted in ``share``."""
         passes = self.passes
         worker = self.worker
-        whole = False
+        whole = has_ended = False
         self._share = share
         passes.begin_leasing(self, self.opening.number)
         try:
@@ -138,17 +138,20 @@ class LeasedPass:
                 else:
                     yield from self._leased()
                     whole = not ((self._has_run_out and self.has_more()) or self._is_to_help)
+            has_ended = self._has_ended()
         finally:
             passes.end_leasing(self)
             worker.book.close_pass(self.opening, whole)
             self._give_back()
-            self.listing.end(None if whole and self._has_ended else self.done)
+            self.listing.end(None if has_ended else self.done)
 
-    @property
     def _has_ended(self) -> bool:
-        """Whether a plain loop would have come to the end of its sampler, if the run has nothing more of this pass."""
-        is_finite = self.source.length is not None or self.listing.order.length is not None
-        return is_finite and not (self.worker.left or self.is_cut())
+        """After the loop over a shuffled pass, whether a plain one would have come to the end of its sampler."""
+        if self.listing.origin is None or self.worker.left:
+            return False
+        is_listed = self.listing.order.length is not None
+        may_have_ended = is_listed or (self.source.length is not None and not self.passes.is_complete())
+        return may_have_ended and not self.is_cut()
 
     def _agree_again(self) -> bool:
         """Take the run's order if that may have changed, and return whether it has. The run may have gone back since the
