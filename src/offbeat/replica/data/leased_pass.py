@@ -18,6 +18,7 @@ from ...runtime.protocol.accounts.minibatches import UNOPENED, Lease, Opening, P
 from ...runtime.protocol.accounts.requests import AskPlace, CheckIn, CompareData, EndPass, SkipFirst
 from ...runtime.worker.clocked_worker import ClockedWorker
 from ...runtime.worker.lease_book import Share, Stage, Ticket
+from .dummy_steps import rehearsal
 from .helped_pass import JobSource, helped_steps
 from .orders import preserved
 from .pass_order import PassOrder
@@ -116,7 +117,7 @@ class LeasedPass:
         """This worker's minibatches, but none of the first ``skip`` of the pass. They are counted in ``share``."""
         passes = self.passes
         worker = self.worker
-        whole = False
+        whole = has_ended = False
         self._share = share
         passes.begin_leasing(self, self.opening.number)
         try:
@@ -137,15 +138,20 @@ class LeasedPass:
                 else:
                     yield from self._leased()
                     whole = not ((self._has_run_out and self.has_more()) or self._is_to_help)
+            has_ended = self._has_ended()
         finally:
             passes.end_leasing(self)
             worker.book.close_pass(self.opening, whole)
             self._give_back()
-            is_listed = (
-                whole and not worker.left and (self.listing.order.length is not None or self.source.length is not None)
-            )
-            is_listed = is_listed and not self.is_cut()
-            self.listing.end(None if is_listed else self.done)
+            self.listing.end(None if has_ended else self.done)
+
+    def _has_ended(self) -> bool:
+        """After the loop over a shuffled pass, whether a plain one would have come to the end of its sampler."""
+        if self.listing.origin is None or self.worker.left:
+            return False
+        is_listed = self.listing.order.length is not None
+        may_have_ended = is_listed or (self.source.length is not None and not self.passes.is_complete())
+        return may_have_ended and not self.is_cut()
 
     def _agree_again(self) -> bool:
         """Take the run's order if that may have changed, and return whether it has. The run may have gone back since the
@@ -201,7 +207,7 @@ class LeasedPass:
         if job is None and self._is_to_help and self._rehearses and not self._served:
             self._rehearses = False
             if not self.passes.stopped() and self.opening.limit != 0:
-                return HelperJob(0, Lease(*self.opening.key, 0), self.first + 1, [0])
+                return rehearsal(self.opening, 0)
         return job
 
     def _give_back(self) -> None:
