@@ -22,6 +22,24 @@ MEETINGS = {
         in_blocks=True,
         seed=12,
     ),
+    "the host dies between a helper's job and its step": Schedule(
+        SharedTraits(epochs=2, examples=268, scaler=True, momentum=None),
+        ((8, "host crash", 0),),
+        (1.0, 0.5, 2.0, 1.0),
+        joins=(0, 0, 0),
+        loading=10.0,
+        snapshots=10.0,
+        seed=77,
+    ),
+    "the host dies after a resume, before a snapshot says that steps are shared": Schedule(
+        SharedTraits(epochs=1, examples=532, accumulate=8, momentum=None),
+        ((1, "resume", 0), (19, "host crash", 0)),
+        (1.0, 2.0, 1.0, 2.0),
+        joins=(114, 0, 0),
+        loading=10.0,
+        snapshots=10.0,
+        seed=79,
+    ),
     "a takeover": Schedule(SharedTraits(), ((50, "takeover", 1),), **FOUR),
 }
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 import tempfile
+import traceback
 from collections import Counter
 from dataclasses import replace
 from functools import cache
@@ -87,7 +88,8 @@ def errors(home: Home):
             "script fails|sent away", str(error)
         )
         if isinstance(error, BaseException) and not is_expected:
-            yield f"{process.name} has ended with {error!r}"
+            where = [f" in {frame.name}, line {frame.lineno}" for frame in traceback.extract_tb(error.__traceback__)]
+            yield f"{process.name} has ended with {error!r}{''.join(where[-1:])}"
 
 
 def _minibatches(home: Home, right: Diary, name: str, marks: frozenset[int]):

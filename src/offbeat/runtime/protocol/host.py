@@ -29,6 +29,7 @@ from .accounts.course import MAIN_PATIENCE, Course, End
 from .accounts.dispatcher import Dispatcher
 from .accounts.leases import Leases
 from .accounts.minibatches import MAIN
+from .accounts.note_table import SHARING
 from .accounts.requests import ReadNote, WriteNote
 from .config import RunConfig
 from .hosting.admission import Admission, NumberInUse, OtherKind, Parse, Refusal
@@ -911,7 +912,9 @@ class HostMachine(ABC, Generic[S]):
         course.finished = set() if restarted else set(content["finished"])
         for worker in course.finished:
             self.leases.finish(worker)
-        course.has_begun = not restarted and bool(self.gradients or self.leases.passes)
+        # a whole step of another worker would end the line, before the main one has said that it shares its steps again
+        is_undecided = bool(self.dispatcher.line.number) and self.dispatcher.notes.value(SHARING) is None
+        course.has_begun = not (restarted or is_undecided) and bool(self.gradients or self.leases.passes)
         # guests outlive a launcher
         course.stranded = course.launched_with_guests.union(
             joined if self.config.has_invitation or not restarted else ()
