@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import os
 import time
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor, wait
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -23,7 +23,7 @@ from offbeat.runtime.protocol.hosting.outlines import encode_changes
 
 from .support.footprint import memory
 from .support.measure import Row, seconds
-from .support.record import OUT
+from .support.record import OUT, Record, show
 
 Shape = tuple[int, int, torch.dtype]
 """How many tensors a model has, the elements of each, and their dtype."""
@@ -78,3 +78,10 @@ def run(models: Mapping[str, Shape] = MODELS, repeats: int = REPEATS) -> list[Ro
                 found.append(costs(shape, Path(folder, "checkpoint")))
         rows += [Row(*key, tuple(each[key] for each in found), name, less=True) for key in found[0]]
     return rows
+
+
+def summary(record: Record) -> list[Sequence[str]]:
+    models = list(dict.fromkeys(row.group for row in record.rows))
+    figures = {(row.what, row.group): f"{show(row.median)} {row.unit}" for row in record.rows}
+    whats = dict.fromkeys(row.what for row in record.rows)
+    return [("", *models), *((what, *(figures[what, model] for model in models)) for what in whats)]

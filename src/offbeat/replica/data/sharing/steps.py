@@ -12,6 +12,7 @@ from torch import nn
 from ....runtime.protocol.accounts.jobs import HelperJob, Role
 from ....runtime.protocol.accounts.requests import ShareSteps
 from ....runtime.worker.clocked_worker import ClockedWorker
+from ....runtime.worker.helping import Helping
 from ....runtime.worker.leading import Leading
 from ....runtime.worker.lease_book import Share, Stage
 from ....shared_steps.audits import Auditor
@@ -169,7 +170,7 @@ class SharedSteps:
             part.close()
             if self._habits is not None:
                 self._habits.after_step.end()
-            if job is not None and not job.number:
+            if isinstance(part, Rehearsal):
                 share.strays += 1
             elif part.is_shared:
                 share.minibatches += part.taken / len(micro_batches) - (job is None)  # a lease has counted as a whole
@@ -226,7 +227,7 @@ class SharedSteps:
         sync.flat.zero_grad(set_to_none=not sync.flat.keeps_gradients)
         if job.scale is not None and self._scaler is not None:
             self._scaler.load_state_dict(self._scaler.state_dict() | {"scale": job.scale})
-        if not job.number:
+        if not job.number or not isinstance(self._worker.engine, Helping):  # a job is lost with its connection
             return Rehearsal(job)
         if self._habits is None:
             weights, buckets, now = sync.flat.tensors, self._worker.packers.buckets, self._worker.now
