@@ -240,7 +240,7 @@ print(f"worker {replica.id} of {accelerator.num_processes}\\n", end="", flush=Tr
 
 @needs("accelerate")
 def test_accelerate_under_torchrun(start: Start, finish: Finish, tmp_path: Path) -> None:
-    """The script follows docs/recipes/fabric.md."""
+    """The script follows "Fabric" in docs/recipes/lightning.md."""
     script = tmp_path / "train.py"
     script.write_text(ACCELERATE)
     text = finish(torchrun(start, str(script)))
