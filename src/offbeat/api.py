@@ -30,9 +30,9 @@ from .core.topology import (
 from .core.values import ByWorkers
 from .errors import Deadlock, Diverged, Failure, LinkLost, WorkerLost
 from .experiment import Comparison, Grid, compare, rerun, tune
-from .replica.data.sharing.micro_batches import MicroBatches
 from .replica.neighbours import main_process_first
 from .replica.replica import Replica
+from .shared_steps.script.micro_batches import MicroBatches
 from .simulator import presets
 from .simulator.chips import Chips
 from .simulator.cluster import Cluster, Crash, Join, Leave

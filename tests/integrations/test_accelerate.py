@@ -29,7 +29,7 @@ from tests.support.virtual_runs import Clock
 
 accelerate = pytest.importorskip("accelerate")
 from offbeat.integrations.accelerate import Accelerator  # noqa: E402
-from offbeat.integrations.accelerate_training import PLACE  # noqa: E402
+from offbeat.integrations.accelerate.training import PLACE  # noqa: E402
 
 X = torch.randn(22, 4, generator=torch.Generator().manual_seed(0))
 LOCAL, SERVER = ob.methods.LocalSGD(period=1), ob.methods.AsyncLocalSGD(period=50)

@@ -23,9 +23,9 @@ import offbeat as ob
 from offbeat.integrations.trainers import DATA_STATE, Steps
 from offbeat.replica.data.passes import PassPlan
 from offbeat.replica.harness import Harness
-from offbeat.runtime.protocol.accounts import tether
 from offbeat.runtime.protocol.accounts.pass_record import Pass
 from offbeat.runtime.protocol.config import RunConfig
+from offbeat.whole_steps import lead_limit as lead_limit
 from tests.integrations.main_worker import begin_and_go, let_overtake
 from tests.support.cases import matrix_except
 from tests.support.optimizers import watch_steps
@@ -299,7 +299,7 @@ def test_callbacks_see_each_step_once_and_in_order_on_every_worker(serve: Serve,
 def test_a_worker_0_that_was_away_is_not_the_main_process_for_steps_long_past(
     serve: Serve, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(tether, "PATIENCE", 0.0)
+    monkeypatch.setattr(lead_limit, "PATIENCE", 0.0)
     run = serve(RunConfig(method=ob.methods.AsyncLocalSGD(period=1), workers=2, beat=0.05, timeout=20.0))
     args, seen = {"max_steps": 60, "eval_strategy": "no"}, dict[int, bool]()
 
@@ -596,7 +596,7 @@ def test_repeated_minibatches_are_refused_for_several_workers(others: Any, serve
 
 def test_an_old_version_is_refused(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     ours = trainer(tmp_path)
-    monkeypatch.setattr("offbeat.integrations.huggingface.transformers.__version__", "4.56.2")
+    monkeypatch.setattr("offbeat.integrations.huggingface.trainer.transformers.__version__", "4.56.2")
     with pytest.raises(ValueError, match=r"transformers 4.56.2 is too old.* 'transformers>=5.6'"):
         distribute(ours, ob.methods.LocalSGD())
 
@@ -626,7 +626,7 @@ def test_the_rest_of_a_stream_is_a_step_from_the_version_on_that_takes_it(
     version: str, is_step: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     worker: Any = trainer(tmp_path, max_steps=1)
-    monkeypatch.setattr("offbeat.integrations.huggingface.transformers.__version__", version)
+    monkeypatch.setattr("offbeat.integrations.huggingface.trainer.transformers.__version__", version)
     distribute(worker).train()
     assert worker._offbeat.plan.short_step is is_step
 

@@ -17,13 +17,13 @@ import offbeat as ob
 from offbeat.integrations.trainers import Steps
 from offbeat.replica.data.passes import PassPlan
 from offbeat.replica.harness import Harness
-from offbeat.runtime.protocol.accounts import tether
 from offbeat.runtime.protocol.accounts.note_table import EARLIER_CHECKPOINTS, IDENTITY, TRAINER_PROGRESS, TRAINER_START
 from offbeat.runtime.protocol.config import RunConfig
+from offbeat.whole_steps import lead_limit as lead_limit
 from tests.support.virtual_runs import Clock, VirtualRun
 
 transformers = pytest.importorskip("transformers")
-from offbeat.integrations import huggingface_checkpoints as module  # noqa: E402
+from offbeat.integrations.huggingface import checkpoints as module  # noqa: E402
 from offbeat.integrations.huggingface import distribute  # noqa: E402
 from tests.integrations.test_huggingface import At, Net, examples, figures, interrupt, trainer, weights  # noqa: E402
 
@@ -185,7 +185,7 @@ def test_missed_checkpoints_are_named_and_not_written(
     clock: Clock, tmp_path: Path, is_restarted: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Another worker takes 72 steps after the third of worker 0."""
-    monkeypatch.setattr(tether, "PATIENCE", 1.0)
+    monkeypatch.setattr(lead_limit, "PATIENCE", 1.0)
     run, out, args = clock.serve(CONFIG), tmp_path / "out", {"max_steps": 100, "save_steps": 40, "eval_steps": 40}
     args |= {"data": examples(200)}
 

@@ -46,7 +46,7 @@ from lightning.pytorch.plugins import MixedPrecision  # noqa: E402
 from lightning.pytorch.tuner import Tuner  # noqa: E402
 
 from offbeat.integrations.lightning import OffbeatStrategy  # noqa: E402
-from offbeat.integrations.lightning_loops import attach  # noqa: E402
+from offbeat.integrations.lightning.loops import attach  # noqa: E402
 
 pytestmark = [pytest.mark.filterwarnings("ignore::UserWarning"), pytest.mark.filterwarnings("ignore::FutureWarning")]
 Serve = Callable[..., ServerThread]
@@ -643,9 +643,9 @@ def test_the_device_is_one_that_the_trainer_has_chosen(tmp_path: Path, monkeypat
 
 def test_the_strategy_belongs_to_the_package_that_the_script_imports(monkeypatch: pytest.MonkeyPatch) -> None:
     other = pytest.importorskip("pytorch_lightning")
-    for name in ("lightning.pytorch", "offbeat.integrations.lightning"):
+    for name in ("lightning.pytorch", "offbeat.integrations.lightning.strategy"):
         monkeypatch.delitem(sys.modules, name)
-    strategy = runpy.run_module("offbeat.integrations.lightning")["OffbeatStrategy"]
+    strategy = runpy.run_module("offbeat.integrations.lightning.strategy")["OffbeatStrategy"]
     assert issubclass(strategy, other.strategies.Strategy)
     assert not issubclass(strategy, L.pytorch.strategies.Strategy)
 

@@ -35,7 +35,7 @@ from offbeat.launcher.supervisor import (
     RunOutcome,
     Supervisor,
 )
-from offbeat.runtime.protocol.accounts.course import End
+from offbeat.runtime.protocol.accounts.lifecycle import End
 from offbeat.runtime.shutdown import GRACE, INCOMPLETE
 
 KILLED = -signal.SIGKILL

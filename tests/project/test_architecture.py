@@ -81,6 +81,41 @@ ALLOWED_IMPORTS: dict[str, tuple[set[str], set[str] | None]] = {
     "api": (ALL_PARTS, {"torch"}),
 }
 
+LAYERS = {
+    "shared_steps.host": "runtime.protocol.hosting.shared",
+    "shared_steps.worker": "runtime.worker.shared",
+    "shared_steps.script": "replica.data.shared",
+    "shared_steps.simulated": "simulator.shared",
+    "whole_steps.host": "runtime.protocol.whole",
+    "whole_steps.lead_limit": "runtime.protocol.accounts.whole",
+    "whole_steps": "runtime.worker.whole",
+    "compat.guesses.bystanders": "replica.guesses",
+    "compat.guesses": "replica.data.guesses",
+}
+"""The folders of features have parts in several layers. Each part obeys the rules of its layer."""
+
+
+def layered(module: tuple[str, ...]) -> tuple[str, ...]:
+    """The name that a module would have in its layer."""
+    for part, layer in LAYERS.items():
+        if module[: len(prefix := (ROOT.name, *part.split(".")))] == prefix:
+            return ROOT.name, *layer.split("."), *module[len(prefix) :]
+    return module
+
+
+def module_name(path: Path) -> tuple[str, ...]:
+    parts = path.relative_to(ROOT.parent).with_suffix("").parts
+    return layered(parts[:-1] if parts[-1] == "__init__" else parts)
+
+
+def files_in(layer: str) -> list[Path]:
+    prefix = ROOT.name, *layer.split(".")
+    return [path for path in FILES if module_name(path)[: len(prefix)] == prefix]
+
+
+def imports_of(path: Path) -> Iterator[tuple[str, ...]]:
+    return map(layered, imports(parsed(path), path.parent.relative_to(ROOT.parent).parts))
+
 
 @cache
 def parsed(path: Path) -> ast.Module:
@@ -104,10 +139,10 @@ def imports(tree: ast.AST, package: tuple[str, ...]) -> Iterator[tuple[str, ...]
 @pytest.mark.parametrize("path", FILES, ids=lambda p: str(p.relative_to(ROOT)))
 def test_each_part_imports_only_what_it_may(path: Path) -> None:
     relative = path.relative_to(ROOT)
-    part = relative.parts[0].removesuffix(".py")
+    part = (*module_name(path), "__init__")[1]
     assert part in ALLOWED_IMPORTS, f"no entry for {part} in ALLOWED_IMPORTS"
     parts, packages = ALLOWED_IMPORTS[part]
-    for module in imports(parsed(path), (ROOT.name, *relative.parent.parts)):
+    for module in imports_of(path):
         top = module[0]
         if top == ROOT.name:
             target = module[1] if len(module) > 1 else "__init__"
@@ -116,18 +151,13 @@ def test_each_part_imports_only_what_it_may(path: Path) -> None:
             assert packages is None or top in packages, f"{relative} must not import {top}"
 
 
-def module_name(path: Path) -> tuple[str, ...]:
-    parts = path.relative_to(ROOT.parent).with_suffix("").parts
-    return parts[:-1] if parts[-1] == "__init__" else parts
-
-
 @pytest.mark.parametrize("depth", [2, 3, None], ids=["packages", "their folders", "modules"])
 def test_no_imports_form_a_circle(depth: int | None) -> None:
     """Imports in functions and for annotations count. ``offbeat`` itself does not: it loads its names on first use."""
     modules = {module_name(path): path for path in FILES}
     imported: dict[str, set[str]] = defaultdict(set)
     for name, path in modules.items():
-        for target in imports(parsed(path), path.parent.relative_to(ROOT.parent).parts):
+        for target in imports_of(path):
             target = target if target in modules else target[:-1]
             if target in modules and len(target) > 1 and target[:depth] != name[:depth]:
                 imported[".".join(name[:depth])].add(".".join(target[:depth]))
@@ -160,11 +190,10 @@ FORBIDDEN_MODULES = {
 }
 
 
-@pytest.mark.parametrize("path", sorted((ROOT / "runtime/protocol").rglob("*.py")), ids=lambda p: p.name)
+@pytest.mark.parametrize("path", files_in("runtime.protocol"), ids=lambda p: p.name)
 def test_the_protocol_has_no_socket_thread_or_clock(path: Path) -> None:
     """The effects of a machine depend on its events alone, so that each of its failures can be reproduced."""
-    package = (ROOT.name, *path.parent.relative_to(ROOT).parts)
-    for module in imports(parsed(path), package):
+    for module in imports_of(path):
         assert module[0] not in FORBIDDEN_MODULES, f"{path.name} must not import {module[0]}"
         allowed = module[:2] != (ROOT.name, "runtime") or module[:3] == (ROOT.name, "runtime", "protocol")
         assert allowed, f"{path.name} must not import {'.'.join(module)}"
@@ -172,9 +201,9 @@ def test_the_protocol_has_no_socket_thread_or_clock(path: Path) -> None:
 
 def test_the_folders_of_the_protocol_import_in_one_direction() -> None:
     protocol, used = (ROOT.name, "runtime", "protocol"), defaultdict(set)
-    for path in ROOT.glob("runtime/protocol/*/*.py"):
-        folder = path.parent.name
-        targets = {module[3] for module in imports(parsed(path), (*protocol, folder)) if module[:3] == protocol}
+    for path in (path for path in files_in("runtime.protocol") if len(module_name(path)) > 4):
+        folder = module_name(path)[3]
+        targets = {module[3] for module in imports_of(path) if module[:3] == protocol}
         used[folder] |= targets - {folder, "config", "fields"}
     assert used == {
         "accounts": set(),
@@ -203,7 +232,7 @@ def attributes(path: Path) -> Iterator[tuple[str, ast.Attribute]]:
             yield getattr(node.value, "attr", getattr(node.value, "id", "")).lstrip("_"), node
 
 
-@pytest.mark.parametrize("path", sorted(ROOT.glob("integrations/*.py")), ids=lambda p: p.name)
+@pytest.mark.parametrize("path", files_in("integrations"), ids=lambda p: f"{p.parent.name}/{p.name}")
 def test_an_integration_reaches_into_a_replica_only_through_its_harness(path: Path) -> None:
     for owner, node in attributes(path):
         if owner in ("replica", "harness"):
@@ -216,7 +245,7 @@ def test_an_integration_reaches_into_a_replica_only_through_its_harness(path: Pa
 def test_only_the_passes_and_their_cursor_set_their_own_fields() -> None:
     uses = [
         (f"{path.name}:{node.lineno}", node)
-        for path in ROOT.glob("replica/**/*.py")
+        for path in files_in("replica")
         for owner, node in attributes(path)
         if owner in ("passes", "cursor")
     ]

@@ -2,7 +2,7 @@
 
 import sys
 
-from offbeat.replica.bystanders import _instances
+from offbeat.compat.guesses.bystanders import _instances
 
 
 class Sought:

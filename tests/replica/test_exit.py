@@ -158,7 +158,7 @@ def done_after_leaving(run: ServerThread | VirtualRun) -> int:
     """Wait until worker 0 has left in good order. Returns the number of workers whose work is done."""
     run.wait_until(lambda: "worker 0 has left" in run.log_lines or "worker 0 is lost" in run.log_lines, "its end")
     assert "worker 0 has left" in run.log_lines
-    return len(run.server.machine.course.finished)
+    return len(run.server.machine.lifecycle.finished)
 
 
 def typo_before(model: nn.Module, replica: ob.Replica) -> None:
@@ -297,7 +297,7 @@ def test_a_worker_that_joins_after_the_last_epoch_is_done(clock: Clock) -> None:
                     step(model, replica)
                     steps += 1
         assert steps == expected
-    assert run.machine.course.finished == {0, 1}
+    assert run.machine.lifecycle.finished == {0, 1}
     run.join()
 
 
@@ -676,7 +676,7 @@ def test_forked_workers_leave_when_their_process_ends(processes: Processes, serv
     assert processes.wait(process) == 0, processes.output(process)
     assert "[0, 1]" in processes.output(process)
     wait_until(lambda: sum("has left" in line for line in run.log_lines) == 3, f"the end of all: {run.log_lines}")
-    assert len(run.server.machine.course.finished) == 1
+    assert len(run.server.machine.lifecycle.finished) == 1
 
 
 LOADS = """

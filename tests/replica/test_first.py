@@ -57,7 +57,7 @@ def test_a_wait_ends_and_says_for_whom():
 
 def test_the_arguments_of_a_trainer_take_part(tmp_path):
     transformers = pytest.importorskip("transformers")
-    importlib.import_module("offbeat.integrations.huggingface")
+    importlib.import_module("offbeat.integrations.huggingface.trainer")
     args = transformers.TrainingArguments(tmp_path, use_cpu=True)
     with args.main_process_first(desc="tokenizing"), pytest.raises(TimeoutError):
         enter(timeout=0)

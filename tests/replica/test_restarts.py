@@ -13,8 +13,8 @@ from torch import nn
 from torch.utils.data import DataLoader, IterableDataset
 
 import offbeat as ob
+from offbeat.compat.guesses.script_epoch import ScriptEpochs
 from offbeat.replica.data.run_notes import RunNotes
-from offbeat.replica.data.script_epoch import ScriptEpochs
 from offbeat.runtime.protocol.accounts.dispatcher import Dispatcher
 from offbeat.runtime.protocol.accounts.leases import Leases
 from offbeat.runtime.protocol.accounts.minibatches import Lease, Opening

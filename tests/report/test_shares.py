@@ -6,7 +6,7 @@ from offbeat.experiment.excerpt import read_bounded
 from offbeat.report import load, page
 from offbeat.report.shares import shares_of
 from offbeat.watch.status import RunStatus
-from tests.replica.test_sharing import Team
+from tests.shared_steps.test_script import Team
 
 
 @pytest.mark.parametrize("is_long", [False, True], ids=["whole", "excerpt"])

@@ -78,7 +78,7 @@ class VirtualRun:
 
     def let_others_begin(self) -> None:
         """Let workers take minibatches before worker 0 has asked for its first, as after their wait for it has expired."""
-        self.machine.course.begin()
+        self.machine.lifecycle.begin()
 
     def cut(self, worker: int) -> None:
         """Break the connection to a worker."""

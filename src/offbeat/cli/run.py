@@ -276,7 +276,7 @@ class Serve(Command):
         lock.close()
         for number in (signal.SIGTERM, signal.SIGINT):  # Python removes handlers before it exits
             signal.signal(number, signal.SIG_IGN)
-        failed = INCOMPLETE if is_over and server.is_written and server.machine.course.miscounted else FAILED
+        failed = INCOMPLETE if is_over and server.is_written and server.machine.lifecycle.miscounted else FAILED
         if complete and server.verdict and not self.status:  # a launcher reads it in the trace
             return _exit_if_busy(server, INCOMPLETE)
         return _exit_if_busy(server, failed if not complete else 0 if is_over else stopped)

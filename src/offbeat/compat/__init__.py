@@ -2,7 +2,7 @@
 
     patches.py       the table of all attributes that it replaces for a whole process
     mixins.py        changes of single objects
+    guesses/         what it infers from a script's behaviour
 
-Whatever is here can break when a library changes. So each piece checks its target, and says if that is missing. Add no
-guess without removing one.
+Whatever is here can break when a library changes. So each piece checks its target, and says if that is missing.
 """

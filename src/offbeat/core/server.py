@@ -20,7 +20,7 @@ from .method import Message, ServerMethod
 from .problem import UNNAMED, Shapes
 from .rates import Dial, among, dial_of, rate_of, with_rate
 from .server_optimizer import server_rule, with_server_rule
-from .shares import stop_waiting
+from .shards import stop_waiting
 from .tree import far_from_overflow, finite, leaves, require_tensors
 from .values import ByWorkers
 

@@ -9,7 +9,7 @@ from torch import Tensor
 
 from .fragments import Fragmentation, Fragments
 from .method import Message, ServerMethod
-from .shares import KeepsShare, StopsWaiting, for_share, sends_shares, stop_waiting
+from .shards import KeepsShare, StopsWaiting, for_share, sends_shares, stop_waiting
 from .values import require, require_kind
 
 

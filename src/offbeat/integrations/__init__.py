@@ -1,1 +1,1 @@
-"""Workers from the training loops of other libraries. Each library has a module, which scripts import directly."""
+"""Workers from the training loops of other libraries. Scripts import each library's package or module directly."""

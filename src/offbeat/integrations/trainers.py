@@ -11,11 +11,11 @@ from torch import nn
 from torch.optim import Optimizer
 
 from ..replica.data.passes import PassPlan
-from ..replica.data.sharing.micro_batches import MicroBatches
 from ..replica.harness import Harness
 from ..replica.optim.optimizer import OptionalOptimizer
 from ..replica.replica import Replica
 from ..runtime.protocol.accounts.note_table import IDENTITY
+from ..shared_steps.script.micro_batches import MicroBatches
 
 DATA_STATE = "offbeat_data_state.json"
 """The file with the `Replica.data_state` in the folder of a library's checkpoint."""

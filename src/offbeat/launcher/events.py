@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from .._base.last_words import LastWords
-from ..runtime.protocol.accounts.course import End
+from ..runtime.protocol.accounts.lifecycle import End
 
 # events
 

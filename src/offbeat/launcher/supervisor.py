@@ -19,7 +19,7 @@ from collections.abc import Mapping
 from enum import Enum, auto
 
 from .._base.last_words import Status
-from ..runtime.protocol.accounts.course import End
+from ..runtime.protocol.accounts.lifecycle import End
 from ..runtime.shutdown import GRACE, INCOMPLETE
 from .events import (
     Dismissed,

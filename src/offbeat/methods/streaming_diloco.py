@@ -19,7 +19,7 @@ from ..core.descent import SGD, AdamW, Rule, SGDState, axpy, count
 from ..core.fragments import Contiguous, Fragmentation
 from ..core.merge import Merge, Offers
 from ..core.schedule import Rate, require_rate
-from ..core.shares import KeepsShare, StopsWaiting
+from ..core.shards import KeepsShare, StopsWaiting
 from ..core.tree import unused
 from ..core.values import require, require_count, require_kind
 

@@ -7,7 +7,7 @@ gradient. The Trainers in `integrations` keep their own loops, and drive a repli
 **The model.** Parameters stay the module's own tensors. Views of one vector would save a copy, but libraries that save
 models mistake them for tied weights. `model_sync` loads either the worker's own parameters or the run's current model
 into them. It also compares them before each step, because not every write increases a tensor's version counter. The
-method then adopts the script's change or refuses it. `custody` knows at any time whether they hold training, and nothing
+method then adopts the script's change or refuses it. `weights_state` knows at any time whether they hold training, and nothing
 else is sent.
 
 Frozen parameters and buffers come from the first worker, or scripts without a seed would train different models.

@@ -28,9 +28,9 @@ from ..runtime.host.snapshot import Damaged
 from ..runtime.protocol.accounts.checkpoint_line import place_of
 from ..runtime.protocol.accounts.jobs import Role
 from ..runtime.protocol.accounts.requests import CheckpointTerms
-from ..runtime.worker.clocked_worker import ClockedWorker
 from ..runtime.worker.lease_book import Stage, Ticket
 from ..runtime.worker.run_copy import changes_of
+from ..whole_steps.worker import ClockedWorker
 from .data.passes import Passes
 from .kept import KeptObjects
 from .script_state import ScheduleState, generator_states, load_buffers, load_generator_states, small_buffers

@@ -6,13 +6,13 @@ from dataclasses import dataclass
 
 from ..runtime.protocol.tensors.values import Values
 from .checkpoints import Checkpoints
-from .custody import Contents
 from .data.passes import Passes
 from .exit import Duties
 from .intervals import Intervals
 from .kept import KeptObjects
 from .model_sync import ModelSync
 from .stepper import Stepper
+from .weights_state import Contents
 from .worker_files import WorkerFiles
 
 
@@ -52,7 +52,7 @@ class Departure(Duties):
         has_optimizer = self.checkpoints.write_last()
         if self.files is not None:
             # a stop has ended its wait for a lost host, and the optimizer had completed its step before
-            was_waiting = self.sync.custody.unfinished is Contents.REPLY and self.passes.guard.terminating()
+            was_waiting = self.sync.weights_state.unfinished is Contents.REPLY and self.passes.guard.terminating()
             self.files.save(self.passes.global_step, not (done or has_optimizer), sends or was_waiting)
 
     def close(self) -> None:

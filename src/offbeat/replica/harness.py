@@ -16,8 +16,9 @@ from ..runtime.protocol.accounts.done import Done, Tally
 from ..runtime.protocol.accounts.jobs import Role
 from ..runtime.protocol.accounts.minibatches import EPOCHS, PassKey
 from ..runtime.protocol.accounts.requests import AskTally, ContinueFrom
-from ..runtime.worker.clocked_worker import ClockedWorker
 from ..shared_steps.dealer import First
+from ..shared_steps.script.micro_batches import MicroBatches
+from ..whole_steps.worker import ClockedWorker
 from .data.dummy_steps import Rehearsals
 from .data.passes import PassPlan
 from .data.reduction import may_wait
@@ -25,7 +26,6 @@ from .data.run_length import RunLength
 from .data.run_notes import RunNotes
 from .data.schedulers import StepsDue
 from .data.shard import Shard
-from .data.sharing.micro_batches import MicroBatches
 from .replica import Replica
 
 

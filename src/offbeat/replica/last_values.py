@@ -16,7 +16,7 @@ from .._base.log import WORKER
 from ..model.layout import local
 from ..model.parameters import Parameters
 from ..runtime.protocol.tensors.values import Values
-from .custody import Custody
+from .weights_state import WeightsState
 
 WATCHED = 8
 """For how many steps after an edit the next one is expected."""
@@ -25,8 +25,8 @@ WATCHED = 8
 class LastValues:
     """What the script has written into the parameters ``flat`` since its last step."""
 
-    def __init__(self, flat: Parameters, custody: Custody) -> None:
-        self.flat, self._custody = flat, custody
+    def __init__(self, flat: Parameters, weights_state: WeightsState) -> None:
+        self.flat, self._weights_state = flat, weights_state
         self.is_constrained = False
         """Whether the script has been seen to edit its weights between two steps."""
         self._expected = 0.0  # steps after which an edit is still expected
@@ -80,7 +80,7 @@ class LastValues:
         flat = self.flat
         written = [k for k, p in enumerate(flat.tensors) if p._version != self._versions[k]]
         if not flat.is_watched:  # the script may have loaded other weights, and then its own again
-            return [] if written and self._custody.is_unchanged() else written
+            return [] if written and self._weights_state.is_unchanged() else written
         try:
             names = set(flat.touched())
         except RuntimeError:  # the script has moved or cast its model

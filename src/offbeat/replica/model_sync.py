@@ -2,7 +2,7 @@
 
 The worker writes one of two things into the model: its own parameters, at which it computes the next gradient, or the
 *shipped* parameters. These are the run's current model (the server's, or without a server this worker's), which scripts
-evaluate and save. What the script itself writes into the model is passed on to the method. `custody` knows which of all
+evaluate and save. What the script itself writes into the model is passed on to the method. `weights_state` knows which of all
 these the model holds.
 
 Where the method allows it, a model in blocks *is* the field of the worker's state that has the parameters: there is no
@@ -31,11 +31,11 @@ from ..runtime.protocol.tensors.values import Values
 from ..runtime.worker.driver import Driver
 from ..runtime.worker.ranks import RankGroup
 from .buffers import BufferPolicy
-from .custody import Contents, Custody
 from .edits import cannot_follow
 from .exit import ExitGuard
 from .last_values import LastValues
 from .optim.optimizer import OptimizerBinding
+from .weights_state import Contents, WeightsState
 
 
 class ModelSync:
@@ -54,7 +54,7 @@ class ModelSync:
         """``is_alone``: the run has no host, and ends with this process."""
         self.flat, self.worker, self.guard = flat, worker, guard
         self.binding, self.buffers, self.ranks = binding, buffers, ranks
-        self.custody, self._is_alone = Custody(flat, worker, worker.is_clocked or not is_alone), is_alone
+        self.weights_state, self._is_alone = WeightsState(flat, worker, worker.is_clocked or not is_alone), is_alone
         self._was_with_script = False  # whether the last `show_own` has left the model alone
         self.stepped = False
         """Whether the worker has taken a step."""
@@ -64,7 +64,7 @@ class ModelSync:
         """Whether the script may step the model while that holds the shipped parameters."""
         self.values: Values | None = None
         """The weights that the script has set after its last step, once the worker leaves as done."""
-        self._last = LastValues(flat, self.custody)
+        self._last = LastValues(flat, self.weights_state)
         self._joins = 0  # the worker's `joins` when its parameters were last written into the model
         self._stepped_at: int | None = None  # its `exchanges` when the present step began
         self.load()
@@ -76,12 +76,12 @@ class ModelSync:
     @property
     def shipped(self) -> bool:
         """Whether the shipped parameters were written last."""
-        return self.custody.written is Contents.RUN_MODEL
+        return self.weights_state.written is Contents.RUN_MODEL
 
     @contextlib.contextmanager
     def exchanging(self) -> Iterator[None]:
-        """Drive the worker, and write its parameters: see `ExitGuard.driving` and `Custody.exchanging`."""
-        with self.guard.driving(), self.custody.exchanging():
+        """Drive the worker, and write its parameters: see `ExitGuard.driving` and `WeightsState.exchanging`."""
+        with self.guard.driving(), self.weights_state.exchanging():
             yield
 
     def recover(self) -> bool:
@@ -90,7 +90,7 @@ class ModelSync:
         Returns whether the worker has joined again for that. Its round is then repeated, and a gradient that the script
         has computed since is of no use. Raises ``RuntimeError`` for a worker of several ranks.
         """
-        if (unfinished := self.custody.unfinished) is None or self.worker.left:
+        if (unfinished := self.weights_state.unfinished) is None or self.worker.left:
             return False
         reason = f"an exception has left {unfinished.value} in the model of worker {self.worker.terms.worker}"
         if self.ranks.size > 1:
@@ -100,7 +100,7 @@ class ModelSync:
             if unfinished is Contents.REPLY or not self._is_alone:  # alone, half a step stays, as in a plain loop
                 self.worker.start_again(reason)
                 self.load(keep_gradients=joins == self.worker.joins)
-        self.custody.unfinished = None
+        self.weights_state.unfinished = None
         return joins != self.worker.joins
 
     def is_step_void(self, is_taken: bool = False) -> bool:
@@ -128,7 +128,7 @@ class ModelSync:
 
     def load(self, keep_gradients: bool = False) -> None:
         """Write the worker's parameters into the model, and drop the gradients unless told to keep them."""
-        with self.custody.exchanging():
+        with self.weights_state.exchanging():
             self._load(keep_gradients)
 
     def _load(self, keep_gradients: bool) -> None:
@@ -150,9 +150,9 @@ class ModelSync:
             if is_new:
                 self.move_masters()
         if self._has_rejoined:  # the state that had them is gone
-            self.custody.record_edits(are_training=True)
+            self.weights_state.record_edits(are_training=True)
         self._joins, self._stepped_at = worker.joins, None
-        self.custody.record(Contents.TRAINING)
+        self.weights_state.record(Contents.TRAINING)
         self._last.mark()
 
     @property
@@ -222,7 +222,7 @@ class ModelSync:
         """Record that the worker takes a step. The script's edits have been passed on. ``leaves_gradients``: a library
         clears them."""
         self._last.forget()
-        self.custody.record_edits(are_training=True)
+        self.weights_state.record_edits(are_training=True)
         for masters in self.binding.masters if self.binding.direct is not None or self.stepped else ():
             masters.after_step()
         if isinstance(self.flat, BlockParameters) and self.binding.direct is not None:
@@ -241,10 +241,10 @@ class ModelSync:
         to write until a step follows. Nor is it urgent to write those of a worker that has joined again.
         """
         may_wait = self._is_latecomer or (self.stepped and (self.worker.is_clocked or self._has_rejoined))
-        return may_wait and self.custody.contents is Contents.SCRIPT
+        return may_wait and self.weights_state.contents is Contents.SCRIPT
 
     def vouch(self) -> None:
-        """Make sure that `custody` has no doubt about the model as it is now, at the end of a step."""
+        """Make sure that `weights_state` has no doubt about the model as it is now, at the end of a step."""
         if isinstance(self.flat, BlockParameters) and not self.flat.is_watched:
             self.flat.watch()
 
@@ -291,8 +291,8 @@ class ModelSync:
     def commit_edits(self) -> None:
         """`settle`, and count the model as training from now on, even if its step never comes."""
         self.settle()
-        self.custody.record_edits(are_training=True)
-        self.custody.record(Contents.TRAINING)
+        self.weights_state.record_edits(are_training=True)
+        self.weights_state.record(Contents.TRAINING)
 
     def follow(self, ask: Callable[[], HelperJob | None]) -> HelperJob | None:
         """The job for which a helper ``ask``s. The run's model replaces whatever its own holds. For a job that is no
@@ -300,19 +300,19 @@ class ModelSync:
         with self.guard.driving():
             job = ask()
             self._last.forget()
-            self.custody.record_edits(are_training=True)
+            self.weights_state.record_edits(are_training=True)
             if job is None or not job.number:
                 self.load()
             else:
                 assert isinstance(self.flat, BlockParameters)
                 self.flat.move_in(self.flat.read(), watch=False)
                 self.flat.spend_gradients()
-                self._joins, self.custody.written = self.worker.joins, Contents.TRAINING
+                self._joins, self.weights_state.written = self.worker.joins, Contents.TRAINING
         return job
 
     def end_job(self) -> None:
         """Record that the weights are the run's, and none of them an edit of the script."""
-        self.custody.record(Contents.TRAINING)
+        self.weights_state.record(Contents.TRAINING)
         self._last.mark()
 
     def read_shipped(self, has_pass_ended: bool) -> Tensor:
@@ -339,7 +339,7 @@ class ModelSync:
             return
         self.keep_edits()
         if has_trained:
-            self.custody.record_edits(are_training=True)
+            self.weights_state.record_edits(are_training=True)
         with self.exchanging():
             moved = self._show_master(ends_pass)
         self.buffers.apply(self.worker.terms.worker, moved)
@@ -367,7 +367,7 @@ class ModelSync:
     def show_flushed(self) -> None:
         """After a pass, add what compression has held back to the shipped parameters, because the script reads them."""
         with self.guard.driving():
-            if self.worker.would_flush(is_read=True) and self.custody.contents is Contents.RUN_MODEL:
+            if self.worker.would_flush(is_read=True) and self.weights_state.contents is Contents.RUN_MODEL:
                 with self.exchanging():
                     self._flush(is_read=True)
                     self._show(self.worker.x)
@@ -381,7 +381,7 @@ class ModelSync:
             self.flat.write(x)
         if self.steps_itself:
             self.move_masters()
-        self.custody.record(Contents.RUN_MODEL)
+        self.weights_state.record(Contents.RUN_MODEL)
         self._last.mark()
 
     def _show_blocks(self, flat: BlockParameters, x: Tensor) -> None:
@@ -400,14 +400,14 @@ class ModelSync:
         self._last.mark()
 
     def may_hand_in(self, done: bool) -> bool:
-        """Prepare the worker for leaving. Returns whether it may send its state: see `Custody.obstacle`."""
+        """Prepare the worker for leaving. Returns whether it may send its state: see `WeightsState.obstacle`."""
         if self.worker.role is Role.HELPS:  # the result is the main worker's, with its buffers
             if self.buffers.frozen is not None:
                 self.buffers.frozen.disown()
             return True
-        if done and self.custody.unfinished is None:
+        if done and self.weights_state.unfinished is None:
             self.values = self._last_values()
-        if (obstacle := self.custody.obstacle(done)) is not None and not self._is_alone:
+        if (obstacle := self.weights_state.obstacle(done)) is not None and not self._is_alone:
             WORKER.warning(
                 f"worker {self.worker.terms.worker} sends nothing more, because its model holds {obstacle.value}: the "
                 "minibatches that the run has not received from it are repeated"
@@ -436,7 +436,7 @@ class ModelSync:
             if not accepted:
                 self.flat.held = held  # so that the next step raises again
                 raise RuntimeError(cannot_follow(names, self.worker.terms.method))
-            self.custody.record_edits(are_training=False)
+            self.weights_state.record_edits(are_training=False)
             if isinstance(self.flat, BlockParameters):  # the state has only borrowed the new parameters
                 self.load(keep_gradients=True)
 

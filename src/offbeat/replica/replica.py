@@ -17,6 +17,8 @@ from torch.optim import Optimizer
 from torch.optim.swa_utils import AveragedModel
 
 from .._base.log import WORKER
+from ..compat.guesses.bystanders import MetricWatch, report_plain_fabric
+from ..compat.guesses.skips import Skips
 from ..core.method import Method, ServerMethod
 from ..core.old_names import OldAttribute, old_arguments
 from ..errors import LinkLost
@@ -30,9 +32,9 @@ from ..runtime.worker.describe import adapts_pretrained
 from ..runtime.worker.driver import Driver
 from ..runtime.worker.frozen import FrozenState
 from ..runtime.worker.ranks import RankGroup
+from ..shared_steps.script.steps import SharedSteps
 from .average import RunDecay
 from .buffers import RULES, BufferPolicy, Policy
-from .bystanders import MetricWatch, report_plain_fabric
 from .checkpoints import Checkpoints
 from .data.data_state import data_state, load_data_state
 from .data.drawn import require_same
@@ -42,8 +44,6 @@ from .data.reduction import Reduction, reduce
 from .data.schedulers import Schedulers, checked
 from .data.settings import RunSettings
 from .data.shard import Shard
-from .data.sharing.steps import SharedSteps
-from .data.skips import Skips
 from .departure import Departure
 from .edits import ParameterGuard, StepMonitor
 from .exit import ExitGuard

@@ -173,7 +173,7 @@ class Stepper:
     def _step_in_model(
         self, rule: UserRule, loss: Loss | None, closure: Closure | None, scaling: GradientScaling, remarks: Remarks
     ) -> Loss | None:
-        with self.sync.custody.stepping():
+        with self.sync.weights_state.stepping():
             number = _number(loss)  # the check of the gradients is the only wait for the device
             result: Loss | None = None
             gradient: Callable[[], Tensor] | None = None

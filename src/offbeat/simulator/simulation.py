@@ -51,6 +51,7 @@ from ..core.values import refuse
 from ..errors import Deadlock, Failure, WorkerLost
 from ..shared_steps.choice import Wish, checked_wish
 from ..shared_steps.plan import MAIN
+from ..shared_steps.simulated import JobStage, SharedStepsEngine, SimulatedChoice, shareable
 from ..trace import Event, Incident, Trace, Traffic
 from .clock import Clock
 from .clocked_visits import ClockedVisits, Surroundings
@@ -65,7 +66,6 @@ from .recorder import Recorder
 from .reductions import Reductions
 from .run import Run
 from .server_visits import ServerVisits
-from .shared_steps import JobStage, SharedStepsEngine, SimulatedChoice, shareable
 from .speedup import Alone, Speedup, fastest_step, recipe_of, speedup_at, stretched
 from .timed_rounds import TimedRounds
 from .timing_only import run_server, stand_in, timing_only

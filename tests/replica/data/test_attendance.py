@@ -5,8 +5,8 @@ import pytest
 import offbeat as ob
 from offbeat.replica.data.passes import PassPlan
 from offbeat.replica.harness import Harness
-from offbeat.runtime.protocol.accounts import tether
 from offbeat.runtime.protocol.config import RunConfig
+from offbeat.whole_steps import lead_limit as lead_limit
 from tests.replica.test_counters import join, step
 from tests.support.virtual_runs import compute
 
@@ -58,7 +58,7 @@ def test_rounds_that_are_longer_than_the_interval_lose_no_file(clock):
 
 def test_nobody_waits_in_such_rounds_if_saving_is_quick(clock, monkeypatch):
     holds = []
-    monkeypatch.setattr(tether.Tether, "_hold", lambda self, worker, is_due: holds.append(is_due))
+    monkeypatch.setattr(lead_limit.LeadLimit, "_hold", lambda self, worker, is_due: holds.append(is_due))
     pair(
         clock,
         lambda replica, run: [(step(replica), replica.every(5)) for _ in replica.steps(400)],
@@ -84,7 +84,7 @@ def test_a_worker_with_its_own_part_of_a_stream_waits_too(clock):
 
 
 def test_the_others_name_their_wait_and_go_on_if_the_main_script_hangs(clock, monkeypatch):
-    monkeypatch.setattr(tether, "PATIENCE", 15.0)
+    monkeypatch.setattr(lead_limit, "PATIENCE", 15.0)
     run = pair(clock, saving(saved := {}, 20.0, range(100)))
     assert [*saved][:1] == [20]
     assert 40 not in saved

@@ -72,7 +72,9 @@ def test_a_state_that_would_run_code_is_refused():
             Draft([]).add("object", state)
 
 
-@pytest.mark.parametrize("damage", [lambda data: data[:-1], lambda data: data[:-1] + b"?", lambda data: b""])
+@pytest.mark.parametrize(
+    "damage", [lambda data: data[:-1], lambda data: data[:-1] + bytes([data[-1] ^ 1]), lambda data: b""]
+)
 def test_a_damaged_file_is_refused(tmp_path, damage):
     (path := write(tmp_path)).write_bytes(damage(path.read_bytes()))
     with pytest.raises(Damaged, match=path.name):

@@ -10,11 +10,11 @@ import torch
 import offbeat as ob
 from offbeat.runtime.protocol.accounts.minibatches import COUNTED, Lease, Opening
 from offbeat.runtime.protocol.accounts.requests import LeaseRequest
-from offbeat.runtime.protocol.clocked_server import ClockedServerMachine
 from offbeat.runtime.protocol.server import ServerMachine
 from offbeat.runtime.protocol.wire import frames as f
 from offbeat.runtime.protocol.wire.framing import DTYPES
 from offbeat.trace import Notice, Operations
+from offbeat.whole_steps.host import ClockedServerMachine
 from tests.support.host_machine import HostHarness
 
 pytestmark = pytest.mark.quick
@@ -93,7 +93,7 @@ def test_a_restarted_host_waits_for_all_workers_although_the_first_one_does_the_
 
 def test_a_restarted_host_waits_for_a_launched_worker_that_its_snapshot_lacks() -> None:
     host = Invited()
-    host.machine.course.begin()  # as when worker 0 is late
+    host.machine.lifecycle.begin()  # as when worker 0 is late
     host.enter(1)
     host.lease(1, 1)
     host = restarted(host.snapshot())

@@ -143,7 +143,7 @@ def test_a_worker_that_cannot_be_a_peer_is_refused_with_the_reason(hello: dict[s
 def with_one_peer(kind: str, worker: int = 7) -> HostHarness:
     """A coordinator whose only peer has begun its first round."""
     harness = HostHarness(KINDS[kind])
-    harness.machine.course.begin()
+    harness.machine.lifecycle.begin()
     harness.join("peer", X0, worker=worker, named=True, address="10.0.0.1:1")
     harness.send("peer", f.Enter(0))
     harness.send("peer", f.BeginRound(0))

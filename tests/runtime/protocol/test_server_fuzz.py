@@ -269,7 +269,7 @@ def test_damaged_frames_do_not_change_the_state_of_a_server() -> None:
 def test_an_unexpected_frame_is_refused_with_the_reason(frame: f.Frame, data: float | None, why: str) -> None:
     server = Server(ob.methods.ASGD(lr=0.01))
     server = HostHarness(ob.methods.ASGD(lr=0.01)) if isinstance(frame, f.Model) else server
-    server.machine.course.begin()
+    server.machine.lifecycle.begin()
     server.join("it", X, worker=7, named=True)
     server.expect("it", f.Reply)
     server.send("it", frame, None if data is None else FORM.pack(torch.full((PROBLEM.d,), data, dtype=torch.float64)))

@@ -211,12 +211,12 @@ def test_an_exchange_that_breaks_off_leaves_no_part_of_it_in_a_model(broken, pai
 
 def test_a_large_snapshot_waits_for_the_start_of_a_round_but_not_for_ever(pair, monkeypatch):
     run, due = pair()[0].server, time.perf_counter()
-    monkeypatch.setattr("offbeat.runtime.protocol.clocked_server.JUST_NOW", -1.0)
+    monkeypatch.setattr("offbeat.whole_steps.host.JUST_NOW", -1.0)
     assert run._is_time_to_save(due), "it is small"
     monkeypatch.setattr(host, "BRIEF", 0.0)
     assert not run._is_time_to_save(time.perf_counter())
     assert run._is_time_to_save(due - host.INTERVAL)
-    monkeypatch.setattr("offbeat.runtime.protocol.clocked_server.JUST_NOW", math.inf)
+    monkeypatch.setattr("offbeat.whole_steps.host.JUST_NOW", math.inf)
     assert run._is_time_to_save(time.perf_counter())
 
 

@@ -9,11 +9,11 @@ import torch
 from offbeat.runtime.protocol.accounts.jobs import HelperJob
 from offbeat.runtime.protocol.accounts.minibatches import Lease
 from offbeat.runtime.protocol.wire.frames import MovePiece
-from offbeat.runtime.worker.helping import Helping
 from offbeat.shared_steps import buckets
 from offbeat.shared_steps.codecs import Bits
 from offbeat.shared_steps.codings import Packers
 from offbeat.shared_steps.messages import Mirror
+from offbeat.shared_steps.worker.helping import Helping
 
 pytestmark = pytest.mark.quick
 

@@ -19,7 +19,7 @@ from torch.utils.data import DataLoader, TensorDataset
 
 import offbeat as ob
 from offbeat.core.server import ParameterServer
-from offbeat.core.shares import for_share
+from offbeat.core.shards import for_share
 from offbeat.core.tree import leaves
 from tests import ROOT
 from tests.support.cases import matrix_except

@@ -98,7 +98,7 @@ def test_a_run_continues_from_a_copy_with_its_data_its_schedule_and_its_values(
 ) -> None:
     if is_large:
         use_small_blocks(monkeypatch, 1)
-    monkeypatch.setattr("offbeat.runtime.protocol.clocked_server.SHORT_ROUND", 0.0)
+    monkeypatch.setattr("offbeat.whole_steps.host.SHORT_ROUND", 0.0)
     monkeypatch.setattr(run_copy, "BUFFER_INTERVAL", 0.0)
     run, folder = serve(RunConfig(ob.AddedMoves(seconds=0.001, bits=32, overlap=False), beat=0.05)), tmp_path / "guest"
     first = Script(run.rendezvous(0, copy_to=str(folder), patience=1.0))

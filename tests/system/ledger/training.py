@@ -97,7 +97,7 @@ class Accidents:
         return True
 
 
-class Mover(torch.optim.Optimizer):
+class ClockedWorkerState(torch.optim.Optimizer):
     """SGD that moves one tensor after the other, by steps that are multiples of ``unit`` if there is one."""
 
     def __init__(self, parameters: list[Tensor], has_masters: bool, unit: float, note: Callable[[float], None]) -> None:
@@ -138,7 +138,7 @@ class Script:
         self.model = torch.nn.ParameterList(halves)
         self.first = [p.detach().clone() for p in self.model]
         unit = torch.finfo(plan.torch_dtype).eps * plan.is_fine
-        optimizer = Mover(list(self.model), plan.masters, unit, self._note)
+        optimizer = ClockedWorkerState(list(self.model), plan.masters, unit, self._note)
         self.replica = ob.Replica(self.model, optimizer=optimizer, watchdog=False, rendezvous=rendezvous)
         self.accidents = Accidents(plan, worker, folder, lambda: stop(self.replica))
         self.minibatch, self.is_edit = 0, False

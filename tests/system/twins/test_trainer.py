@@ -14,7 +14,7 @@ from offbeat._base.transformers_version import numbers
 from tests.system.twins.rows import Outcome, Row, compare, table
 
 transformers = pytest.importorskip("transformers")
-from offbeat.integrations.huggingface import SHORT_STEP, distribute  # noqa: E402
+from offbeat.integrations.huggingface.trainer import SHORT_STEP, distribute  # noqa: E402
 from tests.integrations.test_huggingface import Events, Net, examples, trainer  # noqa: E402
 
 pytestmark = pytest.mark.filterwarnings("ignore::FutureWarning")

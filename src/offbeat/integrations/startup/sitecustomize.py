@@ -31,7 +31,7 @@ class TrainerFinder:
             def exec_module(module: ModuleType) -> None:
                 execute(module)
                 if name == "accelerate":
-                    importlib.import_module("offbeat.integrations.accelerate_state")
+                    importlib.import_module("offbeat.integrations.accelerate.state")
                 else:
                     distribute_trainers()
 
@@ -42,7 +42,7 @@ class TrainerFinder:
 def distribute_trainers() -> None:
     """Let the constructor of the Trainer distribute each trainer, also those of subclasses."""
     # the import also makes `main_process_first` work, which a program needs before it has a trainer
-    integration = importlib.import_module("offbeat.integrations.huggingface")
+    integration = importlib.import_module("offbeat.integrations.huggingface.trainer")
     integration.after_constructor(integration.distribute_by_default)
 
 

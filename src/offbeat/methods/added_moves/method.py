@@ -18,9 +18,9 @@ from .leaving import last_codec
 from .messages import Move, UnpackedMove, UnpackedUpdate, Update, header_of
 from .plan import Pinned
 from .releases.snapshots import named
-from .server import Hub, Member
+from .server import ClockedServerState, Member
 from .timetable import RoundPlan, Timetable
-from .worker import Mover
+from .worker import ClockedWorkerState
 
 LARGE = 5_000_000
 """The parameters from which on even a compressed exchange may take long, so that workers train during their first one."""
@@ -78,61 +78,61 @@ class AddedMoves(ClockedMethod):
 
     # a worker's steps
 
-    def init(self, start: Update) -> Mover:
-        return Mover.first(self.rule, start)
+    def init(self, start: Update) -> ClockedWorkerState:
+        return ClockedWorkerState.first(self.rule, start)
 
-    def params(self, w: Mover) -> Tensor:
+    def params(self, w: ClockedWorkerState) -> Tensor:
         return w.x
 
-    def tempo(self, w: Mover) -> Tempo:
+    def tempo(self, w: ClockedWorkerState) -> Tempo:
         return Tempo(self.scale * w.orders.rate, w.orders.size)
 
-    def action(self, w: Mover) -> Action:
+    def action(self, w: ClockedWorkerState) -> Action:
         return w.action()
 
-    def ahead(self, w: Mover) -> Ahead:
+    def ahead(self, w: ClockedWorkerState) -> Ahead:
         return w.ahead()
 
-    def spent(self, w: Mover, computed: float, waited: float) -> Mover:
+    def spent(self, w: ClockedWorkerState, computed: float, waited: float) -> ClockedWorkerState:
         return w.spent(computed, waited)
 
-    def local(self, w: Mover, g: Tensor) -> Mover:
+    def local(self, w: ClockedWorkerState, g: Tensor) -> ClockedWorkerState:
         return w.stepped(self.rule.at_tempo(self.tempo(w)), g)
 
-    def moved(self, w: Mover, x: Tensor, begins: bool) -> Mover:
+    def moved(self, w: ClockedWorkerState, x: Tensor, begins: bool) -> ClockedWorkerState:
         return w._replace(x=x).reporting(edits=w.report.edits + 1)
 
-    def hurried(self, w: Mover) -> Mover:
+    def hurried(self, w: ClockedWorkerState) -> ClockedWorkerState:
         return w.reporting(is_hurried=True)
 
-    def unshortened(self, w: Mover) -> Mover:
+    def unshortened(self, w: ClockedWorkerState) -> ClockedWorkerState:
         return w.reporting(keeps_momentum=True)
 
     # a worker's exchanges
 
-    def is_sent(self, w: Mover) -> bool:
+    def is_sent(self, w: ClockedWorkerState) -> bool:
         return w.is_sent
 
-    def push(self, w: Mover) -> Move:
+    def push(self, w: ClockedWorkerState) -> Move:
         return w.message()
 
-    def pull(self, w: Mover, reply: Update | None) -> Mover:
+    def pull(self, w: ClockedWorkerState, reply: Update | None) -> ClockedWorkerState:
         return self.pull_after(w, self.push(w), reply)
 
-    def pull_after(self, w: Mover, msg: Move, reply: Update | None) -> Mover:
+    def pull_after(self, w: ClockedWorkerState, msg: Move, reply: Update | None) -> ClockedWorkerState:
         w = w.after_sending(msg)
         return w if reply is None else self.arrived(w, reply)
 
-    def reply_unpacker(self, w: Mover, msg: Move) -> Callable[[Update], Update | UnpackedUpdate]:
+    def reply_unpacker(self, w: ClockedWorkerState, msg: Move) -> Callable[[Update], Update | UnpackedUpdate]:
         return w.reply_unpacker(msg)
 
-    def arrived(self, w: Mover, reply: Update | UnpackedUpdate) -> Mover:
+    def arrived(self, w: ClockedWorkerState, reply: Update | UnpackedUpdate) -> ClockedWorkerState:
         return w.after_reply(self.rule, reply)
 
-    def behind(self, w: Mover) -> list[Tensor]:
+    def behind(self, w: ClockedWorkerState) -> list[Tensor]:
         return [w.base, w.mark, w.sent.data]
 
-    def held(self, w: Mover) -> tuple[int, Tensor] | None:
+    def held(self, w: ClockedWorkerState) -> tuple[int, Tensor] | None:
         return (w.orders.version, w.base) if w.has_base else None
 
     def completed(self, reply: Update, x: Tensor) -> Update:
@@ -140,27 +140,27 @@ class AddedMoves(ClockedMethod):
 
     # a worker flushes, leaves or stands by
 
-    def flushing(self, w: Mover, is_read: bool) -> Mover:
+    def flushing(self, w: ClockedWorkerState, is_read: bool) -> ClockedWorkerState:
         if not (w.is_sent and w.orders.needs_flush and (is_read or w.orders.is_flush_cheap)):
             return w
         return w._replace(orders=w.orders._replace(codec=DENSE)).reporting(
             is_hurried=True, flushes=True, is_read=is_read
         )
 
-    def is_flushed(self, w: Mover) -> bool:
+    def is_flushed(self, w: ClockedWorkerState) -> bool:
         return w.is_sent and not w.refinements
 
-    def parting(self, w: Mover) -> Mover:
+    def parting(self, w: ClockedWorkerState) -> ClockedWorkerState:
         orders = w.orders._replace(codec=last_codec(w.orders, w.report, w.refinements))
         return w._replace(orders=orders).reporting(is_hurried=True, is_last=True)
 
-    def may_stand_by(self, w: Mover) -> bool:
+    def may_stand_by(self, w: ClockedWorkerState) -> bool:
         return w.orders.stands_by and not w.report.insists
 
-    def insisting(self, w: Mover, insists: bool) -> Mover:
+    def insisting(self, w: ClockedWorkerState, insists: bool) -> ClockedWorkerState:
         return w if insists == w.report.insists else w.reporting(insists=insists)
 
-    def returning(self, w: Mover) -> Mover:
+    def returning(self, w: ClockedWorkerState) -> ClockedWorkerState:
         return w._replace(awaits=False).reporting(is_hurried=True, is_last=False, is_back=True)
 
     # shared steps
@@ -169,16 +169,16 @@ class AddedMoves(ClockedMethod):
     def most_bits(self) -> float | None:
         return self.bits
 
-    def detached(self, w: Mover) -> Mover:
+    def detached(self, w: ClockedWorkerState) -> ClockedWorkerState:
         return w.detached()
 
-    def adopted(self, s: Hub, x: Tensor, steps: int) -> Hub:
+    def adopted(self, s: ClockedServerState, x: Tensor, steps: int) -> ClockedServerState:
         return s.adopted(x, steps)
 
-    def following(self, w: Mover, reply: Update) -> Mover:
-        return Mover.holding(reply, w.rule)
+    def following(self, w: ClockedWorkerState, reply: Update) -> ClockedWorkerState:
+        return ClockedWorkerState.holding(reply, w.rule)
 
-    def leading(self, w: Mover, codec: int | None) -> Mover:
+    def leading(self, w: ClockedWorkerState, codec: int | None) -> ClockedWorkerState:
         """The state of a worker that sends only when it is `hurried`, and with this ``codec``; None: by its clock again.
         No engine uses this, but programs for 0.8 may."""
         if codec is None:
@@ -186,43 +186,43 @@ class AddedMoves(ClockedMethod):
         codec = min(codec, FOUR_BITS) if w.report.steps > 1 else codec
         return w._replace(leads=True, orders=w.orders._replace(codec=codec))
 
-    def relaying(self, s: Hub, relays: bool) -> Hub:
+    def relaying(self, s: ClockedServerState, relays: bool) -> ClockedServerState:
         """The state of a server whose updates have the codec of its last message, if it ``relays``. See `leading`."""
         return s if relays == s.relays else s._replace(relays=relays)
 
     # the server
 
-    def init_server(self, x: Tensor) -> Hub:
+    def init_server(self, x: Tensor) -> ClockedServerState:
         known = prices(len(x), x.dtype)
         codec = min(TERNARY if self.bits is None else finest_within(self.bits), len(known) - 1)
         fixed = Pinned(self.seconds, self.overlap, self.bits is not None, self.use_all)
-        return Hub.first(x, Timetable(known, fixed, codec, len(x) >= LARGE, RoundPlan(codec)))
+        return ClockedServerState.first(x, Timetable(known, fixed, codec, len(x) >= LARGE, RoundPlan(codec)))
 
-    def master(self, s: Hub) -> Tensor:
+    def master(self, s: ClockedServerState) -> Tensor:
         return s.x
 
-    def admit(self, s: Hub) -> tuple[Hub, Member, Update]:
+    def admit(self, s: ClockedServerState) -> tuple[ClockedServerState, Member, Update]:
         return s.admitted(is_near=False)
 
-    def admit_near(self, s: Hub) -> tuple[Hub, Member, Update]:
+    def admit_near(self, s: ClockedServerState) -> tuple[ClockedServerState, Member, Update]:
         return s.admitted(is_near=True)
 
-    def admit_inviting(self, s: Hub) -> tuple[Hub, Member, Update]:
+    def admit_inviting(self, s: ClockedServerState) -> tuple[ClockedServerState, Member, Update]:
         return s.admitted(is_near=True, expects_guests=True)
 
-    def shortened(self, s: Hub, reply: Update, version: int) -> Update:
+    def shortened(self, s: ClockedServerState, reply: Update, version: int) -> Update:
         return s.log.reply(s.x, s.timetable.version - version if version >= 0 else None, reply.orders)
 
-    def leave(self, s: Hub, own: Member) -> Hub:
+    def leave(self, s: ClockedServerState, own: Member) -> ClockedServerState:
         return s.without(own)
 
-    def informed(self, s: Hub, own: Member, costs: Costs) -> Hub:
+    def informed(self, s: ClockedServerState, own: Member, costs: Costs) -> ClockedServerState:
         return s._replace(timetable=s.timetable.informed(own.place, costs))
 
-    def probed(self, s: Hub, own: Member, step: float) -> Hub:
+    def probed(self, s: ClockedServerState, own: Member, step: float) -> ClockedServerState:
         return s._replace(timetable=s.timetable.probed(own.place, step))
 
-    def message_unpacker(self, s: Hub) -> Callable[[Move], Move | UnpackedMove]:
+    def message_unpacker(self, s: ClockedServerState) -> Callable[[Move], Move | UnpackedMove]:
         like = torch.zeros_like(s.x)
         return lambda msg: msg if msg.report.is_model else msg.unpacked(like)
 
@@ -233,28 +233,30 @@ class AddedMoves(ClockedMethod):
         length = float(msg.unpacked(own.start).sketch.norm())
         return Extent(length if length < math.inf else math.inf, report.steps, report.edits > 0)
 
-    def serve(self, s: Hub, own: Member, msg: Move | UnpackedMove) -> tuple[Hub, Member, Update]:
+    def serve(
+        self, s: ClockedServerState, own: Member, msg: Move | UnpackedMove
+    ) -> tuple[ClockedServerState, Member, Update]:
         s, own = s.served(own, msg)
         return s, own, s.log.reply(s.x, 0, own.orders)  # `refresh` makes the reply that is sent
 
     def applied(self, own: Member) -> Applied:
         return "part" if own.refinements else "all"
 
-    def due(self, s: Hub) -> float:
+    def due(self, s: ClockedServerState) -> float:
         return s.timetable.due
 
-    def elapse(self, s: Hub, seconds: float) -> Hub:
+    def elapse(self, s: ClockedServerState, seconds: float) -> ClockedServerState:
         return s.at(seconds)
 
-    def ready(self, s: Hub, own: Member, clock: int, slowest: int) -> bool:
+    def ready(self, s: ClockedServerState, own: Member, clock: int, slowest: int) -> bool:
         return s.timetable.version >= own.release and not own.is_leaving
 
-    def refresh(self, s: Hub, own: Member, reply: Update) -> tuple[Member, Update]:
+    def refresh(self, s: ClockedServerState, own: Member, reply: Update) -> tuple[Member, Update]:
         return s.reply(own)
 
     # what the server tells about itself
 
-    def standby(self, s: Hub, own: Member) -> Standby | None:
+    def standby(self, s: ClockedServerState, own: Member) -> Standby | None:
         timetable = s.timetable
         if not timetable.stands_by(own.place):
             return None
@@ -264,13 +266,13 @@ class AddedMoves(ClockedMethod):
         step = 0.0 if row.is_misjudged else row.pace.step
         return Standby(len(steps), min(steps, default=0.0), step, exchange.seconds, exchange.bottleneck)
 
-    def round(self, s: Hub) -> int:
+    def round(self, s: ClockedServerState) -> int:
         return s.timetable.version
 
-    def plan(self, s: Hub) -> dict[str, Any]:
+    def plan(self, s: ClockedServerState) -> dict[str, Any]:
         return s.timetable.round.figures()
 
-    def measure(self, s: Hub, own: Member, msg: Move | UnpackedMove) -> dict[str, Tensor]:
+    def measure(self, s: ClockedServerState, own: Member, msg: Move | UnpackedMove) -> dict[str, Tensor]:
         timetable, report = s.timetable, msg.report
         if own.is_timed and not timetable.rows[own.place].exchange:  # the user need not wait for the next plan
             timetable = timetable.arrived(own.place, s.arrival(own, report))[0].next_round(s.situation)
@@ -292,9 +294,9 @@ class AddedMoves(ClockedMethod):
         }
         return dict(zip(figures, header_of(list(figures.values())), strict=True))
 
-    def saved(self, s: Hub) -> dict[str, Any]:
+    def saved(self, s: ClockedServerState) -> dict[str, Any]:
         return s.saved()
 
-    def restored(self, saved: Mapping[str, Any] | Sequence[Tensor]) -> Hub:
+    def restored(self, saved: Mapping[str, Any] | Sequence[Tensor]) -> ClockedServerState:
         saved = named(saved)
         return self.init_server(saved["x"]).restored(saved)

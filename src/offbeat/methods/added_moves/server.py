@@ -1,4 +1,4 @@
-"""`Hub`: the state of the server, and what a message and the end of a round do to it.
+"""`ClockedServerState`: the state of the server, and what a message and the end of a round do to it.
 
 A *lone* worker gets special care, so that a run with one worker ends with exactly that worker's model. Its dense
 messages contain the model itself, which replaces the server's, and its replies leave its parameters alone.
@@ -76,8 +76,8 @@ class Member(NamedTuple):
     is_timed: bool = False  # whether its reply and its next message have the same codec, so that their time measures it
     round: int = -1  # that its last message belongs to
     release: int = 0  # the version from which it gets its reply
-    has_base: bool = True  # `Mover.has_base` after that message
-    refinements: int = 0  # `Mover.refinements` after that message
+    has_base: bool = True  # `ClockedWorkerState.has_base` after that message
+    refinements: int = 0  # `ClockedWorkerState.refinements` after that message
     has_edited: bool = False  # whether its script has ever changed the parameters itself
     is_hurried: bool = False  # whether its script waits for the run's model
     is_leaving: bool = False  # then it gets no reply, and its last messages follow the same orders
@@ -96,7 +96,7 @@ class Member(NamedTuple):
         )
 
 
-class Hub(NamedTuple):
+class ClockedServerState(NamedTuple):
     """The server."""
 
     descent: Descent
@@ -113,7 +113,7 @@ class Hub(NamedTuple):
     last_codec: int = DENSE  # of the last message
 
     @classmethod
-    def first(cls, x: Tensor, timetable: Timetable) -> Hub:
+    def first(cls, x: Tensor, timetable: Timetable) -> ClockedServerState:
         return cls(Descent.at(x), UpdateLog.empty(x), Changes.none(x), timetable)
 
     @property
@@ -124,23 +124,23 @@ class Hub(NamedTuple):
     def gain(self) -> Gain:
         return self.timetable.round.gain
 
-    def _with_feedback(self, feedback: Feedback) -> Hub:
+    def _with_feedback(self, feedback: Feedback) -> ClockedServerState:
         return self._replace(situation=self.situation._replace(feedback=feedback))
 
     # workers
 
-    def admitted(self, is_near: bool, expects_guests: bool = False) -> tuple[Hub, Member, Update]:
+    def admitted(self, is_near: bool, expects_guests: bool = False) -> tuple[ClockedServerState, Member, Update]:
         timetable, place = self.timetable.joined(is_near, expects_guests)
         s = self._replace(timetable=timetable)
         orders = s._orders(timetable.rows[place], needs_flush=False)
         return s, Member(place, orders, timetable.now, s._start(), no_sketch(s.x)), Update.of_model(s.x, orders)
 
-    def without(self, own: Member) -> Hub:
+    def without(self, own: Member) -> ClockedServerState:
         """The server after a worker has left. After the last one, the model gets all that is owed."""
         s = self._replace(timetable=self.timetable.left(own.place))
         return s.ended() if s.log.is_lossy and not s.was_own and not s.timetable.rows else s
 
-    def adopted(self, x: Tensor, steps: int) -> Hub:
+    def adopted(self, x: Tensor, steps: int) -> ClockedServerState:
         """See `ClockedMethod.adopted`."""
         timetable = replace(self.timetable, version=self.timetable.version + 1)
         situation = self.situation._replace(position=Steps(self.situation.position + steps))
@@ -152,7 +152,7 @@ class Hub(NamedTuple):
 
     # messages
 
-    def served(self, own: Member, msg: Move | UnpackedMove) -> tuple[Hub, Member]:
+    def served(self, own: Member, msg: Move | UnpackedMove) -> tuple[ClockedServerState, Member]:
         """The states after a worker's message. Raises `Malformed`."""
         report = msg.report
         version = self.timetable.version
@@ -171,7 +171,7 @@ class Hub(NamedTuple):
         codec = own.orders.codec if own.is_timed else None
         return Arrival(report, own.replied, codec, is_late=own.orders.version < self.timetable.version)
 
-    def _noted(self, own: Member, report: Report) -> Hub:
+    def _noted(self, own: Member, report: Report) -> ClockedServerState:
         """The server with what ``report`` says about the round and the scripts."""
         is_own = self._is_only_source(own)
         situation = self.situation._replace(keeps_momentum=report.keeps_momentum) if report.steps else self.situation
@@ -190,7 +190,7 @@ class Hub(NamedTuple):
         is_next = own.orders.version == timetable.version or (self.was_own and own.round == timetable.version - 1)
         return timetable.is_alone and is_next and not timetable.messages and (self.was_own or not self.log.is_lossy)
 
-    def _as_move(self, own: Member, msg: Move | UnpackedMove) -> tuple[Hub, UnpackedMove]:
+    def _as_move(self, own: Member, msg: Move | UnpackedMove) -> tuple[ClockedServerState, UnpackedMove]:
         """The move in ``msg``, and the server to add it to."""
         if not msg.report.is_model:
             return self, msg.unpacked(self.x)
@@ -198,13 +198,13 @@ class Hub(NamedTuple):
             raise Malformed("its model, where a move is due")
         return self._replaced(msg) if self.was_own else (self, msg.unpacked(own.start))
 
-    def _replaced(self, msg: Move | UnpackedMove) -> tuple[Hub, UnpackedMove]:
+    def _replaced(self, msg: Move | UnpackedMove) -> tuple[ClockedServerState, UnpackedMove]:
         """The server with the model in ``msg``, and a move of 0 in the place of ``msg``."""
         assert isinstance(msg, Move)
         descent = self.descent._replace(x=msg.whole(self.x)).without_debt()
         return self._replace(descent=descent), UnpackedMove.nothing(self.x, msg.report)
 
-    def _added(self, own: Member, move: UnpackedMove, is_late: bool) -> tuple[Hub, Member]:
+    def _added(self, own: Member, move: UnpackedMove, is_late: bool) -> tuple[ClockedServerState, Member]:
         """The states after adding a worker's move. Edits and first moves are averaged.
 
         A move that ``is_late`` started from other parameters than the rest of this round, so it says nothing about
@@ -239,7 +239,7 @@ class Hub(NamedTuple):
         # the usual length follows slowly, because a codec sends an edit over several rounds
         return s, own._replace(length=min(length, 2 * usual) or length, steps=steps)
 
-    def coasting(self) -> Hub:
+    def coasting(self) -> ClockedServerState:
         """The server with the momentum in its round. That waits for the round's first steps: in rounds that only flush,
         as at the end of a run, no gradient would correct it."""
         if self.is_coasting:
@@ -248,7 +248,7 @@ class Hub(NamedTuple):
 
     # rounds
 
-    def at(self, seconds: float) -> Hub:
+    def at(self, seconds: float) -> ClockedServerState:
         """The server at a later time. Engines may call late, so a round ends when it was due."""
         s = self
         now = max(self.timetable.now, seconds)
@@ -256,7 +256,7 @@ class Hub(NamedTuple):
             s = s._replace(timetable=replace(s.timetable, now=s.timetable.due)).ended()
         return s if s.timetable.now == now else s._replace(timetable=replace(s.timetable, now=now))
 
-    def ended(self) -> Hub:
+    def ended(self) -> ClockedServerState:
         """The server after the end of its round: the update is published, and the next round is planned."""
         s = self
         if (agreement := s.changes.agreement()) is not None:
@@ -334,7 +334,7 @@ class Hub(NamedTuple):
         flags["is_coasting"] = self.is_coasting
         return self.descent._asdict() | situation | feedback | flags | self.timetable.saved()
 
-    def restored(self, saved: Mapping[str, Any]) -> Hub:
+    def restored(self, saved: Mapping[str, Any]) -> ClockedServerState:
         """This new server with what another one has `saved`. What is missing there stays as it is here."""
 
         def updated(record: Any) -> Any:
@@ -342,5 +342,7 @@ class Hub(NamedTuple):
 
         situation = updated(self.situation)._replace(feedback=updated(self.situation.feedback))
         timetable = self.timetable.restored(saved)
-        hub: Hub = updated(self)._replace(descent=updated(self.descent), situation=situation, timetable=timetable)
+        hub: ClockedServerState = updated(self)._replace(
+            descent=updated(self.descent), situation=situation, timetable=timetable
+        )
         return hub

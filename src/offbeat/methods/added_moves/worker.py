@@ -1,4 +1,4 @@
-"""`Mover`: the state of a worker, and what a step, a message and a reply do to it."""
+"""`ClockedWorkerState`: the state of a worker, and what a step, a message and a reply do to it."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ class Packed(NamedTuple):
         return x if self.codec == DENSE else x - decode(self.codec, self.data, x)
 
 
-class Mover(NamedTuple):
+class ClockedWorkerState(NamedTuple):
     """A worker. Its move is whatever separates its parameters from `start`, so what a codec drops stays in them."""
 
     x: Tensor  # local parameters (theta_i) [d]
@@ -50,13 +50,13 @@ class Mover(NamedTuple):
     leads: bool = False  # see `AddedMoves.leading`
 
     @classmethod
-    def first(cls, rule: Rule, start: Update) -> Mover:
+    def first(cls, rule: Rule, start: Update) -> ClockedWorkerState:
         x = start.x
         w = cls.holding(start, rule.init(x))
         return w if (rounded := w._at(rule, x)).x is x or torch.equal(rounded.x, x) else rounded
 
     @classmethod
-    def holding(cls, start: Update, rule: Any) -> Mover:
+    def holding(cls, start: Update, rule: Any) -> ClockedWorkerState:
         """A worker with the model of ``start``, and this state of its ``rule``."""
         x = start.x
         return cls(x, rule, x, x, Packed(no_bytes(x)), x.new_zeros(0), start.orders)
@@ -75,19 +75,19 @@ class Mover(NamedTuple):
     def is_sent(self) -> bool:
         return not (self.report.steps or self.report.edits)
 
-    def reporting(self, **changes: Any) -> Mover:
+    def reporting(self, **changes: Any) -> ClockedWorkerState:
         """The worker with these ``changes`` in its report."""
         return self._replace(report=self.report._replace(**changes))
 
-    def detached(self) -> Mover:
+    def detached(self) -> ClockedWorkerState:
         """See `ClockedMethod.detached`."""
         orders, nothing = Orders(position=self.orders.position, steps=RESERVE), unused(self.x)
         report = Report(fresh_steps=self.report.fresh_steps)
-        return Mover(
+        return ClockedWorkerState(
             self.x, self.rule, nothing, nothing, Packed(no_bytes(self.x)), self.x.new_zeros(0), orders, report, False
         )
 
-    def _at(self, rule: Rule, exact: Tensor) -> Mover:
+    def _at(self, rule: Rule, exact: Tensor) -> ClockedWorkerState:
         """The worker with the parameters ``exact`` [d], as far as its weights can hold them."""
         x = rule.rounded(exact)
         return self._replace(x=x, residual=x.new_zeros(0) if x is exact else (exact - x).bfloat16())
@@ -112,7 +112,7 @@ class Mover(NamedTuple):
             max(0, steps - self.report.fresh_steps), OVERRUN * overlap, steps + overlap, 1 / self.orders.stride
         )
 
-    def spent(self, computed: float, waited: float) -> Mover:
+    def spent(self, computed: float, waited: float) -> ClockedWorkerState:
         report = self.report
         return self.reporting(
             computed=report.computed + computed,
@@ -120,7 +120,7 @@ class Mover(NamedTuple):
             fresh_seconds=report.fresh_seconds + computed,
         )
 
-    def stepped(self, rule: Rule, g: Tensor) -> Mover:
+    def stepped(self, rule: Rule, g: Tensor) -> ClockedWorkerState:
         """The worker after a step with the gradient ``g`` [d]. The rule's schedule counts the steps of all."""
         orders, report = self.orders, self.report
         position = orders.position + (orders.stride * (report.fresh_steps + 0.5) - 0.5)
@@ -141,7 +141,7 @@ class Mover(NamedTuple):
             dense = self.x if is_model else self.start - self.exact
         return Move(dense, packed, header_of(self.report._replace(codec=codec, is_model=is_model)))
 
-    def after_sending(self, msg: Move) -> Mover:
+    def after_sending(self, msg: Move) -> ClockedWorkerState:
         report = msg.report
         w = self.reporting(steps=0, computed=0.0, waited=0.0, edits=0, is_back=False, flushes=False, is_read=False)
         w = w._replace(awaits=True)
@@ -159,7 +159,7 @@ class Mover(NamedTuple):
             return lambda reply: reply
         return partial(_unpacked, self.base, self.start, Packed(msg.packed, codec))
 
-    def after_reply(self, rule: Rule, reply: Update | UnpackedUpdate) -> Mover:
+    def after_reply(self, rule: Rule, reply: Update | UnpackedUpdate) -> ClockedWorkerState:
         """The worker with the others' moves. What it has not sent yet stays in its parameters."""
         update, change = reply.unpacked
         w, base, orders = self, update.model(self.base), update.orders
@@ -175,7 +175,7 @@ class Mover(NamedTuple):
 
 
 def _unpacked(base: Tensor, mark: Tensor, sent: Packed, reply: Update) -> Update | UnpackedUpdate:
-    """``reply`` with its change, for a worker with these fields of `Mover`. A whole model is left as it is, since its
+    """``reply`` with its change, for a worker with these fields of `ClockedWorkerState`. A whole model is left as it is, since its
     change would be one more copy."""
     if reply.orders.is_own or len(reply.x):
         return reply

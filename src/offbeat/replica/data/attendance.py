@@ -1,6 +1,6 @@
 """`Attendance`: for which steps of the run the main worker's script has been there.
 
-A script with intervals asks its host to keep the other workers near: see `protocol.accounts.tether`. While that holds,
+A script with intervals asks its host to keep the other workers near: see `protocol.accounts.lead_limit`. While that holds,
 its model is as close to each step as the rounds allow, so it misses none.
 """
 

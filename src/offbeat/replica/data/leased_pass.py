@@ -16,10 +16,10 @@ from ...core.method import ServerMethod, only_sends_gradients
 from ...runtime.protocol.accounts.jobs import HelperJob
 from ...runtime.protocol.accounts.minibatches import UNOPENED, Lease, Opening, PassKey
 from ...runtime.protocol.accounts.requests import AskPlace, CheckIn, CompareData, EndPass, SkipFirst
-from ...runtime.worker.clocked_worker import ClockedWorker
 from ...runtime.worker.lease_book import Share, Stage, Ticket
+from ...shared_steps.script.helped_pass import JobSource, helped_steps
+from ...whole_steps.worker import ClockedWorker
 from .dummy_steps import rehearsal
-from .helped_pass import JobSource, helped_steps
 from .orders import preserved
 from .pass_order import PassOrder
 from .passes import Passes, PassPlan

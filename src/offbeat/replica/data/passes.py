@@ -11,6 +11,8 @@ import weakref
 from collections.abc import Callable, Iterator
 from typing import NamedTuple
 
+from ...compat.guesses.script_epoch import ScriptEpochs, script_epoch
+from ...compat.guesses.skips import Skips
 from ...runtime.protocol.accounts.done import Done
 from ...runtime.protocol.accounts.minibatches import COUNTED, Lease, Opening, PassKey
 from ...runtime.protocol.accounts.note_table import MAIN_EPOCH
@@ -26,8 +28,6 @@ from .dummy_steps import Fillers
 from .origins import RunOrigins
 from .run_length import RunLength
 from .run_notes import RunNotes
-from .script_epoch import ScriptEpochs, script_epoch
-from .skips import Skips
 from .sources import Clones
 
 ACCUMULATES = (

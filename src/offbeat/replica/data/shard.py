@@ -13,13 +13,13 @@ from torch.utils.data import DataLoader, IterableDataset
 
 from ...runtime.protocol.accounts.minibatches import PassKey
 from ...runtime.worker.lease_book import Share
+from ...shared_steps.script.micro_batches import MicroBatches, StepPart
+from ...shared_steps.script.steps import SharedSteps
 from .leased_pass import LeasedPass
 from .leased_stream import LeasedStream
 from .loader_state import LoaderState
 from .passes import Passes, PassPlan
 from .resized_pass import ResizedPass, sized_pass
-from .sharing.micro_batches import MicroBatches, StepPart
-from .sharing.steps import SharedSteps
 from .sources import AccumulatedSource, DataSource, LoaderSource, SequenceSource, StreamSource
 from .streamed_pass import StreamedPass
 

@@ -35,13 +35,13 @@ from ...kernels import pages
 from ...kernels.vector import dense
 from ...trace import Evaluation, Incident, Notice, Traffic, count
 from ...trace import Event as Gradient
+from ...whole_steps.host import ClockedServerMachine
 from ..io.actor import Actor
 from ..io.system import SYSTEM, System
-from ..protocol.accounts.course import End
+from ..protocol.accounts.lifecycle import End
 from ..protocol.accounts.minibatches import MAIN
 from ..protocol.accounts.note_table import OUTPUT
 from ..protocol.accounts.requests import Lead
-from ..protocol.clocked_server import ClockedServerMachine
 from ..protocol.config import RunConfig
 from ..protocol.coordinator import CoordinatorMachine
 from ..protocol.host import INTERVAL, snapshot_interval
@@ -211,7 +211,7 @@ class Host(Actor[ServerMachine | CoordinatorMachine]):
             self.attention.wait(0.2 if not self.stop_requested else 0.02)
             self.attention.clear()
             if self.over():
-                if problem := self.machine.course.miscounted:
+                if problem := self.machine.lifecycle.miscounted:
                     self.log.error(problem)
                     self.failure = problem
                 return
@@ -539,7 +539,7 @@ class Host(Actor[ServerMachine | CoordinatorMachine]):
             return True
         with self.lock:
             if not self.stop_requested:
-                return self._ends_when_idle and self.machine.course.idle(self.machine.now) >= self.config.linger
+                return self._ends_when_idle and self.machine.lifecycle.idle(self.machine.now) >= self.config.linger
             late = self.now() - self.stop_requested_at >= self.grace
             signalled = self.stop_requested_at + SIGNAL_SKEW - self.machine.began  # in seconds of the run
             return late or all(sum(t > signalled for t, _ in s.moments) > 1 for s in self.machine.sessions.values())

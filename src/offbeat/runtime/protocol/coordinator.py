@@ -229,7 +229,7 @@ class CoordinatorMachine(HostMachine[PeerSession]):
         """Let a peer take part: as a newcomer if other peers train, else as a founder. Returns its first round."""
         if self.membership.participants:
             if peer.worker == 0:  # it needs their state, which they cannot send while they wait for it
-                self.course.begin()
+                self.lifecycle.begin()
             self._begin_waiting(peer, State.STARTING)
             donor = self.membership.enter(peer.member, peer.requested_round, peer.member.incarnation)
             if donor is not None:

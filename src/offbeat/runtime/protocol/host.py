@@ -25,9 +25,9 @@ from ...core.tree import finite
 from ...kernels.vector import vectors
 from ...model.layout import Layout
 from ...trace import Incident, Notice
-from .accounts.course import MAIN_PATIENCE, Course, End
 from .accounts.dispatcher import Dispatcher
 from .accounts.leases import Leases
+from .accounts.lifecycle import MAIN_PATIENCE, End, RunLifecycle
 from .accounts.minibatches import MAIN
 from .accounts.note_table import SHARING
 from .accounts.requests import ReadNote, WriteNote
@@ -110,9 +110,9 @@ class HostMachine(ABC, Generic[S]):
         self.leases = Leases(config.gradients, config.workers)
         self.dispatcher = Dispatcher(self.leases)
         self.sessions: dict[int, S] = {}  # workers that have joined
-        self.course = Course(config, self.leases, self.sessions, now, resumed)
-        self.dispatcher.holds_back = lambda worker: self.course.holds_back(worker, self.now)
-        self.records = Records(self.course, self.dispatcher, self._emit, lambda: self.seconds)
+        self.lifecycle = RunLifecycle(config, self.leases, self.sessions, now, resumed)
+        self.dispatcher.holds_back = lambda worker: self.lifecycle.holds_back(worker, self.now)
+        self.records = Records(self.lifecycle, self.dispatcher, self._emit, lambda: self.seconds)
         self.admission = Admission(config, parse, self.kind)
         self.links: dict[Link, S] = {}  # all open connections
         self.transfers = StateTransfers(
@@ -246,11 +246,11 @@ class HostMachine(ABC, Generic[S]):
     @property
     def finished(self) -> set[int]:
         """The workers whose training loops have ended."""
-        return self.course.finished
+        return self.lifecycle.finished
 
     @property
     def end(self) -> End:
-        end = self.course.end(self.now, self.gradients)
+        end = self.lifecycle.end(self.now, self.gradients)
         return end if self.running or end is End.AWAITS_START else End.TRAINING
 
     @property
@@ -260,18 +260,18 @@ class HostMachine(ABC, Generic[S]):
 
     @property
     def is_done(self) -> bool:
-        """See `Course.is_done`."""
-        return self.course.is_done(self.gradients)
+        """See `RunLifecycle.is_done`."""
+        return self.lifecycle.is_done(self.gradients)
 
     @property
     def trained(self) -> bool:
-        """See `Course.is_trained`."""
-        return self.course.is_trained(self.gradients)
+        """See `RunLifecycle.is_trained`."""
+        return self.lifecycle.is_trained(self.gradients)
 
     @property
     def _has_begun(self) -> bool:
         """In a loop without passes, nothing keeps the gradient of another worker from coming before the main one's."""
-        return self.course.has_begun or self.gradients > 0
+        return self.lifecycle.has_begun or self.gradients > 0
 
     def handle(self, event: Event, now: float) -> list[Effect]:
         """Handle an event, and return its effects in the order in which they are to be carried out."""
@@ -297,7 +297,7 @@ class HostMachine(ABC, Generic[S]):
             case DeadlinePassed() if now >= self._next_beat:
                 # frames that arrived during a pause of this process are handled before this event
                 self._check_heartbeats()
-        if self.course.has_main and self._has_begun and not had_begun:
+        if self.lifecycle.has_main and self._has_begun and not had_begun:
             # workers keep no copy of the start, so a restarted host would begin with trained weights
             self._emit(Save())
         self._after_event()
@@ -350,16 +350,16 @@ class HostMachine(ABC, Generic[S]):
 
     def _check_start(self) -> None:
         """Say who waits for the main worker, and let them go on when that has taken too long."""
-        course = self.course
+        lifecycle = self.lifecycle
         present = {s.hello.worker if s.state == State.QUEUED and s.hello else s.worker for s in self.links.values()}
-        course.waiting = {worker: since for worker, since in course.waiting.items() if worker in present}
-        waited = self.now - min(course.waiting.values(), default=self.now)
-        if course.waiting and waited >= course.patience:
+        lifecycle.waiting = {worker: since for worker, since in lifecycle.waiting.items() if worker in present}
+        waited = self.now - min(lifecycle.waiting.values(), default=self.now)
+        if lifecycle.waiting and waited >= lifecycle.patience:
             self.records.announce_once(
-                f"{self.dispatcher.name_of(0)} has not begun within {course.patience:g} s, so the other workers go on "
+                f"{self.dispatcher.name_of(0)} has not begun within {lifecycle.patience:g} s, so the other workers go on "
                 "without it. If its script continues from a checkpoint that they lack, stop the run and start it again"
             )
-            course.begin()
+            lifecycle.begin()
             self._admit_queued()
         elif waited >= NOTICEABLE:
             self.records.announce_once(
@@ -451,9 +451,9 @@ class HostMachine(ABC, Generic[S]):
         """Admit a process that asks to join. While the run has no model, processes join one at a time, and the first
         one sends the model. In a run of scripts that is worker 0. Raises `Refusal` or `OtherKind`."""
         is_joining = any(other.state == State.JOINING for other in self.links.values())
-        self.course.has_main = not (self.admission.problem if self.running else hello.problem)
+        self.lifecycle.has_main = not (self.admission.problem if self.running else hello.problem)
         if not self.running and (
-            is_joining or self.needs_successor or self.course.holds_back(hello.worker or 0, self.now)
+            is_joining or self.needs_successor or self.lifecycle.holds_back(hello.worker or 0, self.now)
         ):
             session.state = State.QUEUED
             return
@@ -585,16 +585,16 @@ class HostMachine(ABC, Generic[S]):
         worker = session.worker
         self.sessions[worker] = session
         self._is_checkpoint_chosen &= worker != MAIN
-        self.course.lost.discard(worker)
-        self.course.stranded.discard(worker)
-        self.course.waiting.pop(worker, None)
+        self.lifecycle.lost.discard(worker)
+        self.lifecycle.stranded.discard(worker)
+        self.lifecycle.waiting.pop(worker, None)
         process, first_step = self._first_steps.get(worker, ("", 0))
         session.first_step = first_step if process == session.process else self.records.steps.get(worker, 0)
         self._first_steps[worker] = session.process, session.first_step
         session.joins = self.joins[worker] = self.joins.get(worker, 0) + 1
         self.dispatcher.join(worker)
         self.dispatcher.may_wait = self.may_pause
-        self.dispatcher.tether.may_hold = self.may_pause or self.is_clocked
+        self.dispatcher.lead_limit.may_hold = self.may_pause or self.is_clocked
         self._on_join(session)
         self.records.add_worker(session)
         self._admit_queued()
@@ -614,7 +614,7 @@ class HostMachine(ABC, Generic[S]):
         self.now, self._effects = now, []
         self.links.update(old.links)
         self.resumed, self.records.refused, self._next_beat = old.resumed, old.records.refused, old._next_beat
-        self.course.stranded, self.course.has_begun = old.course.stranded, old.course.has_begun
+        self.lifecycle.stranded, self.lifecycle.has_begun = old.lifecycle.stranded, old.lifecycle.has_begun
         self.incarnation = max(self.incarnation, old.incarnation)
         self._admit_queued()
         return self._effects
@@ -625,7 +625,7 @@ class HostMachine(ABC, Generic[S]):
             raise Refusal("the worker's model is not finite: check how it is initialised or loaded")
         self._begin_run(x)
         self.began, self.records.pilot = self.now, self._new_pilot()
-        if self.model_form.is_large and not self.course.has_main:  # see `handle`
+        if self.model_form.is_large and not self.lifecycle.has_main:  # see `handle`
             self._emit(Save())
 
     def _new_pilot(self) -> Pilot:
@@ -678,11 +678,11 @@ class HostMachine(ABC, Generic[S]):
         return.
         """
         if session.worker == 0:
-            self.course.begin()
+            self.lifecycle.begin()
         if self.leases.roster[session.worker].may_return and not self.leases.stopped:
             return
         if not self.resumed or session.moments or (self.gradients and self.leases.is_exhausted):
-            self.course.finish(session.worker)
+            self.lifecycle.finish(session.worker)
             if session.worker == MAIN:
                 self.dispatcher.line.end()
 
@@ -702,7 +702,7 @@ class HostMachine(ABC, Generic[S]):
                 if absent := self._absent(session.stage):
                     is_guest = self.config.has_invitation and session.ender >= self.config.workers
                     patience = MAIN_PATIENCE if is_guest and self.end is End.AWAITS_MAIN else self.config.timeout
-                    if self.course.idle(self.now) < patience:
+                    if self.lifecycle.idle(self.now) < patience:
                         continue
                     self.records.warn(
                         f"{session.name} continues without workers {', '.join(map(str, absent))}, which have not come "
@@ -717,7 +717,7 @@ class HostMachine(ABC, Generic[S]):
             return [] if 0 in self.finished else [0]
         if self.leases.is_exhausted or self.leases.stopped or self.end is End.COMPLETE:
             return []
-        return sorted((set(range(self.config.workers)) - self.finished) | self.course.returning)
+        return sorted((set(range(self.config.workers)) - self.finished) | self.lifecycle.returning)
 
     def _end_session(self, session: S, orderly: bool, host_stops: bool = False) -> None:
         """End a session and close its connection, unless that has happened already.
@@ -736,7 +736,7 @@ class HostMachine(ABC, Generic[S]):
         if self.sessions.get(session.worker) is not session:
             return
         del self.sessions[session.worker]
-        self.course.idle_since, self.last_left = self.now, session.worker
+        self.lifecycle.idle_since, self.last_left = self.now, session.worker
         returned = self.dispatcher.leave(session.worker)
         lost = 0 if orderly else min(returned, session.undelivered)
         has_crashed = not (orderly or host_stops)
@@ -745,7 +745,7 @@ class HostMachine(ABC, Generic[S]):
         if not orderly:
             self.model_state.buffers.pop(session.worker, None)
         if has_crashed:
-            self.course.lost.add(session.worker)
+            self.lifecycle.lost.add(session.worker)
         outcome = "has left" if orderly else "is disconnected because the host stops" if host_stops else "is lost"
         self.records.log(f"worker {session.worker} {outcome}", WARNING if has_crashed else INFO)
         if orderly and session.worker in self.finished and self.end is not End.COMPLETE:
@@ -807,7 +807,7 @@ class HostMachine(ABC, Generic[S]):
         self._begin_run(x)
         self._continue_from(content)
         self.dispatcher.line.end()
-        self.course.has_begun = old.course.has_begun
+        self.lifecycle.has_begun = old.lifecycle.has_begun
         self.leases.roster.inherit(old.leases.roster)
         records, pilot, change = self.records, old.records.pilot, old.change
         assert pilot is not None
@@ -822,7 +822,7 @@ class HostMachine(ABC, Generic[S]):
         """Continue the run of ``old`` from the ``content`` of a checkpoint, with no workers. ``text`` says so."""
         self.transfers.model_state = old.model_state
         self.resume(content, "the checkpoint", self.now)
-        self.course.has_begun, self.course.stranded = False, {MAIN}
+        self.lifecycle.has_begun, self.lifecycle.stranded = False, {MAIN}
         self.records.told, self.records.devices = old.records.told, old.records.devices
         self.records.announce(Notice(self.seconds, self.gradients, "warning", text))
         self._emit(Save())
@@ -908,15 +908,15 @@ class HostMachine(ABC, Generic[S]):
         self._values = RunValues.restored(content["values"]) if content.get("values") else None
         if restarted:
             self.dispatcher.notes.end_launch()
-        course = self.course
-        course.finished = set() if restarted else set(content["finished"])
-        for worker in course.finished:
+        lifecycle = self.lifecycle
+        lifecycle.finished = set() if restarted else set(content["finished"])
+        for worker in lifecycle.finished:
             self.leases.finish(worker)
         # a whole step of another worker would end the line, before the main one has said that it shares its steps again
         is_undecided = bool(self.dispatcher.line.number) and self.dispatcher.notes.value(SHARING) is None
-        course.has_begun = not (restarted or is_undecided) and bool(self.gradients or self.leases.passes)
+        lifecycle.has_begun = not (restarted or is_undecided) and bool(self.gradients or self.leases.passes)
         # guests outlive a launcher
-        course.stranded = course.launched_with_guests.union(
+        lifecycle.stranded = lifecycle.launched_with_guests.union(
             joined if self.config.has_invitation or not restarted else ()
         )
         self.records.pilot = self._new_pilot()
@@ -933,5 +933,5 @@ class HostMachine(ABC, Generic[S]):
         self.records.inherited = dict(content.get("inherited", {}))
         self.records.helped.update(content.get("helped", {}))
         self.dispatcher.load(content["leases"])
-        self.course.has_main = not self.admission.problem
+        self.lifecycle.has_main = not self.admission.problem
         self.began = self.now - content["seconds"]

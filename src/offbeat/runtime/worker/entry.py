@@ -17,11 +17,11 @@ from ...core.gossip import GossipMethod
 from ...core.method import Method, ServerMethod
 from ...core.periodic import PeriodicMethod
 from ...core.server_optimizer import served_with
-from ...core.shares import for_share, sends_shares
+from ...core.shards import for_share, sends_shares
 from ...kernels.home import Home
+from ...whole_steps.worker import ClockedWorker
 from ..protocol.hosting.admission import OtherKind, Parse
 from ..rendezvous import Rendezvous
-from .clocked_worker import ClockedWorker
 from .copy_writer import CopyWriter
 from .describe import Introduction
 from .driver import PLAIN, Conduct, Driver

@@ -15,7 +15,7 @@ from torch import Tensor
 from ...core.compression import Malformed
 from ...core.fragments import Fragments
 from ...core.method import Message, ServerMethod
-from ...core.shares import slice_of
+from ...core.shards import slice_of
 from ...core.tree import leaves, rebuild
 from ...errors import LinkLost, MessageRejected
 from ...kernels import blocks, compiler

@@ -5,9 +5,9 @@ import pytest
 import torch
 
 import offbeat as ob
-from offbeat.runtime.protocol.accounts.course import Course
 from offbeat.runtime.protocol.accounts.dispatcher import Dispatcher
 from offbeat.runtime.protocol.accounts.leases import Leases
+from offbeat.runtime.protocol.accounts.lifecycle import RunLifecycle
 from offbeat.runtime.protocol.accounts.minibatches import Lease, Opening
 from offbeat.runtime.protocol.accounts.requests import LeaseRequest
 from offbeat.runtime.protocol.accounts.shared_rates import SharedRates
@@ -65,7 +65,7 @@ def test_a_merged_report_has_every_field():
 
 
 def checks_of(leases):
-    return Checks(Course(RunConfig(), leases, (), 0.0, False))
+    return Checks(RunLifecycle(RunConfig(), leases, (), 0.0, False))
 
 
 @pytest.mark.parametrize(("other", "differ"), [([1.0, 2.0001], False), ([1.0, 2.2], True), ([1.0], True)])

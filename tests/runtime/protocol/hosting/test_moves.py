@@ -2,8 +2,8 @@
 
 import torch
 
-from offbeat.runtime.protocol.hosting.moves import WINDOW, FollowingHelper, MoveRelay, RelayedMove
 from offbeat.shared_steps.codecs import Bits
+from offbeat.shared_steps.host.relay import WINDOW, FollowingHelper, MoveRelay, RelayedMove
 
 PIECES = 5
 

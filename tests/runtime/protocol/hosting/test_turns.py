@@ -8,10 +8,10 @@ import pytest
 import torch
 
 import offbeat as ob
-from offbeat.runtime.protocol.clocked_server import ClockedServerMachine
 from offbeat.runtime.protocol.config import RunConfig
 from offbeat.runtime.protocol.hosting.turns import LARGE, TRIAL, Turns
 from offbeat.simulator.replay import replay
+from offbeat.whole_steps.host import ClockedServerMachine
 from tests.support.runs import connect_worker
 
 pytestmark = pytest.mark.quick

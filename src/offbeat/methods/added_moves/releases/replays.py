@@ -10,9 +10,9 @@ from torch import Tensor
 
 from ..gain import Feedback
 from ..method import AddedMoves
-from ..server import Hub
+from ..server import ClockedServerState
 from ..timetable import RoundPlan, Situation
-from ..worker import Mover
+from ..worker import ClockedWorkerState
 from .feedback import FormerFeedback
 from .v0_4 import TrialHub, TrialTimetable
 from .v0_5 import ReplayedHub, ReplayedTimetable
@@ -26,7 +26,7 @@ class _Replayed(AddedMoves):
 
     plans: Mapping[int, Mapping[str, Any]] = field(default_factory=dict, repr=False)
 
-    def init_server(self, x: Tensor) -> Hub:
+    def init_server(self, x: Tensor) -> ClockedServerState:
         recorded = {version: RoundPlan.of(figures) for version, figures in self.plans.items()}
         timetable = ReplayedTimetable(**vars(super().init_server(x).timetable), recorded=recorded)
         return ReplayedHub.first(x, timetable)._replace(situation=_FIRST)
@@ -36,11 +36,11 @@ class _Replayed(AddedMoves):
 class _WithTrials(AddedMoves):
     """Runs as release 0.4.0 did."""
 
-    def init_server(self, x: Tensor) -> Hub:
+    def init_server(self, x: Tensor) -> ClockedServerState:
         first = super().init_server(x).timetable
         return TrialHub.first(x, TrialTimetable(**vars(first), best=first.round.codec))._replace(situation=_FIRST)
 
-    def parting(self, w: Mover) -> Mover:
+    def parting(self, w: ClockedWorkerState) -> ClockedWorkerState:
         return w._replace(orders=w.orders._replace(is_alone=w.orders.is_alone and not w.awaits))
 
 

@@ -24,7 +24,7 @@ NUMBERS = (
 
 
 def named(state: Mapping[str, Any] | Sequence[Tensor]) -> Mapping[str, Any]:
-    """The ``state`` of a snapshot of any format, as `Hub.saved` returns it."""
+    """The ``state`` of a snapshot of any format, as `ClockedServerState.saved` returns it."""
     saved = state if isinstance(state, Mapping) else _with_names(state)
     if "swing" in saved:  # formats 5 and 6 derived the strain from it
         visible = 0.65 if saved["round"]["codec"] >= TERNARY else 1.0  # the codec's errors hide the rest

@@ -16,7 +16,7 @@ from ..codecs import DENSE, Price
 from ..gain import Gain
 from ..messages import Move, UnpackedMove
 from ..plan import Choice, Pinned, Plan, Seconds, Turn
-from ..server import Hub, Member
+from ..server import ClockedServerState, Member
 from ..times import smoothed
 from ..timetable import Arrival, RoundPlan, Row, Situation, Timetable
 
@@ -104,23 +104,25 @@ class TrialTimetable(Timetable):
         return self._trial_planner().best_codec(present, not situation.feedback.compared)
 
 
-class TrialHub(Hub):
+class TrialHub(ClockedServerState):
     """A server with a `TrialTimetable`."""
 
     __slots__ = ()
 
-    def without(self, own: Member) -> Hub:
+    def without(self, own: Member) -> ClockedServerState:
         return self._replace(timetable=self.timetable.left(own.place))
 
-    def _as_move(self, own: Member, msg: Move | UnpackedMove) -> tuple[Hub, UnpackedMove]:
+    def _as_move(self, own: Member, msg: Move | UnpackedMove) -> tuple[ClockedServerState, UnpackedMove]:
         is_late = own.orders.version < self.timetable.version
         if not (msg.report.is_model and (is_late or self.timetable.is_alone)):
             return self, msg.unpacked(self.x)
         replaced, nothing = self._replaced(msg)
         return self if is_late else replaced, nothing
 
-    def ended(self) -> Hub:
-        return Hub.ended(self._replace(was_own=self.timetable.is_alone and self.timetable.messages == 1)).coasting()
+    def ended(self) -> ClockedServerState:
+        return ClockedServerState.ended(
+            self._replace(was_own=self.timetable.is_alone and self.timetable.messages == 1)
+        ).coasting()
 
     def _must_flush(self) -> bool:
         return False

@@ -15,7 +15,7 @@ from ..codecs import DENSE, TERNARY, Price
 from ..gain import Gain, whole_workers
 from ..leaving import is_flush_cheap
 from ..plan import Choice, Pinned, Plan, Seconds, Turn
-from ..server import Hub
+from ..server import ClockedServerState
 from ..times import Pace
 from ..timetable import RoundPlan, Situation, Timetable
 from .feedback import FormerFeedback
@@ -69,7 +69,7 @@ class ReplayedTimetable(Timetable):
         return planner.plan(choice, self.total - situation.position), planner.is_measured
 
 
-class ReplayedHub(Hub):
+class ReplayedHub(ClockedServerState):
     """A server with a `ReplayedTimetable`. In release 0.5.0, the gain could change within a round, and the momentum
     also acted in rounds without steps."""
 
@@ -88,7 +88,7 @@ class ReplayedHub(Hub):
         round, former = timetable.round, cast(FormerFeedback, feedback)
         return former.gain(round.size, round.steps, timetable.whole, keeps_momentum, timetable.delay)
 
-    def ended(self) -> Hub:
+    def ended(self) -> ClockedServerState:
         s = super().ended()
         return s if s.timetable.version in self._replayed.recorded else s.coasting()
 

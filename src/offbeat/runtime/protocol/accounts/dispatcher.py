@@ -6,6 +6,7 @@ from collections.abc import Callable
 from dataclasses import astuple
 from typing import Any, assert_never, cast
 
+from ....whole_steps.lead_limit import LeadLimit
 from . import requests as r
 from .checkpoint_line import CheckpointLine
 from .done import Tallies
@@ -19,7 +20,6 @@ from .origins import SEEDED, Origins
 from .pass_table import KEPT
 from .samples import Samples
 from .shared_rates import SharedRates, newer
-from .tether import Tether
 
 
 class Dispatcher:
@@ -31,12 +31,12 @@ class Dispatcher:
         self.origins = Origins(leases.passes)
         self.name_of: Callable[[int], str] = "worker {}".format  # in notices; a host adds the worker's machine
         self.samples = Samples(KEPT, lambda worker: self.name_of(worker))
-        self.tether = Tether(leases)
+        self.lead_limit = LeadLimit(leases)
         self.sums = EpochSums()
         self.tallies = Tallies()
         self.line = CheckpointLine()
         self.shared_rates: SharedRates | None = None  # the newest that a script has set
-        self.holds_back: Callable[[int], bool] = lambda worker: False  # see `Course.holds_back`
+        self.holds_back: Callable[[int], bool] = lambda worker: False  # see `RunLifecycle.holds_back`
         self.role_of: Callable[[int], Role] = lambda worker: Role.STEPS
         self.may_wait = True  # whether the method lets the others train while one worker does not
         self._held_back: set[int] = set()
@@ -65,7 +65,7 @@ class Dispatcher:
             self.leases.take_back(worker, request.handback)
             self._finished.setdefault(worker, []).extend(request.handback.finished)
             if worker == MAIN and _is_progress(request):
-                self.tether.note_progress()
+                self.lead_limit.note_progress()
             if self._must_wait(worker, request):
                 return request.answer_kind(bulletin=r.Bulletin(waits=True))
             warning = ""
@@ -73,7 +73,7 @@ class Dispatcher:
                 self.leases.repeat(worker, self._finished.pop(worker))
                 warning = self.leases.open(worker, opening)
                 wants_more = isinstance(request, r.AskPlace if opening.partitions else r.LeaseRequest)
-                if wants_more and self.tether.holds_within(worker, opening):
+                if wants_more and self.lead_limit.holds_within(worker, opening):
                     return request.answer_kind(bulletin=r.Bulletin(waits=True))
             answer = cast(r.A, self._carry_out(worker, cast(r.AnyRequest, request)))
             answer.bulletin.warning = answer.bulletin.warning or warning
@@ -102,7 +102,7 @@ class Dispatcher:
         if opening is None:
             return False
         stay.is_ahead = leases.is_ahead(worker, opening.key) and self._will_be_reached(worker)
-        return stay.is_ahead or self.tether.holds_before(worker, opening.key)
+        return stay.is_ahead or self.lead_limit.holds_before(worker, opening.key)
 
     def _awaits_origin(self, worker: int, key: PassKey) -> bool:
         """Whether a worker is to help in a pass whose order the main worker has yet to draw."""
@@ -138,7 +138,7 @@ class Dispatcher:
         leases = self.leases
         match request:
             case r.LeaseRequest():
-                grant = leases.grant(worker, request, self.tether.allowance(worker))
+                grant = leases.grant(worker, request, self.lead_limit.allowance(worker))
                 if grant.leases:  # they are all of one pass
                     self.sums.note_taker(grant.leases[0].key, worker)
                 return grant
@@ -157,7 +157,7 @@ class Dispatcher:
                 leases.expect_epochs(epochs)
                 return r.RunEpoch(leases.epoch(worker), leases.stopped, complete=leases.left <= 0)
             case r.StayNear(slack):
-                self.tether.tie(slack)
+                self.lead_limit.tie(slack)
             case r.StopRun():
                 leases.stopped = True
             case r.AskDone(series):
@@ -204,7 +204,7 @@ class Dispatcher:
             bulletin.round = self.leases.round(worker)
         if worker == MAIN and (total := self.leases.foreseen) is not None:
             bulletin.left = max(0, total - self.leases.used)
-        bulletin.slips = self.tether.slips
+        bulletin.slips = self.lead_limit.slips
         bulletin.role = self.role_of(worker)
         bulletin.wants_checkpoint = bulletin.role is Role.LEADS and not self.line.number
         bulletin.is_doubted = self.samples.is_pending(worker, self.leases.roster.present)

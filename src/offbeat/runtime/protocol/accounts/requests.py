@@ -64,7 +64,7 @@ class Bulletin(msgspec.Struct, array_like=True):
     left: Count | None = None
     """For worker 0: the minibatches that the run has yet to use; None: unknown."""
     slips: Count = 0
-    """Grows whenever other workers have gone far beyond the main one, and the `Tether` has not held them."""
+    """Grows whenever other workers have gone far beyond the main one, and the `LeadLimit` has not held them."""
     wants_checkpoint: bool = False
     """For a main worker that shares its steps: whether the run has no checkpoint to which it could go back."""
 
@@ -283,7 +283,7 @@ class AskEpoch(HostRequest[RunEpoch]):
 
 
 class StayNear(HostRequest[Noted]):
-    """Requests that the other workers stay near the main one, whose script saves or evaluates: see `Tether`."""
+    """Requests that the other workers stay near the main one, whose script saves or evaluates: see `LeadLimit`."""
 
     slack: Count | None = None
     """The minibatches that they may take without it; None: it acts only at the ends of epochs."""

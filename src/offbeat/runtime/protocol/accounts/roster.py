@@ -22,7 +22,7 @@ class Stay:
     is_ahead: bool = False  # whether it waits until the run has come to its pass
     is_starved: bool = False  # whether it got nothing for its present loop
     completed: Opening | None = None  # the pass that had nothing more for it, until it gets a minibatch again
-    messages: int = 0  # with minibatches, since the main worker's last progress: see `Tether`
+    messages: int = 0  # with minibatches, since the main worker's last progress: see `LeadLimit`
     was_held: bool = False  # whether it has waited for that since its last message
 
     @property

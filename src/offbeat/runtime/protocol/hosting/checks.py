@@ -10,7 +10,7 @@ import math
 from collections import OrderedDict
 from typing import NamedTuple
 
-from ..accounts.course import Course
+from ..accounts.lifecycle import RunLifecycle
 from ..wire.frames import Progress
 
 UNUSED = 0.01
@@ -32,9 +32,9 @@ class Shortfall(NamedTuple):
 class Checks:
     """Of one run."""
 
-    def __init__(self, course: Course) -> None:
-        self.course = course
-        self.leases = course.leases
+    def __init__(self, lifecycle: RunLifecycle) -> None:
+        self.lifecycle = lifecycle
+        self.leases = lifecycle.leases
         self.findings: list[str] = []
         """What other checks have found incomplete."""
         self._unfinished: dict[int, bool] = {}  # the last `Progress.is_schedule_unfinished` of each worker
@@ -74,7 +74,7 @@ class Checks:
         if passes := [key.number for key in leases.unopened]:
             text = f"no worker has trained on passes {passes[0]} to {passes[-1]}: the scripts have resumed behind them"
             found.append(Shortfall(text, any(key.is_first_of_epoch for key in leases.unopened)))
-        if self.course.lacks_main:
+        if self.lifecycle.lacks_main:
             text = "the script of worker 0 has not come to its end, so it has not saved its result. Resume the run for that"
             found.append(Shortfall(text, False))
         if stepless := leases.stepless:

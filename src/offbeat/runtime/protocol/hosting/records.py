@@ -16,10 +16,10 @@ from ....auto.watchdog import Vitals
 from ....core.units import Minibatches, Steps, Usage
 from ....trace import Event as Gradient
 from ....trace import Incident, Load, Note, Notice, Traffic
-from ..accounts.course import Course
 from ..accounts.dispatcher import Dispatcher, opened_by
 from ..accounts.done import Tally
 from ..accounts.jobs import Role
+from ..accounts.lifecycle import RunLifecycle
 from ..accounts.minibatches import MAIN, Lease, remedy
 from ..accounts.requests import A, CompareData, HostRequest, LeaseRequest, Tell
 from ..wire import frames as f
@@ -53,15 +53,19 @@ class Records:
     """The counts, the trace and the log of a run. ``emit`` takes effects, and ``clock`` returns the run's seconds."""
 
     def __init__(
-        self, course: Course, dispatcher: Dispatcher, emit: Callable[[Effect], None], clock: Callable[[], float]
+        self,
+        lifecycle: RunLifecycle,
+        dispatcher: Dispatcher,
+        emit: Callable[[Effect], None],
+        clock: Callable[[], float],
     ) -> None:
-        self.course = course
-        self.config = course.config
+        self.lifecycle = lifecycle
+        self.config = lifecycle.config
         self._emit = emit
         self._clock = clock
         self.dispatcher = dispatcher
         self.leases = dispatcher.leases
-        dispatcher.tether.now = clock
+        dispatcher.lead_limit.now = clock
         self.steps: dict[int, int] = {}  # gradients of each worker so far, in all its incarnations
         self.inherited: dict[int, int] = {}  # those before a takeover, when other machines had these numbers
         self.helped = defaultdict[int, float](float)  # steps of worker 0 that each has computed; negative at worker 0
@@ -72,7 +76,7 @@ class Records:
         self.pilot: Pilot | None = None  # once the run has begun
         self.kept = BestModel(0)  # by the number of its snapshot; 0: none
         self.told: set[str] = set()  # see `tell`
-        self.checks = Checks(course)
+        self.checks = Checks(lifecycle)
         self.stopped: set[int] = set()  # workers that have left because they were asked to, and have not come back
         self.sent_away: set[int] = set()  # likewise for too many bad updates
         self.is_suspect: Callable[[int], bool] = lambda worker: False  # see `Screen.is_suspect`
@@ -109,14 +113,14 @@ class Records:
         bulletin = answer.bulletin
         opening = opened_by(request)
         if session.worker == 0 and opening and (isinstance(request, LeaseRequest) or opening.partitions):
-            self.course.begin()
+            self.lifecycle.begin()
         if opening and self.leases.roster.stay(session.worker).is_ahead:
             session.last_active = self._clock()
             if any(stay.reached and not stay.is_ahead for stay in self.leases.roster.present.values()):
                 self.tell(session, AHEAD.format(opening.number))
         elif bulletin.waits and self.leases.roster.stay(session.worker).was_held:
             session.last_active = self._clock()
-            if self.dispatcher.tether.waited > NOTICEABLE:
+            if self.dispatcher.lead_limit.waited > NOTICEABLE:
                 self.announce_once(HELD.format(self.dispatcher.name_of(MAIN)))
         if bulletin.refused:
             self.refused += 1
@@ -153,7 +157,7 @@ class Records:
         else:
             self.leases.offer(session.worker, report.skipped, report.trained)
             self.leases.use(session.worker, report.used)
-            self.dispatcher.tether.note_used(session.worker, report.used)
+            self.dispatcher.lead_limit.note_used(session.worker, report.used)
             self.dispatcher.learn_rates(report.shared_rates)
             self.add_failures(session, report.failed)
 
@@ -191,7 +195,7 @@ class Records:
         now = self._clock()
         self.last_gradient_at = now
         if session.worker == 0:
-            self.course.begin()
+            self.lifecycle.begin()
         self.dispatcher.line.stands_at = ""
         if self.dispatcher.role_of(session.worker) is not Role.LEADS:
             self.dispatcher.line.end()

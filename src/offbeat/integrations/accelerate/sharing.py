@@ -1,0 +1,81 @@
+"""Shared steps in a script for accelerate.
+
+The script's loop gets only this worker's micro-batches, and the last ``backward`` of a step completes its gradient. If
+a helper's share comes back then, ``sync_gradients`` turns False again, and the loop goes on with that share.
+
+That needs one ``backward`` for each micro-batch, inside of ``accumulate``. So the main worker gives out no job
+before it has seen that in one micro-batch, and the run keeps whole steps if the script does anything else.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Any
+
+from ...replica.harness import Harness
+from ...shared_steps.script.micro_batches import MicroBatches
+
+IRREGULAR = "the script does not call accelerator.backward once for each micro-batch, inside of accelerator.accumulate"
+OWN_LOSS = (
+    "its script logs within an epoch, and its loop sees only some micro-batches of each shared step. A sum of their losses "
+    "is too low: log accelerator.step_loss, which is the mean of all"
+)
+STATE_CURE = (
+    "The index of enumerate(loader) counts only this worker's micro-batches: use accelerator.global_step. For the loss of "
+    "a step, log accelerator.step_loss"
+)
+
+
+class StepFeed:
+    """Hands the micro-batches of a ``step`` to the script of an ``accelerator``."""
+
+    def __init__(self, accelerator: Any, harness: Harness, step: MicroBatches[Any]) -> None:
+        self.step = step
+        self.is_last = False
+        """Whether the present micro-batch ends the step."""
+        self._accelerator = accelerator
+        self._harness = harness
+        self._backwards: list[int] = []  # calls for each micro-batch so far
+        self._returned: int | None = None  # a micro-batch that has come back from a helper
+        self._is_regular = True
+        self._rates: list[float] = []  # before the present one
+
+    def __iter__(self) -> Iterator[Any]:
+        accelerator, part = self._accelerator, self.step.part
+        size = accelerator.gradient_accumulation_steps
+        accelerator.step = size - len(self.step)  # so that `accumulate` also ends a short step
+        while (index := part.next() if self._returned is None else self._returned) is not None:
+            self._returned = None
+            self.is_last = not part.has_queued
+            if part.is_shared:
+                accelerator.step = size - 1 if self.is_last else min(accelerator.step, size - 2)
+            self._backwards.append(0)
+            self._rates = self._harness.rates()
+            yield self.step.all[index]
+            if self._is_regular and self._backwards == [1]:
+                self._harness.give_out_jobs(True)
+
+    def give_up(self) -> bool:
+        """See `StepPart.give_up`."""
+        if has_given_up := self.step.part.give_up():
+            self._backwards.clear()
+        return has_given_up
+
+    def after_backward(self, is_accumulating: bool, has_read_length: bool) -> None:
+        """``has_read_length``: whether the script has asked for that of its loader, as for the fraction of an epoch."""
+        is_by_index = has_read_length or self.step.part.taken > 1  # else the rate may follow the step
+        if is_by_index and self._rates != self._harness.rates():
+            self._harness.note_advancing("the learning rate")
+        self._backwards[-1] += 1
+        if self._backwards[-1] > 1 or not is_accumulating:
+            self._is_regular = False
+            self._harness.keep_whole_steps(IRREGULAR)
+        if self.is_last and (returned := self.step.part.next()) is not None:
+            self._returned = returned
+            self.is_last = self._accelerator.sync_gradients = False
+
+    def before_step(self) -> None:
+        """Keep whole steps if the script has called ``backward`` by itself."""
+        if not any(self._backwards) and not self._harness.is_helper:
+            self._harness.keep_whole_steps(IRREGULAR)
+            self.step.part.next()

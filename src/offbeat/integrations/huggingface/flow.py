@@ -1,0 +1,290 @@
+"""Lets the callbacks of a Hugging Face Trainer see each step of the run, also those that other workers have taken.
+
+The program's own callbacks decide when to log, evaluate, save and stop. The trainer acts after its next step.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Callable, Iterator
+from typing import TYPE_CHECKING, Any
+
+from ...replica.data.following import advance, follows
+from ...replica.harness import Harness
+from ..trainers import Steps
+from .checkpoints import RunCheckpoints
+
+if TYPE_CHECKING:
+    from transformers.trainer_callback import CallbackHandler as HandlerBase
+else:
+    HandlerBase = object  # see `extend`
+
+ACTIONS = "should_save", "should_evaluate", "should_log"
+Tell = Callable[[str, Any], Any]
+"""Passes the event of this name to all callbacks. It gets the trainer's ``control``, and returns it."""
+
+
+class RunHandler(HandlerBase):
+    """A mixin for the trainer's callback handler, which passes the events of steps through a `RunFlow`."""
+
+    __added__ = ("_offbeat",)
+    _offbeat: RunFlow
+
+    def on_train_begin(self, args: Any, state: Any, control: Any, **kwargs: Any) -> Any:
+        self._offbeat.begin(state.global_step)
+        return super().on_train_begin(args, state, control, **kwargs)
+
+    def on_step_begin(self, args: Any, state: Any, control: Any, **kwargs: Any) -> Any:
+        return self._offbeat.begin_step(control, _telling(super(), args, state, kwargs))
+
+    def on_substep_end(self, args: Any, state: Any, control: Any, **kwargs: Any) -> Any:
+        if not self._offbeat.fillers:
+            return super().on_substep_end(args, state, control, **kwargs)
+        self._offbeat.fillers -= 1
+        return control
+
+    def on_optimizer_step(self, args: Any, state: Any, control: Any, **kwargs: Any) -> Any:
+        if self._offbeat.trainer.accelerator.optimizer_step_was_skipped:
+            self._offbeat.overflows += self._offbeat.harness.takes_all_steps
+            self._offbeat.harness.report_skipped_step()
+        return super().on_optimizer_step(args, state, control, **kwargs)
+
+    def on_step_end(self, args: Any, state: Any, control: Any, **kwargs: Any) -> Any:
+        return self._offbeat.end_step(control, _telling(super(), args, state, kwargs))
+
+    def on_epoch_end(self, args: Any, state: Any, control: Any, **kwargs: Any) -> Any:
+        return self._offbeat.end_epoch(control, _telling(super(), args, state, kwargs))
+
+
+def _telling(handler: Any, args: Any, state: Any, kwargs: dict[str, Any]) -> Tell:
+    return lambda event, control: getattr(handler, event)(args, state, control, **kwargs)
+
+
+class RunFlow:
+    """Keeps the ``global_step`` of a ``trainer`` at the step of its run. ``after_step`` follows each step of its own."""
+
+    steps: Steps  # of the present epoch
+    epoch_length: int  # its minibatches, as the trainer counts them
+    lacking: int  # how many more minibatches than the present step a full one has
+    overflows = 0  # the steps that a scaler has skipped, and that hold the schedule as they do alone
+
+    def __init__(
+        self,
+        trainer: Any,
+        harness: Callable[[], Harness],
+        checkpoints: Callable[[], RunCheckpoints | None],
+        after_step: Callable[[], None],
+    ) -> None:
+        self.trainer = trainer
+        self.after_step = after_step
+        self._harness = harness  # which exists only once the trainer has joined
+        self._checkpoints = checkpoints
+        self.fillers = 0
+        """How many minibatches of the present step only fill it up, and are still to be hidden from the callbacks."""
+        self.is_rest_of_stream = False
+        """Whether its minibatches are too few for a step. The trainer begins one all the same."""
+        self._begun = 0  # the last steps of which the callbacks were told so
+        self._ended = 0
+        self._due: dict[str, list[int]] = {name: [] for name in ACTIONS}  # the steps that have asked for each
+        self._logged: list[int] = []  # see `take_logged`
+
+    @property
+    def harness(self) -> Harness:
+        return self._harness()
+
+    # events
+
+    def begin(self, step: int) -> None:
+        """Begin a training whose ``global_step`` is ``step``."""
+        self._begun = step
+        self._ended = step
+        args = self.trainer.args
+        if args.save_strategy == "steps":
+            self.harness.expect_interval(int(self.trainer.state.save_steps))
+        if args.eval_strategy == "steps":
+            self.harness.expect_interval(int(self.trainer.state.eval_steps))
+        if self._own_callbacks():
+            self.harness.expect_interval(1)
+
+    def _own_callbacks(self) -> list[str]:
+        """The names of the program's own callbacks for steps. They may write a file at any step."""
+        names = []
+        for callback in self.trainer.callback_handler.callbacks:
+            hooks = (getattr(callback, event, None) for event in ("on_step_begin", "on_step_end"))
+            if not all(str(getattr(hook, "__module__", "")).startswith("transformers.") for hook in hooks):
+                names.append(type(callback).__name__)
+        return names
+
+    def begin_step(self, control: Any, tell: Tell) -> Any:
+        """Go through the others' steps, and begin this worker's. One for a minibatch that is late has no number."""
+        args = self.trainer.args
+        if "epoch" in (args.save_strategy, args.eval_strategy):
+            self.harness.expect_interval(self.epoch_length // args.gradient_accumulation_steps)
+        step = min(self.harness.position, self.trainer.state.max_steps)
+        if step - 1 > self._ended:
+            control = self._go_to(step - 1, control, tell)
+        return tell("on_step_begin", control) if self.is_rest_of_stream else self._tell_begin(step, control, tell)
+
+    def begin_ahead(self) -> None:
+        """At a helper, begin the next step before its job comes: a callback of the main worker may wait for that."""
+        trainer = self.trainer
+        if self._ended < trainer.state.max_steps:
+            tell = _telling(super(RunHandler, trainer.callback_handler), trainer.args, trainer.state, {})
+            trainer.control = self._tell_begin(self._ended + 1, trainer.control, tell)
+
+    def end_step(self, control: Any, tell: Tell) -> Any:
+        step = self.harness.position
+        last = self.trainer.state.max_steps
+        self.after_step()
+        if step >= last and self.steps.has_more():  # one that another worker has returned
+            step = last - 1
+        return self._asking(self._go_to(step, control, tell, self.lacking))
+
+    def end_epoch(self, control: Any, tell: Tell) -> Any:
+        steps = self.steps
+        if self.harness.stopped():
+            control.should_training_stop = True
+        elif steps.exhausted:
+            control.should_epoch_stop = False  # checkpoints have it
+            control = self._asking(self._go_to(steps.end, control, tell, self.lacking))
+            if steps.end == steps.first < self.trainer.state.max_steps:
+                control.should_training_stop = True
+                text = f"epoch {steps.epoch} has too few minibatches for a step: the training ends at step {steps.end}"
+                self.harness.warn_once("empty", text)
+        if self.trainer.args.save_strategy == "epoch":
+            self._make_room(self.trainer.state.global_step)
+        return tell("on_epoch_end", control)
+
+    def _go_to(self, step: int, control: Any, tell: Tell, lacking: int = 0) -> Any:
+        """End all steps up to ``step``. That one has ``lacking`` fewer minibatches than a full step."""
+        trainer = self.trainer
+        state = self.trainer.state
+        control.should_training_stop |= step >= state.max_steps
+        counted = state.global_step
+        step = max(step, self._ended)
+        # both are shifted, so that the trainer's means count the steps of this worker; `RunLogs` adds the others'
+        trainer._globalstep_last_logged += step - counted
+        if hasattr(trainer, "_initial_global_step"):
+            trainer._initial_global_step += step - counted
+        if follows(trainer.lr_scheduler) and self.steps.exhausted:  # for checkpoints, after the others' last steps
+            advance(trainer.lr_scheduler, step - self.overflows)
+        numbers = range(self._ended + 1, step + 1)
+        past = numbers[: sum(not self.harness.is_near(number, 0, step) for number in numbers)]
+        if past and self.harness.replica.main:
+            self._report_past(past)
+        for number in numbers:
+            with self._as_other_process() if number in past else contextlib.nullcontext():
+                control = self._tell_begin(number, control, tell)
+                self._show(number, lacking if number == step else 0)
+                control = self._noting(number, tell("on_step_end", control))
+        self._ended = step
+        self._show(step, lacking)
+        return control
+
+    def _tell_begin(self, number: int, control: Any, tell: Tell) -> Any:
+        if number <= self._begun:
+            return control
+        self._begun = number
+        self.trainer.state.global_step = number - 1
+        state = self.trainer.state
+        if self.trainer.args.save_strategy == "steps":
+            is_multiple = state.save_steps > 0 and number % state.save_steps == 0
+            if is_multiple or number == state.max_steps:
+                self._make_room(number)
+        return self._noting(number, tell("on_step_begin", control))
+
+    def _make_room(self, step: int) -> None:
+        """The trainer will save at ``step``, and its callbacks may write into that checkpoint first."""
+        checkpoints = self._checkpoints()
+        if checkpoints is not None and self.trainer.state.is_world_process_zero:
+            checkpoints.make_room(step)
+
+    def _show(self, step: int, lacking: int) -> None:
+        """Put the trainer's state at the end of a ``step``."""
+        state = self.trainer.state
+        steps = self.steps
+        minibatches = (step - steps.first) * self.trainer.args.gradient_accumulation_steps - lacking
+        state.global_step = step
+        state.epoch = max(0.0, steps.epoch + min(1.0, minibatches / self.epoch_length))
+
+    def _report_past(self, past: range) -> None:
+        if names := ", ".join(self._own_callbacks()):
+            text = (
+                f"it has missed the steps {past[0]} to {past[-1]}, in which is_world_process_zero is false for {names}"
+            )
+            self.harness.warn_host(text, text)
+
+    @contextlib.contextmanager
+    def _as_other_process(self) -> Iterator[None]:
+        """A worker 0 that has been away is not the main process for steps that are long past, so that its callbacks
+        write no file about them with a later model."""
+        state = self.trainer.state
+        was = state.is_world_process_zero, state.is_local_process_zero
+        state.is_world_process_zero = False
+        state.is_local_process_zero = False
+        try:
+            yield
+        finally:
+            state.is_world_process_zero, state.is_local_process_zero = was
+
+    def _noting(self, number: int, control: Any) -> Any:
+        """Take out of ``control`` what the step ``number`` asks for."""
+        for name in (name for name in ACTIONS if getattr(control, name)):
+            setattr(control, name, False)
+            if number not in self._due[name][-1:]:
+                self._due[name].append(number)
+        return control
+
+    def _asking(self, control: Any) -> Any:
+        """Put into ``control`` what the steps have asked for."""
+        for name in (name for name in ACTIONS if self._due[name]):
+            setattr(control, name, True)
+        return control
+
+    # acting
+
+    def take_due(self, step: int) -> list[int]:
+        """The numbers under which the trainer now acts, with the model of ``step``. All but the last only get checkpoints.
+
+        They are the steps that have asked it to save, or else to evaluate or log. These may have gone to other workers,
+        so checkpoints and logs have the numbers that they have alone. But a model never gets a number that is long past.
+        """
+        trainer = self.trainer
+        due = self._due
+        self._due = {name: [] for name in ACTIONS}
+        state = trainer.state
+        name = next((name for name in ACTIONS if getattr(trainer.control, name)), "should_log")
+        logged = due["should_log"] if trainer.control.should_log else []
+        self._logged = [number for number in logged if self.harness.is_near(number, state.logging_steps, step)]
+        steps = due[name] if getattr(trainer.control, name) and due[name] else [state.global_step]
+        if name == "should_log":
+            return steps[-1:]
+        interval = state.save_steps if name == "should_save" else state.eval_steps
+        if not due[name]:  # the end of an epoch
+            interval = self.steps.end - self.steps.first if self.steps.exhausted else 0
+        near = [number for number in steps if self.harness.is_near(number, interval, step)]
+        if name == "should_evaluate":
+            return near[-1:] or [step]
+        if missed := steps[: len(steps) - len(near)]:
+            named = f"step {missed[0]}" if len(missed) == 1 else f"the steps {missed[0]} to {missed[-1]}"
+            self.harness.warn_host(named, f"it has missed the checkpoints of {named}: the run is at step {step}")
+        return near[-(trainer.args.save_total_limit or 0) :] or [step]
+
+    def take_logged(self) -> list[int]:
+        """The steps of the last `take_due` that have asked for a log. They share the mean loss since the last one."""
+        logged = self._logged
+        self._logged = []
+        return logged
+
+    @contextlib.contextmanager
+    def at(self, step: int) -> Iterator[None]:
+        """A context in which the trainer is at ``step``."""
+        trainer = self.trainer
+        shift = step - self.trainer.state.global_step
+        trainer.state.global_step += shift
+        trainer._globalstep_last_logged += shift
+        try:
+            yield
+        finally:
+            trainer.state.global_step -= shift
+            trainer._globalstep_last_logged -= shift

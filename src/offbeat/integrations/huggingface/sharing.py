@@ -1,0 +1,99 @@
+"""Shared steps in a Hugging Face Trainer.
+
+The trainer goes through all micro-batches of a step at each worker, so its callbacks and its counts of tokens are as
+they are alone. Only ``training_step`` differs. A call computes the worker's next micro-batch unless the trainer has not
+come to that yet, and the last call completes the step.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from ...shared_steps.script.micro_batches import MicroBatches
+
+LOSS, TOKENS, METRIC, COUNT = "loss", "tokens", "metric ", "count "
+"""The names of the records of a micro-batch. The last two are prefixes."""
+CARRIED = "_metrics", "_total_train_tokens"
+"""The attributes of a trainer to which a `SharedStep` adds the helpers' micro-batches."""
+STATE_CURE = "A callback sees each step and each micro-batch, and trainer.state.global_step counts the steps"
+
+
+def obstacle(trainer: Any) -> str:
+    """Why the steps of ``trainer`` cannot be shared; empty if they can."""
+    if hasattr(trainer, "_buffered_inputs") or hasattr(trainer.args, "steps_per_generation"):
+        return f"{type(trainer).__name__} generates the data for several micro-batches at once"
+    if "lomo" in str(trainer.args.optim).lower():
+        return "the optimizer steps during the backward pass"
+    return ""
+
+
+class SharedStep:
+    """A ``step`` of a ``trainer``, whose ``get_batch_samples`` has made these ``inputs`` of it."""
+
+    def __init__(self, trainer: Any, step: MicroBatches[Any], inputs: list[Any]) -> None:
+        self._trainer = trainer
+        self._step = step
+        self._inputs = inputs
+        self._calls = 0
+
+    def training_step(self, compute: Callable[[Any], Tensor]) -> Tensor:
+        """The result of the trainer's next call of ``training_step``, which is ``compute`` for one micro-batch."""
+        self._calls += 1
+        is_last, part = self._calls == len(self._inputs), self._step.part
+        loss = torch.zeros((), device=self._trainer.args.device)
+        while (index := part.peek()) is not None and (is_last or index < self._calls):
+            part.next()
+            try:
+                loss = loss + self._recorded(compute, self._inputs[index])
+            except torch.OutOfMemoryError:
+                if not part.give_up():
+                    raise
+            part.end_micro_batch()
+            if not is_last:
+                return loss
+        if not is_last:
+            return loss
+        self._add_metrics(part.received)
+        return loss + sum(part.received[LOSS])
+
+    @property
+    def _metrics(self) -> dict[str, list[float]]:
+        """The lists in which a trainer of TRL collects the figures of each micro-batch until it logs their means."""
+        metrics = getattr(self._trainer, "_metrics", None)
+        return metrics.get("train", {}) if isinstance(metrics, dict) else {}
+
+    @property
+    def _token_counts(self) -> dict[str, Any]:
+        """The sums to which a trainer of axolotl adds the tokens of each micro-batch."""
+        counts = getattr(self._trainer.state, "tokens", None)
+        return counts if isinstance(counts, dict) else {}
+
+    def _recorded(self, compute: Callable[[Any], Tensor], inputs: Any) -> Tensor:
+        counts = {name: len(values) for name, values in self._metrics.items()}
+        tokens = getattr(self._trainer, "_total_train_tokens", 0)
+        before = self._counted()
+        loss = compute(inputs)
+        self._step.record(**{COUNT + name: count - before.get(name, 0) for name, count in self._counted().items()})
+        self._step.record(**{LOSS: loss, TOKENS: getattr(self._trainer, "_total_train_tokens", 0) - tokens})
+        for name, values in self._metrics.items():
+            for value in values[counts.get(name, 0) :]:
+                self._step.record(**{METRIC + name: value})
+        return loss
+
+    def _counted(self) -> dict[str, float]:
+        return {name: float(count) for name, count in self._token_counts.items() if name in ("total", "trainable")}
+
+    def _add_metrics(self, received: dict[str, list[float]]) -> None:
+        metrics = self._metrics
+        for name, values in received.items():
+            if name.startswith(METRIC):
+                metrics.setdefault(name.removeprefix(METRIC), []).extend(values)
+        for name in self._counted():
+            self._token_counts[name] += round(sum(received[COUNT + name]))
+        if tokens := round(sum(received[TOKENS])):
+            self._trainer._total_train_tokens += tokens
+            metrics["num_tokens"] = [self._trainer._total_train_tokens]

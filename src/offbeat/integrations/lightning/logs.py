@@ -1,0 +1,153 @@
+"""Adds the other workers' minibatches to what a Lightning module has logged or measured in an epoch of training.
+
+In a shared step, what a helper's micro-batch has added travels with its gradient, and so counts exactly if that does.
+After an epoch in which others have taken whole steps, the main worker waits for their sums. It waits only for what DDP
+would sum too: logs with ``sync_dist=True``, and metrics of torchmetrics.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections import Counter
+from collections.abc import Iterator
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from ...compat.guesses.bystanders import take_care_of
+from ...replica.harness import Harness
+from ...runtime.protocol.accounts.epoch_sums import MAX_NUMBERS
+from ...shared_steps.script.micro_batches import StepPart
+
+LOG_SUMS = (
+    "log sums or means in training_step, with on_epoch=True and sync_dist=True, and read them from "
+    "trainer.callback_metrics. Validation needs no change"
+)
+USE_SUMS = (
+    "use a metric whose states are small sums, as with thresholds=. Make it an attribute of the module, update it only in "
+    "training_step, and reset it after each epoch"
+)
+STATE_CURE = (
+    "Worker 0 does not get every batch_idx, since helpers compute some micro-batches: for sums and means, use self.log"
+)
+IN_ROUNDS = "the rounds of {} let no worker wait for a sum, so measure it in a validation, or use the automatic mode"
+HOOKS_OF_MINIBATCHES = "training_step", "on_train_batch_start", "on_before_backward", "on_after_backward"
+"""Those that have run for all of a worker's minibatches when its pass ends."""
+RECORD, CARRIED = "sums of ", 1024
+"""The beginning of the name of a log's or a metric's record, and the most numbers that travel with a micro-batch."""
+
+
+class EpochLogs:
+    """The logs and metrics of the present epoch of a ``trainer``."""
+
+    def __init__(self, trainer: Any, harness: Harness) -> None:
+        self._results = trainer.fit_loop.epoch_loop._results
+        self._harness = harness
+        modules = trainer.lightning_module.named_modules()
+        self._metrics = {name: one for name, one in modules if getattr(one, "sync_on_compute", False)}
+        self._updates = Counter[str]()  # in this epoch's calls of ``training_step``
+        self._before: dict[str, Tensor] | None = None  # a helper's sums, during a micro-batch
+        self._received: dict[str, Tensor] = {}  # the sums of the helpers' micro-batches
+
+    @contextlib.contextmanager
+    def training_step(self) -> Iterator[None]:
+        """The context of that hook, which shows which metrics are of the training."""
+        before = {name: metric._update_count for name, metric in self._metrics.items()}
+        yield
+        for name, metric in self._metrics.items():
+            if metric._update_count > before[name]:
+                self._updates[name] += metric._update_count - before[name]
+                take_care_of(metric)
+
+    def begin_micro_batch(self) -> None:
+        """At a helper, note the sums before a micro-batch."""
+        self._before = self._small_sums()
+
+    def end_micro_batch(self, part: StepPart) -> None:
+        """Record what it has added to them in its ``part`` of the step, unless that is done."""
+        before, self._before = self._before, None
+        if before is not None:
+            for name, sums in self._small_sums().items():
+                part.records[RECORD + name] += (sums - before.get(name, 0.0)).tolist()
+
+    def _small_sums(self) -> dict[str, Tensor]:
+        logs = {key: one for key, one in self._results.valid_items() if one.is_tensor and one.meta.on_epoch}
+        metrics = logs | {name: one for name, one in self._metrics.items() if _has_only_sums(one)}
+        return {name: _sums_of(one) for name, one in metrics.items() if _size_of(one) <= CARRIED}
+
+    def end_step(self, part: StepPart) -> None:
+        """At the main worker, keep what the helpers have recorded in a step."""
+        for key, numbers in part.received.items():
+            name = key.removeprefix(RECORD)
+            metric = self._metrics.get(name, self._results.get(name))
+            if key != name and metric is not None and not len(numbers) % _size_of(metric):
+                added = torch.tensor(numbers, dtype=torch.float64).view(-1, _size_of(metric)).sum(0)
+                self._received[name] = self._received.get(name, 0.0) + added
+
+    def summable(self, is_shared: bool) -> dict[str, Any]:
+        """The logs and metrics whose states can be added up, by name. The terminal names the others."""
+        harness = self._harness
+        found: dict[str, Any] = {}
+        left_out: list[tuple[str, str]] = []
+        for key, result in self._results.valid_items():
+            meta = result.meta
+            if not (result.is_tensor and meta.on_epoch) or "epoch" in meta.fx or meta.sync.rank_zero_only:
+                continue
+            is_additive = meta.is_mean_reduction or meta.is_sum_reduction
+            is_wanted = is_shared or meta.sync.should
+            if is_additive and is_wanted and meta.fx in HOOKS_OF_MINIBATCHES and harness.may_wait:
+                found[key] = result
+            elif not (is_shared and meta.fx == "on_before_optimizer_step"):
+                left_out.append((f"self.log({meta.name!r}, on_epoch=True)", LOG_SUMS))
+        for name, updates in self._updates.items():
+            metric = self._metrics[name]
+            if metric._update_count == updates and _has_only_sums(metric) and harness.may_wait:
+                found[name] = metric
+            else:
+                left_out.append((f"compute() of torchmetrics' self.{name}", USE_SUMS))
+        for call, cure in left_out:
+            harness.process.note_own_minibatches(
+                call, cure if harness.may_wait else IN_ROUNDS.format(harness.method_name)
+            )
+        return found if harness.has_several else {}
+
+    def add_up(self, summable: dict[str, Any], has_all_steps: bool) -> None:
+        """After the pass, give the main worker the states of all. The others keep their own. ``has_all_steps``: no other
+        worker has taken any."""
+        replica = self._harness.replica
+        for name, metric in summable.items():
+            states = {key: getattr(metric, key) for key in metric._defaults}
+            own = _sums_of(metric)
+            if replica.main and has_all_steps and len(own) <= CARRIED:
+                total = own + self._received.get(name, 0.0)
+            else:
+                total = replica.reduce(own, name=name, wait=None if replica.main else 0.0)
+            if not replica.main:
+                continue
+            parts = total.split_with_sizes([state.numel() for state in states.values()])
+            for (key, state), part in zip(states.items(), parts, strict=True):
+                setattr(metric, key, (part if state.is_floating_point() else part.round()).view_as(state).to(state))
+            metric._computed = None
+
+
+def syncs_at_end(trainer: Any) -> bool:
+    """Whether the module has logged a value of its own after the epoch, and wants it combined over all processes."""
+    results = (result for _, result in trainer.fit_loop.epoch_loop._results.valid_items() if result.is_tensor)
+    return any(result.meta.fx == "on_train_epoch_end" and result.meta.sync.should for result in results)
+
+
+def _size_of(metric: Any) -> int:
+    return sum(getattr(metric, key).numel() for key in metric._defaults)
+
+
+def _sums_of(metric: Any) -> Tensor:
+    """All its states, as one vector of float64."""
+    return torch.cat([getattr(metric, key).detach().cpu().double().flatten() for key in metric._defaults])
+
+
+def _has_only_sums(metric: Any) -> bool:
+    states = [getattr(metric, key) for key in metric._defaults]
+    are_sums = all(getattr(one, "__name__", "") == "dim_zero_sum" for one in metric._reductions.values())
+    are_tensors = all(isinstance(state, Tensor) for state in states)
+    return are_sums and are_tensors and 0 < _size_of(metric) <= MAX_NUMBERS

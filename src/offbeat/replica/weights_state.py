@@ -1,0 +1,114 @@
+"""`WeightsState`: knows what the script's parameters hold, so that only training is ever sent.
+
+To save a copy of the model, a worker's state is usually the script's own tensors, and its message is whatever differs
+between them and the run's model. Anything else in those tensors would be sent as training: half of a step, half of a
+reply, or a moving average that the script has loaded to evaluate it. So whatever sends, and each way out of a run, asks
+here first. Where the answer is in doubt, the worker leaves or joins again as after a crash, and its round is repeated.
+"""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Iterator
+from contextlib import contextmanager
+from enum import Enum
+
+from ..core.method import only_sends_gradients
+from ..model.block_parameters import BlockParameters
+from ..model.parameters import Parameters
+from ..model.witness import Witness
+from ..runtime.worker.driver import Driver
+
+
+class Contents(Enum):
+    """What the parameters hold. The value says it in a message."""
+
+    TRAINING = "its training"
+    RUN_MODEL = "the run's model"
+    STEP = "a step that has not ended"
+    REPLY = "an exchange that has not ended"
+    SCRIPT = "weights that its script may have set"
+
+
+class WeightsState:
+    """The contents of the parameters ``flat`` of ``worker``."""
+
+    def __init__(self, flat: Parameters, worker: Driver, sends: bool) -> None:
+        """``sends``: whether the worker has anyone to send to. If not, its steps need not pay for a `Witness`."""
+        self._flat, self._worker, self._sends = flat, worker, sends
+        self.written = Contents.TRAINING
+        """What the worker has written last: `Contents.TRAINING` or `Contents.RUN_MODEL`."""
+        self.unfinished: Contents | None = None
+        """`Contents.STEP` or `Contents.REPLY` while that is under way, and after an exception has ended it."""
+        self._has_edits = False  # whether the worker's state has edits of the script that no step has followed
+        self._witness = Witness(flat.tensors)
+        self._thread = threading.get_ident()  # of the script
+
+    @property
+    def contents(self) -> Contents:
+        """What the parameters hold now. It reads them, and so waits for their device."""
+        if self.unfinished is not None:
+            return self.unfinished
+        return self.written if not self._has_edits and self.is_unchanged() else Contents.SCRIPT
+
+    def is_unchanged(self) -> bool:
+        """Whether the parameters are known to have the numbers that the worker has written."""
+        if not self._flat.is_watched:
+            return self._witness.vouches()
+        try:
+            return not self._flat.touched()
+        except RuntimeError:  # the script has moved or cast its model
+            return False
+
+    def record(self, written: Contents) -> None:
+        """Record that the worker has written the parameters."""
+        self.written, self._thread = written, threading.get_ident()
+        if self._flat.is_watched or not self._sends:
+            self._witness.forget()
+        else:
+            self._witness.look()
+
+    def record_edits(self, are_training: bool) -> None:
+        """Record that the worker's state has the script's edits. They ``are_training`` once a step follows them, or the
+        pass of their step has ended. Until then, the script may only have borrowed its model."""
+        self._has_edits = not are_training
+
+    @contextmanager
+    def stepping(self) -> Iterator[None]:
+        """Inside of ``with``, the script's optimizer changes the parameters, and the worker counts its step."""
+        self.unfinished = Contents.STEP
+        try:
+            yield
+        except BaseException:
+            if self.unfinished is Contents.STEP and self._is_untouched():  # as after an error in a closure
+                self.unfinished = None
+            raise
+        self.unfinished = None
+
+    @contextmanager
+    def exchanging(self) -> Iterator[None]:
+        """Inside of ``with``, the worker's state and the parameters may not fit together. An exception leaves them so."""
+        with self._worker.lock:
+            outer, self.unfinished = self.unfinished, Contents.REPLY
+            yield
+            self.unfinished = outer
+
+    def obstacle(self, done: bool) -> Contents | None:
+        """What keeps a worker that leaves from sending its state; None if it may. The caller holds the worker's lock.
+
+        A script that is ``done`` wants the weights that it has left in its model.
+        """
+        if self.unfinished is not None or only_sends_gradients(self._worker.terms.method):
+            return self.unfinished
+        is_borrowed = not self._flat.has_copy
+        if isinstance(self._flat, BlockParameters) and threading.get_ident() != self._thread:
+            self._flat.home.recall()  # the script goes on while the state is sent
+        if done or not (is_borrowed or self._has_edits):
+            return self.unfinished
+        return None if (contents := self.contents) is self.written else contents
+
+    def _is_untouched(self) -> bool:
+        """Whether nothing shows that the optimizer has begun to write."""
+        if self._flat.is_watched:
+            return self.is_unchanged()
+        return not (self._witness.is_written or self._witness.sees_change())

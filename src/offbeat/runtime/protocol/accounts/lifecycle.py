@@ -1,0 +1,135 @@
+"""The course of a run: whether it has begun, for whom it waits, and when it is complete. Only `RunLifecycle.end` decides that.
+
+Worker 0 is the *main* worker of a run of scripts. Its script gives the run its start, and saves the result.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Collection
+from enum import StrEnum, auto
+
+from ..config import RunConfig
+from .leases import Leases
+from .minibatches import COUNTED
+
+MAIN_PATIENCE = 3600.0
+"""Seconds for which workers wait for a main worker that has joined, or that a launcher looks after."""
+
+
+class End(StrEnum):
+    """What the end of a run waits for. A launcher acts on it."""
+
+    AWAITS_START = auto()  # other workers wait until the main one begins
+    TRAINING = auto()  # the workers that are joined, or else any that may come
+    AWAITS_LOST = auto()  # a worker that may be on its way back
+    AWAITS_MAIN = auto()  # the others have ended their loops, and the main worker is away
+    COMPLETE = auto()
+
+
+class RunLifecycle:
+    """Of a run with these ``leases`` and ``joined`` workers, from the time ``now`` on. ``resumed``: an earlier process
+    has hosted it."""
+
+    def __init__(self, config: RunConfig, leases: Leases, joined: Collection[int], now: float, resumed: bool) -> None:
+        self.config = config
+        self.leases = leases
+        self.joined = joined
+        self.has_main = False  # whether its workers are scripts. Those of a task are all alike.
+        self.has_begun = False  # whether the main worker has, since the workers were last started
+        self.waiting: dict[int, float] = {}  # since when each worker has waited for that
+        self.finished: set[int] = set()  # workers whose training loops have ended
+        self.lost: set[int] = set()  # workers whose last connection has broken
+        self.stranded = self.launched_with_guests if resumed else set()  # those that the previous host may have had
+        self.idle_since = now  # valid while no worker is joined
+        self._last_passes: dict[int, int] = {}  # the last `COUNTED` pass of each finished worker, if it is known
+
+    @property
+    def launched_with_guests(self) -> set[int]:
+        """The launched workers of a run with an invitation. They may have joined after the last snapshot."""
+        return set(range(self.config.workers if self.config.has_invitation else 0))
+
+    def holds_back(self, worker: int, now: float) -> bool:
+        """Whether a worker must wait for the start. It does from now on."""
+        if is_held := worker > 0 and self.has_main and not self.has_begun:
+            self.waiting.setdefault(worker, now)
+        return is_held
+
+    def begin(self) -> None:
+        self.has_begun = True
+        self.waiting = {}
+
+    @property
+    def patience(self) -> float:
+        """The seconds for which workers wait for the start."""
+        return MAIN_PATIENCE if self.config.has_launcher or 0 in self.joined else self.config.linger
+
+    def finish(self, worker: int) -> None:
+        """Record that a worker's training loop has ended."""
+        self.finished.add(worker)
+        self.leases.finish(worker)
+        if (number := self.leases.roster.stay(worker).reached.get(COUNTED)) is not None:
+            self._last_passes[worker] = number
+
+    def idle(self, now: float) -> float:
+        """Seconds since the last worker left; 0 while a worker is joined."""
+        return 0.0 if self.joined else now - self.idle_since
+
+    def end(self, now: float, gradients: int) -> End:
+        """What the end of the run waits for. ``gradients`` is the number that the run has applied."""
+        config = self.config
+        leases = self.leases
+        has_lingered = self.idle(now) >= config.linger
+        if self.waiting:
+            return End.AWAITS_START
+        if self.joined:
+            return End.TRAINING
+        is_used = leases.used >= (config.gradients or math.inf)
+        has_ended = is_used or len(self.finished) >= config.workers
+        is_trained = self.is_trained(gradients) or (leases.stopped and bool(self.finished))  # nobody gets the rest
+        if self.returning and not has_lingered:
+            return End.AWAITS_LOST
+        if (has_ended or is_trained) and self.lacks_main and config.has_launcher:
+            return End.AWAITS_MAIN
+        return End.COMPLETE if has_ended or (is_trained and has_lingered) else End.TRAINING
+
+    def is_trained(self, gradients: int) -> bool:
+        """Whether some training loops have ended, and no minibatch is left."""
+        # without gradients, the run may have begun anew after a crash of its host
+        return bool((self.finished or self.leases.roster.may_return) and gradients) and self.leases.is_trained
+
+    def is_done(self, gradients: int) -> bool:
+        """Whether the run's work is done, or scripts have said that it is to end."""
+        leases = self.leases
+        finished = self.finished
+        has_ended = len(finished) >= self.config.workers or (bool(finished) and self.is_trained(gradients))
+        return has_ended or leases.stopped or (leases.expected is not None and leases.used >= leases.expected)
+
+    @property
+    def lacks_main(self) -> bool:
+        """Whether other workers have come to the end of their scripts, and the main one has not."""
+        return self.has_main and bool(self.finished) and 0 not in self.finished | self.leases.roster.may_return
+
+    @property
+    def returning(self) -> set[int]:
+        """The workers that may be on their way back: those of the previous host, and lost ones if minibatches are left.
+
+        The number of loops that have ended does not show them, because more workers may join than were launched.
+        """
+        is_needed = not (self.leases.is_exhausted or self.leases.is_closed)
+        return ((self.stranded | self.lost) if is_needed else self.stranded) - self.finished
+
+    @property
+    def miscounted(self) -> str:
+        """A message if all scripts have ended before they came to a pass that the run had begun; else empty."""
+        leases = self.leases
+        last = self._last_passes
+        if not last or self.finished - last.keys() or leases.is_closed:
+            return ""
+        missed = [key.number for key in leases.passes.of_series(COUNTED) if key.number > max(last.values())]
+        if not missed or len(self.finished) < self.config.workers:
+            return ""
+        return (
+            f"the run is not complete: its scripts have ended in pass {max(last.values())}, and it had come to pass "
+            f"{min(missed)}. A script that resumes at its own epoch must name it: replica.shard(loader, epoch=epoch)"
+        )

@@ -1,0 +1,336 @@
+"""`SharedHost`: handles the frames of shared steps, and moves workers out of the method's server and back.
+
+A helper's `AskJob` is answered when there is something to do. The main worker *leads* from its `Lead` on: it then owns
+the model, and its moves reach the helpers by the `MoveRelay`. The host's own copy follows afterwards.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, field
+from functools import cached_property
+from typing import Any, NamedTuple, cast
+
+import torch
+from torch import Tensor
+
+from ...core.clocked import ClockedMethod
+from ...core.method import Message
+from ...core.server import ParameterServer
+from ...runtime.protocol.accounts.jobs import Role
+from ...runtime.protocol.accounts.requests import AddPart, AskJob, AskMove, Assignment, Lead, ShareSteps
+from ...runtime.protocol.config import RunConfig
+from ...runtime.protocol.hosting.admission import Admission
+from ...runtime.protocol.hosting.outlines import OLD_COPY
+from ...runtime.protocol.hosting.records import Records
+from ...runtime.protocol.hosting.sessions import Session, State
+from ...runtime.protocol.tensors.description import STATE_DTYPES
+from ...runtime.protocol.tensors.parcel import Payload
+from ...runtime.protocol.wire import frames as f
+from ...runtime.protocol.wire.events import Effect, Transmit
+from ..buckets import Buckets
+from ..codings import Packers
+from ..plan import MAIN
+from ..times import TransitMeter
+from .relay import FollowingHelper, RelayedMove
+from .roles import HostedHelper, Sharing
+
+HOLD = 0.5
+"""The most seconds for which an `AskJob` waits. Its helper can then see whether it was asked to stop."""
+
+
+class ArrivedMove(NamedTuple):
+    """A move that is complete."""
+
+    publish: f.Publish
+    report: f.Progress
+    x: Tensor | None  # the model [d] after it, which is computed only when it is needed; None: it is not finite
+    bytes: int
+
+
+class MethodServer(NamedTuple):
+    """What shared steps need of the rest of their host. The first arguments are sessions."""
+
+    server: Callable[[], ParameterServer]
+    join: Callable[[Any, int | None], Message]  # a worker that holds this version; returns its first reply
+    leave: Callable[[Any, bool], None]  # with whether it keeps what compression has held back
+    send_reply: Callable[[Any, Message], None]
+    adopt: Callable[[Any, ArrivedMove], None]
+    send_outline: Callable[[Any], None]  # if one is due
+
+
+class Asking(NamedTuple):
+    """An `AskJob` that waits for its answer."""
+
+    request: AskJob
+    answer: Assignment
+    until: float
+
+
+@dataclass
+class ArrivingMove:
+    """The move of a `Publish`, until its last piece."""
+
+    publish: f.Publish
+    report: f.Progress
+    move: RelayedMove
+    meter: TransitMeter = field(default_factory=TransitMeter)
+
+
+def is_near(session: Session, config: RunConfig) -> bool:
+    """Whether a worker shares memory with its host."""
+    return session.is_local and config.transport != "tcp"
+
+
+def packers_for(layout: Any, dtypes: Any, dtype: torch.dtype) -> Packers:
+    """Those of a model with this ``layout``. Its tensors have the ``dtypes`` of its description, or else ``dtype``."""
+    return Packers.of(
+        Buckets([shape for _, shape in layout], [STATE_DTYPES[name] for name in dtypes] or [dtype] * len(layout))
+    )
+
+
+class SharedHost:
+    """Of a run with these ``records``, ``sessions`` and ``admission``. ``emit`` takes effects, and ``now`` returns the time."""
+
+    def __init__(
+        self,
+        records: Records,
+        sessions: Mapping[int, Session],
+        admission: Admission,
+        method: MethodServer,
+        emit: Callable[[Effect], None],
+        now: Callable[[], float],
+    ) -> None:
+        self.sharing = Sharing(records, sessions, emit, now)
+        self._moves = self.sharing.moves
+        self._records = records
+        self._sessions = sessions
+        self._admission = admission
+        self._method = method
+        self._emit = emit
+        self._now = now
+        self._asking: dict[Session, Asking] = {}
+        self._arriving: ArrivingMove | None = None
+        records.dispatcher.role_of = self.sharing.role
+        records.leases.helpers = self.sharing.helpers.keys()
+
+    @cached_property
+    def _packers(self) -> Packers:
+        admission = self._admission
+        return packers_for(admission.layout, admission.description.dtypes, admission.dtype)
+
+    @property
+    def _version(self) -> int:
+        server = self._method.server()
+        return cast(ClockedMethod, server.method).round(server.state)
+
+    @property
+    def is_leading(self) -> bool:
+        """Whether the main worker owns the model."""
+        return MAIN in self._sessions and MAIN not in self._method.server().own
+
+    # roles
+
+    def admits_as_helper(self, session: Session) -> bool:
+        """Whether a worker that joins is a helper from the start."""
+        if self.sharing.role(session.worker) is not Role.CALLED:
+            return False
+        self.sharing.helpers[session.worker] = HostedHelper()
+        self._moves.followers[session.worker] = FollowingHelper(self._version)
+        return True
+
+    def remove(self, session: Session) -> None:
+        """Forget a worker that leaves."""
+        self._asking.pop(session, None)
+        self.sharing.remove(session.worker, stays=False)
+        if session.worker == MAIN:
+            self._arriving = None
+
+    def _make_helper(self, session: Session) -> None:
+        self._method.leave(session, False)
+        self.sharing.helpers[session.worker] = HostedHelper()
+
+    def _on_share_steps(self, request: ShareSteps) -> None:
+        self.sharing.lead(request, self._admission.automatic is not None)
+        for worker, session in self._sessions.items():
+            has_begun = session.moments or self._records.leases.roster.stay(worker).current is not None
+            if self.sharing.role(worker) is Role.CALLED and not has_begun:
+                self._make_helper(session)
+
+    def _on_lead(self, session: Session, request: Lead) -> None:
+        answer, reply = self._records.answer(session, request), None
+        if request.leads and self.sharing.is_ready and not self.is_leading:
+            self._method.leave(session, True)
+            reply = self._method.server().model_since(request.version)
+            for other, asking in list(self._asking.items()):  # while the method still has the updates that they lack
+                if (
+                    other.worker in self.sharing.helpers
+                    and self._moves.followers[other.worker].version != self._version
+                ):
+                    self._answer(other, asking.answer, needs_model=True)
+        elif not request.leads and self.is_leading:
+            reply = self._method.join(session, request.version)
+        self._send(session, answer, reply)
+
+    # frames
+
+    def payload_size(self, session: Session, frame: f.Frame) -> int:
+        """The bytes that must follow a frame of shared steps; 0 for any other."""
+        if not isinstance(frame, f.MovePiece | f.GradientPiece):
+            return 0
+        session.require(frame.bucket < len(self._packers.buckets), f"sends bucket {frame.bucket}")
+        packer = self._packers.moves if isinstance(frame, f.MovePiece) else self._packers.gradients
+        return packer.bytes(frame.bits, frame.bucket)
+
+    def handles(self, session: Session, frame: f.Frame, payload: Payload) -> bool:
+        """Handle a frame, as far as it concerns shared steps. Returns whether that is all of it."""
+        is_main = session.worker == MAIN
+        match frame:
+            case f.AskHost(ShareSteps() as request):
+                session.require(is_main and bool(request.micro_batches or not self.is_leading), "sends ShareSteps")
+                self._on_share_steps(request)
+                return False
+            case f.AskHost(AddPart(part)) if is_main:
+                self.sharing.note_sum(part.key)
+                return False
+            case f.AskHost(Lead() as request):
+                session.require(is_main, "sends Lead")
+                self._on_lead(session, request)
+            case f.AskHost(AskJob() as request):
+                session.require(not is_main, "sends AskJob")
+                self._on_ask_job(session, request)
+            case f.AskHost(AskMove() as request):
+                self._on_ask_move(session, request)
+            case f.Publish():
+                self._on_publish(session, frame)
+            case f.MovePiece():
+                self._on_move_piece(session, frame, cast(Tensor, payload))
+            case f.PieceTaken():
+                self._moves.confirm(session.worker)
+            case f.Jobs():
+                session.require(is_main and self.is_leading, "sends Jobs")
+                self.sharing.offer(frame)
+            case f.GradientPiece() | f.JobDone():
+                self.sharing.pass_on(session, frame, cast(Tensor, payload))
+            case _:
+                return False
+        return True
+
+    # moves
+
+    def _on_publish(self, session: Session, publish: f.Publish) -> None:
+        is_due = session.worker == MAIN and self.is_leading
+        session.require(is_due and publish.step == self._records.steps.get(MAIN, 0), "sends Publish")
+        self._arriving = ArrivingMove(publish, session.take_report(), RelayedMove(self._version + 1, publish.bits))
+        self._moves.begin(self._arriving.move, len(self._packers.buckets), publish.audience)
+        self.sharing.drop_offers()
+        session.state = State.PUBLISHING
+
+    def _on_move_piece(self, session: Session, frame: f.MovePiece, piece: Tensor) -> None:
+        arriving, packer = self._arriving, self._packers.moves
+        assert arriving is not None
+        move = arriving.move
+        due = move.version, len(move.pieces), move.bits
+        session.require((frame.version, frame.bucket, frame.bits) == due, "sends a MovePiece out of turn")
+        if not frame.is_finite:
+            self._method.adopt(session, ArrivedMove(arriving.publish, arriving.report, None, 0))
+        arriving.meter.add(frame.sent, self._now(), session.wire, len(piece))
+        self._moves.add(piece)
+        if len(move.pieces) < len(packer.buckets):
+            return
+        self._arriving, session.state, self.sharing.main_out = None, State.COMPUTING, arriving.meter.take()
+        x = packer.moved(self._method.server().x(), move.bits, move.pieces)
+        self._method.adopt(session, ArrivedMove(arriving.publish, arriving.report, x, packer.bytes(move.bits)))
+        self._moves.trim(x.nbytes)
+        self._emit(Transmit(session.link, f.HostAnswer(self._records.answer(session, arriving.publish.leases))))
+
+    def _on_ask_move(self, session: Session, request: AskMove) -> None:
+        answer, is_helper = self._records.answer(session, request), session.worker in self.sharing.helpers
+        if is_follower := is_helper and session.worker in self._moves.followers:
+            self._moves.flush(session.worker)
+        answer.is_over = not (is_follower and self.is_leading and self._moves.will_update(session.worker))
+        self._emit(Transmit(session.link, f.HostAnswer(answer)))
+
+    # jobs
+
+    def _on_ask_job(self, session: Session, request: AskJob) -> None:
+        self._records.add_leases(session, session.take_report())
+        answer = self._records.answer(session, request)
+        if answer.bulletin.waits or answer.bulletin.refused:
+            self._send(session, answer, None)
+            return
+        if self.sharing.role(session.worker) is Role.CALLED:
+            self._make_helper(session)
+        self._moves.followers.setdefault(session.worker, FollowingHelper(request.version))
+        session.state = State.WAITING
+        self._asking[session] = Asking(request, answer, self._now() + HOLD)
+
+    @property
+    def deadline(self) -> float:
+        return min((asking.until for asking in self._asking.values()), default=math.inf)
+
+    def after_event(self) -> None:
+        self.sharing.watch_main(self._now())
+        self._records.leases.shares_steps = self.sharing.is_on and MAIN not in self._records.lifecycle.finished
+        for session, asking in list(self._asking.items()):
+            self._answer_if_due(session, asking)
+
+    def _answer_if_due(self, session: Session, asking: Asking) -> None:
+        sharing, worker = self.sharing, session.worker
+        request, answer, until = asking
+        if not sharing.is_on or worker not in sharing.helpers:
+            self._release(session, answer)
+            return
+        try:
+            if parts := sharing.parts_of(worker, request):
+                main = self._sessions.get(MAIN, session)
+                sharing.introduce(worker, all(is_near(each, self._records.config) for each in (session, main)), parts)
+        except ValueError as error:
+            answer.bulletin.refused = str(error)
+            self._records.tell(session, f"it is refused: {error}")
+            self._answer(session, answer, needs_model=False)
+            return
+        key = request.opening.key
+        answer.job = sharing.take_job(worker, request)
+        answer.is_over = answer.job is None and sharing.is_over(key)
+        answer.is_led = not answer.is_over and sharing.is_led_in(key)
+        if answer.job is not None:
+            self._records.dispatcher.sums.note_taker(key, worker)
+        if answer.job is not None or answer.is_over or self._now() >= until:
+            has_old_copy = session.keeps_copy and self._now() > session.outlined_at + OLD_COPY
+            self._answer(session, answer, answer.job is not None or answer.is_over or has_old_copy)
+
+    def _release(self, session: Session, answer: Assignment) -> None:
+        """Let a helper join the method's server anew."""
+        self._moves.flush(session.worker)
+        version = self._moves.followers[session.worker].version
+        self.sharing.remove(session.worker, stays=True)
+        self._method.leave(session, False)
+        self._send(session, answer, self._method.join(session, version))
+
+    def _answer(self, session: Session, answer: Assignment, needs_model: bool) -> None:
+        """Answer an `AskJob`. If the helper ``needs_model``, the moves that it lacks follow, or else the model does."""
+        worker, reply = session.worker, None
+        follower = self._moves.followers[worker]
+        if needs_model and answer.job is None:  # it takes what has arrived before the answer
+            self._moves.flush(worker)
+        if needs_model and follower.version != self._version and not (answer.job and self._moves.can_update(worker)):
+            reply = self._method.server().model_since(follower.version)
+            follower.version, follower.move = self._version, None
+        if needs_model:
+            self._method.send_outline(session)
+        self._send(session, answer, reply)
+        if answer.job is not None:
+            self._moves.flush(worker)
+
+    def _send(self, session: Session, answer: Assignment, reply: Message) -> None:
+        """Send an ``answer``, and the ``reply`` with a model unless that is None."""
+        self._asking.pop(session, None)
+        session.state = State.COMPUTING
+        session.last_active = self._records.seconds
+        answer.has_model = reply is not None
+        self._records.dispatcher.complete(answer.bulletin, session.worker)
+        self._emit(Transmit(session.link, f.HostAnswer(answer)))
+        if reply is not None:
+            self._method.send_reply(session, reply)

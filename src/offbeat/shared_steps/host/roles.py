@@ -1,0 +1,242 @@
+"""`Sharing`: the host's part in shared steps. It knows each worker's `Role`, and passes jobs and gradients on.
+
+The main worker says whether steps are shared, and makes all plans: see `shared_steps`. The host guarantees it one answer
+to each job: the helper's `JobDone`, or a `JobDropped`, or a `HelperLeft`. No job is in the run's accounts, since the
+lease of its step stays with the main worker.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, field
+from statistics import median_low
+
+from msgspec.structs import replace
+from torch import Tensor
+
+from ...runtime.protocol.accounts.jobs import HelperJob, Role
+from ...runtime.protocol.accounts.minibatches import PassKey
+from ...runtime.protocol.accounts.note_table import SHARING
+from ...runtime.protocol.accounts.note_values import Unshared
+from ...runtime.protocol.accounts.requests import AskJob, ShareSteps
+from ...runtime.protocol.hosting.records import Records
+from ...runtime.protocol.hosting.sessions import Session
+from ...runtime.protocol.wire import frames as f
+from ...runtime.protocol.wire.events import Effect, Transmit
+from ..choice import whole_steps
+from ..plan import MAIN
+from ..times import Transit, TransitMeter
+from .relay import MoveRelay
+
+AWAY, FORCED_AWAY = 600.0, 86400.0
+"""Seconds for which helpers wait for a main worker that is away, before they take whole steps: in the automatic mode,
+and if the user has asked for shared steps."""
+NOTICEABLE = 5.0
+"""Seconds after which the terminal says that they wait."""
+
+
+@dataclass
+class HostedHelper:
+    """A worker with `Role.HELPS`."""
+
+    is_introduced: bool = False  # whether the main worker knows it
+    parts: int = 1  # see `HelperJoined`
+    offered: HelperJob | None = None  # until it asks
+    offered_at: float = 0.0
+    taken: HelperJob | None = None  # until it reports
+    late: float = 0.0  # seconds between the two
+    meter: TransitMeter = field(default_factory=TransitMeter)  # of its gradient
+
+
+class Sharing:
+    """Of a run with these ``records`` and ``sessions``. ``emit`` takes effects, and ``now`` returns the time."""
+
+    def __init__(
+        self,
+        records: Records,
+        sessions: Mapping[int, Session],
+        emit: Callable[[Effect], None],
+        now: Callable[[], float],
+    ) -> None:
+        self.helpers: dict[int, HostedHelper] = {}
+        self.moves = MoveRelay(lambda worker, frame, piece: emit(Transmit(sessions[worker].link, frame, piece)), now)
+        self.main_out = Transit()
+        """How the last move has reached the host."""
+        self._records = records
+        self._sessions = sessions
+        self._emit = emit
+        self._now = now
+        self._leases = records.leases
+        self._notes = records.dispatcher.notes
+        self._is_forced = False
+        self._is_led = False  # whether the main worker has said since it joined that it shares its steps
+        self._may_return = False  # see `ShareSteps`
+        self._away_since = math.inf  # of the main worker
+        self._is_suspended = False  # because that has lasted too long
+        self._summed: PassKey | None = None  # the last pass after which the main worker has asked for a sum
+
+    # roles
+
+    @property
+    def is_on(self) -> bool:
+        micro_batches = self._notes.value(SHARING)
+        return isinstance(micro_batches, int) and not self._is_suspended
+
+    def role(self, worker: int) -> Role:
+        if worker in self.helpers:
+            return Role.HELPS
+        if not self.is_on:
+            return Role.STEPS
+        return Role.LEADS if worker == MAIN else Role.CALLED
+
+    def lead(self, request: ShareSteps, is_automatic: bool) -> None:
+        """Follow the main worker's choice."""
+        self._is_forced = request.is_forced
+        if not (request.is_forced or is_automatic):
+            return
+        self._is_led, self._may_return = bool(request.micro_batches), request.may_return
+        self._is_suspended = False
+        if request.micro_batches or self._notes.value(SHARING) is not Unshared.WHOLE:
+            self._records.announce_choice(request.text)
+        self._notes.set(SHARING, request.micro_batches or Unshared.WHOLE)
+
+    def parts_of(self, worker: int, request: AskJob) -> int:
+        """How many of a helper's micro-batches make one of the main worker's. With 0 it stands by, and the terminals
+        say why. Raises ``ValueError`` instead if the user has asked for shared steps."""
+        due = self._notes.value(SHARING)
+        main = self._leases.roster.stay(MAIN).current
+        is_elsewhere = main is None or main.key != request.opening.key  # a script may accumulate more in later epochs
+        if request.micro_batches and is_elsewhere:
+            return self.helpers[worker].parts
+        if request.micro_batches and isinstance(due, int) and request.micro_batches % due == 0:
+            return request.micro_batches // due
+        cause = f"{self._records.dispatcher.name_of(worker)} does not divide a step into the same {due} micro-batches"
+        cure = "give it the same batch size and accumulation"
+        if self._is_forced:
+            raise ValueError(f"{cause}: {cure}, or leave out --share-steps always")
+        self._records.announce_once(
+            f"{cause}, so it stands by. To use it, {cure}, or launch with --share-steps never for whole steps"
+        )
+        if self.helpers[worker].is_introduced:
+            self.helpers[worker] = HostedHelper()
+            self._tell_main(f.HelperLeft(worker))
+        return 0
+
+    def watch_main(self, now: float) -> None:
+        """Let the helpers take whole steps if the main worker has been away for too long."""
+        lifecycle = self._records.lifecycle
+        is_away = MAIN not in self._sessions and MAIN not in lifecycle.finished
+        if not (is_away and self.helpers and self.is_on):
+            self._away_since = math.inf
+            return
+        self._away_since = min(self._away_since, now)
+        patience = (FORCED_AWAY if self._is_forced else AWAY) if lifecycle.config.has_launcher else lifecycle.patience
+        name = self._records.dispatcher.name_of(MAIN)
+        if now >= self._away_since + patience:
+            self._is_suspended = True
+            self._records.announce_choice(whole_steps(f"{name} has been away for {patience:g} s"))
+        elif now >= self._away_since + NOTICEABLE:
+            self._records.announce_once(
+                f"the other workers wait for {name}, which has the optimizer of the shared steps. After {patience:g} s "
+                "they take whole steps until it is back"
+            )
+
+    def remove(self, worker: int, stays: bool) -> None:
+        """Forget a worker that has left, or that ``stays`` to take whole steps."""
+        if worker == MAIN:
+            self._is_led = self._may_return = False
+            self._summed = None
+            self.helpers.update({other: HostedHelper() for other in self.helpers})
+            self.moves.abort()
+            return
+        self.moves.followers.pop(worker, None)
+        if self.helpers.pop(worker, HostedHelper()).is_introduced or (self._may_return and not stays):
+            self._tell_main(f.HelperLeft(worker, stays))
+
+    def note_round(self, worker: int, report: f.Progress, transit: Transit, latency: float) -> None:
+        """Tell the main worker the times of a round of whole steps, if it may return to shared ones."""
+        if self._may_return and (seconds := [each for each in report.compute if 0 < each < 1e9]):
+            self._tell_main(f.WholeSteps(worker, median_low(seconds), transit, min(latency, 1e9)))
+
+    # jobs
+
+    @property
+    def is_ready(self) -> bool:
+        """Whether the main worker shares its steps, and no other worker takes any."""
+        return self._is_led and self._sessions.keys() - self.helpers.keys() == {MAIN}
+
+    def introduce(self, worker: int, is_near: bool, parts: int) -> None:
+        """Tell the main worker of a helper that asks for a job, once the run `is_ready`, and when its ``parts`` change."""
+        helper = self.helpers[worker]
+        if self.is_ready and not (helper.is_introduced and helper.parts == parts):
+            self._drop_offer(worker)
+            helper.is_introduced, helper.parts = True, parts
+            self._tell_main(f.HelperJoined(worker, is_near, parts))
+
+    def offer(self, frame: f.Jobs) -> None:
+        """Keep the main worker's jobs until their helpers ask."""
+        for worker, job in frame.jobs.items():
+            if (helper := self.helpers.get(worker)) and helper.is_introduced:  # else a `HelperLeft` is on its way
+                helper.offered, helper.offered_at = job, self._now()
+
+    def drop_offers(self) -> None:
+        """Drop the jobs that nobody has taken, because a move makes them out of date."""
+        for worker in self.helpers:
+            self._drop_offer(worker)
+
+    def note_sum(self, key: PassKey) -> None:
+        """Record that the main worker waits for a sum over a pass, which it may have left early."""
+        self._summed = key
+
+    def take_job(self, worker: int, request: AskJob) -> HelperJob | None:
+        """The job for a helper that asks now. One of a later pass waits until the helper has come there."""
+        helper = self.helpers[worker]
+        if helper.taken is not None:  # its script has left the step
+            self._tell_main(f.JobDropped(worker, helper.taken.number))
+            helper.taken = None
+        if helper.offered is None:
+            return None
+        if helper.offered.lease.key == request.opening.key:
+            helper.taken, helper.offered = helper.offered, None
+            helper.late, helper.meter = self._now() - helper.offered_at, TransitMeter()
+        elif not self.is_over(request.opening.key):
+            self._drop_offer(worker)
+        return helper.taken
+
+    def pass_on(self, session: Session, frame: f.GradientPiece | f.JobDone, piece: Tensor) -> None:
+        """Send a part of a helper's answer to the main worker, unless that has left since it gave the job."""
+        helper, worker = self.helpers.get(session.worker), session.worker
+        if helper is None or helper.taken is None or helper.taken.number != frame.number:
+            return
+        if isinstance(frame, f.GradientPiece):
+            helper.meter.add(frame.sent, self._now(), session.wire, len(piece))
+            self._tell_main(replace(frame, worker=worker, sent=self._now()), piece)
+        else:
+            helper.taken = None
+            timing = frame.timing._replace(late=helper.late, up=helper.meter.take(), main_out=self.main_out)
+            self._tell_main(replace(frame, worker=worker, timing=timing))
+
+    def is_led_in(self, key: PassKey) -> bool:
+        """Whether the main worker has steps of a pass."""
+        pass_ = self._leases.passes.get(key)
+        return self._is_led and pass_ is not None and pass_.leased > 0
+
+    def is_over(self, key: PassKey) -> bool:
+        """Whether the main worker will give out no more jobs in a pass."""
+        leases = self._leases
+        if leases.stopped or MAIN in self._records.lifecycle.finished or key == self._summed:
+            return True
+        pass_ = leases.passes.get(key)
+        if pass_ is None or pass_.is_exhausted or (leases.left <= 0 and not leases.leased):
+            return True
+        return leases.roster.stay(MAIN).reached.get(key.series, -1) > key.number and not pass_.leased
+
+    def _drop_offer(self, worker: int) -> None:
+        helper = self.helpers[worker]
+        if helper.offered is not None:
+            self._tell_main(f.JobDropped(worker, helper.offered.number))
+            helper.offered = None
+
+    def _tell_main(self, frame: f.Frame, payload: Tensor | None = None) -> None:
+        self._emit(Transmit(self._sessions[MAIN].link, frame, payload))

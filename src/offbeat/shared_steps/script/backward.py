@@ -1,0 +1,78 @@
+"""`BackwardWatch`: follows a helper's backward passes, so that a bucket of gradients can leave as soon as it is final.
+
+Nothing says when a gradient is final. Reentrant checkpoints add to it more than once, and a script may call ``backward``
+several times. So a bucket leaves in the job's last micro-batch, once each of its gradients has grown as often as it ever
+has in one. That is a guess, which `Helping.send_rest` checks: a bucket that has changed since is sent again.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from functools import partial
+
+import torch
+from torch import Tensor
+from torch.utils.hooks import RemovableHandle
+
+from ..buckets import Buckets
+
+
+class BackwardWatch:
+    """Of the ``weights`` of a helper, with these ``buckets``. ``now`` returns the time."""
+
+    def __init__(self, weights: Sequence[Tensor], buckets: Buckets, now: Callable[[], float]) -> None:
+        self.first_sent: float | None = None
+        """When the first bucket of the present micro-batch was final."""
+        self.may_send = True
+        """False once the script has changed a gradient after its backward passes."""
+        self._weights = weights
+        self._buckets = buckets
+        self._now = now
+        self._usual = [0] * len(weights)  # the most times that each gradient has grown in a micro-batch
+        self._counts = [0] * len(weights)  # in the present one
+        self._grown: set[int] = set()  # the weights for which that is a new record
+        self._lacking: dict[int, int] = {}  # of each bucket that may leave: the gradients that are not final
+        self._send: Callable[[int], None] = lambda index: None
+        self._open: set[int] = set()  # the backward passes that have begun, and not ended
+        self._buckets_of: list[list[int]] = [[] for _ in weights]
+        for index, bucket in enumerate(buckets):
+            for k in bucket.tensors:
+                self._buckets_of[k].append(index)
+        self._hooks: dict[int, RemovableHandle] = {}
+
+    def begin(self, send: Callable[[int], None] | None) -> None:
+        """Begin a micro-batch. In the last one of a job, ``send`` takes the index of each bucket that seems final."""
+        for k, weight in enumerate(self._weights):
+            if weight.requires_grad and k not in self._hooks:
+                self._hooks[k] = weight.register_post_accumulate_grad_hook(partial(self._on_gradient, k))  # type: ignore[no-untyped-call]
+        self._counts, self._lacking, self._open, self.first_sent = [0] * len(self._weights), {}, set(), None
+        if send is not None and self.may_send:
+            self._send = send
+            self._lacking = {i: sum(self._usual[k] > 0 for k in b.tensors) for i, b in enumerate(self._buckets)}
+
+    def _on_gradient(self, k: int, _: Tensor) -> None:
+        if (task := torch._C._current_graph_task_id()) not in self._open:
+            self._open.add(task)
+            torch.autograd.Variable._execution_engine.queue_callback(partial(self._open.discard, task))
+        self._counts[k] += 1
+        for index in self._buckets_of[k] if self._lacking and self._counts[k] == self._usual[k] else ():
+            self._lacking[index] -= 1
+            if not self._lacking[index]:
+                self.first_sent = self.first_sent or self._now()
+                self._send(index)
+
+    def end(self) -> bool | None:
+        """End a micro-batch. Returns whether it had a backward pass; None if one has broken off half-way."""
+        self._grown = {k for k, count in enumerate(self._counts) if count > self._usual[k]}
+        self._usual, self._lacking = list(map(max, self._usual, self._counts)), {}
+        return None if self._open else any(self._counts)
+
+    def note_changes(self, changed: Sequence[int]) -> None:
+        """Record the buckets that have ``changed`` after they were sent. Unless more backward passes than usual explain
+        that, the script edits its gradients, and would make each bucket travel twice."""
+        self.may_send &= all(self._grown.intersection(self._buckets[index].tensors) for index in changed)
+
+    def close(self) -> None:
+        """Remove the hooks."""
+        while self._hooks:
+            self._hooks.popitem()[1].remove()

@@ -1,0 +1,228 @@
+"""A shared step at the main worker: carries out what its `Dealer` decides."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping, Sequence
+from functools import cache
+from typing import Any
+
+from ...replica.data.passes import Passes
+from ...runtime.protocol.accounts.jobs import HelperJob
+from ...runtime.protocol.wire import frames as f
+from ...whole_steps.worker import ClockedWorker
+from ..audits import Audit
+from ..codecs import Bits
+from ..dealer import STRIKES, Add, Compute, Deal, Dealer, Wait
+from ..worker.leading import Leading
+from .micro_batches import StepPart
+from .probe import Probe
+from .watchers import Watchers
+
+
+def take_news(worker: ClockedWorker, dealer: Dealer) -> dict[int, f.JobDone]:
+    """Tell the ``dealer`` what has arrived about the other workers. Returns the jobs that it needs, by helper."""
+    host, done = worker.host, {}
+    while host.whole_steps:
+        _, times = host.whole_steps.popitem()
+        dealer.measures.add_whole_step(dealer.step, times.worker, times.seconds, times.transit, times.latency)
+    while host.news:
+        frame, arrival = host.news.popleft()
+        match frame:
+            case f.HelperJoined(helper, is_near, parts):
+                dealer.join(helper, is_near, max(1, parts))
+            case f.HelperLeft(helper, stays):
+                dealer.leave(helper, stays)
+            case f.JobDropped(helper, step):
+                dealer.report(helper, step, None, arrival)
+            case f.JobDone(step, timing):
+                if isinstance(worker.engine, Leading):
+                    timing = timing._replace(main_in=worker.engine.transit(frame.worker))
+                if frame.is_reader and frame.worker in dealer.helpers:
+                    dealer.helpers[frame.worker].is_reader = True
+                if dealer.report(frame.worker, step, timing, arrival, frame.finding):
+                    done[frame.worker] = frame
+    return done
+
+
+def publish(worker: ClockedWorker, dealer: Dealer, passes: Passes, audience: Sequence[int]) -> None:
+    """Send the move to the weights that the script's model has."""
+    sync, joins, began = passes.model, worker.joins, worker.now()
+    with sync.exchanging():
+        worker.publish(dealer.move_bits(len(worker.report.losses)), audience, sync.flat.tensors)
+    if joins == worker.joins:
+        dealer.note_move(audience, began, worker.now())
+
+
+def tell_of_helpers(dealer: Dealer, passes: Passes) -> None:
+    """Warn of what the ``dealer`` has found out."""
+    while dealer.auditor is not None and dealer.auditor.warnings:
+        helper, text = dealer.auditor.warnings.popitem()
+        passes.warn_host(f"audit {helper}", text)
+    while dealer.too_small:
+        helper = dealer.too_small.pop()
+        passes.warn_host(
+            f"small helper {helper}",
+            f"worker {helper} has failed on a larger micro-batch than any that it has computed, as when it runs out of "
+            "memory. It now gets only smaller ones, and nothing is lost",
+        )
+
+
+class LeaderPart(StepPart):
+    """The main worker's part of the step of ``micro_batches`` that its ``dealer`` has begun. ``scale`` is that of its
+    scaler, if it has one."""
+
+    is_shared = True
+
+    def __init__(
+        self,
+        micro_batches: Sequence[Any],
+        scale: float | None,
+        dealer: Dealer,
+        worker: ClockedWorker,
+        passes: Passes,
+        watchers: Watchers,
+    ) -> None:
+        super().__init__(0)
+        self._micro_batches = micro_batches
+        ticket = worker.book.last_begun
+        assert ticket is not None
+        self._lease = ticket.lease
+        self._scale = scale
+        self._dealer = dealer
+        self._worker = worker
+        self._passes = passes
+        self._flat = passes.model.flat
+        self._model, self._statistics, self._state = watchers
+        self._audit: Audit | None = None  # of the present micro-batch, or of the next one
+        self._probe: Probe | None = None
+        self._engine: Leading | None = None  # from the first deal on
+        self._arrived: dict[int, f.JobDone] = {}  # by helper
+        self._accepted: dict[int, f.JobDone] = {}
+        self._own_length = cache(self._flat.gradient_length)
+        self._present: int | None = None  # the micro-batch that the script has
+
+    @property
+    def has_queued(self) -> bool:
+        return self._dealer.has_queued
+
+    def _next(self) -> int | None:
+        if self._dealer.helpers and self._present is not None:
+            self._flat.synchronize()
+        if self._engine is not None and self._present is not None:
+            self._statistics.note(self._present)
+        self.end_micro_batch()
+        with self._passes.guard.driving():
+            self._present = self._run_dealer()
+            if self._present is None:
+                self._end()
+        return self._present
+
+    def _begin(self, index: int) -> None:
+        if self._engine is None:
+            return
+        if self.has_queued or not self.taken:  # a step's last one may run what a script does once for each step
+            self._state.before()
+        if self._audit is not None and self._audit.micro_batch == index:
+            self._probe = Probe(self._audit, self._micro_batches[index], self._model, self._flat, self._scale or 1.0)
+            self._probe.begin(adds=self.taken > 0)
+
+    def _end_audit(self) -> None:
+        audit, probe, auditor = self._audit, self._probe, self._dealer.auditor
+        if audit is None or probe is None or auditor is None or self._engine is None:
+            return
+        self._audit = self._probe = None
+        probe.end()
+        exact = Bits.DENSE if self.taken == 1 else Bits.SIXTEEN  # a sum has rounded the gradient of a later one
+        auditor.add_own(audit, probe.finding(), min(self._engine.bits or Bits.DENSE, exact))
+
+    def end_micro_batch(self) -> None:
+        self._state.after()
+        self._end_audit()
+
+    def close(self) -> None:
+        if self._probe is not None:
+            self._probe.close()
+
+    def _run_dealer(self) -> int | None:
+        worker = self._worker
+        while True:
+            self._arrived |= take_news(worker, self._dealer)
+            match self._dealer.next(worker.now()):
+                case Compute(index):
+                    return index
+                case Deal(jobs, audits):
+                    self._deal(jobs, audits)
+                case Wait(until):
+                    with worker.waiting():
+                        worker.await_news(until)
+                case Add(helper):
+                    with worker.waiting():
+                        self._add(helper)
+                case None:
+                    return None
+
+    def _deal(self, shares: Mapping[int, list[int]], audits: Mapping[int, Audit]) -> None:
+        worker, dealer = self._worker, self._dealer
+        with worker.waiting():
+            if self._engine is None:
+                self._lead(list(shares))
+        if (engine := self._engine) is None or engine is not worker.engine:
+            for helper in shares:
+                dealer.report(helper, dealer.step, None, worker.now())
+            return
+        job = HelperJob(
+            dealer.step, self._lease, self._passes.position, [], engine.version, dealer.coding.gradient, self._scale
+        )
+        job = job._replace(micro_batches=len(self._micro_batches))
+        engine.give_out({
+            helper: job._replace(indices=own, audit=audits.get(helper), parts=dealer.helpers[helper].parts)
+            for helper, own in shares.items()
+        })  # fmt: skip
+        self._audit = next(iter(audits.values()), self._audit)
+
+    def _lead(self, helpers: Sequence[int]) -> None:
+        """Make sure that the last move leads to the model as it is, with any edits of the script."""
+        worker, sync = self._worker, self._passes.model
+        sync.settle()
+        if worker.engine is None:
+            sync.change_engine(worker.lead)
+        if isinstance(engine := worker.engine, Leading):
+            if not engine.has_published(self._flat.tensors):
+                publish(worker, self._dealer, self._passes, [*{*helpers, *self._dealer.audience()}])
+            self._engine = engine
+            self._statistics.begin()
+
+    def _add(self, helper: int) -> None:
+        frame, engine = self._arrived.pop(helper), self._engine
+        self._state.note(frame.advancing)
+        if differing := set(frame.frozen) ^ {k for k, p in enumerate(self._flat.tensors) if not p.requires_grad}:
+            self._dealer.distrust(helper)
+            self._passes.warn_host(
+                f"frozen {helper}",
+                f"worker {helper} trains other parameters than it does, so that worker does not help while they differ: "
+                f"requires_grad of {self._flat.names[min(*differing, len(self._flat.names) - 1)]} is set at only one of "
+                "them. Let all workers freeze the same ones. To draw those at random, seed a generator with the step",
+            )
+            return
+        is_sound = engine is not None and engine is self._worker.engine and self._statistics.are_sound(frame.statistics)
+        if self._dealer.accepts(helper, engine.length(helper) if engine and is_sound else math.nan, self._own_length):
+            self._accepted[helper] = frame
+            self._statistics.add(frame.statistics)
+            for name, numbers in frame.records.items():
+                self.received[name] += numbers
+        elif helper in self._dealer.helpers and self._dealer.helpers[helper].strikes == STRIKES:
+            self._passes.warn_host(
+                f"bad helper {helper}",
+                f"it has dropped {STRIKES} gradients of worker {helper} in a row, which were not finite or far too large, "
+                "and has computed them itself: test that worker's card and its memory",
+            )
+
+    def _end(self) -> None:
+        if (engine := self._engine) is not None and engine is self._worker.engine:  # else the step is void
+            absent = [set(frame.absent) for frame in self._accepted.values()]
+            unused = set.intersection(*absent) if absent else range(len(self._flat.tensors))
+            with self._worker.waiting(), self._flat.adding_gradients(unused) as gradients:
+                engine.end_step(gradients, list(self._accepted))
+            self._statistics.end()
+        self._dealer.end(self._worker.now())

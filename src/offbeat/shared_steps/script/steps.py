@@ -1,0 +1,276 @@
+"""`SharedSteps`: makes a replica lead, help or take whole steps, as its host says."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from functools import partial
+from typing import Any, TypeVar, cast
+
+from torch import nn
+
+from ...replica.data.passes import Passes
+from ...replica.model_sync import ModelSync
+from ...runtime.protocol.accounts.jobs import HelperJob, Role
+from ...runtime.protocol.accounts.requests import ShareSteps
+from ...runtime.worker.lease_book import Share, Stage
+from ...whole_steps.worker import ClockedWorker
+from ..audits import Auditor
+from ..choice import Wish, whole_steps
+from ..dealer import Dealer, First
+from ..plan import MAIN
+from ..worker.helping import Helping
+from ..worker.leading import Leading
+from .after_step import AfterStep
+from .arrivals import Arrivals
+from .backward import BackwardWatch
+from .helper import HelperPart, Rehearsal, ScriptHabits
+from .leader import LeaderPart, publish, take_news, tell_of_helpers
+from .micro_batches import MicroBatches, StepPart, size_of
+from .state import StateWatch
+from .statistics import Statistics
+from .watchers import Watchers
+
+T = TypeVar("T")
+LONG_PASS = 500
+"""The micro-batches of a pass from which a few more, for audits, hardly change a script's sums over it."""
+NO_SCALER = (
+    "the step has a GradScaler that share_steps does not know, so the workers' gradients would have different scales: "
+    "call replica.share_steps(scaler)"
+)
+UNFINISHED = (
+    "the script takes a step before its loop over the micro-batches has ended, so the gradient lacks those of the other "
+    "workers: call step() after that loop, and leave it without break"
+)
+NO_EFFECT = (
+    "--share-steps always has no effect. It needs the automatic mode or added-moves, and a Trainer that accumulates "
+    "gradients, or a loop over replica.shard(loader, accumulate=k) after replica.share_steps()"
+)
+
+
+class SharedSteps:
+    """The shared steps of one replica with this ``model``. Only the main worker's ``wish`` counts."""
+
+    def __init__(self, passes: Passes, model: nn.Module, wish: Wish) -> None:
+        self.is_enabled = False
+        """Whether the script expects `MicroBatches`."""
+        self.batch = 0
+        """The examples in a step of the last pass for training, if that has one minibatch; else 0."""
+        self.hides_audits = False
+        """See `Harness.hide_audits`."""
+        self.first: First = "free"
+        """For the next steps."""
+        self.state = StateWatch(model)
+        self._passes = passes
+        self._wish = wish
+        worker = passes.worker
+        may_share = isinstance(worker, ClockedWorker) and worker.can_share and worker.terms.has_several
+        self._worker = cast(ClockedWorker, worker) if may_share else None
+        self._is_main = worker.terms.worker == MAIN
+        self._watchers = Watchers(model, Statistics(model), self.state)
+        self._showings = 0  # `ModelSync.showings` at the last step
+        self._scaler: Any = None
+        self._obstacle = "--share-steps never says so" if wish == "never" and self._is_main else ""
+        self._micro_batches = 0  # in a step of the last pass
+        self._dealer: Dealer | None = None
+        self._declared: tuple[int, bool] | None = None  # the worker's `joins`, and whether it has then asked to share
+        self._habits: ScriptHabits | None = None  # of a helper
+        self._spares_sums = False  # see `begin_pass`
+        self._has_told_batch = False
+        self._may_deal = True
+        self._part: StepPart | None = None  # of the present step
+
+    def enable(self, scaler: Any) -> None:
+        """See `Replica.share_steps`."""
+        if scaler is not None and not hasattr(scaler, "get_scale"):
+            raise ValueError(f"share_steps: scaler = {type(scaler).__name__}: must be a torch.amp.GradScaler, or None")
+        self.is_enabled = True
+        self._scaler = scaler if scaler is not None and scaler.is_enabled() else None
+
+    def rule_out(self, obstacle: str) -> None:
+        """Let all workers take whole steps. The ``obstacle`` follows the word "since" on the terminal."""
+        if not self._obstacle:
+            self._obstacle = obstacle
+            if not isinstance(self._part, LeaderPart):  # else its jobs are to be completed first
+                self._declare()
+
+    def give_out_jobs(self, gives: bool) -> None:
+        """See `Harness.give_out_jobs`."""
+        self._may_deal = gives
+        if self._dealer is not None:
+            self._dealer.may_deal = gives
+
+    # passes
+
+    def may_share_stream(self, micro_batches: int) -> bool:
+        """Whether steps with so many ``micro_batches`` may be shared. All workers give the same answer."""
+        return self.is_enabled and self._worker is not None and micro_batches > 1
+
+    def begin_pass(self, micro_batches: int, steps: int | None) -> int:
+        """Begin a pass for training, whose ``steps`` have ``micro_batches`` parts. Returns `AskJob.micro_batches`.
+
+        A script's own sums count the micro-batch of an audit twice. So audits are rare in a short pass if the script
+        adds up such sums, and in the first of several epochs, which shows whether it does.
+        """
+        passes = self._passes
+        may_sum = passes.has_sums or (passes.share is None and passes.expects_pass(steps))
+        self._spares_sums = may_sum and not self.hides_audits and micro_batches * (steps or LONG_PASS) < LONG_PASS
+        if self._worker is not None and micro_batches > 1 and not self._obstacle:
+            with self._worker.waiting():  # else the first job would count the compiler's time
+                self._worker.packers.moves.kernels(self._worker.devices[0])
+        if micro_batches != self._micro_batches:
+            self._micro_batches = micro_batches
+            self._declare()
+        if self._worker is not None and not self._is_main and micro_batches > 1:
+            self._passes.run_epoch()  # waits for the main worker's choice, and brings this one's role
+        return 0 if self._obstacle else micro_batches
+
+    @property
+    def _may_share(self) -> bool:
+        return self._micro_batches > 1 and not self._obstacle
+
+    def _declare(self, text: str = "") -> None:
+        """At the main worker, tell the host whether steps are shared."""
+        worker = self._worker
+        has_parts = self._micro_batches > 1
+        if worker is None or worker.left or not self._is_main or not (has_parts or self._declared):
+            return
+        is_forced = self._wish == "always"
+        if self._dealer is None and not self._obstacle:
+            self._dealer = Dealer(worker.codings, is_forced, Auditor(self._passes.model.flat.names))
+            self._dealer.may_deal = self._may_deal
+        shares = self._may_share and self._dealer is not None and self._dealer.judge.shares
+        if not shares and worker.engine is not None:
+            self._passes.model.change_engine(worker.resign)
+        text = text if self._may_share else whole_steps(self._obstacle or "a step now has only one micro-batch")
+        self._passes.request(ShareSteps(self._micro_batches * shares, is_forced, text, self._may_share and not shares))
+        if self._dealer is not None and self._declared and self._declared[0] != worker.joins:
+            for helper in list(self._dealer.measures.helpers):  # a new connection knows none
+                self._dealer.leave(helper)
+        self._declared = worker.joins, shares
+
+    # steps
+
+    @contextmanager
+    def step(
+        self, micro_batches: list[T], job: HelperJob | None, share: Share, loading: float
+    ) -> Iterator[MicroBatches[T]]:
+        """Inside of ``with``, the script has this step of the pass of ``share``, which has taken ``loading`` seconds to
+        come. At a helper it has a ``job``."""
+        part = self._part = (
+            self._leader_part(micro_batches, loading) if job is None else self._helper_part(micro_batches, job)
+        )
+        self._passes.guard.on_error = part.close  # a traceback may keep this context open until the worker has left
+        try:
+            yield MicroBatches(micro_batches, part)
+        finally:
+            self._passes.guard.on_error = None
+            self._part = None
+            part.is_past = True
+            part.close()
+            if self._habits is not None:
+                self._habits.after_step.end()
+            if isinstance(part, Rehearsal):
+                share.strays += 1
+            elif part.is_shared:
+                share.minibatches += part.taken / len(micro_batches) - (job is None)  # a lease has counted as a whole
+                share.audited += min(part.taken, part.audited) / len(micro_batches)
+
+    def _leader_part(self, micro_batches: list[Any], loading: float) -> StepPart:
+        worker, dealer = self._worker, self._dealer
+        if self._habits is not None:
+            self._habits.backward.close()
+        if worker is None or dealer is None or worker.left:
+            return StepPart(len(micro_batches))
+        if self._declared != (worker.joins, dealer.judge.shares and self._may_share):
+            self._declare()
+        take_news(worker, dealer)
+        assert dealer.auditor is not None
+        dealer.auditor.are_rare = self._spares_sums
+        caveats = self.state.advancing, self._passes.lapse
+        if self._may_share and (verdict := dealer.verdict(worker.now(), worker.minibatches_left, *caveats)) is not None:
+            self._declare(verdict.text)
+        dealer.begin([max(1, size_of(micro_batch)) for micro_batch in micro_batches], worker.now(), loading, self.first)
+        if worker.role is not Role.LEADS or worker.book.last_begun is None:
+            return StepPart(len(micro_batches))
+        if self._showings != self._passes.model.showings:
+            self._showings = self._passes.model.showings
+            dealer.auditor.note_evaluation(dealer.step)
+        return LeaderPart(micro_batches, self._scale(), dealer, worker, self._passes, self._watchers)
+
+    def _scale(self) -> float | None:
+        return None if self._scaler is None else float(self._scaler.get_scale())
+
+    def after_step(self) -> None:
+        """Publish the move of the step that this worker has just taken, if it leads. A helper expects that move."""
+        worker, dealer = self._worker, self._dealer
+        if isinstance(self._part, HelperPart) and self._part.has_ended and self._habits is not None:
+            self._habits.after_step.begin()
+        if (
+            worker is None
+            or dealer is None
+            or not isinstance(engine := worker.engine, Leading)
+            or not worker.report.losses
+        ):
+            return
+        take_news(worker, dealer)
+        tell_of_helpers(dealer, self._passes)
+        if self.state.advancing:
+            self._passes.warn_host("shared state", self.state.warning)
+        audience = dealer.audience(self._passes.model.expects_edit)
+        if audience or dealer.is_move_due(worker.now() - engine.published_at):
+            publish(worker, dealer, self._passes, audience)
+
+    def _helper_part(self, micro_batches: list[Any], job: HelperJob) -> StepPart:
+        assert self._worker is not None
+        sync = self._passes.model
+        sync.flat.zero_grad(set_to_none=not sync.flat.keeps_gradients)
+        if job.scale is not None and self._scaler is not None:
+            self._scaler.load_state_dict(self._scaler.state_dict() | {"scale": job.scale})
+        if not job.number or not isinstance(self._worker.engine, Helping):  # a job is lost with its connection
+            return Rehearsal(job)
+        if self._habits is None:
+            weights, buckets, now = sync.flat.tensors, self._worker.packers.buckets, self._worker.now
+            tell = partial(self._passes.warn_host, "no state")
+            self._habits = ScriptHabits(
+                Arrivals(weights, buckets.last_of, now),
+                BackwardWatch(weights, buckets, now),
+                AfterStep(weights, sync.binding.all_given, partial(_follow_step, self._worker, sync), tell),
+            )
+        return HelperPart(job, micro_batches, self._scale() or 1.0, self._worker, sync, self._watchers, self._habits)
+
+    def takes_step(self, scaler: Any = None, has_closure: bool = False) -> bool:
+        """Whether this worker is to take the step that its script asks for, with this ``scaler``. A helper is not.
+
+        Raises ``RuntimeError`` if the script would get a wrong gradient.
+        """
+        part, worker = self._part, self._worker
+        if part is not None and scaler is not None and self._scaler is None:
+            raise RuntimeError(NO_SCALER)
+        if part is not None and part.is_shared and not (part.has_ended or has_closure):
+            if part.taken:
+                raise RuntimeError(UNFINISHED)
+            self.rule_out("the script does not loop over the micro-batches that it is given")
+        if self._wish == "always" and self._is_main and self._dealer is None and not self._obstacle:
+            self._passes.warn_host("share steps", NO_EFFECT)
+        if worker is None or not worker.is_to_help:
+            return not isinstance(part, Rehearsal)
+        if part is None and (opening := worker.book.current_pass) is not None:  # its step cannot be shared
+            worker.book.advance(Stage.BEGUN, Stage.VOID)
+            self._passes.model.follow(lambda: worker.ask_job(opening, 0))
+            return False
+        return worker.role is Role.CALLED and not isinstance(part, Rehearsal)
+
+    def figures(self) -> dict[str, float]:
+        """Of the present step, for the trace."""
+        if isinstance(self._part, LeaderPart) and self._dealer is not None:
+            return self._dealer.figures()
+        if self._micro_batches > 1:
+            return {"micro_batches": float(self._micro_batches)}
+        is_new, self._has_told_batch = self._worker is not None and not self._has_told_batch, True
+        return {"batch": float(self.batch)} if is_new and self.batch > 1 else {}
+
+
+def _follow_step(worker: ClockedWorker, sync: ModelSync) -> None:
+    worker.follow_step(sync.flat.tensors)
+    sync.end_job()

@@ -1,0 +1,260 @@
+"""`Helping`: the engine of a helper. It follows the main worker's moves, and sends the gradients of its jobs.
+
+Its `Coder` alone touches the mirror. That takes a move when it is complete, or when a job needs it: the host then has
+all of it. So a main worker that dies while it publishes leaves no half move. After a job, it stops at the move of
+that job's step, because the script may read the weights as they are then.
+"""
+
+from __future__ import annotations
+
+import math
+import threading
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from functools import partial
+
+from torch import Tensor
+
+from ...errors import LinkLost
+from ...kernels.devices import Fence
+from ...runtime.protocol.accounts.jobs import HelperJob
+from ...runtime.protocol.wire import frames as f
+from ...runtime.worker.exchange import own_copy
+from ...runtime.worker.host_link import HostLink
+from ..codecs import Bits
+from ..codings import Packers
+from ..messages import BucketPiece, Mirror, Remainder
+from ..pieces import Tensors
+from ..times import TransitMeter
+from .coder import Coder
+
+TICK = 0.2
+"""Seconds between two looks at the connection, while the script waits for its weights."""
+MOST_MOVES = 64
+"""A host has at most two moves under way that a helper cannot take yet. With more than these, it does not follow the protocol."""
+
+
+@dataclass(eq=False)
+class JobState:
+    """A job, from its first weights to its last piece."""
+
+    job: HelperJob
+    weights: Tensors  # of the script
+    written: list[Fence] = field(default_factory=list)  # one for each bucket that has reached them
+    is_void: bool = False  # whether they cannot become those of its version
+
+
+class Helping:
+    """Begins at the ``mirror``, which is this ``version`` of the model of the ``host``, or with None none of them."""
+
+    def __init__(
+        self,
+        host: HostLink,
+        packers: Packers,
+        mirror: Mirror,
+        version: int | None,
+        coder: Coder,
+        event: threading.Event,
+    ) -> None:
+        self.buckets = packers.buckets
+        self.mirror = mirror
+        self.version = version
+        self.downloaded = 0.0
+        """Seconds for which whole models have been arriving since the last job."""
+        self._host = host
+        self._packers = packers
+        self._coder = coder
+        self._progress = event  # is set whenever a bucket was written, or a move taken
+        self._remainder = Remainder(packers.gradients, mirror.devices)
+        self._moves: dict[int, list[BucketPiece]] = {}  # by version, as far as they have arrived
+        self._taking, self._taken = -1, 0  # a version, and how many buckets of its move the mirror has
+        self._state: JobState | None = None
+        self._last_version = math.inf  # that the mirror may take
+        self._meter = TransitMeter()
+        host.pieces = self
+
+    def close(self) -> None:
+        self._host.pieces = None
+        self._coder.close()
+        self._remainder = Remainder(self._packers.gradients, self.mirror.devices)
+        if self._state is not None:
+            self._state.is_void = True
+
+    # moves
+
+    def piece_size(self, frame: f.MovePiece | f.GradientPiece) -> int:
+        is_due = isinstance(frame, f.MovePiece) and frame.bucket < len(self.buckets) and len(self._moves) <= MOST_MOVES
+        return self._packers.moves.bytes(frame.bits, frame.bucket) if is_due else -1
+
+    def take_piece(self, frame: f.MovePiece | f.GradientPiece, data: Tensor, wire: float) -> None:
+        assert isinstance(frame, f.MovePiece)
+        self._meter.add(frame.sent, self._host.network.now(), wire, len(data))
+        if frame.wants_receipt:
+            self._host.link.send(f.PieceTaken())
+        self._coder.later(partial(self._add, frame, data))
+
+    def _add(self, frame: f.MovePiece, data: Tensor) -> None:
+        if not frame.bucket:
+            self._moves[frame.version] = []
+        if len(pieces := self._moves.get(frame.version, [])) == frame.bucket:
+            pieces.append(BucketPiece(frame.bits, data))
+        self._advance()
+
+    def _next_version(self, goal: int) -> int | None:
+        """That of the move which the mirror takes next, if a job needs the version ``goal``. A dense one needs none before
+        it, so the host may have left an earlier one incomplete."""
+        following = None if self.version is None else self.version + 1
+        usable = (
+            version
+            for version, pieces in self._moves.items()
+            if (version <= goal or len(pieces) == len(self.buckets))
+            and version <= self._last_version
+            and (version == following or (pieces[0].bits is Bits.DENSE and version >= (following or 0)))
+        )
+        return max(usable, default=None)
+
+    def _advance(self) -> None:
+        state = self._state
+        goal = state.job.version if state is not None and not state.is_void else -1
+        self._write(self.version, len(self.buckets) * (not self._taken))
+        while (version := self._next_version(goal)) is not None:
+            pieces = self._moves[version]
+            if version != self._taking:
+                self._taking, self._taken = version, 0
+            while self._taken < len(pieces):
+                self.mirror.follow(self._taken, pieces[self._taken])
+                self._taken += 1
+                self._write(version, self._taken)
+            if self._taken < len(self.buckets):
+                return
+            self.version, self._taken = version, 0
+            self._moves = {later: each for later, each in self._moves.items() if later > version}
+            self._progress.set()
+
+    def _write(self, version: int | None, buckets: int) -> None:
+        """Give the script the first ``buckets`` of the mirror, which are of this ``version``, if its job needs those."""
+        state = self._state
+        if state is None or version is None or len(state.written) == len(self.buckets):
+            return
+        state.is_void |= version > state.job.version
+        while version == state.job.version and len(state.written) < buckets and not state.is_void:
+            self.mirror.write(len(state.written), state.weights)
+            state.written.append(self._coder.fence())
+            self._progress.set()
+
+    def load(self, model: Callable[[Tensor], tuple[int, Tensor]]) -> None:
+        """Continue from the version and the vector [d] that ``model`` makes of the mirror's, unless that is newer."""
+
+        def work() -> Exception | None:
+            try:
+                version, x = model(self.mirror.vector())
+            except LinkLost as lost:
+                return lost
+            if self.version is None or version >= self.version:
+                self.mirror.load(x)
+                self.version, self._taken = version, 0
+                self._advance()
+            return None
+
+        if (lost := self._coder.call(work)) is not None:
+            raise lost
+
+    def held(self) -> tuple[int, Tensor] | None:
+        """The version of the mirror after all moves that have arrived, and its vector [d]; None: it is between two."""
+        self._coder.drain()
+        return None if self.version is None or self._taken else (self.version, self.mirror.vector())
+
+    def copy_of(self, version: int) -> Tensor | None:
+        """The model [d] in main memory, if the mirror has this ``version``."""
+
+        def work() -> Tensor | None:
+            return own_copy(self.mirror.vector()) if self.version == version and not self._taken else None
+
+        return self._coder.call(work) if self.version == version else None
+
+    # a job
+
+    def begin(self, job: HelperJob, weights: Tensors) -> None:
+        """Write the model for a ``job`` into the script's ``weights``, bucket by bucket: see `await_weights`."""
+        self._state = JobState(job, weights)
+        self._coder.later(self._advance, self._coder.fence())
+
+    def await_weights(self, buckets: int) -> bool:
+        """Wait until the script has the first ``buckets`` of its job's model. False: they will not come, because the
+        host is lost or the job is out of date. Nothing is written after that."""
+        if (state := self._state) is None:
+            return True
+        while len(state.written) < buckets and not state.is_void:
+            self._progress.wait(TICK)
+            self._progress.clear()
+            if self._host.lost is not None or self._coder.error is not None:
+                state.is_void = True
+                self._coder.call(lambda: None)
+        if buckets and not state.is_void:
+            state.written[buckets - 1].follow()
+        return not state.is_void
+
+    def send_early(self, index: int, gradients: Tensors) -> None:
+        """Send a bucket of the job's ``gradients``, which is probably final."""
+        if (state := self._state) is not None:
+            self._coder.later(partial(self._send, state, index, gradients), self._coder.fence())
+
+    def _send(self, state: JobState, index: int, gradients: Tensors) -> None:
+        job = state.job
+        piece = self._remainder.pack(index, job.bits, gradients)
+        self._host.send(f.GradientPiece(job.number, index, job.bits, self._host.network.now()), piece.data)
+
+    def send_rest(self, gradients: Tensors) -> list[int]:
+        """Send what is missing of the job's final ``gradients``. Returns the buckets that had to be sent again."""
+        state = self._state
+        assert state is not None
+
+        def work() -> list[int]:
+            early = set(self._remainder.sent)
+            for index, bucket in reversed(list(enumerate(self.buckets))):
+                if index not in early and any(gradients[k] is not None for k in bucket.tensors):
+                    self._send(state, index, gradients)
+            for index in (changed := self._remainder.changed(early, gradients)):
+                self._send(state, index, gradients)
+            return changed
+
+        return self._coder.call(work)
+
+    def end(self, done: f.JobDone) -> None:
+        """Complete a job, or give it up if ``done`` names no micro-batch. A lost connection shows with the next request."""
+        if self._state is not None:
+            self._state.is_void = True
+            self._coder.drain()
+            self._last_version = self._state.job.version + 1
+        self._state = None
+        self._remainder.sent.clear()
+        done.timing = done.timing._replace(down=self._meter.take(), waited=done.timing.waited + self.downloaded)
+        self.downloaded = 0.0
+        self._host.send(done)
+
+    # after a job
+
+    def has_stepped(self, seconds: float) -> bool:
+        """Wait up to these ``seconds`` for the move of the last job's step. Returns whether the mirror has it."""
+        self._progress.clear()
+        return self._coder.call(self._has_stepped) or (
+            self._progress.wait(seconds) and self._coder.call(self._has_stepped)
+        )
+
+    def _has_stepped(self) -> bool:
+        if (self.version or 0) < self._last_version:  # the host leaves a move out if a dense one overtakes it
+            complete = (version for version, pieces in self._moves.items() if len(pieces) == len(self.buckets))
+            self._last_version = min(complete, default=self._last_version)
+            self._advance()
+        return (self.version or 0) >= self._last_version and not self._taken
+
+    def write(self, weights: Tensors) -> None:
+        """Give the script's ``weights`` the mirror's numbers."""
+        for index in range(len(self.buckets)):
+            self._coder.call(partial(self.mirror.write, index, weights))
+
+    def go_on(self) -> None:
+        """Let the mirror follow all moves again."""
+        if self._last_version < math.inf:
+            self._last_version = math.inf
+            self._coder.later(self._advance)

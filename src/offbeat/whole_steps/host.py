@@ -1,0 +1,396 @@
+"""The host of a `ClockedMethod`, whose workers end their rounds by their own clocks.
+
+Beyond what any server does, it tells the method what each exchange has cost, records the plan of each round, hurries a
+long round for a newcomer, tells workers whether to stand by, sends replies in `Turns`, and outlines the run for guests at
+the end of a round. Its method can also measure a compressed update for the `Screen`.
+
+With shared steps, the method's server has no workers. The main worker owns the model, and the server's is a copy that
+takes each complete move. `SharedHost` handles the frames of such a run.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any, cast
+
+from torch import Tensor
+
+from ..auto.outlook import why_standing_by
+from ..core.clocked import ClockedMethod, Costs, Extent
+from ..core.method import Message, ServerMethod
+from ..core.server import NotFinite
+from ..core.tree import leaves
+from ..core.units import Minibatches
+from ..kernels.vector import is_large
+from ..runtime.protocol.accounts.checkpoint_line import name_of
+from ..runtime.protocol.accounts.jobs import Role
+from ..runtime.protocol.accounts.requests import AskCheckpoint, AskStandby, CheckpointTerms
+from ..runtime.protocol.config import RunConfig
+from ..runtime.protocol.host import OUTLINE_INTERVAL, snapshot_interval
+from ..runtime.protocol.hosting.admission import Parse, Refusal
+from ..runtime.protocol.hosting.outlines import OLD_COPY, Entries, encode_changes, entries_of
+from ..runtime.protocol.hosting.sessions import State
+from ..runtime.protocol.hosting.turns import Turns
+from ..runtime.protocol.server import ServerMachine, Visit, WorkerSession
+from ..runtime.protocol.tensors.parcel import Payload
+from ..runtime.protocol.wire import frames as f
+from ..runtime.protocol.wire.events import INFO, Save
+from ..shared_steps.codecs import Bits
+from ..shared_steps.host.handler import ArrivedMove, MethodServer, SharedHost, is_near
+from ..shared_steps.times import Transit
+from ..trace import Decision, Notice, Operations
+
+JUST_NOW = 0.5
+"""Seconds after the last reply of a round in which no message of the next one is expected."""
+SHORT_ROUND = 1.0
+"""The least seconds between two outlines of a small model's rounds."""
+LONG_WAIT = 5.0
+"""Seconds of a round that a newcomer does not wait for. The rounds of a worker that is alone last up to minutes."""
+FORCING = "To use it anyway, add --use-all to offbeat join, or set OFFBEAT_USE_ALL=1 on its machine"
+
+
+class ClockedServerMachine(ServerMachine):
+    """The host of a `ClockedMethod`."""
+
+    is_clocked = True
+
+    def __init__(self, config: RunConfig, parse: Parse, now: float, epoch: int = 0, resumed: bool = False) -> None:
+        super().__init__(config, parse, now, epoch, resumed)
+        self._replied = -math.inf  # when the last reply was sent
+        self._round_outline: Entries | None = None  # of the model that the method has published last, if known
+        self._round_version = -1  # the `ParameterServer.version` at the end of that round
+        self._outlined = -math.inf  # when the last outline was taken
+        self._turns = Turns()
+        self.checkpoints = 0  # that the main worker has begun
+        self._queued: dict[WorkerSession, tuple[float, Message]] = {}  # replies, each with the time of its turn
+        self._recorded = 0  # the last round whose plan is in the trace
+        self._benched: set[int] = set()  # the workers of which the log has last said that they stand by
+        server = MethodServer(
+            lambda: self.started,
+            self._join_server,
+            self._leave_server,
+            self._send_reply,
+            self._adopt,
+            self._outline_now,
+        )
+        self.shared = SharedHost(self.records, self.sessions, self.admission, server, self._emit, lambda: self.now)
+
+    @property
+    def method(self) -> ClockedMethod:
+        """The method that serves messages at present."""
+        return cast(ClockedMethod, self.started.method)
+
+    # joining and leaving
+
+    def _on_join(self, session: WorkerSession) -> None:
+        if session.keeps_copy and self.started.due == math.inf:  # the last round has an outline only if one was needed
+            self._round_version = -1
+            self._outlined = -math.inf
+        super()._on_join(session)
+
+    def _begin_run(self, x: Tensor) -> None:
+        self._recorded = 0
+        super()._begin_run(x)
+
+    def _is_near(self, session: WorkerSession) -> bool:
+        return is_near(session, self.config)
+
+    def _first_reply(self, session: WorkerSession, version: int | None) -> Message:
+        if self.shared.admits_as_helper(session):
+            return self.started.model_since(version)
+        return self._join_server(session, version)
+
+    def _join_server(self, session: WorkerSession, version: int | None) -> Message:
+        near = self._is_near(session)
+        invites = self.config.has_invitation
+        if near:
+            operations = [["near"], ["invites"]] if invites else [["near"]]
+            self.records.trace(Operations(session.worker, session.incarnation, operations))
+        reply = self.started.join(session.worker, version, near, invites)
+        self._note_standby()
+        return reply
+
+    def _on_leave(self, session: WorkerSession, orderly: bool) -> None:
+        self.shared.remove(session)
+        self._leave_server(session, keeps_rest=False)
+
+    def _leave_server(self, session: WorkerSession, keeps_rest: bool) -> None:
+        """Take a worker out of the method's server, if it is in. If it ``keeps_rest``, it will still send what
+        compression has held back."""
+        if session.worker not in self.started.own:
+            return
+        holds_back = self.method.applied(self.started.own[session.worker]) == "part" and not keeps_rest
+        if holds_back and self.change is None and not session.is_refused:
+            text = (
+                f"{self.dispatcher.name_of(session.worker)} is gone before it has sent what compression had held back: "
+                f"the model has only a part of its last updates, of about {session.last_steps:,} minibatches. That is "
+                "harmless in a run that trains on"
+            )
+            self.records.announce(Notice(self.seconds, self.gradients, "incomplete", text))
+        self._queued.pop(session, None)
+        self._benched.discard(session.worker)
+        super()._on_leave(session, True)
+
+    # shared steps
+
+    def _payload_size(self, session: WorkerSession, frame: f.Frame) -> int:
+        is_member = session.worker in self.started.own
+        session.require(is_member or not isinstance(frame, f.Push), "sends Push in a run with shared steps")
+        return self.shared.payload_size(session, frame) or super()._payload_size(session, frame)
+
+    def _on_worker_frame(self, session: WorkerSession, frame: f.Frame, payload: Payload) -> None:
+        if not self.shared.handles(session, frame, payload):
+            super()._on_worker_frame(session, frame, payload)
+
+    @property
+    def _collects(self) -> bool:
+        return self.shared.is_leading or super()._collects
+
+    def _adopt(self, session: WorkerSession, move: ArrivedMove) -> None:
+        """Let the server's model follow the main worker's ``move``, and record its steps. Raises `Refusal`."""
+        server, publish, report = self.started, move.publish, move.report
+        if move.x is None:
+            visit = Visit(f.Push(publish.step, publish.gradients), None, report, move.bytes)
+            raise self._not_finite(session, visit, NotFinite("the model would no longer be finite"))
+        server.state = self.method.adopted(server.state, move.x, publish.gradients)
+        server.version += 1
+        self._kept = 0.0 if publish.bits is Bits.DENSE else self._kept + move.bytes  # a dense one replaces all before
+        self._recorded = self.method.round(server.state)
+        self._round_outline, self._round_version = None, server.version
+        session.visits, session.last_length, session.lag = session.visits + 1, publish.gradients, 0
+        if publish.gradients:
+            self.records.add_gradients(session, publish.step, publish.gradients, report, {})
+        else:
+            self.records.add_leases(session, report)
+
+    def _outline_now(self, session: WorkerSession) -> None:
+        """Send a helper the outline for the present model, if it keeps a copy of the run and one is due. It has to copy
+        its model for each."""
+        interval = OUTLINE_INTERVAL if is_large(self.admission.parameters) else SHORT_ROUND
+        if session.keeps_copy and self.now >= session.outlined_at + interval and self.started.due == math.inf:
+            self._send_outline(session, entries_of(self.outline()), self.method.round(self.started.state))
+
+    # standing by
+
+    def _note_standby(self) -> None:
+        """Tell the leases who stands by. Otherwise the others would hurry ahead through the data, and through a schedule
+        of learning rates that follows it."""
+        server = self.started
+        spares = {worker for worker, own in server.own.items() if self.method.standby(server.state, own)}
+        self.leases.roster.let_stand_by(spares)
+
+    def _respond(self, session: WorkerSession, frame: f.AskHost) -> f.HostAnswer:
+        reply = super()._respond(session, frame)
+        if isinstance(frame.request, AskCheckpoint) and self.dispatcher.role_of(session.worker) is Role.LEADS:
+            return f.HostAnswer(self._checkpoint_terms(session, frame.request))
+        if isinstance(frame.request, AskStandby):
+            reply.answer.bulletin.waits = self._is_spare(session)
+        return reply
+
+    def _is_spare(self, session: WorkerSession) -> bool:
+        """Whether a worker is to stand by. It goes on when the others have finished its pass, so that its script
+        keeps up with theirs."""
+        server = self.started
+        worker = session.worker
+        self._send_replies(server.elapse(self.seconds))
+        reasons = {other: self.method.standby(server.state, own) for other, own in server.own.items()}
+        reason = reasons.get(worker)
+        if reason is None and worker in self._benched:
+            self._benched.discard(worker)
+            self.records.log(f"worker {worker} takes part again", INFO)
+        others = [other for other, each in reasons.items() if each is None]
+        needs_model = session.keeps_copy and self.now > session.outlined_at + OLD_COPY
+        if reason is None or needs_model or self.leases.shares_steps or not self.leases.is_left_to(others, worker):
+            return False
+        session.last_active = self.seconds
+        if worker not in self._benched and reason.exchange and reason.fastest:
+            self._benched.add(worker)
+            name = self.dispatcher.name_of(worker)
+            self.records.announce_choice(f"{name} stands by: {why_standing_by(reason)}. {FORCING}")
+        return True
+
+    # visits
+
+    @property
+    def expects_messages(self) -> bool:
+        if self.server is None or not self.sessions:
+            return False
+        return bool(self.server.waiting) or self.now - self._replied > JUST_NOW
+
+    def _may_be_empty(self, report: f.Progress) -> bool:
+        return True  # it then has what compression has held back
+
+    def _unpacker(self) -> Callable[[Message], Message]:
+        return self.method.message_unpacker(self.started.state)
+
+    def _serve(self, session: WorkerSession, visit: Visit, totals: Sequence[Tensor] = ()) -> None:
+        super()._serve(session, visit, totals)
+        server = self.started
+        if (
+            session.visits == 1
+            and session.worker in server.waiting
+            and LONG_WAIT < server.due - self.seconds < math.inf
+        ):
+            self._hurry_round()
+
+    def _hurry_round(self) -> None:
+        """Ask the workers to end their round now."""
+        for other in self.sessions.values():
+            if other.state == State.COMPUTING and other.visits:
+                self._send(other, f.Heartbeat(ends_round=True))
+
+    def _screened(self, session: WorkerSession, visit: Visit) -> tuple[Message, Extent]:
+        message = self._unpacker()(visit.message)
+        extent = self.method.extent(self.started.own[session.worker], message)
+        if not self._refuse_if_absurd(session, extent) and self.screen.has_strayed(visit.report):
+            self._refuse(session, "has sent an update in which its loss and its weights have leapt", is_finite=True)
+        return message, extent
+
+    def _measure(self, session: WorkerSession, visit: Visit) -> tuple[float, dict[str, float]]:
+        costs = self._inform(session, visit)
+        gap, figures = super()._measure(session, visit)
+        return gap, figures | costs
+
+    def _is_measured(self, session: WorkerSession) -> bool:
+        return True
+
+    def _inform(self, session: WorkerSession, visit: Visit) -> dict[str, float]:
+        """Tell the method what the last exchange has cost. Returns that as figures for the trace."""
+        report = visit.report
+        before = session.computed
+        session.computed = self.computed
+        if report.handed_in or not visit.push.gradients:
+            return {}
+        size = session.reply_bytes + visit.bytes
+        wire = report.wire + session.wire
+        if not self._is_near(session):
+            self._turns.observe(session.reply_bytes, report.wire)
+        latency = max(0.0, session.reported_at - session.replied_at - report.since_reply - report.wire)
+        self.shared.sharing.note_round(session.worker, report, Transit(size, min(max(0.0, wire), 1e9)), latency)
+        crowding = 0.0 if report.load is None else report.load.crowding
+        usage = self.records.usage_with(session.worker, report, visit.push.gradients)
+        costs = Costs(
+            size,
+            wire,
+            report.coding,
+            self.computed - before,
+            total=usage.steps_for(self.leases.foreseen),
+            crowding=crowding,
+            earlier=usage.steps_for(Minibatches(self.leases.skipped)),
+            was_held=self.leases.roster.stay(session.worker).was_held,
+        )
+        self.started.inform(session.worker, costs)
+        return costs.figures()
+
+    def _not_finite(self, session: WorkerSession, visit: Visit, error: NotFinite) -> Refusal:
+        # no gradient is to blame, because the workers skip those that are not finite
+        self._refuse(session, "has sent an update that is not finite", is_finite=False)
+        return super()._not_finite(session, visit, error)
+
+    def _record(self, session: WorkerSession, visit: Visit, figures: dict[str, float]) -> None:
+        self.screen.accept_report(visit.report)
+        super()._record(session, visit, figures)
+
+    # replies
+
+    def _send_replies(self, replies: dict[int, Message]) -> None:
+        state = self.started.state
+        if (round := self.method.round(state)) > self._recorded:
+            self._recorded = round
+            self.records.trace(Decision(self.seconds, round, self.method.plan(state)))
+            self._note_standby()
+        self._outline_round()
+        sessions = {self.sessions[worker]: reply for worker, reply in replies.items() if worker in self.sessions}
+        sizes = {session: size for session, reply in sessions.items() if (size := self._shared_bytes(session, reply))}
+        pause = self._turns.pause(len(sizes), min(sizes.values())) if len(sizes) > 1 else 0.0
+        turns = {session: self.now + k * pause for k, session in enumerate(sizes)}
+        for session, reply in sessions.items():
+            if turns.get(session, self.now) > self.now:
+                self._queued[session] = turns[session], reply
+            else:
+                self._send_reply(session, reply)
+
+    def _shared_bytes(self, session: WorkerSession, reply: Message) -> int:
+        """The bytes that a reply puts on the host's link, if it may wait for its turn. A dense one does not, because it
+        would keep a copy of the model."""
+        tensors = leaves(reply)
+        is_dense = any(t.is_floating_point() and t.numel() == self.admission.parameters for t in tensors)
+        return 0 if self._is_near(session) or is_dense else sum(t.nbytes for t in tensors)
+
+    @property
+    def deadline(self) -> float:
+        return min([super().deadline, self.shared.deadline, *(turn for turn, _ in self._queued.values())])
+
+    def _after_event(self) -> None:
+        if self.server is not None:
+            self.shared.after_event()
+        for session, (turn, reply) in list(self._queued.items()):
+            if turn <= self.now:
+                del self._queued[session]
+                self._send_reply(session, reply)
+        super()._after_event()
+
+    def _send_reply(self, session: WorkerSession, reply: Message, known: Sequence[int] = ()) -> None:
+        self._replied = self.now
+        super()._send_reply(session, reply, known)
+
+    def _next_length(self, reply: Message) -> int | None:
+        return None
+
+    def _outline_round(self) -> None:
+        """If a round has just ended, take its outline: only now has the model all minibatches that count."""
+        server = self.started
+        if server.due < math.inf or server.version == self._round_version:
+            return
+        self._round_outline = None
+        self._round_version = server.version
+        keepers = {worker for worker, session in self.sessions.items() if session.keeps_copy}
+        is_due = is_large(self.admission.parameters) or self.now >= self._outlined + SHORT_ROUND
+        if (is_due and keepers) or keepers & self.leases.roster.standing_by:  # a spare needs each of its few models
+            self._round_outline = entries_of(self.outline())
+            self._outlined = self.now
+
+    def _outline_before(self, session: WorkerSession, reply: Message) -> None:
+        method = self.method
+        if not session.keeps_copy or self._round_outline is None:
+            return
+        held = method.held(method.init(reply))
+        if held and held[0] == method.round(self.started.state):  # the reply to a worker that stands by has no updates
+            self._send_outline(session, self._round_outline, held[0])
+
+    # snapshots
+
+    def _checkpoint_terms(self, session: WorkerSession, request: AskCheckpoint) -> CheckpointTerms:
+        """Begin a checkpoint of the run as it is now, and with it a line if there is none."""
+        line, records = self.dispatcher.line, self.records
+        records.add_leases(session, f.Progress(used=list(request.spent)))
+        if not line.number:
+            line.number = self.incarnation = self.incarnation + 1
+            self._emit(Save())  # a host that resumes looks only for the checkpoints of its snapshot's line
+        name = name_of(line.number, records.steps.get(session.worker, 0))
+        own = {"inherited": dict(records.inherited), "helped": dict(records.helped)}
+        outline = encode_changes({}, entries_of(self.outline() | own | {"changed": list(self.model_state.changed)}))
+        line.stands_at = name if request.is_last else ""
+        self.checkpoints += 1
+        every = self.config.every
+        terms = CheckpointTerms(name, outline, every or snapshot_interval(self.seconds, 0.0), every is not None)
+        self.dispatcher.complete(terms.bulletin, session.worker)
+        return terms
+
+    def _saved(self, state: Any) -> dict[str, Any]:
+        return self.method.saved(state)
+
+    def _numbers(self, state: Any) -> dict[str, Any]:
+        return {name: value for name, value in self._saved(state).items() if not isinstance(value, Tensor)}
+
+    def _restored(self, method: ServerMethod, content: dict[str, Any]) -> Any:
+        def placed(value: Any) -> Any:
+            return self._placed(value) if isinstance(value, Tensor) else value
+
+        assert isinstance(method, ClockedMethod)
+        saved = content["numbers"] | {"x": content["x"]} if "numbers" in content else content["state"]
+        is_named = isinstance(saved, Mapping)
+        state = method.restored({k: placed(v) for k, v in saved.items()} if is_named else list(map(placed, saved)))
+        self._recorded = method.round(state)
+        return state

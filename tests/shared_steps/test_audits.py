@@ -1,0 +1,405 @@
+"""A helper computes the main worker's function or does not help, and the run promises only what it has checked."""
+
+import time
+from contextlib import nullcontext, suppress
+from itertools import count
+
+import pytest
+import torch
+from torch import nn
+
+import offbeat as ob
+from offbeat.shared_steps.audits import Auditor, AuditResult, Standing
+from offbeat.shared_steps.codecs import Bits
+from offbeat.watch.status import RunStatus
+from offbeat.whole_steps.worker import ClockedWorker
+from tests.shared_steps.test_script import DATA, Team
+from tests.support.virtual_runs import compute
+from tests.support.world import World
+from tests.system.disaster.schedule import small_blocks
+
+PROMISE = "The script trains as it would alone"
+
+
+def plain(model, x, worker, step):
+    return model(x).square().mean()
+
+
+def nothing(model, worker):
+    pass
+
+
+def train(team, worker, loss_of=plain, data=DATA, epochs=1, scaler=None, after_epoch=nothing, after_step=nothing):
+    replica = team.replica(worker)
+    replica.share_steps(scaler)
+    scaler = scaler or torch.amp.GradScaler("cpu", enabled=False)
+    for _ in replica.epochs(epochs):
+        for micro_batches in replica.shard(data, accumulate=4):
+            for x in micro_batches:
+                team.computed[worker] += 1
+                compute(replica, 1.0)
+                with suppress(torch.OutOfMemoryError):
+                    scaler.scale(loss_of(replica.model, x, worker, replica.global_step) / 4).backward()
+            scaler.step(replica)
+            scaler.update()
+            after_step(replica.model, worker)
+        after_epoch(replica.model, worker)
+    replica.finish()
+    return replica.model.weight.detach()
+
+
+def share_of_guest(team):
+    return RunStatus(team.run.server.status()).shares.get(1, 0.0)
+
+
+@pytest.mark.parametrize("bits", [32, 2])
+def test_a_helper_with_another_loss_is_named_and_the_others_go_on(clock, bits):
+    def loss_of(model, x, worker, step):
+        return plain(model, x, worker, step) * (3 if worker == 1 else 1)
+
+    team = Team(clock, ob.AddedMoves(bits=bits), "always")
+    main, *_ = clock.map(lambda worker: train(team, worker, loss_of), range(3))
+    assert team.has_said(
+        "the gradient of worker 1 differs from its own by 200 % on the same micro-batch, most in weight"
+    )
+    assert not team.has_said("worker 2 differs")
+    assert share_of_guest(team) == 0 < team.computed[2] - 36
+    if bits == 32:
+        torch.testing.assert_close(main, train(team, None))
+
+
+def test_a_small_change_that_only_the_main_worker_makes_after_an_evaluation_is_found_at_once(clock):
+    def loss_of(model, x, worker, step):
+        return (model(x) - getattr(model, "target", 0.0)).square().mean()
+
+    def after_epoch(model, worker):
+        model.target = 0.0 if worker else 0.02
+
+    team = Team(clock)
+    options = {"data": DATA[:48], "epochs": 2, "after_epoch": after_epoch}
+    main, _ = clock.map(lambda worker: train(team, worker, loss_of, **options), range(2))
+    assert team.has_said("worker 1 differs")
+    torch.testing.assert_close(main, train(team, None, loss_of, **options))
+
+
+def test_a_helper_that_freezes_other_weights_does_not_help_while_it_does(clock):
+    def loss_of(model, x, worker, step):
+        model.bias.requires_grad_(not (worker and 7 < step < 10))
+        return plain(model, x, worker, step)
+
+    team = Team(clock)
+    main, _ = clock.map(lambda worker: train(team, worker, loss_of), range(2))
+    assert team.has_said("requires_grad of bias is set at only one")
+    assert share_of_guest(team) > 0.3
+    torch.testing.assert_close(main, train(team, None))
+
+
+class Masked(torch.utils.data.TensorDataset):
+    def __getitem__(self, index):
+        return self.tensors[0][index] * torch.randint(2, (40,))
+
+
+@pytest.mark.parametrize(
+    ("kind", "words"),
+    [("dropout", PROMISE), ("masks", "make different micro-batches"), ("noise", "another gradient each time")],
+)
+def test_random_numbers_raise_no_false_alarm(clock, monkeypatch, kind, words):
+    def with_own_stream(world):
+        state = torch.get_rng_state()
+        suspend(world)
+        torch.set_rng_state(state)
+
+    suspend = World.suspend
+    monkeypatch.setattr(World, "suspend", with_own_stream)
+    noise, calls = torch.Generator(), count()
+
+    def loss_of(model, x, worker, step):
+        if kind == "noise":
+            x = x + torch.randn(x.shape, generator=noise.manual_seed(next(calls)))
+        return plain(model, nn.functional.dropout(x, 0.5 * (kind == "dropout")), worker, step)
+
+    def script(worker):
+        return train(team, worker, loss_of, Masked(DATA) if kind == "masks" else DATA)
+
+    team = Team(clock)
+    clock.map(script, range(2))
+    assert team.has_said(words)
+    assert team.has_said(PROMISE) == (kind == "dropout")
+    assert share_of_guest(team) > 0.4
+
+
+def test_audits_cost_a_long_run_less_than_two_percent():
+    auditor, standing, audits = Auditor(["weight"]), Standing(), 0
+    auditor.standings[1], finding = standing, AuditResult(0, "", False, [[1.0]])
+    for step in range(1, 1001):
+        auditor.note_evaluation(step)
+        if audit := auditor.order(1, step, 0):
+            auditor.add_own(audit, finding, Bits.DENSE)
+            auditor.add(1, finding)
+            audits += 1
+    assert 10 < audits < 20
+
+
+@pytest.mark.parametrize(("platform", "is_random", "length", "result"), [
+    ("same", True, 1.05, "passes"), ("other", False, 1.2, "passes"), ("other", True, 2.0, "cannot tell"),
+    ("same", True, 2.0, "differs"), ("other", False, 2.0, "differs"),
+])  # fmt: skip
+def test_unlike_devices_may_round_and_draw_differently(platform, is_random, length, result):
+    auditor = Auditor(["weight"])
+    auditor.standings[1] = Standing()
+    for step in range(1, 3):
+        if audit := auditor.order(1, step, 0):
+            auditor.add(1, AuditResult(0, platform, is_random, [[length]] * audit.times, is_coarse=True))
+            auditor.add_own(audit, AuditResult(0, "same", is_random, [[1.0]]), Bits.DENSE)
+    assert result == ("differs" if auditor.warnings else "cannot tell" if auditor.obstacle([1]) else "passes")
+
+
+@pytest.mark.parametrize(
+    ("change", "name"),
+    [
+        (lambda model, loss: setattr(model, "seen", getattr(model, "seen", 0) + 1), "model.seen"),
+        (lambda model, loss: vars(model).setdefault("sums", {"loss": []})["loss"].append(loss), "model.sums['loss']"),
+        (lambda model, loss: model.teacher.data.add_(1e-3), "the frozen parameter teacher"),
+        (lambda model, loss: vars(model).update(last=loss, began=time.perf_counter()), None),
+    ],
+)
+def test_state_that_each_micro_batch_advances_is_named_and_withdraws_the_promise(clock, change, name):
+    def loss_of(model, x, worker, step):
+        change(model, float(x[0, 0]))
+        return plain(model, x, worker, step)
+
+    class Taught(nn.Linear):
+        def __init__(self, *sizes):
+            super().__init__(*sizes)
+            self.teacher = nn.Parameter(torch.zeros(3), requires_grad=False)
+
+    team = Team(clock)
+    team.layer = Taught
+    clock.map(lambda worker: train(team, worker, loss_of), range(2))
+    assert team.has_said(f"each micro-batch changes {name or ''}") == bool(name)
+    assert (PROMISE in [text for text in team.run.notices() if "workers share" in text][-1]) == (not name)
+
+
+@pytest.mark.parametrize("has_scaler", [0, 1], ids=["main worker", "helper"])
+def test_only_one_worker_needs_a_scaler(clock, has_scaler):
+    team = Team(clock)
+    scalers = [torch.amp.GradScaler("cpu", growth_interval=5, enabled=worker == has_scaler) for worker in range(2)]
+    main, _ = clock.map(lambda worker: train(team, worker, scaler=scalers[worker]), range(2))
+    assert share_of_guest(team) > 0.4
+    torch.testing.assert_close(main, train(team, None))
+
+
+@pytest.mark.parametrize("first", [0, 13], ids=["in its first job", "later"])
+def test_a_helper_gets_no_size_again_at_which_it_has_failed(clock, first):
+    def loss_of(model, x, worker, step):
+        if worker and len(x) > 4:
+            failures.append(step)
+            raise torch.OutOfMemoryError
+        return plain(model, x, worker, step)
+
+    team, failures = Team(clock), []
+    data = [x.repeat(1 + (k >= first and k % 3 == 0), 1)[:5] for k, x in enumerate(DATA)]
+    main, _ = clock.map(lambda worker: train(team, worker, loss_of, data), range(2))
+    assert len(set(failures)) == 1
+    assert team.has_said("as when it runs out of memory")
+    assert share_of_guest(team) > 0.35
+    torch.testing.assert_close(main, train(team, None, data=data))
+
+
+def test_an_error_that_ends_a_helper_is_named_and_its_size_remembered(clock):
+    def steps_of(replica):
+        yield from replica.shard(data, accumulate=4)
+
+    def script(worker):
+        with team.replica(worker) as replica:
+            replica.share_steps()
+            steps = steps_of(replica)  # which outlives the error
+            for micro_batches in steps:
+                for x in micro_batches:
+                    if worker and len(x) > 4:
+                        raise torch.OutOfMemoryError
+                    compute(replica, 1.0)
+                    replica.model(x).square().mean().backward()
+                replica.step()
+
+    team, data = Team(clock), [x.repeat(1 + (k > 12 and k % 3 == 0), 1)[:5] for k, x in enumerate(DATA)]
+    main = clock.start(script, 0)
+    with pytest.raises(torch.OutOfMemoryError):
+        script(1)
+    script(1)
+    main.result()
+    assert team.has_said("its script has ended with OutOfMemoryError")
+    assert team.has_said("It now gets only smaller ones")
+
+
+def summing(team, worker, epochs, factor=1.0, data=DATA[:48]):
+    """Returns each epoch's sum of the data."""
+    replica, sums = team.replica(worker), []
+    replica.share_steps()
+    for _ in replica.epochs(epochs):
+        total = 0.0
+        for micro_batches in replica.shard(data, accumulate=4):
+            for x in micro_batches:
+                compute(replica, 1.0)
+                (plain(replica.model, x, worker, 0) * (factor if worker else 1) / 4).backward()
+                total += float(x.square().sum())
+            replica.step()
+        sums.append(replica.reduce(total))
+    replica.finish()
+    return sums
+
+
+def test_sums_over_short_epochs_stay_exact_and_the_promise_has_its_condition(clock):
+    team = Team(clock)
+    main, _ = clock.map(lambda worker: summing(team, worker, 3), range(2))
+    assert main == pytest.approx(summing(team, None, 3), rel=1e-12)
+    assert team.has_said(f"{PROMISE} if all have the same code and files")
+    assert share_of_guest(team) > 0.4
+
+
+@pytest.mark.parametrize("factor", [3.0, 0.2])
+def test_a_gradient_of_an_odd_length_brings_an_audit_all_the_same(clock, factor):
+    team = Team(clock)
+    clock.map(lambda worker: summing(team, worker, 3, factor), range(2))
+    assert team.has_said("worker 1 differs")
+
+
+def test_a_sum_with_audits_in_it_is_scaled_and_says_so(clock):
+    team = Team(clock)
+    main, _ = clock.map(lambda worker: summing(team, worker, 1, data=DATA), range(2))
+    assert main == pytest.approx(summing(team, None, 1, data=DATA), rel=0.005)
+    assert team.has_said("a close estimate, because audits have computed 0.5 of its 24 steps twice")
+    assert not team.has_said("computed again")
+
+
+def taught(model, x, worker, step):
+    return (model(x) - nn.functional.linear(x, getattr(model, "teacher", torch.ones(20, 40)))).square().mean()
+
+
+def average(model, worker):
+    model.teacher = getattr(model, "teacher", torch.ones(20, 40)).lerp(model.weight.detach(), 0.2)
+
+
+def merge(model, worker):
+    """As ReLoRA does."""
+    with torch.no_grad():
+        model.teacher = getattr(model, "teacher", torch.ones(20, 40)) - model.weight
+        model.weight.zero_()
+
+
+def average_through_a_view(model, worker):
+    model.teacher = getattr(model, "teacher", torch.ones(20, 40)).lerp(model.view, 0.2)
+
+
+class Viewed(nn.Linear):
+    def __init__(self, *sizes):
+        super().__init__(*sizes)
+        self.view = self.weight.detach()
+
+
+@pytest.mark.parametrize("in_blocks", [False, True])
+@pytest.mark.parametrize("hook", [average, merge, average_through_a_view])
+def test_a_helpers_code_after_a_step_sees_the_weights_after_it(clock, hook, in_blocks):
+    team = Team(clock)
+    team.layer = Viewed if hook is average_through_a_view else nn.Linear
+    with small_blocks(128) if in_blocks else nullcontext():
+        main, _ = clock.map(lambda worker: train(team, worker, taught, after_step=hook), range(2))
+        torch.testing.assert_close(main, train(team, None, taught, after_step=hook))
+    assert share_of_guest(team) > 0.4
+
+
+def test_a_helper_whose_code_reads_no_weight_after_a_step_does_not_wait_for_it(clock, monkeypatch):
+    waits = []
+    monkeypatch.setattr(ClockedWorker, "follow_step", lambda *_: waits.append(1))
+    team = Team(clock)
+    clock.map(lambda worker: train(team, worker, after_step=lambda model, _: model.zero_grad()), range(2))
+    assert share_of_guest(team) > 0.4
+    assert not waits
+
+
+def test_a_helper_that_reads_its_weights_goes_on_when_the_main_worker_has_left(clock):
+    def script(worker):
+        replica = team.replica(worker)
+        replica.share_steps()
+        for micro_batches in replica.shard(DATA, accumulate=4):
+            for x in micro_batches:
+                compute(replica, 1.0)
+                replica.model(x).square().mean().backward()
+            if replica.global_step == 5 and not worker:
+                return replica.leave(done=False)
+            replica.step()
+            began = clock.world.now
+            replica.model.weight.sum()
+            if replica.global_step == 6:
+                break
+        return clock.world.now - began
+
+    team = Team(clock)
+    assert clock.map(script, range(2))[1] < 2
+
+
+def test_a_helper_that_reads_its_optimizers_state_learns_why_there_is_none(clock):
+    def script(worker):
+        torch.manual_seed(0)
+        model = nn.Linear(40, 20)
+        optimizer = torch.optim.Adam(model.parameters())
+        replica = ob.Replica(model, optimizer=optimizer, rendezvous=team.run.rendezvous(worker, "guest" * worker))
+        replica.share_steps()
+        for micro_batches in replica.shard(DATA[:16], accumulate=4):
+            for x in micro_batches:
+                compute(replica, 1.0)
+                model(x).square().mean().backward()
+            replica.step()
+            with pytest.raises(KeyError, match=r"exp_avg: .* it is a helper") if worker else nullcontext():
+                optimizer.state[model.weight]["exp_avg"]
+        replica.finish()
+        return optimizer.state
+
+    team = Team(clock)
+    _, state = clock.map(script, range(2))
+    assert (dict(state), state.default_factory) == ({}, dict)
+    assert team.has_said("its optimizer takes no step and has no state")
+
+
+def halved(team, worker, loss_of, parts=2):
+    """Worker 1 has smaller micro-batches. An epoch's last step is short."""
+    replica, parts = team.replica(worker), parts if worker == 1 else 1
+    replica.share_steps()
+    loader = torch.utils.data.DataLoader(DATA.flatten(0, 1)[:378], 4 // parts)
+    for _ in replica.epochs(2):
+        for micro_batches in replica.shard(loader, accumulate=4 * parts):
+            for x in micro_batches:
+                compute(replica, 1.0 / parts)
+                (loss_of(replica.model, x) / len(micro_batches)).backward()
+            replica.step()
+    replica.finish()
+    return replica.model.weight.detach()
+
+
+class Dropping(nn.Linear):
+    def __init__(self, *sizes):
+        super().__init__(*sizes)
+        self.dropout = nn.Dropout(0.2)
+
+
+@pytest.mark.parametrize(("wish", "parts"), [("auto", 2), ("always", 4)])
+def test_a_guest_with_smaller_micro_batches_helps_if_that_gives_the_same_gradient(clock, wish, parts):
+    team, loss_of = Team(clock, wish=wish), lambda model, x: model(x).square().mean()
+    main, _ = clock.map(lambda worker: halved(team, worker, loss_of, parts), range(2))
+    torch.testing.assert_close(main, halved(team, None, loss_of))
+    assert share_of_guest(team) > 0.4
+
+
+def test_dropout_does_not_keep_such_a_guest_from_helping(clock):
+    team = Team(clock)
+    team.layer = Dropping
+    clock.map(lambda worker: halved(team, worker, lambda model, x: model(model.dropout(x)).square().mean()), range(2))
+    assert share_of_guest(team) > 0.4
+
+
+def test_such_a_guest_stands_by_if_the_examples_of_a_micro_batch_depend_on_each_other(clock):
+    team, loss_of = Team(clock), lambda model, x: model(x - 0.2 * x.mean(0)).square().mean()
+    main, *_ = clock.map(lambda worker: halved(team, worker, loss_of), range(3))
+    torch.testing.assert_close(main, halved(team, None, loss_of))
+    assert team.has_said("worker 1 has smaller micro-batches, and the gradient of 2 of those differs")
+    assert share_of_guest(team) == 0 < 0.4 < RunStatus(team.run.server.status()).shares[2]

@@ -1,0 +1,259 @@
+"""A helper computes while its messages travel, and the result is that of the script alone.
+
+These runs have real threads, because checkpoints and the compiler keep their state in the thread. The helper takes each
+piece slowly. It gets half of each step whatever the times are, and the main worker waits for it inside of a micro-batch.
+"""
+
+import threading
+import time
+from collections import Counter
+from concurrent.futures import ThreadPoolExecutor
+from itertools import pairwise
+
+import pytest
+import torch
+from torch import nn
+from torch.nn.functional import linear
+from torch.utils.checkpoint import checkpoint
+
+import offbeat as ob
+from offbeat.runtime.protocol.config import RunConfig
+from offbeat.shared_steps import buckets
+from offbeat.shared_steps.measures import Measures
+from offbeat.shared_steps.messages import Mirror, Remainder
+from offbeat.shared_steps.plan import WorkerSpeed
+from offbeat.shared_steps.worker.helping import Helping
+from tests.support import fake_device
+from tests.support.runs import wait_until
+
+DEVICE = fake_device.install()
+WIDTH, LAYERS, STEPS = 24, 5, 7
+DATA = torch.randn(4 * STEPS, 3, WIDTH, generator=torch.Generator().manual_seed(0))
+
+
+class Net(nn.Module):
+    """Each layer has a bucket of its own. ``step`` is the number of the present step."""
+
+    def __init__(self):
+        super().__init__()
+        self.layers = nn.ModuleList(nn.Linear(WIDTH, WIDTH, bias=False) for _ in range(LAYERS))
+        self.step = 0
+
+    def forward(self, x):
+        for k in range(LAYERS):
+            x = self.layer(k, x).tanh()
+        return x.square().mean()
+
+    def layer(self, k, x):
+        return self.layers[k](x)
+
+    def train_on(self, x):
+        self(x).backward()
+
+
+class TiedAndUnused(Net):
+    def layer(self, k, x):
+        return x if k == 2 else self.layers[k % 4](x)
+
+
+class Checkpointed(Net):
+    is_reentrant = False
+
+    def layer(self, k, x):
+        return checkpoint(self.layers[k % 4], x.requires_grad_(), use_reentrant=self.is_reentrant)
+
+
+class Reentrant(Checkpointed):
+    is_reentrant = True
+
+
+class SeveralPasses(Net):
+    def train_on(self, x):
+        for row in x[: 1 + self.step // 3]:
+            self(row).backward()
+
+
+class ReadsWeights(Net):
+    """It reads its last weight first, without its module, and only from the fourth step on."""
+
+    def __init__(self):
+        super().__init__()
+        self.weights = [layer.weight for layer in self.layers]
+
+    def layer(self, k, x):
+        return linear(x, torch.stack(self.weights[-1:])[0] if self.step > 2 and not k else self.weights[k])
+
+
+class Adapter(torch.autograd.Function):
+    @staticmethod
+    def forward(context, x, weight):
+        context.save_for_backward(x, weight)
+        return x @ weight.t()
+
+    @staticmethod
+    def backward(context, g):
+        x, weight = context.saved_tensors
+        return g @ weight, g.t() @ x
+
+
+class OwnFunction(Net):
+    def layer(self, k, x):
+        return Adapter.apply(x, self.layers[-1 - k].weight)
+
+
+class KeepsAView(Net):
+    def __init__(self):
+        super().__init__()
+        self.view = self.layers[-1].weight.detach()
+
+    def layer(self, k, x):
+        return super().layer(k, x @ self.view if not k else x)
+
+
+def unseen(x, weight):
+    """A call that goes around Python's side of torch, as TorchScript and extensions do."""
+    with torch._C.DisableTorchFunction():
+        return linear(x, weight)
+
+
+class Unseen(Net):
+    def layer(self, k, x):
+        return super().layer(k, x) if k else unseen(super().layer(k, x), self.layers[-1].weight)
+
+
+class UnseenLater(Net):
+    def layer(self, k, x):
+        return unseen(x, self.layers[k].weight) if k == LAYERS - 1 and self.step > 2 else super().layer(k, x)
+
+
+class EditsGradients(Net):
+    def train_on(self, x):
+        super().train_on(x)
+        self.layers[-1].weight.grad.data[0] = 0
+
+
+class Compiled(Net):
+    def __init__(self):
+        super().__init__()
+        self.compiled = torch.compile(Net.forward, backend="aot_eager", fullgraph=True)
+
+    def train_on(self, x):
+        (self.compiled(self, x) if self.step >= self.first else self(x)).backward()
+
+    first = 0
+
+
+class CompiledLater(Compiled):
+    first = 3
+
+
+class Pair:
+    """Runs a script alone, and with a helper."""
+
+    def __init__(self, serve, monkeypatch, bits=32):
+        self.run = serve(RunConfig(ob.AddedMoves(bits=bits), workers=2))
+        self.counts, self.is_helping = Counter(), threading.local()
+        monkeypatch.setattr(buckets, "SMALLEST", WIDTH * WIDTH)
+        monkeypatch.setitem(torch._dynamo.utils.counters, "frames", Counter())
+        monkeypatch.setattr(Measures, "speeds", lambda *_, **__: dict.fromkeys(range(2), WorkerSpeed(1.0)))
+        follow, pack, wait, early = Mirror.follow, Remainder.pack, Helping.await_weights, Helping.send_early
+
+        def counting(name, function, when=lambda *_: True):
+            def counted(*args):
+                self.counts[name] += when(*args)
+                return function(*args)
+
+            return counted
+
+        monkeypatch.setattr(Mirror, "follow", lambda *args: (time.sleep(0.01), follow(*args)))
+        monkeypatch.setattr(Remainder, "pack", counting("pieces", pack))
+        monkeypatch.setattr(Helping, "send_early", counting("early", early))
+        monkeypatch.setattr(
+            Helping, "await_weights", counting("partial waits", wait, lambda _, count: count < LAYERS - 1)
+        )
+
+    def train(self, kind, worker, device="cpu", dtype=torch.float32, after_step=lambda model: None):
+        model = kind()
+        for k, weight in enumerate(model.parameters()):
+            weight.data.copy_(torch.randn(weight.shape, generator=torch.Generator().manual_seed(k)) / 4)
+        model.to(device, dtype)
+        place = None if worker is None else self.run.rendezvous(worker, share_steps="always")
+        optimizer = torch.optim.SGD(model.parameters(), 0.2, foreach=False)
+        replica = ob.Replica(model, optimizer=optimizer, rendezvous=place, watchdog=False)
+        replica.share_steps()
+        for micro_batches in replica.shard(DATA, accumulate=4):
+            model.step = replica.global_step
+            if worker == 0 and not self.counts["helped"]:
+                wait_until(lambda: replica.worker.host.news or replica._sharing._dealer.helpers, "the helper")
+            for x in micro_batches:
+                if worker == 0:
+                    time.sleep(0.02)
+                    wait_until(lambda host=replica.worker.host: host.jobs_done == host.jobs_given, "the job")
+                self.counts["helped" if worker else "own"] += worker is not None
+                model.train_on(x.to(device, dtype))
+            replica.step()
+            after_step(model)
+        replica.finish()
+        return torch.cat([weight.detach().cpu().float().flatten() for weight in model.parameters()])
+
+    def distance(self, kind, devices=("cpu", "cpu"), **options):
+        """Of the result from that of the script alone."""
+        with ThreadPoolExecutor(2) as pool:
+            main, helper = (pool.submit(self.train, kind, k, devices[k], **options) for k in range(2))
+            assert torch.equal(helper.result(), main.result())
+        assert self.counts["own"] < 3 * STEPS
+        return float((main.result() - self.train(kind, None, **options)).abs().max())
+
+
+@pytest.mark.parametrize(
+    ("kind", "begins_early"),
+    [
+        (Net, True),
+        (TiedAndUnused, True),
+        (Checkpointed, True),
+        (Reentrant, True),
+        (SeveralPasses, True),
+        (ReadsWeights, True),
+        (OwnFunction, False),
+        (KeepsAView, False),
+        (Unseen, False),
+        (UnseenLater, True),
+        (EditsGradients, True),
+        (Compiled, False),
+        (CompiledLater, True),
+    ],
+)
+def test_overlap_never_changes_the_result(serve, monkeypatch, kind, begins_early):
+    pair = Pair(serve, monkeypatch)
+    torch.compiler.reset()
+    assert pair.distance(kind) < 1e-6
+    assert bool(pair.counts["partial waits"]) == begins_early
+    assert pair.counts["early"] > 0
+    assert pair.counts["pieces"] <= (STEPS + 2) * LAYERS
+
+
+def test_an_edit_of_the_weights_at_any_step_reaches_the_next_job(serve, monkeypatch):
+    def edit(model):
+        if model.step == 4:
+            model.layers[2].weight.data.neg_()
+
+    assert Pair(serve, monkeypatch).distance(Net, after_step=edit) < 1e-6
+
+
+@pytest.mark.skipif(not fake_device.AVAILABLE, reason=fake_device.WHY_NOT)
+@pytest.mark.parametrize("on_device", [0, 1], ids=["main worker", "helper"])
+@pytest.mark.parametrize(("bits", "dtype", "error"), [(5, torch.float32, 0.02), (32, torch.bfloat16, 0.02)])
+def test_only_packed_bytes_cross_the_bus(serve, monkeypatch, on_device, bits, dtype, error):
+    pair, seen = Pair(serve, monkeypatch, bits), []
+    monkeypatch.setattr(torch.accelerator, "synchronize", lambda device: None)
+    monkeypatch.setattr("offbeat.replica.weights_state.Witness.look", lambda self: None)
+
+    def count(model):
+        if not model.layers[0].weight.is_cpu:
+            seen.append(fake_device.copies["numbers"])
+
+    devices = [DEVICE if k == on_device else "cpu" for k in range(2)]
+    assert pair.distance(Net, devices, dtype=dtype, after_step=count) < error
+    packed = 2 * (WIDTH * WIDTH * LAYERS * min(bits, 16) / 8)
+    assert 0 < min(b - a for a, b in pairwise(seen[2:-1])) < packed + DATA[:4].numel() + 100
+    assert not fake_device.races

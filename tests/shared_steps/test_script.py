@@ -1,0 +1,298 @@
+"""`Replica.share_steps`: roles, codecs and mistakes. `tests.system.home.shared` has the failures."""
+
+from collections import Counter
+from contextlib import nullcontext, suppress
+from functools import partial
+
+import pytest
+import torch
+from torch import nn
+
+import offbeat as ob
+from offbeat.model.block_parameters import parameters_of
+from offbeat.runtime.protocol.config import RunConfig
+from offbeat.runtime.rendezvous import Rendezvous
+from offbeat.shared_steps.buckets import Buckets
+from offbeat.shared_steps.host import roles as sharing
+from offbeat.shared_steps.pieces import scatter
+from offbeat.watch.status import RunStatus
+from tests.support.virtual_runs import compute
+from tests.system.disaster.schedule import small_blocks
+
+DATA = torch.randn(96, 4, 40, generator=torch.Generator().manual_seed(0))
+
+
+class Team:
+    """Scripts that train on `DATA`, and count what each worker computes."""
+
+    layer = nn.Linear
+
+    def __init__(self, clock, method=None, wish="auto", dtype=torch.float32, latency=0.0002, workers=None):
+        clock.world.random_delay = lambda: latency
+        size = {"has_invitation": True} if workers is None else {"workers": workers}
+        self.run = clock.serve(RunConfig(method or ob.Automatic(), has_launcher=True, **size))
+        self.wish, self.dtype = wish, dtype
+        self.computed = Counter()
+
+    def replica(self, worker):
+        torch.manual_seed(0)
+        model = self.layer(40, 20).to(self.dtype)
+        place = None if worker is None else self.run.rendezvous(worker, "guest" * worker, share_steps=self.wish)
+        return ob.Replica(model, optimizer=torch.optim.SGD(model.parameters(), 0.5), rendezvous=place)
+
+    def train(self, worker, accumulate=4, shares=True, until=None, data=DATA):
+        replica = self.replica(worker)
+        if shares:
+            replica.share_steps()
+        loader = torch.utils.data.DataLoader(data, max(1, 4 // accumulate))
+        for micro_batches in replica.shard(loader, epoch=0, accumulate=accumulate):
+            for x in micro_batches:
+                self.computed[worker] += len(x)
+                compute(replica, 1.0)
+                (replica.model(x.to(self.dtype)).square().mean() / len(micro_batches)).backward()
+            replica.step()
+            if replica.global_step == until:
+                return replica.leave(done=False)
+        replica.finish()
+        return replica.model.weight.detach().float()
+
+    @property
+    def steps(self):
+        return self.run.machine.records.steps
+
+    def has_said(self, words):
+        return sum(words in text for text in self.run.notices()) == 1
+
+
+@pytest.mark.parametrize(
+    ("bits", "dtype", "in_blocks", "error"),
+    [
+        (32, torch.float32, True, 1e-6),
+        (32, torch.bfloat16, False, 0.01),
+        (16, torch.float32, False, 1e-4),
+        (8, torch.float32, True, 0.004),
+        (5, torch.float32, False, 0.04),
+        (2, torch.float32, True, 0.04),
+        (2, torch.bfloat16, False, 0.04),
+    ],
+)
+def test_each_coding_ends_near_the_lone_weights(clock, bits, dtype, in_blocks, error):
+    with small_blocks(128) if in_blocks else nullcontext():
+        team = Team(clock, ob.AddedMoves(bits=bits), "always", dtype)
+        main, guest = clock.map(team.train, range(2))
+        alone, start = team.train(None), team.replica(None).model.weight.detach()
+    assert torch.equal(main, guest)
+    assert (main - alone).norm() < error * (alone - start).norm()
+    assert team.steps == {0: 24}
+    assert RunStatus(team.run.server.status()).shares[1] == pytest.approx(0.5, abs=0.03)
+    sent = sum(note.received for note in team.run.trace().traffic if note.worker == 1)
+    assert sent < 26 * (820 * bits / 8 + 200) + 2 * 820 * 4
+
+
+def test_a_user_can_ask_for_whole_steps(clock):
+    team = Team(clock, wish="never")
+    clock.map(team.train, range(2))
+    assert team.has_said("since --share-steps never")
+    assert team.steps[1] > 0
+    assert team.steps[0] + team.steps[1] == 24
+
+
+@pytest.mark.parametrize("in_blocks", [False, True])
+def test_a_long_run_takes_whole_steps_while_its_link_is_bad(clock, in_blocks):
+    with small_blocks(128) if in_blocks else nullcontext():
+        team = Team(clock, latency=1.5)
+        scripts = [clock.start(partial(team.train, data=DATA.repeat(9, 1, 1)), worker) for worker in range(2)]
+        clock.wait_until(lambda: team.steps.get(1, 0) >= 3, "steps of the guest", seconds=1200)
+        assert team.has_said("take whole steps and add their updates, since a job and its answer take")
+        clock.world.random_delay = lambda: 0.0002
+        main, guest = (script.result() for script in scripts)
+    assert team.has_said("share their steps again")
+    assert torch.equal(main, guest)
+    assert team.steps[0] + team.steps[1] == team.run.machine.leases.used == 216
+    assert team.steps[1] < 50
+
+
+def test_a_short_run_keeps_the_lone_model_on_a_bad_link(clock):
+    team = Team(clock, latency=1.5)
+    main, _ = clock.map(team.train, range(2))
+    torch.testing.assert_close(main, team.train(None))
+    assert team.has_said("takes its steps alone")
+    assert team.computed[1] < 12
+
+
+@pytest.mark.parametrize("misfit", [{"accumulate": 2}, {"accumulate": 1}, {"shares": False}])
+def test_a_guest_that_does_not_fit_stands_by_while_the_others_share(clock, misfit):
+    team = Team(clock)
+    others = [clock.start(team.train, worker) for worker in (0, 2)]
+    clock.sleep(5)
+    guests, main = [team.train(1, **misfit), others[1].result()], others[0].result()
+    assert team.has_said("does not divide a step into the same 4")
+    assert team.steps == {0: 24}
+    assert team.computed[2] > 40
+    assert all(torch.equal(main, guest) for guest in guests)
+    if "accumulate" in misfit:  # another script shows only at its first step, whose minibatch is then trained later
+        torch.testing.assert_close(main, team.train(None))
+
+
+@pytest.mark.parametrize("wish", ["auto", "always"])
+def test_a_run_follows_a_change_of_the_accumulation(clock, wish):
+    def train(worker):
+        replica = team.replica(worker)
+        replica.share_steps()
+        for epoch in replica.epochs(3):
+            for micro_batches in replica.shard(DATA[:32], accumulate=[4, 1, 2][epoch]):
+                for x in micro_batches:
+                    team.computed[worker, epoch] += 1
+                    compute(replica, 1.0)
+                    replica.model(x).square().mean().backward()
+                replica.step()
+        replica.finish()
+
+    team = Team(clock, wish=wish)
+    clock.map(train, range(2))
+    assert team.has_said("since a step now has only one micro-batch")
+    assert all(team.computed[1, epoch] > 8 for epoch in range(3))
+    assert team.steps[1] == team.computed[1, 1]
+
+
+def test_a_slow_loader_is_named_and_the_helper_keeps_up(clock):
+    class Slow(torch.utils.data.TensorDataset):
+        def __getitem__(self, index):
+            clock.sleep(1.0)
+            return self.tensors[0][index]
+
+    team = Team(clock)
+    main, _ = clock.map(lambda worker: team.train(worker, data=Slow(DATA)), range(2))
+    assert team.has_said("add loader processes")
+    assert team.computed[1] > 36
+    torch.testing.assert_close(main, team.train(None))
+
+
+@pytest.mark.parametrize("fails_in", ["forward", "backward"])
+def test_a_micro_batch_that_a_helper_skips_is_computed_elsewhere(clock, fails_in):
+    def fail(*_):
+        raise torch.OutOfMemoryError
+
+    def train(worker):
+        replica = team.replica(worker)
+        replica.share_steps()
+        model = replica.model
+        for micro_batches in replica.shard(DATA, epoch=0, accumulate=4):
+            for x in micro_batches:
+                compute(replica, 1.0)
+                is_too_large = worker == 1 and x[0, 0] > 0.5
+                with suppress(torch.OutOfMemoryError):
+                    hidden = x @ model.weight.T if fails_in == "backward" or not is_too_large else fail()
+                    if is_too_large:
+                        hidden.register_hook(fail)  # after the bias has its gradient
+                    ((hidden + model.bias).square().mean() / 4).backward()
+            replica.step()
+        replica.finish()
+        return model.weight.detach()
+
+    team = Team(clock)
+    main, _ = clock.map(train, range(2))
+    torch.testing.assert_close(main, train(None))
+    assert RunStatus(team.run.server.status()).shares[1] > 0.1
+
+
+@pytest.mark.parametrize("script", [{"accumulate": 1}, {"shares": False}])
+def test_a_run_without_micro_batches_to_share_says_so(clock, script):
+    team = Team(clock)
+    clock.map(lambda worker: team.train(worker, **script, data=DATA.repeat(2, 1, 1)), range(2))
+    assert team.has_said("They take whole steps, because shared ones need gradient accumulation")
+    assert team.has_said("turn the batch of 4 into 1 x 4") == ("accumulate" in script)
+
+
+@pytest.mark.parametrize("change", [0.0, 1.0])
+def test_a_buffer_that_the_forward_pass_trains_is_named(clock, change):
+    class Counting(nn.Linear):
+        def __init__(self, *sizes):
+            super().__init__(*sizes)
+            self.register_buffer("codes", torch.zeros(3))
+
+        def forward(self, x):
+            self.codes.data.add_(change)
+            return super().forward(x)
+
+    team = Team(clock)
+    team.layer = Counting
+    clock.map(team.train, range(2))
+    assert team.has_said("changes the buffer codes") == bool(change)
+
+
+def test_forced_sharing_refuses_a_guest_that_does_not_fit(clock):
+    team = Team(clock, wish="always")
+    main = clock.start(team.train, 0)
+    with pytest.raises(ValueError, match="give it the same batch size and accumulation"):
+        team.train(1, accumulate=2)
+    torch.testing.assert_close(main.result(), team.train(None))
+
+
+def test_forcing_a_script_that_cannot_share_is_not_silent(clock):
+    team = Team(clock, wish="always")
+    team.train(0, shares=False)
+    assert team.has_said("--share-steps always has no effect")
+
+
+def test_helpers_take_whole_steps_while_the_main_worker_is_long_away(clock, monkeypatch):
+    monkeypatch.setattr(sharing, "AWAY", 30.0)
+    team = Team(clock)
+    guest = clock.start(team.train, 1)
+    team.train(0, until=5)
+    clock.sleep(25)
+    assert team.has_said("the other workers wait for")
+    assert team.steps == {0: 5}
+    clock.wait_until(lambda: team.steps.get(1, 0) >= 3, "steps of the guest")
+    assert torch.equal(team.train(0), guest.result())
+    assert team.steps[0] + team.steps[1] == 24
+    assert team.steps[1] < 8
+    assert team.computed[1] > 4 * team.steps[1] + 20
+
+
+def test_the_loop_of_a_helper_without_a_job_runs_once(clock):
+    team = Team(clock)
+    main, _ = clock.map(lambda worker: team.train(worker, data=DATA[:1]), range(2))
+    assert team.computed == {0: 1, 1: 1}
+    assert torch.equal(main, team.train(None, data=DATA[:1]))
+
+
+def test_mistakes_that_would_give_a_wrong_gradient_are_errors(clock):
+    replica = Team(clock).replica(0)
+    replica.share_steps()
+    steps = iter(replica.shard(DATA, accumulate=4))
+    early, step = next(steps), next(steps)
+    with pytest.raises(RuntimeError, match="reads ahead"):
+        list(early)
+    scaler = torch.amp.GradScaler("cpu")
+    scaler.scale(replica.model(next(iter(step))).sum()).backward()
+    with pytest.raises(RuntimeError, match=r"use their list, micro_batches\.all"):
+        list(step)
+    with pytest.raises(RuntimeError, match="before its loop over the micro-batches has ended"):
+        replica.step()
+    with pytest.raises(RuntimeError, match=r"call replica\.share_steps\(scaler\)"):
+        scaler.step(replica)
+    with pytest.raises(ValueError, match="OFFBEAT_SHARE_STEPS = 'yes': must be auto"):
+        Rendezvous.read({"OFFBEAT_SHARE_STEPS": "yes"})
+
+
+def test_an_added_gradient_keeps_the_layouts_and_the_absence_of_others():
+    model = nn.ParameterList([torch.zeros(2, 2), torch.zeros(2, 2).t(), torch.zeros(1), torch.zeros(1)])
+    model[0].grad, model[1].grad = torch.eye(2).to_sparse(1), torch.ones(2, 2).t()
+    with parameters_of(model, borrows=True).adding_gradients(absent={3}) as gradients:
+        scatter(Buckets([p.shape for p in model], [torch.float32] * 4)[0], torch.arange(10.0), gradients, adds=True)
+    assert model[0].grad.is_sparse
+    assert [p.grad.to_dense().flatten().tolist() for p in model[:3]] == [[1, 1, 2, 4], [5, 6, 7, 8], [8]]
+    assert model[3].grad is None
+
+
+def test_the_steps_of_a_stream_are_shared_in_a_run_without_an_invitation(clock):
+    class Stream(torch.utils.data.IterableDataset):
+        def __iter__(self):
+            return iter(DATA)
+
+    team = Team(clock, workers=2)
+    main, _ = clock.map(partial(team.train, data=Stream()), range(2))
+    torch.testing.assert_close(main, team.train(None, data=Stream()))
+    assert team.steps == {0: 24}
+    assert team.computed[1] > 40
