@@ -305,8 +305,9 @@ def _continue_counters(loop: Any, fit: LightningFit) -> None:
     if position := fit.place.first + fit.place.done:
         harness.note_loaded(position)
     if (saved := harness.keep_counters("trainer", counters)) is None:
-        if fit.place.epoch and fit.replica.main and fit.place.first == fit.place.epoch * fit.epoch_length:
-            harness.begin_after(fit.place.epoch, fit.epoch_length)
+        epoch, first, _ = fit.place.in_epoch(loop.epoch_progress.current.processed, fit.epoch_length)
+        if epoch and fit.replica.main and first == epoch * fit.epoch_length:
+            harness.begin_after(epoch, fit.epoch_length)
         return
     fit.place, epochs._batches_that_stepped = FitPlace(*saved["place"]), saved["stepped"]
     automatic.load_state_dict(saved["automatic"])
