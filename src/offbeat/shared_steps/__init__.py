@@ -22,5 +22,11 @@ The messages:
     pieces.py    makes and reads one piece, on any device
     messages.py  what workers keep between pieces
 
-Nothing here has a clock, a thread or a connection, so the simulator and the runtime use the same code.
+None of these has a clock, a thread or a connection, so the simulator and the runtime use the same code. The rest carries
+out their decisions:
+
+    script/       in a training script, at the main worker and at a helper
+    worker/       over a worker's connection
+    host/         at the host
+    simulated.py  in the simulator
 """

@@ -8,10 +8,12 @@ has sent its part. `Replica.step` then does nothing at a helper.
     steps.py          a worker's role, from pass to pass
     leader.py         a step at the main worker
     helper.py         a step at a helper
+    helped_pass.py    how that loads the main worker's steps
     arrivals.py       lets its forward pass begin while the weights arrive
     after_step.py     gives its script the weights after the step, if that reads them
     awaited.py        how both wait for a weight
     backward.py       lets its gradient leave during the backward pass
+    watchers.py       what follows the script through its micro-batches:
     probe.py          a worker's part in an audit
     state.py          finds state that each micro-batch advances
     statistics.py     the running statistics of batch norm
