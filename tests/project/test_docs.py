@@ -31,6 +31,7 @@ from offbeat.cli import COMMANDS
 from offbeat.cli.flags import parse
 from offbeat.core.loops import Request
 from offbeat.launcher import guest, supervisor
+from offbeat.replica import checkpoints
 from offbeat.replica.data import leased_pass
 from offbeat.runtime import io, protocol, rendezvous, shutdown
 from offbeat.runtime.host import reception
@@ -339,6 +340,7 @@ def test_the_protocol_page_has_every_state() -> None:
 
 def test_names_and_numbers_on_the_protocol_page_are_those_of_the_code() -> None:
     modules = {
+        "checkpoints": checkpoints,
         "driver": driver,
         "joining": joining,
         "leased_pass": leased_pass,
