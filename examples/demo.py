@@ -64,18 +64,19 @@ def train(args: argparse.Namespace) -> None:
     scheduler = torch.optim.lr_scheduler.LambdaLR(
         optimizer, lambda k: min(1.0, (k + 1) / (WARM_UP * steps), (steps - k) / ((1 - WARM_UP) * steps))
     )
-    replica = ob.Replica(model, optimizer=optimizer, scheduler=scheduler, max_steps=steps)
+    replica = ob.Replica(model, optimizer=optimizer, scheduler=scheduler)
     replica.share_steps()
     pc = PC(args, replica)
-    for micro_batches in replica.shard(loader, accumulate=ACCUMULATION):
-        for x, y in micro_batches:
-            loss = F.cross_entropy(model(x), y) / len(micro_batches)
-            pc.compute()
-            loss.backward()
-            micro_batches.record(loss=loss)
-        replica.step(micro_batches.total("loss"))
-        scheduler.step()
-        pc.after_step()
+    for _ in replica.epochs(1):
+        for micro_batches in replica.shard(loader, accumulate=ACCUMULATION):
+            for x, y in micro_batches:
+                loss = F.cross_entropy(model(x), y) / len(micro_batches)
+                pc.compute()
+                loss.backward()
+                micro_batches.record(loss=loss)
+            replica.step(micro_batches.total("loss"))
+            scheduler.step()
+            pc.after_step()
     replica.finish()
     pc.finish()
 

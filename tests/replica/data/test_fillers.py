@@ -5,7 +5,7 @@ import torch
 from torch import nn
 
 import offbeat as ob
-from offbeat.replica.data import fillers, run_length
+from offbeat.replica.data import dummy_steps, run_length
 from offbeat.runtime.protocol.config import RunConfig
 from tests.support.virtual_runs import compute
 
@@ -45,7 +45,7 @@ def learn(replica, minibatches):
 
 @pytest.fixture(autouse=True)
 def _few_empty_passes(monkeypatch):
-    monkeypatch.setattr(fillers, "CYCLING", 3)
+    monkeypatch.setattr(dummy_steps, "CYCLING", 3)
     monkeypatch.setattr(run_length, "MAX_EMPTY", 6)
 
 
@@ -107,7 +107,7 @@ def test_a_step_with_minibatches_and_fillers_is_taken(clock):
 
 
 def test_a_for_loop_gets_no_filler_and_an_endless_one_is_named(clock, monkeypatch):
-    monkeypatch.setattr(fillers, "CYCLING", 100)
+    monkeypatch.setattr(dummy_steps, "CYCLING", 100)
     run = clock.serve(RunConfig(METHODS["server"], workers=2))
 
     def script(worker):

@@ -175,13 +175,14 @@ def play(schedule: Schedule, log=None) -> list[str]:
         if not (path := home.launcher.pc.folder / "run/model.pt").exists():
             return [f"there is no model: {home.launcher.supervisor.why}", *oracle.errors(home)]
         is_exact = not any(NONE_COPIED in text for text in home.terminal)
-        found = [*oracle.errors(home), *_differences(schedule, home.diary, torch.load(path), is_exact)]
+        is_told = any("is a close estimate, because audits" in text for text in home.terminal)
+        found = [*oracle.errors(home), *_differences(schedule, home.diary, torch.load(path), is_exact, is_told)]
         found += [line for line in home.lines if line.startswith("refused") and "number" not in line][:1]
         found += [line[:200] for line in home.lines if line.startswith("the host failed")]
         return found + [f"the owner had to resume the run {played.resumes} times"] * (played.resumes > 0)
 
 
-def _differences(schedule: Schedule, diary: SharedDiary, model: dict, is_exact: bool):
+def _differences(schedule: Schedule, diary: SharedDiary, model: dict, is_exact: bool, has_audited_sums: bool):
     right = alone(schedule.traits)
     tolerance = {torch.float64: 1e-9, torch.float32: 1e-4, torch.bfloat16: 0.03}[schedule.traits.dtype]
     for name in model if is_exact else ["uses"]:
@@ -201,4 +202,5 @@ def _differences(schedule: Schedule, diary: SharedDiary, model: dict, is_exact: 
     if not schedule.events and not any(schedule.joins) and set(schedule.paces) == {1.0}:
         if diary.gradients.count(0) > 0.6 * len(right.gradients):
             yield f"the main worker has computed {diary.gradients.count(0)} of {len(right.gradients)} micro-batches"
-        yield from (f"a sum is {total}" for _, epoch, total in diary.sums if total != right.sums[epoch][2])
+        margin = 0.02 if has_audited_sums and schedule.traits.epochs == 1 else 0  # three micro-batches count twice
+        yield from (f"a sum is {total}" for _, k, total in diary.sums if abs(total / right.sums[k][2] - 1) > margin)

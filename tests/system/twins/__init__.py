@@ -6,3 +6,7 @@ they are by default. `pcs` has the machines, and `rows` the comparison.
 
 To add a program, write a function that takes a `Seat` and returns an `Outcome`, or a ``change`` for one that exists.
 """
+
+import pytest
+
+pytest.register_assert_rewrite(f"{__name__}.rows")

@@ -13,6 +13,8 @@ from typing import Any, NamedTuple
 
 import torch
 
+from ..._base.json import dumps_note
+
 from ...runtime.protocol.tensors.tensor_bytes import view
 
 GLOBAL = "torch", "random", "numpy"
@@ -87,7 +89,7 @@ def _of_bits(bits: Any) -> RandomSource:
 def _text(state: Any) -> str:
     if isinstance(state, torch.Tensor):
         return f'"{view(state).hex()}"'
-    return json.dumps(state, default=lambda array: array.tolist(), separators=(",", ":"))
+    return dumps_note(state, default=lambda array: array.tolist())
 
 
 class GeneratorStates:
@@ -139,7 +141,7 @@ def _load(source: RandomSource, name: str, text: str) -> None:
 
 def packed(value: object) -> str:
     """A short text for JSON data with the states of generators."""
-    return base64.b64encode(zlib.compress(json.dumps(value).encode())).decode()
+    return base64.b64encode(zlib.compress(dumps_note(value).encode())).decode()
 
 
 def unpacked(text: str) -> Any:
