@@ -14,7 +14,6 @@ from typing import Any, NamedTuple
 import torch
 
 from ..._base.json import dumps_note
-
 from ...runtime.protocol.tensors.tensor_bytes import view
 
 GLOBAL = "torch", "random", "numpy"
