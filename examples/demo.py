@@ -250,7 +250,7 @@ def main() -> None:
     print(
         f"A race: {len(SPEEDS)} PCs share the {ACCUMULATION} micro-batches of each step, against the fastest one alone.\n"
         f"Processes stand for the PCs: they sleep so that a micro-batch takes "
-        f"{', '.join(f'{1000 * args.seconds / speed:g}' for speed in SPEEDS)} ms.\n",
+        f"{', '.join(f'{1000 * args.seconds / speed:.3g}' for speed in SPEEDS)} ms.\n",
         flush=True,
     )
     os.environ.update(OMP_NUM_THREADS="1", OFFBEAT_ALLOW_CPU="1")
