@@ -40,7 +40,7 @@ KINDS = {
     "correction": "Ways for a server method to correct stale gradients.",
 }
 API = {
-    "training": ("Training", "Real runs, in your own training loop.", ("replica", "auto")),
+    "training": ("Training", "Real runs, in your own training loop.", ("replica", "shared_steps", "auto")),
     "simulation": ("Simulation", "Simulated clusters and the runs on them.", ("simulator", "experiment")),
     "records": ("Records and failures", "The trace of a run, and the errors that can end it.", ("trace", "errors")),
     "tasks": ("Tasks", "Built-in models and datasets, for experiments without a script.", ("tasks",)),
