@@ -35,7 +35,7 @@ from ..protocol.accounts.checkpoint_line import place_of
 from ..protocol.hosting.outlines import decode_changes, outline_of
 from ..protocol.tensors.description import STATE_DTYPES
 from ..protocol.tensors.tensor_bytes import view
-from .snapshot import LONGEST_LINE, Damaged
+from .snapshot import LONGEST_LINE, Damaged, begin_file
 
 CHECKPOINTS = "checkpoints"
 """The folder of the files, in that of the main worker."""
@@ -138,11 +138,7 @@ class Draft:
         content = {"outline": _as_tensor(outline), "position": position, "weights": self._weights}
         torch.save(content | {"tensors": stored, "states": self._states}, description := io.BytesIO())
         with whole_file(path) as file:
-            file.write(bytes(HEAD))
-            digest = xxh3_128()
-            for data in description.tell().to_bytes(8, "little"), description.getbuffer():
-                file.write(data)
-                digest.update(data)
+            digest = begin_file(file, HEAD, description)
             for data in self._read():
                 file.write(data)
                 digest.update(data)

@@ -99,11 +99,7 @@ def write(
 
     torch.save(tree_map_only(Tensor, described, content), description := io.BytesIO())
     with whole_file(path) as file:
-        file.write(bytes(HEAD))
-        digest = xxh3_128()
-        for data in description.tell().to_bytes(8, "little"), description.getbuffer():
-            file.write(data)
-            digest.update(data)
+        digest = begin_file(file, HEAD, description)
         for rest in large:
             while rest:
                 digest.update(_write_block(file, rest.pop()))
@@ -116,6 +112,16 @@ def write(
         with suppress(PermissionError):  # on Windows, another program has it open: the next snapshot tries again
             old.unlink(missing_ok=True)
     return path
+
+
+def begin_file(file: BinaryIO, head: int, description: io.BytesIO) -> xxh3_128:
+    """Leave ``head`` bytes free, and write the ``description`` after its length. Returns the checksum so far."""
+    file.write(bytes(head))
+    digest = xxh3_128()
+    for data in description.tell().to_bytes(8, "little"), description.getbuffer():
+        file.write(data)
+        digest.update(data)
+    return digest
 
 
 def _write_block(file: BinaryIO, block: Block) -> bytes | memoryview:
