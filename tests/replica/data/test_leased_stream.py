@@ -11,7 +11,15 @@ from torch.utils.data import DataLoader, IterableDataset
 
 import offbeat as ob
 from offbeat.replica.data import leased_stream
-from tests.support.loaders import flatten, leave_run, make_replicas, run_config, train_by_turns, train_on
+from tests.support.loaders import (
+    flatten,
+    leave_run,
+    make_replicas,
+    run_config,
+    standalone_replica,
+    train_by_turns,
+    train_on,
+)
 from tests.support.virtual_runs import Clock
 
 
@@ -57,3 +65,74 @@ def test_a_stopped_run_does_not_read_an_endless_stream_to_its_end(clock: Clock) 
             replica.stop()
     assert 5 < replica.global_step < 10
     leave_run(run, replica)
+
+
+def steps_of(replica, epochs=3):
+    """Train on a stream of 24 numbers, two in a step. Yields them, plus 100 for each epoch."""
+    for epoch in replica.epochs(epochs):
+        for micro_batches in replica.shard(DataLoader(Numbers(24)), accumulate=2):
+            for x in micro_batches:
+                replica.model(x / 24).square().mean().backward()
+            replica.step()
+            yield [100 * epoch + int(x) for x in getattr(micro_batches, "all", micro_batches)]
+
+
+EACH_ONCE = [100 * epoch + k for epoch in range(3) for k in range(24)]
+
+
+def stopped_after(clock, steps, **settings):
+    """The numbers that workers have used in this many ``steps`` each, and the `data_state` after that."""
+    run = clock.serve(run_config(workers=len(steps), **settings), folder="first")
+    replicas = make_replicas(run, len(steps))
+    loops = [steps_of(replica) for replica in replicas]
+    seen = flatten(flatten(islice(loop, count)) for loop, count in zip(loops, steps, strict=True))
+    return seen, replicas[0].data_state()
+
+
+@pytest.mark.parametrize("steps", [(15,), (10, 7), (4, 0)], ids=str)
+def test_leases_continue_exactly_where_partitions_were_also_after_a_later_restart(clock, steps):
+    seen, state = stopped_after(clock, steps)
+    run = clock.serve(run_config(workers=1, has_invitation=True))
+    (replica,) = make_replicas(run, 1)
+    replica.load_data_state(state)
+    seen += flatten(islice(steps_of(replica), 30 - sum(steps)))
+    replica.leave(done=False)
+    (replica,) = make_replicas(run, 1)
+    assert replica.passes.run_epoch() == 2
+    assert sorted(seen + flatten(steps_of(replica))) == EACH_ONCE
+
+
+def test_partitions_continue_where_leases_were(clock):
+    seen, state = stopped_after(clock, (15,), has_invitation=True)
+    replica = standalone_replica()
+    replica.load_data_state(state)
+    assert seen + flatten(steps_of(replica)) == EACH_ONCE
+
+
+def test_a_run_whose_workers_have_partitions_keeps_them_although_it_could_share_its_steps(clock):
+    """Release 0.8.0 has stored such runs. Here the second worker is an epoch behind."""
+    seen, state = stopped_after(clock, (9, 2))
+    run = clock.serve(run_config(ob.Automatic()))
+
+    def script(worker):
+        optimizer = torch.optim.SGD((model := nn.Linear(1, 1)).parameters(), 1e-4)
+        replica = ob.Replica(model, optimizer=optimizer, rendezvous=run.rendezvous(worker))
+        replica.share_steps()
+        if replica.main:
+            replica.load_data_state(state)
+        numbers = flatten(steps_of(replica))
+        replica.leave()
+        return numbers
+
+    assert sorted(seen + flatten(clock.map(script, range(2)))) == EACH_ONCE
+
+
+def test_a_worker_with_a_partition_of_a_generator_trains_on_after_it_has_lost_its_connection(clock):
+    """With leases, it would need the items of its void round again."""
+    run = clock.serve(run_config(ob.methods.AsyncLocalSGD(period=3), workers=1))
+    (replica,) = make_replicas(run, 1)
+    loop = train_on(replica, replica.shard(iter(Numbers(24))))
+    seen = flatten(islice(loop, 5))
+    run.cut(0)
+    assert seen + flatten(loop) == list(range(24))
+    assert replica.worker.joins > 1

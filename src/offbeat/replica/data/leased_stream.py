@@ -16,7 +16,6 @@ from torch import Tensor
 from torch.utils._pytree import tree_leaves
 
 from ...runtime.protocol.accounts.minibatches import PassKey
-from ...runtime.protocol.accounts.requests import AskPlace, SkipFirst
 from ...runtime.protocol.accounts.samples import Sample
 from ...runtime.worker.lease_book import Share
 from .leased_pass import LeasedPass
@@ -105,8 +104,6 @@ class LeasedStream(LeasedPass):
         super().__init__(passes, self.stream, key, plan)
 
     def items(self, skip: int, share: Share) -> Generator[Any]:
-        if streamed := self.passes.request(AskPlace(self.opening)).streamed:  # it was begun in partitions
-            self.passes.request(SkipFirst(self.opening, min(used for _, _, used in streamed)))
         try:
             with closing(super().items(skip, share)) as items:
                 for item in items:

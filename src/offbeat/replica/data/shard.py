@@ -21,7 +21,7 @@ from .loader_state import LoaderState
 from .passes import Passes, PassPlan
 from .resized_pass import ResizedPass, sized_pass
 from .sources import AccumulatedSource, DataSource, LoaderSource, SequenceSource, StreamSource
-from .streamed_pass import StreamedPass
+from .streamed_pass import StreamedPass, has_partitions
 
 T = TypeVar("T")
 
@@ -130,13 +130,21 @@ class Shard(Generic[T]):
         passes = self._passes
         source = self._source
         if isinstance(source, StreamSource):
-            may_share = self._sharing is not None and self._sharing.may_share_stream(self._accumulate or 1)
-            is_repeatable = not isinstance(source.items, Iterator)  # whole steps may need an item again
-            is_leased = (passes.worker.terms.has_invitation or (may_share and is_repeatable)) and passes.ranks.size == 1
-            return (LeasedStream if is_leased else StreamedPass)(passes, source, key, plan)
+            return (LeasedStream if self._is_leased(source, key) else StreamedPass)(passes, source, key, plan)
         if self._may_differ:
             return sized_pass(passes, source, key, plan)
         return LeasedPass(passes, source, key, plan)
+
+    def _is_leased(self, stream: StreamSource, key: PassKey) -> bool:
+        """Whether the items of a stream are leased. Otherwise each worker has a partition, and never reads an item twice."""
+        passes = self._passes
+        if passes.ranks.size > 1:
+            return False
+        if passes.worker.terms.has_invitation:
+            return True
+        may_share = self._sharing is not None and self._sharing.may_share_stream(self._accumulate or 1)
+        is_repeatable = not isinstance(stream.items, Iterator)  # whole steps may need an item again
+        return may_share and is_repeatable and not has_partitions(passes, key)
 
     def _pass(self, key: PassKey, skip: int) -> Generator[T]:
         """This worker's items of one pass, of which the first ``skip`` are left out."""
@@ -203,7 +211,7 @@ class Shard(Generic[T]):
         current = self.current_pass
         with closing(items):
             if may_share and isinstance(current, StreamedPass):
-                sharing.rule_out("each of them reads its own part of an iterator, in a run without --invite")
+                sharing.rule_out("each of them reads its own part of a stream, in a run without --invite")
             length = None if isinstance(current, StreamedPass) else current.opening.length
             micro_batches = sharing.begin_pass(self._accumulate or 1, length) if may_share else 0
             if not may_share or isinstance(current, StreamedPass):

@@ -11,7 +11,7 @@ from itertools import chain, islice
 from typing import Any
 
 from ...runtime.protocol.accounts.minibatches import Lease, Opening, PassKey
-from ...runtime.protocol.accounts.requests import AskPlace, PassPlace
+from ...runtime.protocol.accounts.requests import AskDone, AskPlace, PassPlace
 from ...runtime.worker.lease_book import Share, Ticket
 from .orders import digest
 from .pass_order import StreamOrder
@@ -20,6 +20,17 @@ from .sources import StreamSource
 
 STOP_INTERVAL = 1.0
 """Seconds after which a worker asks again whether another one has ended the run."""
+
+
+def has_partitions(passes: Passes, key: PassKey) -> bool:
+    """Whether the run has begun a pass, or that of another epoch, in several partitions. These may be epochs apart, so
+    the main worker could not take their steps in order."""
+    if not passes.has_host:
+        return False
+    passes.run_epoch()  # waits for the main worker, which may load a checkpoint
+    rests = passes.request(AskDone(key.series)).done.rests
+    related = (rest for rest in rests if key.is_in_epoch or rest.number == key.number)
+    return any(partitions > 1 for rest in related for _, partitions, _ in rest.streamed)
 
 
 class StreamedPass:

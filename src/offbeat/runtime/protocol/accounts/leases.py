@@ -29,9 +29,9 @@ waits for the others. If there are none, the passes in between are *owed*, and i
 
 If a script asks for it, the very last minibatch of a pass is kept for worker 0, so that its loop reaches the end.
 
-In a run with an invitation, the items of a *stream* are leased by their numbers. In other runs each worker has a
-*partition*: number i of n has the items i, i + n, ... The host only records how far each partition is used, so that a
-restarted worker continues there.
+In a run with an invitation or with shared steps, the items of a *stream* are leased by their numbers. In other runs each
+worker has a *partition*: number i of n has the items i, i + n, ... The host only records how far each partition is used,
+so that a restarted worker continues there. A stream that was stored in one form can be continued in the other.
 
 Memory: a few numbers for each unfinished pass, one for each pass that is over before an earlier one, and all leases
 and offers.
@@ -128,9 +128,12 @@ class Leases:
         self._lead_to(worker, opening)
         warning = self._register(worker, opening)
         self._compare_length(opening)
-        if opening.partitions and (stream := self.passes.get(opening.key)) is not None:
-            stream.partitions = opening.partitions
-            stream.advance_partition(worker, 0)
+        if (pass_ := self.passes.get(opening.key)) is not None:
+            if opening.partitions:
+                pass_.to_partitions(opening.partitions)
+                pass_.advance_partition(worker, 0)
+            elif pass_.partitions:
+                self.passes.lease_stream(opening.key)
         stay = self.roster.stay(worker)
         stay.current = opening
         reached = max(opening.number, stay.reached.get(opening.series, 0))

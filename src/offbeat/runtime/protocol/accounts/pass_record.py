@@ -118,6 +118,26 @@ class Pass(SavedPass):
         awaits_takers = self.is_training and bool(self.offers)
         return self.is_exhausted and self.next >= self.end and not awaits_takers
 
+    def to_partitions(self, partitions: int) -> None:
+        """Divide the rest of this stream into ``partitions``. If it was leased, they begin at its first unused item."""
+        self.partitions = partitions
+        if self.next:
+            self.streamed[0, 1] = self.upcoming
+            self.next = 0
+            self.returned = []
+
+    def to_leases(self) -> None:
+        """Lease those items of this stream that its partitions have not used."""
+        self.next = max(self.streamed.values(), default=0)
+        first = min(map(self.progress_of, range(self.partitions)))
+        self.returned = [
+            index
+            for index in range(first, self.next)
+            if not any(index % count == own and index < used for (own, count), used in self.streamed.items())
+        ]
+        self.streamed = {}
+        self.partitions = 0
+
     def advance_partition(self, worker: int, items: int) -> None:
         """Record that a worker needs none of the first ``items`` of this stream any longer."""
         partition = worker % self.partitions, self.partitions

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Container
+from itertools import pairwise
 
 from .minibatches import Opening, PassKey
 from .pass_record import Pass
@@ -49,6 +50,16 @@ class PassTable(dict[PassKey, Pass]):
         if key in self:
             return False
         return number < self.first.get(series, 0) or number in self.over.get(series, ())
+
+    def lease_stream(self, key: PassKey) -> None:
+        """Lease the rest of a stream that was begun in partitions. Earlier ones are over if all their partitions have
+        gone on, which their own records do not show."""
+        for earlier, later in pairwise(other for other in self.of_series(key.series) if other <= key):
+            pass_ = self[earlier]
+            if pass_.partitions and all(map(self[later].has_partition_of, range(pass_.partitions))):
+                pass_.end = 0
+                self.close(earlier)
+        self[key].to_leases()
 
     def note_step(self, opening: Opening) -> int:
         """Record that a worker has taken a step in a pass, so that those with its series and length are for training.
