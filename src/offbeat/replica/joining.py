@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import multiprocessing
-import os
 import weakref
 from functools import partial
 from typing import NamedTuple
@@ -11,6 +10,7 @@ from typing import NamedTuple
 from torch import nn
 
 from .._base.log import WORKER, show_by_default
+from .._base.switches import is_on
 from ..auto.choice import Automatic
 from ..core.clocked import ClockedMethod
 from ..core.method import Method
@@ -194,8 +194,5 @@ def choose_method(
 
 def warn_of_early_copy() -> None:
     """Warn that ``OFFBEAT_EARLY_COPY`` has no effect, if it is set. Raises ``ValueError`` unless it is 0 or 1."""
-    text = os.environ.get("OFFBEAT_EARLY_COPY", "")
-    if text not in ("", "0", "1"):
-        raise ValueError(f"OFFBEAT_EARLY_COPY = {text!r}: must be 0 or 1")
-    if text == "1":
+    if is_on("OFFBEAT_EARLY_COPY"):
         WORKER.warning("OFFBEAT_EARLY_COPY has no effect: gradients leave the device in chunks, while they are sent")

@@ -17,6 +17,7 @@ from torch.optim import Optimizer
 from torch.optim.swa_utils import AveragedModel
 
 from .._base.log import WORKER
+from ..compat.guesses import checks_script
 from ..compat.guesses.bystanders import MetricWatch, report_plain_fabric
 from ..compat.guesses.skips import Skips
 from ..core.method import Method, ServerMethod
@@ -190,6 +191,7 @@ class Replica(Optimizer):
         self.ranks = ranks = _ranks_of(group, flat)
         refuse_second(rendezvous)
         warn_of_early_copy()
+        is_checked = checks_script()
         own = CombinedOptimizer(optimizer) if isinstance(optimizer, Sequence) else optimizer
         self._binding = binding = OptimizerBinding(own, flat, StepMonitor(flat.tensors, id(self)), wish.is_automatic)
         schedulers = checked(scheduler, binding.given)
@@ -220,7 +222,7 @@ class Replica(Optimizer):
         folder = worker_folder(rendezvous)
         self._files = WorkerFiles(folder, worker, binding) if folder and ranks.size == 1 else None
         holder = weakref.ref(self)  # a replica leaves its run when the script drops it
-        self._rates = RunRates(partial(_groups, binding.given, holder), passes, not binding.optional)
+        self._rates = RunRates(partial(_groups, binding.given, holder), passes, not binding.optional, is_checked)
         self._schedulers = Schedulers(passes, self._rates)
         self._settings = RunSettings(binding.given, passes, self._rates, self._schedulers)
         self._kept = KeptObjects(passes)
@@ -244,7 +246,7 @@ class Replica(Optimizer):
         self._process.join(passes)
         self._group_guard = GroupGuard(passes, rendezvous.patience) if is_tied else None
         self._metrics = MetricWatch(self._process)
-        if self.main and worker.terms.has_several:
+        if self.main and worker.terms.has_several and is_checked:
             passes.before_minibatch.append(self._metrics.before_minibatch)
             report_plain_fabric(self._process)
         if self.id and is_prepared(module) and not binding.optional:  # an integration passes an optional one

@@ -71,6 +71,12 @@ def test_only_a_rate_from_enumerate_is_warned_of(clock: Clock, kind, is_own, cap
     assert "pass it to the replica" not in caplog.text
 
 
+def test_the_watch_can_be_turned_off(clock: Clock, caplog, monkeypatch) -> None:
+    monkeypatch.setenv("OFFBEAT_CHECK_SCRIPT", "0")
+    train(clock.serve(run_config(ob.methods.ASGD())), Told, before=lambda _, scheduler, i: scheduler.step(i))
+    assert "from replica.global_step" not in caplog.text
+
+
 def test_a_scheduler_of_timm_gets_the_runs_number_of_updates(clock: Clock, caplog) -> None:
     run = clock.serve(run_config(ob.methods.ASGD()))
     rates = train(run, Updates, after=lambda scheduler, i: scheduler.step_update(num_updates=i + 1))

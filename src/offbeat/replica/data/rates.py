@@ -42,13 +42,14 @@ NOT_GIVEN = (
 class RunRates:
     """Keeps the rates of one worker's parameter groups equal to those of the run."""
 
-    def __init__(self, groups: Callable[[], list[Group]], passes: Passes, reports: bool) -> None:
-        """``reports``: whether to warn of a scheduler that steps within a pass, and that was not given."""
+    def __init__(self, groups: Callable[[], list[Group]], passes: Passes, reports: bool, checks_count: bool) -> None:
+        """``reports``: whether to warn of a scheduler that steps within a pass, and that was not given.
+        ``checks_count``: whether to warn of a rate that follows the script's own count of steps."""
         self.groups, self.passes, self.reports = groups, passes, reports
         self.is_schedule_unfinished = False  # see `Progress.is_schedule_unfinished`
         self._scheduled = set[int]()  # the groups of the schedulers that were given, each by its `_key`
         self._told = set[int]()  # those of the given schedulers whose steps take an argument
-        self._own_count = OwnCount()
+        self._own_count = OwnCount() if checks_count else None
         self._seen = self._read()  # the rates as they were left in the groups
         self._factors: Numbers = (1.0,) * len(self._seen)  # see `SharedRates.factors`
         self._units: dict[int, float] = {}  # by group: its last rate for the factor 1, which a rate of 0 does not show
@@ -128,6 +129,8 @@ class RunRates:
 
     def _watch_count(self, is_set: bool) -> None:
         """Warn if the rates that the script sets follow its own count. ``is_set``: it has set one since its last step."""
+        if self._own_count is None:
+            return
         # the position never goes back, so it says nothing about a minibatch that lies before one of an earlier step
         is_in_order = self.passes.position > self.passes.cursor.stepped
         if not (is_set and is_in_order and self._seen and self.passes.running):

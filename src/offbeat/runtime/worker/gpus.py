@@ -15,6 +15,7 @@ from pathlib import Path
 import torch
 
 from ..._base.cpus import kernel_text
+from ..._base.switches import is_on
 
 AND = " + "
 """Separates the devices of a model in the text of `describe_devices`."""
@@ -89,11 +90,8 @@ def _described(device: torch.device) -> str:
 def unused_gpu(devices: Iterable[torch.device]) -> str:
     """A warning with the cure if a model with these ``devices`` is on the CPU although the machine has a GPU; else an
     empty text. Raises ``ValueError`` unless ``OFFBEAT_ALLOW_CPU`` is 0, 1 or not set."""
-    allowed = os.environ.get(ALLOW_CPU, "")
-    if allowed not in ("", "0", "1"):
-        raise ValueError(f"{ALLOW_CPU} = {allowed!r}: must be 0 or 1")
     is_hidden = os.environ.get(_variable("cuda")) in ("", "-1")
-    if allowed == "1" or is_hidden or any(device.type != "cpu" for device in devices) or not (reason := _reason()):
+    if is_on(ALLOW_CPU) or is_hidden or any(device.type != "cpu" for device in devices) or not (reason := _reason()):
         return ""
     return f"the model is on the CPU, although {reason}. If that is intended, set {ALLOW_CPU}=1"
 
