@@ -34,8 +34,8 @@ SLOW_STEPS = 2.0
 """A worker whose steps take this many times as long as the fastest one's is told that it stands by because of them."""
 THE_REST = "The speed-up at the same loss is usually lower: to measure it, compare with shorter runs of one worker"
 COSTLY_DELAY = 1.05
-"""A run of fewer than `SHORT_RUN` steps is told of its loss if the planner expects its delays to cost so many times the
-minibatches. In such a run, the loss is still falling fast at the end."""
+"""A run of fewer than `SHORT_RUN` steps is told of its loss if the planner expects its delays to raise the number of
+minibatches by this factor. In such a run, the loss is still falling fast at the end."""
 TOO_SHORT = (
     "In a run of only {:,} steps, expect a higher loss than on one machine, because each worker learns of the others' "
     "updates late: to make up for it, train for more epochs"

@@ -31,7 +31,7 @@ from .model import MAX_GRADIENTS, cluster_of, timed
 
 Preset = Callable[..., Cluster] | None
 SHORTEST = 2000
-"""A record may be the first minute of a run. So advice is for at least so many minibatches."""
+"""A record may be the first minute of a run. So advice is for at least this many minibatches."""
 
 
 class RecordedRecipe(NamedTuple):

@@ -130,7 +130,7 @@ class Harness:
         self._cursor.count_from(origin)
 
     def begin_after(self, epochs: int, steps: int) -> None:
-        """Let a new run begin after so many ``epochs`` of these ``steps``, which its total then leaves out."""
+        """Let a new run begin after this many ``epochs`` of these ``steps``, which its total then leaves out."""
         self._passes.request(ContinueFrom(Done(EPOCHS, epochs, steps, (), epochs)))
 
     def stop_at(self, max_steps: int | None) -> None:

@@ -35,7 +35,7 @@ MAX_EMPTY_STEPS = 8
 MAX_OVERFLOWS = 30
 """How many steps in a row a scaler may skip. By then it has divided its scale by a billion, so the scale is not the cause."""
 RIVALS = (
-    "its script steps {} optimizers itself. If they are rivals, as in a GAN, added updates can give a worse generator than "
+    "its script steps {} optimizers itself. If they are rivals, as in a GAN, whole steps can give a worse generator than "
     'one machine, and the run cannot see that. Compare with the method for GANs, --method "local-sgd(period=2)", which '
     "averages the updates and so needs more epochs: see docs/recipes/gan.md"
 )

@@ -240,11 +240,11 @@ class ClockedWorker(Worker):
         return last_round + min(own / pace, own * max(1, workers) + last_round)
 
     def _minibatches(self, steps: int) -> float:
-        """How many of the run's minibatches this worker uses in so many ``steps``."""
+        """How many of the run's minibatches this worker uses in this many ``steps``."""
         return steps * (self.book.per_step or self._per_step)
 
     def _reserve(self, minibatches: int, opening: Opening | None = None) -> LeaseRequest:
-        """A request for so many ``minibatches`` in advance, within this worker's share of its pass."""
+        """A request for this many ``minibatches`` in advance, within this worker's share of its pass."""
         is_planned = self._answered == self.joins  # else its pace seems tiny, and its reserve would lie far ahead
         pace = self.method.ahead(self.node.state).pace * (self.book.per_step or 1) if is_planned else 0.0
         return LeaseRequest(opening, minibatches, this_pass_only=True, ahead=True, pace=pace)

@@ -47,7 +47,7 @@ def prices(d: int, dtype: torch.dtype) -> tuple[Price, ...]:
 
 
 def finest_within(bits: float) -> int:
-    """The first codec that takes at most so many ``bits`` per parameter."""
+    """The first codec that takes at most this many ``bits`` per parameter."""
     return sum(8 * price.bytes > bits * CHUNK for price in prices(CHUNK, torch.float32))
 
 

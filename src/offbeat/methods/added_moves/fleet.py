@@ -22,7 +22,7 @@ first message is enough if an exchange would be on the wire for `EVIDENT` steps.
 ENDING = 3.5
 """The exchanges of the slowest worker for which the end of a run waits: its last round, and its flush."""
 LAST_ROUNDS = 8
-"""The fleet does not change in so many rounds before the end of the run."""
+"""The fleet does not change within this many rounds before the end of the run."""
 INCUMBENT = 1.2
 """A worker takes the place of another one only if its steps are faster by this factor."""
 FORGETTING = 1800.0

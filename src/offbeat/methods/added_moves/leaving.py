@@ -18,19 +18,19 @@ that was itself in 4 bits counts as one."""
 
 
 def is_flush_cheap(delay: float, since: float) -> bool:
-    """Whether a dense exchange is worth its ``delay``, so many seconds ``since`` the last one."""
+    """Whether a dense exchange is worth its ``delay``, given the seconds ``since`` the last one."""
     return delay <= max(CHEAP_SECONDS, CHEAP_SHARE * since)
 
 
 def refinements_after(due: int, report: Report) -> int:
-    """How many refinements are due after the message of ``report``, if so many were ``due`` before it."""
+    """How many refinements are due after the message of ``report``, given those that were ``due`` before it."""
     if report.codec != FOUR_BITS:
         return 0 if report.codec == DENSE else REFINEMENTS
     return REFINEMENTS - 1 if report.steps or report.edits else max(0, due - 1)
 
 
 def last_codec(orders: Orders, report: Report, refinements: int) -> int:
-    """The codec of the next message of a worker that leaves, for which so many ``refinements`` are due."""
+    """The codec of the next message of a worker that leaves, given the ``refinements`` that are due."""
     if orders.is_flush_cheap:
         return DENSE
     if report.steps:  # the short message goes first, in case the worker is cut off

@@ -57,7 +57,7 @@ class UpdateLog(NamedTuple):
         return UpdateLog(tuple(updates), (*self.codecs[1:], codec))
 
     def reply(self, x: Tensor, behind: int | None, orders: Orders) -> Update:
-        """The reply for a worker whose model is so many updates ``behind`` ``x`` [d]; None: it has no model."""
+        """The reply for a worker whose model is this many updates ``behind`` ``x`` [d]; None: it has no model."""
         if behind is None or not 0 <= behind <= LOG or not all(map(len, lacking := self.updates[LOG - behind :])):
             return Update.of_model(x, orders)
         return Update.of_updates(x, lacking, self.codecs[LOG - behind :], orders)

@@ -386,7 +386,7 @@ class Timetable:
         ]
 
     def stable_seconds(self, workers: int) -> float:
-        """For how long plans have had so many ``workers``."""
+        """For how long plans have had this many ``workers``."""
         return self.now - self.changed if workers == len(self.round.turns) else 0.0
 
     def patience(self, plan: Plan, is_measured: bool) -> float:

@@ -103,7 +103,7 @@ class SharedSteps:
     # passes
 
     def may_share_stream(self, micro_batches: int) -> bool:
-        """Whether steps with so many ``micro_batches`` may be shared. All workers give the same answer."""
+        """Whether steps with this many ``micro_batches`` may be shared. All workers give the same answer."""
         return self.is_enabled and self._worker is not None and micro_batches > 1
 
     def begin_pass(self, micro_batches: int, steps: int | None) -> int:

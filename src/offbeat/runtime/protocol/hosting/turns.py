@@ -26,12 +26,12 @@ class Turns:
         self._downloads: list[float] = []  # seconds for each byte, of the last round's replies
 
     def observe(self, size: int, seconds: float) -> None:
-        """Record that a guest's last reply of ``size`` bytes was on the wire for so many ``seconds``."""
+        """Record that a guest's last reply of ``size`` bytes was on the wire for this many ``seconds``."""
         if size >= LARGE and seconds > 0:
             self._downloads = [*self._downloads[-self._guests :], seconds / size]
 
     def pause(self, guests: int, size: int) -> float:
-        """The seconds between two replies of a round that ends now, with ``size`` bytes for each of so many ``guests``."""
+        """The seconds between two replies of a round that ends now, with ``size`` bytes for each of this many ``guests``."""
         downloads, self._downloads = self._downloads, []
         if guests < 2 or size < LARGE:
             return 0.0
