@@ -110,7 +110,7 @@ def test_a_killed_server_resumes_from_its_snapshot(processes: Processes, transpo
     run.wait_for("has joined", 6)
     trace = run.wait()
     assert len(trace) == 200
-    assert "at 30 gradients; lost since then: 45 gradients" in run.read_log("server-0")
+    assert "at 30 steps; lost since then: 45 steps" in run.read_log("server-0")
     assert all("reconnecting" in run.read_log(f"worker-{i}") for i in range(3))
     assert "server 0 was killed by SIGKILL: starting it again" in run.output()
     assert [i.what for i in trace.incidents].count("crashed") == 3
@@ -150,7 +150,7 @@ def test_a_worker_stopped_for_longer_than_the_time_out_joins_again(processes: Pr
     assert [i.what for i in trace.incidents if i.worker == 0] == ["joined", "crashed", "joined", "left"]
     (crash,) = (i for i in trace.incidents if i.what == "crashed")
     assert crash.lost == 1
-    assert "reconnecting (1 gradients of this worker are lost)" in run.read_log("worker-0")
+    assert "reconnecting (this worker loses 1 step)" in run.read_log("worker-0")
     assert "starting it again" not in run.output()
 
 
@@ -261,7 +261,7 @@ def test_a_run_ends_in_good_order_after_a_signal_to_its_launcher(processes: Proc
     assert found[1]["members"] == []
     run.resume("--gradients", str(done + 100))
     assert len(run.wait()) == done + 100
-    assert f"at {done:,} gradients; lost since then: 0 gradients" in run.read_log("server-0")
+    assert f"at {done:,} steps; lost since then: 0 steps" in run.read_log("server-0")
 
 
 @pytest.mark.matrix(shown="launcher/test_supervisor.py::test_nothing_is_started_after_a_signal")

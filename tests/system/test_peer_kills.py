@@ -140,7 +140,7 @@ def test_all_peers_leave_in_good_order_after_sigterm_at_the_launcher(kind: str, 
     assert [i.what for i in trace.incidents] == ["joined"] * 3 + ["left"] * 3
     run.resume("--gradients", str(done + 160))
     trace = finish(run, done + 160)
-    assert f"at {done:,} gradients; lost since then: 0 gradients" in run.read_log("server-0")
+    assert f"at {done:,} steps; lost since then: 0 steps" in run.read_log("server-0")
     check_loss(trace, kind)
 
 

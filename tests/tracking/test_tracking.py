@@ -322,7 +322,7 @@ def test_a_tracker_can_record_a_finished_run_and_a_simulation(
     wait_until(lambda: UserTracker.made[0].closed, "the end of the tracker")
     assert UserTracker.made[0].rows[-1][1] == 300
     assert "DanaZero" in UserTracker.made[0].parameters["method"]
-    assert "is over: 300 gradients" in capsys.readouterr().err
+    assert "is over: 300 steps" in capsys.readouterr().err
     simulate = ["simulate", "--task", "quadratic", "--gradients", "100", "--out", str(tmp_path / "s")]
     assert main([*simulate, "--track", f"{__name__}:UserTracker"]) == 0
     assert (UserTracker.made[1].closed, UserTracker.made[1].rows[-1][1]) == (True, 100)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 import re
 import signal
@@ -10,8 +11,10 @@ from typing import Any
 
 import pytest
 
+from tests.shared_steps.test_script import Team
 from tests.support.browser import CHROMIUM, Browser
 from tests.support.runs import Processes, wait_until
+from tests.watch.test_watch import WatchThread
 
 pytest.importorskip("websocket")
 pytestmark = pytest.mark.skipif(CHROMIUM is None, reason="Chromium was not found: apt-get install chromium")
@@ -64,7 +67,7 @@ def test_the_page_shows_the_death_of_a_worker(processes: Processes, tmp_path: Pa
         devices = "[...document.querySelectorAll('#workers tr')].map(row => row.children[2].innerText)"
         wait_until(lambda: browser.evaluate(devices) == ["cpu"] * 4, "the device of each worker")
         titles = browser.evaluate("[...document.querySelectorAll('[id^=chart-] h2')].map(title => title.textContent)")
-        assert titles[1] == "Gradients per second each worker"
+        assert titles[1] == "Steps per second each worker"
         assert "times" in browser.evaluate("document.getElementById('work').textContent")
         timeline = "document.querySelector('#timeline svg').textContent"
         wait_until(lambda: browser.evaluate(timeline).count("worker") == 4, "a step of each worker")
@@ -94,3 +97,25 @@ def test_the_page_shows_the_death_of_a_worker(processes: Processes, tmp_path: Pa
     rows = (tmp_path / "run" / "metrics.csv").read_text().splitlines()
     assert rows[0].startswith("gradients,seconds,loss,lag")
     assert len(rows) > 100
+
+
+def test_the_page_shows_the_share_of_a_helper_and_no_staleness(clock, tmp_path):
+    team = Team(clock)
+    clock.map(team.train, range(2))
+    status = team.run.server.status()
+    team.run.stop()
+    (team.run.folder / "status.json").write_text(json.dumps(status))
+    watch = WatchThread(team.run.folder)
+    try:
+        with Browser(tmp_path) as browser:
+            browser.open(f"http://127.0.0.1:{watch.port}/")
+            wait_until(lambda: len(browser.evaluate(STATES)) == 2, "both workers on the page")
+            rows = browser.evaluate("[...document.querySelectorAll('tr')].map(row => row.innerText.split('\\t'))")
+            main, helper = (dict(zip(rows[0], row, strict=True)) for row in rows[1:])
+            assert main["steps"] == "24"
+            assert 40 < int(helper["share"].split()[0]) <= 50
+            assert not re.search(r"\b(lag|gain in use|gradients)\b", browser.evaluate("document.body.innerText"), re.I)
+            assert browser.problems == []
+    finally:
+        watch.over.set()
+        watch.thread.join()

@@ -25,6 +25,8 @@ FIGURES = ("relative_work", "mean_waiting", "max_waiting", "mean_gain", "last_ga
 MARKS = ("overdue", "gain", "spared")
 """The figures of a step that show an exchange during the next one (a reply is overdue, or its round has ended), and the
 seconds that helpers have spared its worker."""
+SHARED_TRAFFIC = "shared steps"
+"""The `Traffic.what` of moves and of helpers' gradients."""
 
 
 @dataclass(slots=True)
@@ -189,7 +191,7 @@ class Throughput:
 
     @property
     def is_shared(self) -> bool:
-        """Whether one worker has taken all steps, with helpers. The throughput is then the speed-up."""
+        """Whether one worker has taken all steps, with helpers."""
         return self._shared > 0 and len(self.workers) == 1
 
     def _usual(self) -> dict[int, tuple[float, float]]:
@@ -220,7 +222,7 @@ class Throughput:
         if "relative_work" in figures:
             said["throughput"] = (
                 f"{times(figures['relative_work'])} times",
-                "the steps per second of the fastest worker alone (with shared steps, that is the speed-up)"
+                "the steps per second of the fastest worker alone (with dense messages, that is the speed-up)"
                 if self.is_shared
                 else "the gradients per second of the fastest worker alone (not a speed-up at equal loss)",
             )

@@ -58,11 +58,11 @@ class Attach(Command):
         how = "is over" if watcher.status.over else f"is still running ({watcher.status.phase})"
         lasted = timedelta(seconds=round(view.seconds))
         err.print(
-            f"offbeat: the run in {shown(self.folder)} {how}: {view.gradients:,} gradients in {lasted}, "
+            f"offbeat: the run in {shown(self.folder)} {how}: {view.gradients:,} steps in {lasted}, "
             f"{view.crashes} crashes"
         )
         for notice in view.notices:
-            err.print(f"after {notice['gradients']:,} gradients: {shown(notice['text'])}")
+            err.print(f"after {notice['gradients']:,} steps: {shown(notice['text'])}")
         show_throughput(view.throughput, view.header, err, watcher.status.names)
         return 0
 

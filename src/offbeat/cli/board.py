@@ -17,7 +17,7 @@ from rich.text import Text
 
 from .._base.log import printable
 from .._base.throughput import percent, times
-from ..watch.status import RunStatus
+from ..watch.status import RunStatus, unit_of_progress
 from .display import err, shown, tell, throughput_remarks
 
 SILENT = 10.0
@@ -103,10 +103,10 @@ def device_lines(status: RunStatus) -> Iterator[str]:
 
 
 def work_done(status: Mapping[str, Any]) -> str:
-    """How far a run has come, in a few words. A script may take one step for several of the run's minibatches."""
+    """How far a run has come, in a few words."""
     done, total, steps = status["minibatches"], status["total"], status["gradients"]
     if total:
-        return f"{done:,} of {total:,} {'minibatches' if done >= 2 * steps > 0 else 'steps'}"
+        return f"{done:,} of {total:,} {unit_of_progress(done, steps)}"
     return f"{steps:,} steps"
 
 

@@ -75,7 +75,7 @@ def show_verdict(trace: Trace) -> bool:
     if count := len(trace.rollbacks):
         last, times = changes[-1], "once" if count == 1 else f"{count} times"
         text = last.text.replace("\n", "; ")
-        err.print(f"offbeat: the run has rolled back {times}. After {last.gradients:,} gradients, {shown(text)}")
+        err.print(f"offbeat: the run has rolled back {times}. After {last.gradients:,} steps, {shown(text)}")
     for text in trace.shortfalls:
         err.print(f"offbeat: the run is incomplete: {shown(text)}")
     if trace.verdict:

@@ -31,6 +31,8 @@ INCIDENTS = {
     "lost message": ("lost message", "lost messages"),
 }
 """What one incident of a kind is called, and several. The others go by their names in the trace."""
+STALE = "mean_lag", "mean_gap"
+"""Figures that say nothing about shared steps."""
 
 
 class Single(NamedTuple):
@@ -144,10 +146,11 @@ def _run_page(trace: Trace, summary: dict[str, Any], folder: str | Path) -> Path
     names = status.names
     shares = shares_of(trace)
     workers = len(throughput.workers.keys() | shares.keys())
-    said = [f"After {n.gradients:,} gradients: {n.text}" for n in trace.notices if n.what != "failed"]
+    unit = "steps" if shares else "gradients"
+    said = [f"After {n.gradients:,} {unit}: {n.text}" for n in trace.notices if n.what != "failed"]
     notes = [note for note in (summary["message"] or trace.verdict, *said, trace.cut) if note]
     if isinstance(trace, Excerpt):
-        notes.append(f"The curves show a random sample of {len(trace):,} gradients.")
+        notes.append(f"The curves show a random sample of {len(trace):,} {unit}.")
     main = {"optimizer": header.get("optimizer"), **_results(Path(folder))}
     setting = {
         "method": method_text(header),
@@ -155,7 +158,7 @@ def _run_page(trace: Trace, summary: dict[str, Any], folder: str | Path) -> Path
         "cluster": header.get("cluster"),
         "workers": "" if header.get("cluster") else workers or "",
         "parameters": f"{header['parameters']:,}" if header.get("parameters") else "",
-        "gradients": f"{trace.gradients:,} by all workers together",
+        unit: f"{trace.gradients:,} by all workers together",
         "seed": header.get("seed"),
         "incidents": _incidents(trace),
     }
@@ -190,7 +193,13 @@ def _run_page(trace: Trace, summary: dict[str, Any], folder: str | Path) -> Path
             caption = "How stale the gradients were."
             body.append(picture(folder, "staleness", caption, lambda: run_pictures.staleness(trace, stale)))
     if summary["figures"]:
-        figures = [["metric", "value"], *entries(summary["figures"], trace)]
+        shown = {
+            name: value for name, value in summary["figures"].items() if not (throughput.is_shared and name in STALE)
+        }
+        figures = [
+            ["metric", "value"],
+            *([name.replace("gradients", unit), text] for name, text in entries(shown, trace)),
+        ]
         body += ["<h2>All metrics</h2>", table(figures, set())]
     if throughput.workers:
         body += ["<h2>Workers</h2>", table(_worker_lines(throughput, shares, names, status.devices), set())]
@@ -246,7 +255,7 @@ def _worker_lines(
     step = "seconds of a step without helpers" if shares else "seconds of a typical step"
     columns = {
         "share of the work": {number: percent(share.mean()) for number, share in shares.items()},
-        "gradients": {number: f"{pace.gradients:,}" for number, pace in paces},
+        "steps" if shares else "gradients": {number: f"{pace.gradients:,}" for number, pace in paces},
         step: {number: show("step", pace.usual()[0]) for number, pace in paces},
         "waiting": {number: percent(pace.waiting) for number, pace in paces},
         "device": devices,

@@ -83,7 +83,7 @@ def progress(trace: Trace) -> Figure:
         for seconds, _ in crashes(trace):
             each.axvline(seconds, color=FAINT, lw=0.9, ls=":", zorder=0)
     if len(panels) == 1:
-        _align(figure, panels[0], trace, 0.1)
+        align(figure, panels[0], trace, 0.1)
     return figure
 
 
@@ -92,7 +92,7 @@ def crashes(trace: Trace) -> list[tuple[float, int]]:
     return [(incident.seconds, incident.worker) for incident in trace.incidents if incident.what == "crashed"]
 
 
-def _align(figure: Figure, axes: Axes, trace: Trace, top: float) -> None:
+def align(figure: Figure, axes: Axes, trace: Trace, top: float) -> None:
     """Give the only panel of a picture the time axis that it shares with the others. ``top``: inches above it."""
     height = figure.get_figheight()
     figure.set_layout_engine("none")
@@ -133,7 +133,7 @@ def timeline(trace: Trace, throughput: Throughput, names: Names | None = None) -
     axes.legend(
         handles=keys, loc="lower left", bbox_to_anchor=(0, 1), ncols=3, frameon=False, borderpad=0, borderaxespad=0.2
     )
-    _align(figure, axes, trace, 0.32)
+    align(figure, axes, trace, 0.32)
     return figure
 
 

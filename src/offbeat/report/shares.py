@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import re
 
 import numpy as np
@@ -11,7 +12,7 @@ from matplotlib.ticker import PercentFormatter
 from .._base.throughput import Names
 from ..trace import Trace
 from .drawing import Array, clock_name, column_values, escaped
-from .run_pictures import WIDTH
+from .run_pictures import WIDTH, align
 from .theme import COLOURS, canvas
 
 SHARE = re.compile(r"share_(\d+)")
@@ -40,14 +41,15 @@ def shares_over_time(trace: Trace, shares: dict[int, Array], names: Names) -> Fi
     """The ``shares``, stacked. Each point is the mean of some steps in a row."""
     seconds = column_values(trace, "seconds")
     groups = np.array_split(np.argsort(seconds), min(POINTS, len(seconds)))
-    ends = [seconds[group[-1]] for group in groups]
-    means = [[share[group].mean() for group in groups] for share in shares.values()]
+    ends = [0.0, *(seconds[group[-1]] for group in groups)]
+    means = [[share[group].mean() for group in (groups[0], *groups)] for share in shares.values()]
     labels = [escaped(names[worker]) for worker in shares]
     figure = canvas(WIDTH, 2.6)
     axes = figure.add_subplot()
     axes.stackplot(ends, means, labels=labels, colors=COLOURS, step="pre")
-    axes.set(xlabel=clock_name(trace.header), ylabel="share of the work", xlim=(0, None), ylim=(0, 1))
+    axes.set(xlabel=clock_name(trace.header), ylabel="share of the work", ylim=(0, 1))
     axes.yaxis.set_major_formatter(PercentFormatter(1.0, symbol=" %"))
-    if len(shares) <= len(COLOURS):
+    if has_legend := len(shares) <= len(COLOURS):
         axes.legend(loc="lower left", bbox_to_anchor=(0, 1), ncols=5, frameon=False)
+    align(figure, axes, trace, 0.15 + 0.25 * math.ceil(len(shares) / 5) * has_legend)
     return figure

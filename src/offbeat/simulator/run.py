@@ -8,6 +8,7 @@ from dataclasses import dataclass
 import torch
 from torch import Tensor
 
+from .._base.throughput import SHARED_TRAFFIC
 from ..trace import Trace
 from .speedup import Speedup
 
@@ -60,6 +61,7 @@ class Run:
         """
         loss, lag, gap = (self.trace.column(name).double() for name in ("loss", "lag", "gap"))
         last = max(1, len(loss) // 10)
+        shared = sum(note.sent for note in self.trace.traffic if note.what == SHARED_TRAFFIC)
         happened = Counter(i.what for i in self.trace.incidents)
         consensus = self.trace.column("consensus") if "consensus" in self.trace.columns else torch.zeros(1)
         return (
@@ -75,7 +77,7 @@ class Run:
                 "seconds": self.seconds,
                 "gradients": float(len(loss)),
                 "gradients_per_second": len(loss) / self.seconds,
-                "megabytes": float(self.trace.column("sent").sum()) / 1e6,
+                "megabytes": (float(self.trace.column("sent").sum()) + shared) / 1e6,
                 "crashes": float(happened["crashed"]),
                 "lost_gradients": float(sum(i.lost for i in self.trace.incidents)),
                 "undone_gradients": float(sum(i.undone for i in self.trace.incidents)),

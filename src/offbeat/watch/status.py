@@ -102,3 +102,8 @@ class RunStatus:
         """Minibatches of the whole run; None if unknown."""
         total = self.content.get("total")
         return total if isinstance(total, int) else None
+
+
+def unit_of_progress(minibatches: int, steps: int) -> str:
+    """What a run calls the ``minibatches`` that it has used. A script may take one step for several of them."""
+    return "minibatches" if minibatches >= 2 * steps > 0 else "steps"

@@ -9,7 +9,7 @@ from typing import Any
 
 from .._base.throughput import method_text
 from .curve import Curve
-from .status import RunStatus
+from .status import RunStatus, unit_of_progress
 from .timeline import Timeline
 from .view import Presence, View, WorkerView
 
@@ -62,6 +62,9 @@ def page_data(view: View, status: RunStatus, name: str, log: Sequence[str] = ())
         "gradients": view.gradients,
         "done": status.content.get("minibatches", view.gradients),
         "total": status.total,
+        "unit": unit_of_progress(status.content.get("minibatches", 0), status.content.get("gradients", 0)),
+        "shared": view.throughput.is_shared,
+        "shares": {str(number): _rounded(share) for number, share in status.shares.items()},
         "rate": _rounded(view.rate(clock)),
         "loss": _rounded(view.loss),
         "alive": len(view.alive),

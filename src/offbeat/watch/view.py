@@ -13,7 +13,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from .._base.json import number as json_number
-from .._base.throughput import Throughput
+from .._base.throughput import SHARED_TRAFFIC, Throughput
 from .curve import Curve
 from .timeline import Timeline
 
@@ -110,6 +110,10 @@ class View:
         elif "load" in entry:
             load = entry["load"]
             self.throughput.add_load(load["worker"], json_number(load["wall"]), json_number(load["queued"]))
+        elif "traffic" in entry:
+            traffic = entry["traffic"]
+            if traffic["what"] == SHARED_TRAFFIC and traffic["worker"] in self.workers:
+                self.workers[traffic["worker"]].sent += traffic["sent"]
         elif "notice" in entry:
             self.notices.append(dict(entry["notice"]))
         elif "format" in entry:

@@ -135,7 +135,7 @@ def test_the_trace_of_a_resumed_run_replays_to_its_model(
     assert saved is not None
     before = sum(saved[1]["steps"].values())
     (message,) = (line for line in resumed.log_lines if "resumed" in line)
-    assert f"at {before:,} gradients; lost since then: {done - before:,} gradients" in message
+    assert f"at {before:,} steps; lost since then: {done - before:,} steps" in message
     run_workers([resumed.rendezvous(i) for i in range(3)], PROBLEM, SPEEDS, gradients_each=16)
     wait_for_end(resumed)
     trace = resumed.trace()
@@ -161,7 +161,7 @@ def test_a_server_resumes_from_the_snapshot_before_a_damaged_one(serve: Serve, t
     newest.write_bytes(newest.read_bytes()[:-9])
     resumed = serve(config(SGD, 60), folder="again", resume=True)
     assert any("does not match its hash" in line for line in resumed.log_lines)
-    assert any("000000000001.snapshot at 10 gradients" in line for line in resumed.log_lines)
+    assert any("000000000001.snapshot at 10 steps" in line for line in resumed.log_lines)
     run_workers([resumed.rendezvous(i) for i in range(3)], PROBLEM)
     wait_for_end(resumed)
     assert len(resumed.trace()) == resumed.machine.leases.used == 60

@@ -310,7 +310,7 @@ def test_a_message_of_an_ended_incarnation_is_dropped(serve: Serve) -> None:
     join_thread(sender)
     assert torch.equal(run.x(), PROBLEM.x0())
     assert worker.joins == 2
-    assert "1 gradients of this worker are lost" in messages[0]
+    assert "(this worker loses 1 step)" in messages[0]
     worker.leave(done=True)
     wait_for_end(run)
     assert len(run.trace()) == 0

@@ -94,7 +94,7 @@ def test_a_windows_guest_carries_on_without_the_host_and_invites_the_third_pc(tm
         command = guests[0].wait_for(r"continue from that:\s+offbeat (launch .*5000)")[1].split()
         command[1:1] = "--advertise", "127.0.0.1"
         resumed = terminals.enter_context(Terminal([WINDOWS, "-m", "offbeat", *command], heir.folder))
-        assert int(resumed.wait_for(r"at ([\d,]+) gradients; that is a guest's copy")[1].replace(",", "")) > done / 2
+        assert int(resumed.wait_for(r"at ([\d,]+) steps; that is a guest's copy")[1].replace(",", "")) > done / 2
         new = resumed.wait_for(r"offbeat join (ob1\w+) ")[1]
         assert new != old
         back = terminals.enter_context(third.offbeat("join", new))

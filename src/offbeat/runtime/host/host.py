@@ -50,7 +50,7 @@ from ..protocol.hosting.needs import MIN_STAGING
 from ..protocol.hosting.sessions import State
 from ..protocol.server import ServerMachine
 from ..protocol.wire.events import Effect, Event, Link, Received, Record, Save, Transmit
-from ..protocol.wire.frames import AskHost, Frame, Guest, Hello, Jobs, Model, PartTaken, Push
+from ..protocol.wire.frames import AskHost, Frame, Guest, Hello, Jobs, Model, MovePiece, PartTaken, Push
 from ..shutdown import SAME_SIGNAL, SIGNAL_SKEW
 from . import snapshot
 from .archive import Archive
@@ -444,7 +444,7 @@ class Host(Actor[ServerMachine | CoordinatorMachine]):
         self.computations.collect()
         self.machine.computed = self.computations.seconds + self.network.computing.seconds
         super().handle(event)
-        if steps.get(worker) == before:
+        if steps.get(worker) == before or isinstance(event.frame, MovePiece):  # no event has the bytes of a move
             self.traffic.received(worker, event.frame, size)
 
     def perform(self, effects: Iterable[Effect]) -> None:
@@ -697,7 +697,7 @@ class Host(Actor[ServerMachine | CoordinatorMachine]):
             snapshot.write_whole(self.folder / BEST_MODEL, content)
         except OSError as error:
             return f". The best model could not be written ({error}), and is in the snapshots"
-        return f". {BEST_MODEL} has the best snapshot's model, after {best[1]:,} gradients"
+        return f". {BEST_MODEL} has the best snapshot's model, after {best[1]:,} steps"
 
     def _evaluate_last(self, evaluator: Evaluator, watch: Callable[[], None]) -> None:
         """Evaluate the final model and wait for the result, unless the host was asked to stop."""
@@ -778,9 +778,9 @@ class Host(Actor[ServerMachine | CoordinatorMachine]):
         effects = self.machine.resume(content, str(path), self.now(), restarted)
         lost, seconds = self.archive.open(content["trace"], self._header())
         self.perform(effects + self.machine.admit_main(self.now()))
-        text = f"resumed from {path.name} at {self.machine.gradients:,} gradients; "
+        text = f"resumed from {path.name} at {self.machine.gradients:,} steps; "
         if content["trace"] or not self.machine.gradients:
-            text += f"lost since then: {lost:,} gradients, {max(0.0, seconds - content['seconds']):.1f} s"
+            text += f"lost since then: {lost:,} steps, {max(0.0, seconds - content['seconds']):.1f} s"
             if lost:
                 text += ", which are repeated"
         else:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from functools import partial
 
+from ..._base.throughput import SHARED_TRAFFIC
 from ...trace import Traffic
 from ..protocol.tensors.parcel import Chunk, Parcel, Payload
 from ..protocol.wire import frames as f
@@ -46,7 +47,9 @@ def carried(payload: Payload) -> int:
 def _subject(frame: f.Frame) -> str:
     """`Traffic.what` for the payload of a frame."""
     match frame:
-        case f.Reply() | f.MovePiece():
+        case f.MovePiece() | f.GradientPiece():
+            return SHARED_TRAFFIC
+        case f.Reply():
             return "replies"
         case f.Model() | f.SetValues():
             return "models"

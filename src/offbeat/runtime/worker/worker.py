@@ -292,7 +292,8 @@ class Worker(Driver):
         """Join again, as a new incarnation that starts from the server's model."""
         count, self._unanswered = len(self.report.losses) + (self._unanswered or 0), None
         try:
-            self._prepare_rejoin(lost, f"reconnecting ({count} gradients of this worker are lost)")
+            cost = f" (this worker loses {count} step{'s' * (count > 1)})" if count else ""
+            self._prepare_rejoin(lost, f"reconnecting{cost}")
         except LinkLost:
             self.exchange.leave(False, Progress())
             raise
