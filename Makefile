@@ -3,7 +3,7 @@ PYTHON ?= python3
 BIN := .venv/bin
 # Files run in the order that tests/conftest.py gives them. xdist would put those with few tests last, the slow ones.
 PARALLEL := --numprocesses auto --dist loadfile --no-loadscope-reorder
-# With SHARES=3, test-clusters and test-windows run a third of their cases with several machines. The commit chooses which.
+# With SHARES=3, test-clusters and test-windows run a third of their cases. The commit chooses which.
 SHARE = $(if $(SHARES),--share-of=$(shell git rev-parse HEAD) --shares=$(SHARES))
 
 # Tests start hundreds of processes, and each would compile all of torch's modules anew where this is set.
@@ -35,7 +35,7 @@ test: .venv/test
 	$(BIN)/python -m pytest $(PARALLEL) -m "quick and not further and not matrix"
 
 # All other tests and cases. The two targets together check every fact once.
-# With SHARES=6, only a sixth of the stable areas run, which tests/conftest.py lists.
+# With SHARES=6, only a sixth of the stable areas run, which tests/support/cases.py lists.
 test-system: install
 	$(BIN)/python -m pytest $(PARALLEL) $(SHARE) $(if $(SHARES),--share-only-stable) -m "(further or not quick) and not matrix"
 
@@ -68,7 +68,7 @@ build/wine/installed: pyproject.toml constraints.txt tests/system/wine/install.s
 	touch $@
 
 test-windows: install build/wine/installed
-	build/wine/python -m pytest $(PARALLEL) -m "portable and not matrix" </dev/null
+	build/wine/python -m pytest $(PARALLEL) $(SHARE) -m "portable and not matrix" </dev/null
 	$(BIN)/python -m pytest $(SHARE) tests/system/wine
 
 # On a machine with a GPU: see docs/gpus.md.

@@ -22,7 +22,7 @@ import offbeat as ob
 from offbeat.replica.exit import ExitGuard, _process
 from offbeat.runtime.protocol.wire import frames as f
 from offbeat.runtime.worker.host_link import HostLink
-from tests.support.cases import COLLECTED, share_of
+from tests.support.cases import COLLECTED, is_stable, share_of
 from tests.support.endpoints import Endpoint, open_files
 from tests.support.runs import (
     ForkServer,
@@ -45,25 +45,12 @@ settings.load_profile("seeded")
 
 SLOW_FILES = {"test_examples.py", "test_example_launchers.py", "test_cli.py", "test_home.py"}
 """Files that run first, so that no pytest process is still busy with one of them when all others have finished."""
-STABLE = (
-    "core",
-    "experiment",
-    "kernels",
-    "methods",
-    "predict",
-    "report",
-    "reproduce",
-    "simulator",
-    "tasks",
-    "tracking",
-)
-"""The folders that seldom change. Of their cases beyond `make test`, each commit runs a share."""
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--share-of", metavar="COMMIT", help="run only the share of the cases that this commit tests")
     parser.addoption("--shares", type=int, default=16, help="how many shares --share-of chooses from")
-    parser.addoption("--share-only-stable", action="store_true", help="run all cases outside of the stable folders")
+    parser.addoption("--share-only-stable", action="store_true", help="run all cases outside of the stable areas")
 
 
 def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
@@ -94,7 +81,7 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
             item.add_marker(pytest.mark.matrix)
     if commit := config.getoption("--share-of"):
         is_narrow, tests = config.getoption("--share-only-stable"), Path(__file__).parent
-        drawn = [item for item in items if not is_narrow or item.path.relative_to(tests).parts[0] in STABLE]
+        drawn = [item for item in items if not is_narrow or is_stable(item.path.relative_to(tests))]
         left_out = set(drawn) - set(share_of(commit, drawn, config.getoption("--shares")))
         items[:] = [item for item in items if item not in left_out]
     items.sort(key=lambda item: item.path.name not in SLOW_FILES)

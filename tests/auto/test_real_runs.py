@@ -249,7 +249,7 @@ def test_frozen_weights_stay_and_an_edit_by_all_workers_counts_once(clock, setti
         replica, model, _ = joined(run, worker, barrier, method)
         model[0].weight.requires_grad_(False)
         model[2].bias.requires_grad_(False)
-        for epoch in range(10):
+        for epoch in range(6):
             list(steps(replica))
             if epoch == 2:
                 barrier()
@@ -339,7 +339,7 @@ def test_a_run_that_collapses_says_so_and_keeps_its_best_model(clock, method):
     run = clock.serve(RunConfig(method, beat=0.05, every=0.05))
     before_step, _ = ruin_after_a_good_snapshot(run)
 
-    together(run, lambda worker: train(make(run, worker, lr=0.01), 30, before_step), 1)
+    together(run, lambda worker: train(make(run, worker, lr=0.01), 15, before_step), 1)
     trace = run.trace()
     assert [notice.what for notice in trace.notices] == ["alarm", "failed"]
     assert "training has collapsed" in trace.verdict

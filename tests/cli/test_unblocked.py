@@ -82,7 +82,7 @@ for step in replica.steps(100_000):
 def test_a_run_trains_while_its_terminal_is_paused_and_its_last_lines_mention_a_rollback(tmp_path: Path) -> None:
     (tmp_path / "train.py").write_text(DIVERGES_AND_TALKS)
     with Terminal([sys.executable, "-m", "offbeat", "launch", "--workers", "1", "train.py"], tmp_path) as terminal:
-        terminal.wait_for("minibatches|gradients")
+        terminal.wait_for(r"\d steps, ")
         os.write(terminal._screen, b"\x13")  # Ctrl-S
         wait_until((tmp_path / "printed").exists, "more output than a pipe holds")
         os.write(terminal._screen, b"\x11")

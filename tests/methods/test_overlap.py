@@ -68,7 +68,7 @@ def test_gradients_that_a_broken_connection_loses_are_logged(clock: Clock) -> No
     for step in (1, 2):
         worker.step(PROBLEM.grad(worker.x, 0, step)[0], 0.0)
     assert len(logged) == 1
-    assert "2 gradients of this worker are lost" in logged[0]  # the one that was under way, and the next one
+    assert "this worker loses 2 steps" in logged[0]  # the one that was under way, and the next one
     worker.step(PROBLEM.grad(worker.x, 0, 3)[0], 0.0)
     worker.leave(done=True)
     run.stop()

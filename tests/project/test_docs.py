@@ -16,6 +16,7 @@ import sys
 import tomllib
 from collections.abc import Iterable, Iterator
 from enum import Enum
+from functools import cache
 from importlib import import_module
 from itertools import dropwhile, groupby, pairwise
 from pathlib import Path
@@ -238,6 +239,7 @@ def links(page: Path) -> Iterator[tuple[Path, str]]:
                 yield (page.parent / file if file else page).resolve(), anchor
 
 
+@cache
 def anchors(page: Path) -> set[str]:
     """The anchors that a git host gives to the headings of a page."""
     tokens = MarkdownIt().parse(page.read_text("utf-8"))

@@ -7,7 +7,7 @@ from collections import defaultdict
 import pytest
 
 from tests import ROOT
-from tests.support.cases import COLLECTED, share_of
+from tests.support.cases import COLLECTED, STABLE, is_stable, share_of
 from tests.support.sweeps import in_matrix
 
 TESTS = ROOT / "tests"
@@ -67,6 +67,16 @@ def test_of_a_sweep_make_test_keeps_one_case_in_five_and_those_of_the_default_me
     kept = ["tests/simulator/test_a.py::test_20[3-AddedMoves]", "tests/simulator/test_a.py::test_single"]
     left_out = in_matrix([*sweep, *pair, *kept])
     assert [len(left_out.intersection(cases)) for cases in (sweep, pair, kept)] == [16, 1, 0]
+
+
+def test_the_stable_areas_exist() -> None:
+    assert [area for area in STABLE if not (TESTS / area).exists()] == []
+
+
+def test_the_promises_the_twins_and_each_way_in_run_for_every_commit() -> None:
+    ways_in = "integrations/*.py", "system/test_programs.py", "system/test_readme.py", "system/test_tutorial.py"
+    for pattern in "project/test_promises.py", "system/twins/*.py", *ways_in:
+        assert {is_stable(file.relative_to(TESTS)) for file in TESTS.glob(pattern)} == {False}, pattern
 
 
 def test_each_commit_tests_a_share_of_the_matrix_and_each_case_is_in_one_share() -> None:

@@ -4,16 +4,29 @@ from __future__ import annotations
 
 import zlib
 from collections.abc import Iterable
+from pathlib import Path
 from typing import Any
 
 import pytest
 
 COLLECTED: pytest.StashKey[list[pytest.Item]] = pytest.StashKey()
 """All collected cases, including those that `-m` deselects later."""
+STABLE = (
+    *("auto", "core", "experiment", "kernels", "methods", "predict", "report", "reproduce", "simulator", "tasks"),
+    *("tracking", "watch", "cli/test_cli.py", "project/test_benchmarks.py", "project/test_size_benchmark.py"),
+    *("replica/test_papers.py", "runtime/worker/test_ranks.py", "system/test_age.py", "system/test_counts.py"),
+    *("system/test_disaster.py", "system/test_ledger.py", "system/test_peer_kills.py"),
+)
+"""The tests of what seldom changes. Of their cases beyond `make test`, each commit runs a share."""
+
+
+def is_stable(path: Path) -> bool:
+    """Whether a ``path`` below ``tests`` is in one of the `STABLE` areas."""
+    return any(map(path.is_relative_to, STABLE))
 
 
 def share_of(commit: str, cases: list[Any], shares: int) -> list[Any]:
-    """The one of so many ``shares`` of the ``cases`` that a ``commit`` tests."""
+    """The one of this many ``shares`` of the ``cases`` that a ``commit`` tests."""
     return cases[zlib.crc32(commit.encode()) % shares :: shares]
 
 

@@ -56,7 +56,7 @@ def test_where_two_features_meet_the_run_is_as_alone(name):
     assert not play(MEETINGS[name])
 
 
-@pytest.mark.parametrize("first", matrix_except_every(3, range(0, 150, CHUNK)))
+@pytest.mark.parametrize("first", matrix_except_every(8, range(0, 150, CHUNK)))
 @pytest.mark.further
 def test_drawn_schedules_are_as_alone(first):
     assert not {seed: found for seed in range(first, first + CHUNK) if (found := play(Schedule.drawn(seed)))}

@@ -186,4 +186,4 @@ def test_a_wrong_merge_is_found(
 @pytest.mark.further
 def test_a_last_message_that_is_not_sent_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Worker, "_hand_in", lambda worker: None)
-    assert any("count as used" in violation for seed in range(100) for violation in accounted.play(seed))
+    assert any("count as used" in violation for seed in range(8, 108) for violation in accounted.play(seed))

@@ -47,9 +47,9 @@ class Script:
             group["lr"] = rate * share
 
     def train(self, epochs: int, after_epoch: Any = None, before_step: Any = None) -> Iterator[list[int]]:
-        replica = self.replica
+        replica, data = self.replica, loader(shuffle=False)
         for epoch in replica.epochs(epochs):
-            for (x,) in replica.shard(loader(shuffle=False)):
+            for (x,) in replica.shard(data):
                 if before_step is not None:
                     before_step(self)
                 train_step(replica, x)
@@ -85,11 +85,16 @@ def at_ends(*scripts: Script) -> list[float]:
     return list(last[0].values())
 
 
-@pytest.mark.parametrize("cuts", [cuts_after, plateau_after])
 @pytest.mark.parametrize(
-    ("first", "second"),
-    [((0, 2), ()), ((), (0, 2)), ((0, 2), (0, 2)), ((0, 2), (1, 3)), ((0, 3), (1, 2))],
-    ids=["worker 0", "worker 1", "both", "one of them later", "in turn"],
+    ("first", "second", "cuts"),
+    [
+        pytest.param((0, 2), (), cuts_after, id="worker 0"),
+        pytest.param((), (0, 2), cuts_after, id="worker 1"),
+        pytest.param((0, 2), (0, 2), cuts_after, id="both"),
+        pytest.param((0, 2), (1, 3), cuts_after, id="one of them later"),
+        pytest.param((0, 3), (1, 2), cuts_after, id="in turn"),
+        pytest.param((0, 3), (1, 2), plateau_after, id="in turn, by a scheduler"),
+    ],
 )
 @pytest.mark.parametrize("method", [ASGD, ob.methods.LocalSGD(period=1)], ids=["server", "peers"])
 def test_each_cut_reaches_all_workers_once(method: Any, first: Any, second: Any, cuts: Any, clock: Clock) -> None:

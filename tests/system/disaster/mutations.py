@@ -61,8 +61,8 @@ class Planted(NamedTuple):
 
 PLANTED: dict[Callable[[Any], Any], Planted] = {
     acknowledgement_dropped: Planted(Mailbox, "_on_numbered_frame", 343),
-    change_too_early: Planted(RoundMembership, "_change", 35),
-    returned_twice: Planted(Mailbox, "take_back", 13),
+    change_too_early: Planted(RoundMembership, "_change", 90),
+    returned_twice: Planted(Mailbox, "take_back", 16),
     reply_to_old_incarnation: Planted(ServerMachine, "_send_reply", 18),
 }
 
