@@ -25,7 +25,7 @@ from .systems import Failed, Start
 
 EXAMPLES = Path(__file__).parents[2] / "examples"
 WORKERS, KILLED, AFTER = 3, 1, 12
-"""Worker `KILLED` is killed when the run has `AFTER` gradients."""
+"""Worker `KILLED` is killed when it has joined, and the run has `AFTER` gradients."""
 GIGABYTES = 16.0
 """The aim for the memory of all processes together."""
 VALIDATION = 8
@@ -54,8 +54,13 @@ class Killer:
     def __init__(self, run: Path) -> None:
         self.trace, self.done = run / "trace.jsonl", False
 
+    def is_due(self) -> bool:
+        """The others may train while that worker still loads. The run would not notice its death then."""
+        lines = self.trace.read_bytes() if self.trace.exists() else b""
+        return b'"worker": %d, "what": "joined"' % KILLED in lines and lines.count(b'"lag"') >= AFTER
+
     def __call__(self, processes: list[int]) -> None:
-        if not self.done and self.trace.exists() and self.trace.read_bytes().count(b'"lag"') >= AFTER:
+        if not self.done and self.is_due():
             for pid in [pid for pid in processes if is_worker(pid, KILLED)][:1]:
                 os.kill(pid, signal.SIGKILL)
                 self.done = True
