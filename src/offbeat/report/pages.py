@@ -193,13 +193,9 @@ def _run_page(trace: Trace, summary: dict[str, Any], folder: str | Path) -> Path
             caption = "How stale the gradients were."
             body.append(picture(folder, "staleness", caption, lambda: run_pictures.staleness(trace, stale)))
     if summary["figures"]:
-        shown = {
-            name: value for name, value in summary["figures"].items() if not (throughput.is_shared and name in STALE)
-        }
-        figures = [
-            ["metric", "value"],
-            *([name.replace("gradients", unit), text] for name, text in entries(shown, trace)),
-        ]
+        hidden = STALE if throughput.is_shared else ()
+        lines = entries({name: value for name, value in summary["figures"].items() if name not in hidden}, trace)
+        figures = [["metric", "value"], *([name.replace("gradients", unit), text] for name, text in lines)]
         body += ["<h2>All metrics</h2>", table(figures, set())]
     if throughput.workers:
         body += ["<h2>Workers</h2>", table(_worker_lines(throughput, shares, names, status.devices), set())]

@@ -11,6 +11,8 @@ from torch.utils.data import DataLoader, IterableDataset
 
 import offbeat as ob
 from offbeat.replica.data import leased_stream
+from offbeat.runtime.protocol.accounts.leases import Leases
+from offbeat.runtime.protocol.accounts.minibatches import Opening
 from tests.support.loaders import (
     flatten,
     leave_run,
@@ -107,6 +109,20 @@ def test_partitions_continue_where_leases_were(clock):
     replica = standalone_replica()
     replica.load_data_state(state)
     assert seen + flatten(steps_of(replica)) == EACH_ONCE
+
+
+def test_a_snapshot_that_knows_the_end_of_a_leased_stream_leaves_nothing_unused_for_partitions():
+    leases, resumed, stream = Leases(), Leases(), Opening(0, 0, None, "stream a")
+    leases.join(0)
+    leases.open(0, stream)
+    leases.end(stream.key, 5)
+    leases.use(0, leases.take(0, 5).leases[:4])
+    assert not leases.take(0, 1).leases
+    resumed.load(leases.state())
+    resumed.join(0)
+    resumed.open(0, stream._replace(partitions=1))
+    assert resumed.place(0, stream).streamed == ((0, 1, 4),)
+    assert resumed.unused == 0
 
 
 def test_a_run_whose_workers_have_partitions_keeps_them_although_it_could_share_its_steps(clock):

@@ -125,6 +125,7 @@ class Pass(SavedPass):
             self.streamed[0, 1] = self.upcoming
             self.next = 0
             self.returned = []
+            self.end = math.inf  # each partition finds it by itself
 
     def to_leases(self) -> None:
         """Lease those items of this stream that its partitions have not used."""
