@@ -147,6 +147,12 @@ def _signals() -> Iterator[None]:
     signal.signal(signal.SIGTERM, before)
 
 
+@pytest.fixture(autouse=True, scope="session")
+def _orders_folder(tmp_path_factory: pytest.TempPathFactory) -> None:
+    """Keep the orders of passes out of the user's home, also in the processes that tests start."""
+    os.environ["OFFBEAT_ORDERS"] = str(tmp_path_factory.mktemp("orders"))
+
+
 @pytest.fixture(autouse=True)
 def _new_runs() -> None:
     """Forget the runs in which earlier tests have trained: a server of this test may get the port of one of them."""

@@ -12,7 +12,7 @@ from torch.utils.data import DataLoader, IterableDataset
 import offbeat as ob
 from offbeat.replica.data import leased_stream
 from offbeat.runtime.protocol.accounts.leases import Leases
-from offbeat.runtime.protocol.accounts.minibatches import Opening
+from offbeat.runtime.protocol.accounts.minibatches import Opening, is_streamed
 from tests.support.loaders import (
     flatten,
     leave_run,
@@ -109,6 +109,21 @@ def test_partitions_continue_where_leases_were(clock):
     replica = standalone_replica()
     replica.load_data_state(state)
     assert seen + flatten(steps_of(replica)) == EACH_ONCE
+
+
+@pytest.mark.parametrize("partitions", [1, 2, 3])
+@pytest.mark.parametrize("used", [(0, 1, 3, 6), (1, 2), (0, 1, 2), (7,)], ids=str)
+def test_partitions_get_exactly_the_items_that_leases_have_not_used_and_so_do_later_leases(used, partitions):
+    leases, resumed, stream = Leases(), Leases(), Opening(0, 0, None, "stream a")
+    leases.join(0)
+    leases.open(0, stream)
+    leases.use(0, [lease for lease in leases.take(0, 8).leases if lease.minibatch in used])
+    resumed.load(leases.state())
+    resumed.join(0)
+    resumed.open(0, stream._replace(partitions=partitions))
+    assert tuple(k for k in range(40) if is_streamed(k, resumed.place(0, stream).streamed)) == used
+    resumed.open(0, stream)
+    assert [lease.minibatch for lease in resumed.take(0, 10 - len(used)).leases] == sorted(set(range(10)) - set(used))
 
 
 def test_a_snapshot_that_knows_the_end_of_a_leased_stream_leaves_nothing_unused_for_partitions():

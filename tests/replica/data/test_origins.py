@@ -9,7 +9,7 @@ from itertools import islice
 import pytest
 import torch
 from torch import nn
-from torch.utils.data import DataLoader, RandomSampler
+from torch.utils.data import DataLoader, IterableDataset, RandomSampler
 
 import offbeat as ob
 from offbeat.replica.data.generators import generators_of, packed
@@ -141,7 +141,91 @@ def test_a_data_state_has_the_order_of_its_pass(clock, is_earlier):
     assert sorted(seen + flatten(train_on(replica, replica.shard(loader(), epoch=0)))) == list(range(24))
 
 
-def test_a_skip_in_an_order_that_was_just_drawn_gets_a_warning(caplog):
+@pytest.fixture
+def orders(tmp_path, monkeypatch):
+    """An empty folder for the orders of earlier runs."""
+    monkeypatch.setenv("OFFBEAT_ORDERS", str(tmp_path / "orders"))
+    return tmp_path / "orders"
+
+
+class Shuffled(IterableDataset):
+    def __iter__(self):
+        return ((torch.tensor([float(k)]),) for k in random.sample(range(24), 24))
+
+
+def shuffled_stream():
+    return DataLoader(Shuffled(), 2)
+
+
+def part_of_epochs(first, skip=0, steps=None, data=loader, seed=0, draws=0, rendezvous=None):
+    """The examples of these ``steps`` from epoch 1 on, in a script that also ``draws`` random numbers in each epoch."""
+    random.seed(seed)
+    replica, shuffled, seen = replica_of(rendezvous, seed), data(), []
+    for epoch in replica.epochs(first, 3):
+        for examples in train_on(replica, replica.shard(shuffled, skip=skip if epoch == first else 0)):
+            seen += [examples] if epoch else []
+            if len(seen) == steps:
+                replica.leave()
+                return seen
+        torch.rand(draws)
+    replica.leave()
+    return seen
+
+
+@pytest.mark.parametrize("seeds", [(0, 0), (1 << 40, 1 << 41)], ids=["seeded", "unseeded"])
+@pytest.mark.parametrize("draws", [0, 3])
+@pytest.mark.parametrize("data", [loader, own_generator, lazy, shuffled_stream])
+def test_a_skip_continues_the_order_of_an_earlier_run(orders, caplog, data, draws, seeds):
+    whole = part_of_epochs(0, data=data, seed=seeds[0], draws=draws)
+    assert part_of_epochs(1, skip=5, data=data, seed=seeds[1], draws=draws) == whole[5:]
+    assert "leaves out" not in caplog.text
+
+
+def test_a_skip_continues_the_run_with_its_own_seed_and_warns_if_several_match(orders, caplog):
+    runs = [part_of_epochs(0, seed=seed) for seed in range(2)]
+    assert part_of_epochs(1, skip=5, seed=0) == runs[0][5:]
+    assert "leaves out" not in caplog.text
+    part_of_epochs(0, seed=0, draws=1)
+    part_of_epochs(1, skip=5, seed=0)
+    assert "leaves out 5 minibatches of pass 1" in caplog.text
+
+
+@pytest.mark.parametrize("data", [loader, own_generator])
+def test_several_workers_continue_the_order_of_an_earlier_run(orders, clock, data):
+    seen = part_of_epochs(0, steps=5, data=data)
+    run = clock.serve(run_config())
+
+    def script(worker):
+        replica = replica_of(run.rendezvous(worker))
+        examples = list(train_on(replica, replica.shard(data(), epoch=1, skip=5)))
+        replica.leave()
+        return examples
+
+    assert sorted(flatten(seen + flatten(clock.map(script, range(2))))) == list(range(24))
+
+
+@pytest.mark.parametrize("fault", ["damaged", "not a folder"])
+def test_a_skip_without_a_readable_order_trains_and_warns(orders, caplog, fault):
+    if fault == "not a folder":
+        orders.touch()
+    whole = part_of_epochs(0)
+    for path in orders.glob("*"):
+        path.write_text("?")
+    assert len(part_of_epochs(1, skip=5)) == len(whole) - 5
+    assert "leaves out 5 minibatches of pass 1" in caplog.text
+
+
+def test_only_the_newest_orders_are_kept_and_no_other_file_is_deleted(orders, monkeypatch):
+    monkeypatch.setattr("offbeat.replica.data.past_origins.MOST", 2)
+    monkeypatch.setattr("offbeat.replica.data.past_origins.SLACK", 1)
+    orders.mkdir()
+    (orders / "my-own-four-words").touch()
+    part_of_epochs(0)
+    assert len(list(orders.iterdir())) == 3
+    assert (orders / "my-own-four-words").exists()
+
+
+def test_a_skip_in_an_order_that_was_just_drawn_gets_a_warning(orders, caplog):
     for shuffle in False, True:
         with replica_of(None) as replica:
             list(train_on(replica, replica.shard(loader(shuffle=shuffle), epoch=1, skip=3)))

@@ -28,6 +28,7 @@ class RandomSource(NamedTuple):
     get: Callable[[], Any]
     put: Callable[[Any], Any]
     seed: Callable[[int], Any]
+    first_seed: Callable[[], int] | None = None  # returns the last seed that was set, which only torch keeps
 
     def text(self) -> str:
         """Its present state."""
@@ -67,7 +68,7 @@ def _of_torch(generator: torch.Generator) -> RandomSource:
             torch.frombuffer(bytearray.fromhex(state), dtype=torch.uint8) if type(state) is str else state
         )
 
-    return RandomSource(generator.get_state, put, generator.manual_seed)
+    return RandomSource(generator.get_state, put, generator.manual_seed, generator.initial_seed)
 
 
 def _of_python(generator: Any) -> RandomSource:
@@ -105,7 +106,7 @@ class GeneratorStates:
             for name, source in self.sources.items():
                 source.seed(seed)
                 if given and name in given:
-                    _load(source, name, given[name])
+                    load(source, name, given[name])
         self._first = self._texts()
 
     @contextmanager
@@ -128,7 +129,8 @@ class GeneratorStates:
         return {name: _text(state) for name, state in self._states.items()}
 
 
-def _load(source: RandomSource, name: str, text: str) -> None:
+def load(source: RandomSource, name: str, text: str) -> None:
+    """`RandomSource.load` of a text from elsewhere. Raises ``ValueError``."""
     try:
         source.load(text)
     except (ValueError, TypeError, LookupError, RuntimeError, OverflowError) as error:

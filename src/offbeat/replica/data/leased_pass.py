@@ -31,8 +31,9 @@ worker waits for the others' last minibatches."""
 VERDICT = 10.0
 """Seconds for which a newcomer whose data are in doubt waits for the comparison, before it trains on them."""
 UNKNOWN_ORDER = (
-    "it leaves out {} minibatches of pass {}, which its script has just shuffled. These are the ones that a checkpoint has "
-    "used only if the script seeds each epoch, or the run has a --seed: else save replica.data_state(), which has the order"
+    "it leaves out {} minibatches of pass {}, but this machine remembers no order of that pass for this script and seed, "
+    "or several. Unless the script seeds each epoch, these may not be the minibatches that its checkpoint has used: save "
+    "replica.data_state(), which has the order"
 )
 
 

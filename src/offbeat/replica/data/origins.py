@@ -9,6 +9,8 @@ A listing draws from copies, so that any worker can repeat it at any time. The s
 copies: when the pass begins, and when it ends.
 
 In a run with ``--seed``, and in those of earlier releases, each pass is listed from the run's seed instead.
+
+A script that skips the beginning of a pass continues an earlier run, and takes its origin from `past_origins`.
 """
 
 from __future__ import annotations
@@ -25,7 +27,8 @@ from ...runtime.protocol.accounts.origins import SEEDED
 from ...runtime.protocol.accounts.requests import AskOrigin, HostRequest, NoteText
 from ...runtime.worker.driver import Driver
 from ...runtime.worker.ranks import RankGroup
-from .generators import GLOBAL, RandomSource, packed, unpacked
+from .generators import GLOBAL, RandomSource, load, packed, unpacked
+from .past_origins import PastOrigins, Recalled
 
 
 class Origin(NamedTuple):
@@ -56,6 +59,10 @@ class RunOrigins:
         self._texts: dict[PassKey, str] = {}  # see `text`
         self._loaded: dict[PassKey, str] = {}  # see `load`
         self._ended: dict[str, str] = {}  # at another worker: the `GLOBAL` states after its last listing
+        self._past = PastOrigins()
+        self._tracked: dict[PassKey, tuple[object, dict[str, int]]] = {}  # see `track`
+        self.recalled: PassKey | None = None
+        """The pass for which `track` has found the one earlier run that it continues."""
 
     def seed(self, key: PassKey) -> int:
         """The seed of the generators for which the origin of a pass has no state."""
@@ -78,7 +85,34 @@ class RunOrigins:
         self._texts = {other: kept for other, kept in self._texts.items() if other.number + 2 > key.number} | {
             key: text
         }
-        return _parsed(text)
+        origin = _parsed(text)
+        if origin is not None and key in self._tracked:
+            self._past.remember(*self._tracked[key], text)
+        return origin
+
+    def track(self, key: PassKey, subject: object, sources: Mapping[str, RandomSource], resumes: bool) -> None:
+        """Remember the origin that a pass is about to get, for later runs with the same ``subject``. If the script
+        ``resumes`` within it, first give its ``sources`` the states that they had when an earlier run began it."""
+        seeds = {name: source.first_seed() for name, source in sources.items() if source.first_seed is not None}
+        self._tracked = {key: ((key, subject), seeds)}
+        if not resumes or self._worker.terms.seed or key in self._loaded or self.read(key) is not None:
+            return
+        found = self._ranks.broadcast(self._past.recall(*self._tracked[key]))
+        if found is None:
+            return
+        recalled = Recalled(*found)
+        with suppress(ValueError):  # a power cut may have damaged the file
+            if (origin := _parsed(recalled.text)) is not None:
+                self._start_from(origin, sources)
+                self.recalled = key if recalled.is_certain else None
+
+    def _start_from(self, origin: Origin, sources: Mapping[str, RandomSource]) -> None:
+        """Make an ``origin`` this worker's next `offer`. Later passes then follow from it, as in the earlier run."""
+        for name in origin.states.keys() & sources.keys():
+            if name in GLOBAL and not self.is_main:
+                self._ended[name] = origin.states[name]
+            else:
+                load(sources[name], name, origin.states[name])
 
     def text(self, key: PassKey) -> str:
         """The origin of a recent pass, for a checkpoint that is saved within it; empty if it has none."""

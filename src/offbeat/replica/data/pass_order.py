@@ -98,7 +98,7 @@ class PassOrder:
     @property
     def is_new(self) -> bool:
         """Whether this worker's generators have just decided the order, so that an earlier process may have had another."""
-        return self.is_own and not self._is_fixed()
+        return self.is_own and self._origins.recalled != self.key and not self._is_fixed()
 
     def _is_fixed(self) -> bool:
         """Whether the sampler seeds its generators itself, as a Trainer's does."""

@@ -15,6 +15,7 @@ from ...runtime.protocol.accounts.minibatches import PassKey
 from ...runtime.worker.lease_book import Share
 from ...shared_steps.script.micro_batches import MicroBatches, StepPart
 from ...shared_steps.script.steps import SharedSteps
+from .generators import generators_of
 from .leased_pass import LeasedPass
 from .leased_stream import LeasedStream
 from .loader_state import LoaderState
@@ -146,6 +147,13 @@ class Shard(Generic[T]):
         is_repeatable = not isinstance(stream.items, Iterator)  # whole steps may need an item again
         return may_share and is_repeatable and not has_partitions(passes, key)
 
+    def _track_order(self, key: PassKey, resumes: bool) -> None:
+        """See `RunOrigins.track`. Runs on other data, or with another model, have another subject."""
+        source = self._source
+        length, owners = (source.length, source.owners) if isinstance(source, DataSource) else (None, [])
+        subject = source.name, length, sum(self._passes.model.flat.sizes)
+        self._passes.origins.track(key, subject, generators_of(owners), resumes)
+
     def _pass(self, key: PassKey, skip: int) -> Generator[T]:
         """This worker's items of one pass, of which the first ``skip`` are left out."""
         passes = self._passes
@@ -170,6 +178,8 @@ class Shard(Generic[T]):
         steps = guard.steps
         passes.enter(key, has_fixed_data=isinstance(source, DataSource) and not isinstance(self._data, range))
         try:
+            if is_watched and is_training:
+                self._track_order(key, resumes=skip > 0)
             current = self._new_pass(key, plan)
             self.current_pass = current
             if is_training:

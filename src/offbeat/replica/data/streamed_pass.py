@@ -10,7 +10,7 @@ from collections.abc import Generator, Iterator
 from itertools import chain, islice
 from typing import Any
 
-from ...runtime.protocol.accounts.minibatches import Lease, Opening, PassKey
+from ...runtime.protocol.accounts.minibatches import Lease, Opening, PassKey, is_streamed
 from ...runtime.protocol.accounts.requests import AskDone, AskPlace, PassPlace
 from ...runtime.worker.lease_book import Share, Ticket
 from .orders import digest
@@ -27,8 +27,7 @@ def has_partitions(passes: Passes, key: PassKey) -> bool:
     the main worker could not take their steps in order."""
     if not passes.has_host:
         return False
-    passes.run_epoch()  # waits for the main worker, which may load a checkpoint
-    rests = passes.request(AskDone(key.series)).done.rests
+    rests = passes.request(AskDone(key.series, awaits_main=True)).done.rests
     related = (rest for rest in rests if key.is_in_epoch or rest.number == key.number)
     return any(partitions > 1 for rest in related for _, partitions, _ in rest.streamed)
 
@@ -123,7 +122,7 @@ class StreamedPass:
             self.end = self.first + index + self._is_step(item)
             if index < skip or rank != ranks.rank or (index - terms.worker) % terms.workers:
                 continue
-            if any(index % partitions == partition and index < used for partition, partitions, used in place.streamed):
+            if is_streamed(index, place.streamed):
                 repeated = [(index, item)] if place.is_past else []
                 continue
             if passes.worker.now() > checked + STOP_INTERVAL:

@@ -89,6 +89,8 @@ class Dispatcher:
         decides = isinstance(request, r.AskEpoch | r.ContinueFrom | r.AskOrigin) or getattr(
             request, "keeps_earlier", False
         )
+        if isinstance(request, r.AskDone):
+            decides = request.awaits_main
         if (opening or decides) and self.holds_back(worker):
             self._held_back.add(worker)
             return True

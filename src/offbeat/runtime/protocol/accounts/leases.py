@@ -316,8 +316,8 @@ class Leases:
         if pass_ is None:
             return PassPlace(opening.first)
         later = self.passes.get(opening.key.following)
-        streamed = tuple((*partition, items) for partition, items in pass_.streamed.items())
-        return PassPlace(pass_.first, streamed, is_past=later is not None and later.has_partition_of(worker))
+        is_past = later is not None and later.has_partition_of(worker)
+        return PassPlace(pass_.first, tuple(pass_.progress), is_past)
 
     def skip(self, key: PassKey, count: int) -> None:
         """Mark the first ``count`` minibatches of a pass as used before the run, unless one was leased already."""
@@ -725,8 +725,7 @@ class Leases:
             pass_ = self.passes[key]
             state = pass_.state(self.roster.held_of(key))
             left = sorted(state["returned"] + state["retries"])
-            streamed = [(*partition, items) for partition, items in pass_.streamed.items()]
-            rests.append(Rest(key.number, pass_.length, pass_.order, pass_.first, pass_.next, left, streamed))
+            rests.append(Rest(key.number, pass_.length, pass_.order, pass_.first, pass_.next, left, pass_.progress))
         return Done(series, self.passes.newest(series) + 1, self.lengths.get(series, 0), rests)
 
     def continue_from(self, done: Done) -> None:

@@ -112,3 +112,8 @@ def remedy(leases: Iterable[Lease]) -> str:
         return f"{rate}, or look for values that are not finite in the data"
     more = f" and {len(named) - 8} more" if len(named) > 8 else ""
     return f"look for values that are not finite in the data of {', '.join(named[:8])}{more}, or {rate}"
+
+
+def is_streamed(index: int, streamed: Iterable[tuple[int, int, int]]) -> bool:
+    """Whether one of the partitions of a stream has used its item ``index``: see `PassPlace.streamed`."""
+    return any(index % partitions == partition and index < used for partition, partitions, used in streamed)

@@ -11,7 +11,7 @@ from dataclasses import dataclass, field, fields
 from itertools import chain
 from typing import Any, NamedTuple
 
-from .minibatches import MAIN, Opening
+from .minibatches import MAIN, Opening, is_streamed
 
 
 class Numbered(NamedTuple):
@@ -119,25 +119,31 @@ class Pass(SavedPass):
         return self.is_exhausted and self.next >= self.end and not awaits_takers
 
     def to_partitions(self, partitions: int) -> None:
-        """Divide the rest of this stream into ``partitions``. If it was leased, they begin at its first unused item."""
+        """Divide the rest of this stream into ``partitions``. If it was leased, they get exactly its unused items."""
         self.partitions = partitions
         if self.next:
-            self.streamed[0, 1] = self.upcoming
+            unused = {*self.returned, *self.retries}
+            self.streamed[0, 1] = first = min(unused, default=self.next)
+            for index in sorted(set(range(first, self.next)) - unused):
+                self.streamed[index, index + 1] = index + 1  # a partition whose first item is this one
             self.next = 0
             self.returned = []
+            self.retries = []
             self.end = math.inf  # each partition finds it by itself
 
     def to_leases(self) -> None:
         """Lease those items of this stream that its partitions have not used."""
         self.next = max(self.streamed.values(), default=0)
         first = min(map(self.progress_of, range(self.partitions)))
-        self.returned = [
-            index
-            for index in range(first, self.next)
-            if not any(index % count == own and index < used for (own, count), used in self.streamed.items())
-        ]
+        progress = self.progress
+        self.returned = [index for index in range(first, self.next) if not is_streamed(index, progress)]
         self.streamed = {}
         self.partitions = 0
+
+    @property
+    def progress(self) -> list[tuple[int, int, int]]:
+        """Its `PassPlace.streamed`."""
+        return [(*partition, items) for partition, items in self.streamed.items()]
 
     def advance_partition(self, worker: int, items: int) -> None:
         """Record that a worker needs none of the first ``items`` of this stream any longer."""

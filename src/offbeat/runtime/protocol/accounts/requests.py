@@ -303,6 +303,8 @@ class AskDone(HostRequest[DoneSoFar]):
     """Requests what is done of a ``series`` of passes, for a script's own checkpoint."""
 
     series: int
+    awaits_main: bool = False
+    """Whether to wait until the main worker has begun, since it may load a checkpoint first."""
 
 
 class ContinueFrom(HostRequest[DoneSoFar]):
