@@ -27,6 +27,7 @@ import torch
 from ray.exceptions import ActorDiedError, GetTimeoutError, RayError, RayTaskError, TaskCancelledError
 from ray.util.metrics import Gauge
 
+from ._base import hash_seed
 from ._base.log import SERVER
 from .core.method import Method
 from .errors import LinkLost
@@ -282,7 +283,7 @@ def start(
     host = create_host(most, method, gradients, every, token, out, server or {}, resume, imports, patience)
     defaults = {"num_cpus": 1, "max_retries": restarts, "retry_exceptions": [LinkLost], "scheduling_strategy": "SPREAD"}
     # A process that is reused keeps the GPU of its first task. Only ``remote`` itself takes max_calls.
-    task = ray.remote(**{**defaults, "max_calls": 1, **(worker or {})})(_work)
+    task = ray.remote(**_with_hash_seed({**defaults, "max_calls": 1, **(worker or {})}))(_work)
     method_text, variables = "" if method is None else repr(method), shared_variables()
     return RayRun(
         host,
@@ -319,6 +320,14 @@ def launch(
     Raises ``RuntimeError`` if the host cannot start or fails, or if all workers fail.
     """
     return start(train, workers, method, **options).wait(watch)
+
+
+def _with_hash_seed(options: dict[str, Any]) -> dict[str, Any]:
+    """Ray's ``options`` for a task whose process has the run's ``PYTHONHASHSEED``, unless they or the job name one."""
+    environment = dict(options.get("runtime_env") or {})
+    variables = {**ray.get_runtime_context().runtime_env.env_vars(), **environment.get("env_vars", {})}
+    variables.setdefault(hash_seed.VARIABLE, hash_seed.choose_seed(""))
+    return options | {"runtime_env": environment | {"env_vars": variables}}
 
 
 def shared_variables() -> dict[str, str]:

@@ -37,6 +37,7 @@ from offbeat.runtime.protocol.accounts.requests import Tell
 model = torch.nn.Linear(1000, 1000 if "--large" in sys.argv else 1)
 replica = ob.Replica(model, optimizer=torch.optim.SGD(model.parameters(), lr=1e-3))
 print("this is worker", replica.id, "OFFBEAT_INVITATION" in os.environ)
+print("its hash seed is", os.environ["PYTHONHASHSEED"])
 if "--warn" in sys.argv:
     replica.passes.request(Tell("DataLoader worker 0 is slow"))
 for epoch in replica.epochs(10):
@@ -58,10 +59,11 @@ class Home:
         (self.folder / "train.py").write_text(SCRIPT)
         self.gate.install()
 
-    def host(self, command: str, *words: str) -> subprocess.Popen[str]:
+    def host(self, command: str, *words: str, **environment: str) -> subprocess.Popen[str]:
         """Start the host, and wait for its invitation."""
         name = ["--name", "desktop"] if command == "launch" else []
-        host = self.processes.offbeat(command, "--invite", "--advertise", "127.0.0.1", "--out", "run", *name, *words)
+        flags = "--invite", "--advertise", "127.0.0.1", "--out", "run", *name
+        host = self.processes.offbeat(command, *flags, *words, **environment)
         self.shows(host, "the invitation is only in run/invitation")
         self.invitation = Invitation.stored(self.folder / "run")
         return host
@@ -293,7 +295,7 @@ def test_a_guest_carries_on_when_the_host_is_gone_and_the_old_host_stays_apart(
 ) -> None:
     script = words[words.index("train.py") :]
     (home.folder / "train.py").write_text(SCRIPT.replace("epochs(10)", "epochs(30)"))
-    host = home.host("launch", "--port", str(free_port()), *words)
+    host = home.host("launch", "--port", str(free_port()), *words, PYTHONHASHSEED="77")
     guest, without = home.guest("laptop", *script), home.guest("attic", "--no-copy", *script)
     folder, old = home.folder / guest.args[guest.args.index("--out") + 1], home.invitation
     home.shows(guest, "this machine is laptop")
@@ -320,6 +322,8 @@ def test_a_guest_carries_on_when_the_host_is_gone_and_the_old_host_stays_apart(
     done = snapshot.read(snapshot.list_snapshots(folder / "snapshots")[0])["leases"]["done"]
     home.gate.open()
     home.ends(heir := home.processes.offbeat(*takeover), 0, "that is a guest's copy of the run")
+    for terminal in host, guest, heir:
+        home.shows(terminal, "its hash seed is 77")
     status = json.loads((folder / "status.json").read_text())
     assert status["machines"][0]["share"] == (120 - done) / status["gradients"]
     assert ("before the takeover" in home.processes.output(heir)) == (status["gradients"] > 120 - done)

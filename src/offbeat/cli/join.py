@@ -18,6 +18,7 @@ from typing import Annotated, Any, Self
 import tyro
 from tyro.conf import Positional, arg
 
+from .._base import hash_seed
 from .._base.log import STAMPED, Lines, lines_to
 from ..core.values import require, require_count
 from ..errors import LinkLost
@@ -148,6 +149,8 @@ class JoinCommand(Command):
                     )
                     return FAILED
                 copies.mark(folder, invitation.token)
+            hash_seed.store_seed(folder, guest.hash_seed)  # for a takeover
+            variables[hash_seed.VARIABLE] = hash_seed.choose_seed(guest.hash_seed)
             if self.copy:
                 each_worker[0]["OFFBEAT_COPY_TO"] = str(folder.resolve())
                 guest.on_loss = lambda: tell(

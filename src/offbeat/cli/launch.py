@@ -14,6 +14,7 @@ import msgspec
 import tyro
 from tyro.conf import arg
 
+from .._base import hash_seed
 from .._base.log import STAMPED, Lines, lines_to
 from .._base.token import read_token
 from ..core.values import brief, refuse, require, require_count
@@ -296,6 +297,7 @@ class LaunchCommand(Command):
             folder, lock = claim(self.out, default, "launch", writable, self.resume)
             take_over(folder)
             check_shards(folder, max(self.shards, self.ranks))
+        variables[hash_seed.VARIABLE] = hash_seed.settle_seed(folder, self.resume)
         if self.out is None and folder != default:
             reason = "it has the latest run" if self.resume else "the folders before it contain earlier runs"
             err.print(f"offbeat: the run's folder is {shown(folder)}: {reason}")

@@ -20,6 +20,7 @@ import torch
 import tyro
 from tyro.conf import arg
 
+from .._base import hash_seed
 from .._base.awake import kept_awake
 from .._base.json import dumps
 from .._base.log import SERVER, STAMPED, WORKER, Lines, lines_to
@@ -157,6 +158,7 @@ class Serve(Command):
                     raise
         reception = server.invite(None if self.resident is None else msgspec.json.decode(self.resident, type=Guest))
         reception.stays = self.stay
+        reception.hash_seed = hash_seed.settle_seed(folder, is_resumed)
         if is_resumed:
             reception.resume()
         return server, replace(invited, port=server.port)
@@ -312,6 +314,7 @@ class Work(Command):
             )
         variables = {"OFFBEAT_SERVER": self.server, "OFFBEAT_WORKER": "" if self.number is None else str(self.number)}
         variables["OFFBEAT_IMPORT"] = " ".join(self.imports)
+        variables[hash_seed.VARIABLE] = hash_seed.choose_seed("")
         os.environ.update({name: value for name, value in variables.items() if value})
         if not os.environ.get("OFFBEAT_SERVER"):
             raise UsageError("no server is named: give --server HOST:PORT, or set OFFBEAT_SERVER")

@@ -156,6 +156,8 @@ class GuestLauncher(Process):
         self.request.name, self.request.first = self.name, self.first
         self.warning = self._news.warning
         """The host's, about the settings of this machine; empty if it has none."""
+        self.hash_seed = self._news.hash_seed
+        """The ``PYTHONHASHSEED`` of the run."""
 
     @property
     def status(self) -> dict[str, Any]:

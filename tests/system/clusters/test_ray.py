@@ -329,3 +329,13 @@ def test_commands_run_on_ray_with_a_method_of_ones_own(cluster: Any, tmp_path: P
 
 def test_the_example_for_ray_tune_runs(cluster: Any, tmp_path: Path) -> None:
     assert "best accuracy" in python(cluster, tmp_path, f"{ROOT}/examples/ray_tune.py", "2")
+
+
+def test_all_workers_have_one_hash_seed(cluster: Any, tmp_path: Path) -> None:
+    def work() -> tuple[int, str]:
+        ob.Replica(torch.nn.Linear(1, 1), default=ob.methods.DanaZero(0.01)).leave()
+        return hash("cat"), os.environ["OMP_NUM_THREADS"]
+
+    first, second = ob.ray.launch(work, 2, out=tmp_path / "run").returned
+    assert first == second
+    assert first[1] == "1"  # the job's own variables stay

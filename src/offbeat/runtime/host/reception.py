@@ -18,6 +18,7 @@ from typing import Any
 import msgspec
 
 from ..._base.files import replace_text
+from ..._base.hash_seed import DEFAULT_SEED
 from ..._base.json import dumps
 from ..._base.throughput import Names
 from ..io.reactor import Owner, Reactor
@@ -57,6 +58,7 @@ class Reception:
         self.deadline = 0.0
         self.is_open = True  # whether workers may connect
         self.stays = False  # whether `hand_out` also waits for guests that may still come
+        self.hash_seed = DEFAULT_SEED  # for the guests' workers
         self.result: f.FinalModel | None = None  # once it is written
         self.refusals: list[str] = []  # and warnings of guests, for the host's terminal
         self.carried = Counter[int]()  # bytes of each worker's payloads, in both directions
@@ -116,7 +118,8 @@ class Reception:
                 seat.seen, seat.round_trip, seat.has_ended = now, frame.round_trip, frame.has_ended
                 status = dumps(self.status() | {"refusals": [], "shortage": ""})  # these are about other machines
                 warning = self._compare_settings(frame, seat) if is_new else ""
-                link.send(f.News(seat.name, seat.workers.start, self.timeout, status, self.result, warning))
+                first = seat.workers.start
+                link.send(f.News(seat.name, first, self.timeout, status, self.result, warning, self.hash_seed))
         elif seat is not None and isinstance(frame, f.AskResult) and self.result is not None:
             try:
                 with open(self.folder / MODEL, "rb") as file:

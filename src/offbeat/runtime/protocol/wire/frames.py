@@ -23,6 +23,7 @@ from typing import Annotated, Any, Literal, NamedTuple, Union, cast
 import msgspec
 from msgspec import Meta
 
+from ...._base.hash_seed import DEFAULT_SEED, SEED_PATTERN
 from ...._base.log import printable
 from ....model.layout import ParameterEntry
 from ....shared_steps.audits import AuditResult
@@ -792,6 +793,8 @@ class News(Frame, tag=58):
     """None until the run is over, and its model is written."""
     warning: str = ""
     """For the guest's terminal, in the first answer."""
+    hash_seed: Annotated[str, Meta(pattern=SEED_PATTERN)] = DEFAULT_SEED
+    """The ``PYTHONHASHSEED`` of the run's workers."""
 
 
 class AskResult(Frame, tag=59):
