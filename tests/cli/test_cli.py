@@ -53,26 +53,22 @@ def offbeat(*argv: str, python: str = sys.executable, **env: str) -> subprocess.
 
 def refused(capsys: pytest.CaptureFixture[str], *argv: str) -> str:
     """Run a command that must refuse its input before any work. Returns its message, with single spaces."""
-    try:
-        status = cli.main(argv)
-    except SystemExit as end:  # tyro's own errors
-        status = end.code  # type: ignore[assignment]
-    assert status == 2
+    assert cli.main(argv) == 2
     captured = capsys.readouterr()
     assert captured.out == ""
     assert "Traceback" not in captured.err
     assert list(Path().iterdir()) == []  # no work was begun
-    return " ".join(captured.err.replace("│", " ").split())
+    return " ".join(captured.err.split())
 
 
 def output(capsys: pytest.CaptureFixture[str], *argv: str) -> str:
     """Run a command that must succeed. Returns its output, with single spaces."""
     try:
         status = cli.main(argv)
-    except SystemExit as end:  # tyro's help
+    except SystemExit as end:  # the help
         status = end.code  # type: ignore[assignment]
     assert status == 0
-    return " ".join(capsys.readouterr().out.replace("│", " ").split())
+    return " ".join(capsys.readouterr().out.split())
 
 
 # methods, and help
@@ -180,6 +176,15 @@ def test_help_lists_flags_under_their_headings(capsys: pytest.CaptureFixture[str
     for heading, names in groups.items():
         box = re.split(r" options [─-]{3}", text.partition(f" {heading} options ")[2])[0]
         assert all(re.search(rf" --{name.replace('imports', 'import')}[ ,]", box) for name in names.split())
+
+
+def test_flags_take_underscores_none_and_several_words() -> None:
+    line = (
+        "--method async-adam --betas 0.5 0.6 --weight_decay=0.1 --network.download None --track csv wandb --no-speedup"
+    )
+    parsed: Any = cli.flags.parse(cli.simulate.Simulate, "simulate", ["--speedup", *line.split()])
+    assert parsed.settings == ob.methods.AsyncAdam(betas=(0.5, 0.6), weight_decay=0.1)
+    assert (parsed.cluster.network.download, parsed.track, parsed.speedup) == (None, ("csv", "wandb"), False)
 
 
 def test_a_worker_takes_a_task_by_its_name_or_as_a_value() -> None:
@@ -555,7 +560,15 @@ def test_simulate_and_replay_import_methods_of_the_user(
         ("simulate --method dana-zer", "unknown method 'dana-zer': did you mean dana-zero"),
         ("simulate --task digts", "unknown task 'digts': did you mean digits"),
         ("simulate --workers 0", "Cluster.workers = 0: must be a whole number, at least 1"),
-        ("simulate --workers two", "two"),
+        ("simulate --workers two", "--workers two: must be a whole number"),
+        ("simulate --batched all", "--batched all: must be a whole number or auto"),
+        ("simulate --network.duplex both", "--network.duplex both: must be full or half"),
+        ("simulate --network.latency -1e-3", "latency = -0.001: must be"),
+        ("simulate --latency 1", "Perhaps you meant: --network.latency FLOAT"),
+        ("simulate --out --speedup", "argument --out: expected one argument. offbeat simulate --help lists"),
+        ("server --shard 1", "--shard: expected 2 arguments"),
+        ("report a b", "unexpected argument 'b'"),
+        ("report", "required: PATH"),
         ("simulate --gradients 0", "gradients = 0: must be"),
         ("simulate --lr -1", "DanaZero.lr = -1: must be a finite number above 0"),
         ("simulate --momentum 1", "DanaZero.momentum = 1.0: must be in [0, 1)"),

@@ -545,11 +545,7 @@ def test_the_link_is_found_although_an_automatic_run_changes_its_code(seconds: f
 def test_invalid_arguments_are_reported(
     run: Path, capsys: pytest.CaptureFixture[str], argv: list[str], message: str
 ) -> None:
-    try:
-        status = cli.main(argv)
-    except SystemExit as end:  # tyro's own errors
-        status = end.code  # type: ignore[assignment]
-    assert status == 2
+    assert cli.main(argv) == 2
     output = capsys.readouterr()
     assert message in output.err + output.out
     assert "Traceback" not in output.err

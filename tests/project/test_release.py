@@ -92,7 +92,7 @@ def test_the_command_line_imports_only_dependencies() -> None:
     """A real run needs it, so it must work without extras."""
     source = "".join(path.read_text("utf-8") for path in ROOT.glob("src/offbeat/cli/*.py"))
     imported = set(re.findall(r"(?m)^(?:from (?=\S+ import )|import )(\w+)", source)) - sys.stdlib_module_names
-    assert "tyro" in imported
+    assert "rich" in imported
     assert imported <= {re.split("[<>=]", requirement)[0] for requirement in PROJECT["dependencies"]}
 
 

@@ -61,7 +61,7 @@ def die_with_parent() -> None:
 PRELOADED = [
     *("offbeat.cli.launch", "offbeat.cli.run", "offbeat.runtime.host.host", "offbeat.replica.replica", "offbeat.api"),
     *("torch.distributed.run", "torch._dynamo"),  # torch imports _dynamo when the first optimizer is created
-    *("filelock", "pytest", "typeguard", "tyro._backends._argparse_formatter"),
+    *("filelock", "pytest"),
     "gate",  # the command line knows a class of speeds once it is imported
 ]
 """Modules that are imported before the first fork. None starts a thread when it is imported; children would lack it."""

@@ -9,8 +9,6 @@ from datetime import timedelta
 from pathlib import Path
 from typing import Annotated, Any
 
-from tyro.conf import Positional, arg
-
 from .._base.json import numbers
 from .._base.log import Lines, lines_to
 from .._base.token import read_token
@@ -18,6 +16,7 @@ from ..tracking import find
 from ..watch.status import STALE, RunStatus
 from ..watch.watcher import Watcher, check
 from ..watch.web import listen, url
+from .arguments import Positional, arg
 from .board import board
 from .command import Command, usage_errors
 from .display import err, show_throughput, shown
@@ -30,7 +29,7 @@ class Attach(Command):
 
     folder: Positional[Path]
     """The folder of the run: the --out of `offbeat launch` or `offbeat server`."""
-    page: Annotated[str | None, arg(metavar="[HOST:]PORT", help_behavior_hint="(default: none)")] = None
+    page: Annotated[str | None, arg(metavar="[HOST:]PORT", default_help="(default: none)")] = None
     """Serve a live page and metrics on this port until Ctrl-C (0 picks a free port). If other machines can reach HOST,
     OFFBEAT_TOKEN must be set."""
     track: Trackers = ()

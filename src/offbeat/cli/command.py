@@ -9,8 +9,6 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, ClassVar
 
-import tyro
-
 PARTLY, USAGE, FAILED, INTERRUPTED = 1, 2, 3, 130
 """Exit statuses: the run is complete, but a worker has failed; bad input; the run has failed; Ctrl-C."""
 
@@ -29,8 +27,11 @@ class Command(ABC):
 
     @classmethod
     def defaults(cls, argv: Sequence[str]) -> Any:
-        """The command with its default values. Of ``argv`` it reads only flags that add others, like ``--method``."""
-        return tyro.MISSING_NONPROP
+        """The command with its default values. Of ``argv`` it reads only flags that add others, like ``--method``.
+
+        None: the defaults are those of its fields.
+        """
+        return None
 
     @abstractmethod
     def run(self, argv: Sequence[str]) -> int:

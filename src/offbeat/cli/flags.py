@@ -8,35 +8,24 @@ from __future__ import annotations
 
 import re
 import sys
-from collections.abc import Callable, Sequence
-from dataclasses import MISSING, field, fields, is_dataclass, make_dataclass
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import fields, is_dataclass
 from functools import partial
 from itertools import takewhile
 from pathlib import Path
-from typing import Annotated, Any, cast, get_args, get_origin, get_type_hints
+from typing import Annotated, Any, NamedTuple, cast, get_args, get_origin, get_type_hints
 
 import docstring_parser
-import tyro
-from tyro.conf import arg
-from tyro.constructors import (
-    ConstructorRegistry,
-    PrimitiveConstructorSpec,
-    PrimitiveTypeInfo,
-    StructConstructorSpec,
-    StructFieldSpec,
-    StructTypeInfo,
-)
 
 from ..core.old_names import present_flags
 from ..core.values import unknown
 from ..experiment import Grid
 from ..methods import all_methods
-from ..names import KINDS, read
+from ..names import read
 from ..simulator.cluster import Cluster
-from ..simulator.network import Link
 from ..simulator.presets import PRESETS
-from ..simulator.processors import Machines
 from ..tasks import TASKS
+from .arguments import Flag, Section, arg, is_one_word, read_flags
 from .command import Command, usage_errors
 from .program import installed
 
@@ -53,7 +42,7 @@ PresetName = Annotated[
 ]
 
 
-NONE = arg(help_behavior_hint="(default: none)")
+NONE = arg(default_help="(default: none)")
 ModuleNames = Annotated[
     tuple[str, ...],
     NONE,
@@ -61,7 +50,7 @@ ModuleNames = Annotated[
 ]
 Trackers = Annotated[tuple[str, ...], NONE, arg(metavar="TRACKER [TRACKER ...]")]
 
-ALIASES = {(Cluster, "workers"): arg(aliases=["--learners"])}
+ALIASES = {(Cluster, "workers"): ["--learners"]}
 """Second names of flags. The papers on DiLoCo call workers learners."""
 SPELLINGS = {
     "again": "--reopen",
@@ -85,34 +74,88 @@ def parse(command: Any, name: str, argv: Sequence[str]) -> Command:
         sys.path.append(str(Path(script[0]).resolve().parent))
     with usage_errors():
         default = command.defaults(argv)
-    parts = [getattr(default, f.name) for f in fields(command) if hasattr(default, f.name)]
-    registry = _registry(command, [type(part) for part in parts if is_dataclass(part)])
-    parsed = tyro.cli(_grouped(command, default), prog=f"offbeat {name}", args=list(argv), registry=registry)
-    values = dict(vars(parsed))
-    for i in range(len(command.GROUPS)):
-        values |= vars(values.pop(f"group{i}"))
+    layout = _Layout(command, default)
+    about = f"{command.__doc__}\n\n{command.DETAILS}".strip()
+    value = read_flags(f"offbeat {name}", about, layout.sections, argv)
     with usage_errors():
+        values = _values(layout.fields, value)
         return cast(Command, command(**values | ({"script": tuple(script)} if script else {})))
 
 
-def _grouped(command: Any, default: Any) -> type[Any]:
-    """The dataclass that tyro parses: the fields of ``command``, with a nested dataclass for each of its groups."""
-    hints, helps = get_type_hints(command, include_extras=True), {name: text for name, _, text in described(command)}
-    defaults = {f.name: getattr(default, f.name, f.default) for f in fields(command)}
+class _Part(NamedTuple):
+    """A dataclass within a command, whose fields are flags."""
 
-    def flag(name: str, *more: object) -> tuple[str, Any, Any]:
-        spelling = arg(name=SPELLINGS[name][2:], aliases=[f"--{name}"]) if name in SPELLINGS else arg()
-        extras = arg(help=helps[name] or None), spelling, *more
-        value = field() if defaults[name] is MISSING else field(default_factory=lambda: defaults[name])
-        return name, Annotated[hints[name], *extras], value
+    cls: type[Any]
+    fields: dict[str, Flag | _Part]
 
-    groups, names = [], [*defaults]
-    for i, (heading, members) in enumerate(command.GROUPS.items()):
-        group = make_dataclass("Group", [flag(name, arg(prefix_name=False)) for name in members.split()])
-        groups.append((f"group{i}", Annotated[group, arg(name=heading, help="")]))
-        names = [name for name in names if name not in members.split()]
-    about = f"{command.__doc__}\n\n{command.DETAILS}".strip()
-    return make_dataclass("Flags", [*groups, *map(flag, names)], namespace={"__doc__": about}, kw_only=True)
+
+def _values(members: Mapping[str, Flag | _Part], value: Callable[[Flag], Any]) -> dict[str, Any]:
+    return {
+        name: member.cls(**_values(member.fields, value)) if isinstance(member, _Part) else value(member)
+        for name, member in members.items()
+    }
+
+
+class _Layout:
+    """The flags of a ``command`` with these ``default`` values: by its `fields`, and in the `sections` of its help."""
+
+    def __init__(self, command: Any, default: Any) -> None:
+        positional, general = Section("arguments"), Section("options")
+        groups = {heading: Section(f"{heading} options") for heading in command.GROUPS}
+        self.sections = [positional, general, *groups.values()]
+        self.fields: dict[str, Flag | _Part] = {}
+        self._taken = {f.name for f in fields(command)}
+        hints, helps = get_type_hints(command, include_extras=True), _helps(command)
+        for f in fields(command):
+            if f.name == "script":
+                continue
+            hint, *extras = get_args(hints[f.name]) if get_origin(hints[f.name]) is Annotated else [hints[f.name]]
+            settings = {"name": f.name, "help": helps[f.name]}
+            for extra in extras:
+                settings |= extra if isinstance(extra, dict) else {}
+            name, value = settings.pop("name"), getattr(default, f.name, f.default)
+            if is_dataclass(value) and not is_one_word(hint):
+                self.fields[f.name] = self._part(name, value, settings["help"], is_nested=False)
+                continue
+            if "positional" in extras:
+                flag = Flag([name], hint, value, **settings)
+                positional.flags.append(flag)
+            else:
+                flag = Flag([_flag(name), *([SPELLINGS[name]] if name in SPELLINGS else [])], hint, value, **settings)
+            self.fields[f.name] = flag
+        ungrouped = {name: flag for name, flag in self.fields.items() if isinstance(flag, Flag)}
+        for heading, names in command.GROUPS.items():
+            groups[heading].flags = [ungrouped.pop(name) for name in names.split() if name in ungrouped]
+        general.flags = [flag for flag in ungrouped.values() if not flag.is_positional]
+
+    def _part(self, prefix: str, default: Any, about: str, is_nested: bool) -> _Part:
+        """A part's flags have its ``prefix`` if it ``is_nested`` in another one, or if their names are taken."""
+        cls = type(default)
+        hidden = "task" if cls is Grid else "seed" if cls in TASKS.values() else ""  # the command has its own flag
+        hints, helps, part = get_type_hints(cls), _helps(cls), _Part(cls, {})
+        self.sections.append(section := Section(f"{prefix} options", about))
+        for f in fields(cls):
+            name = f"{prefix}.{f.name}" if is_nested or f.name in self._taken else f.name
+            if not is_nested:
+                self._taken.add(f.name)
+            if f.name == hidden or not f.init:
+                continue
+            value = getattr(default, f.name)
+            if is_dataclass(value) and not is_one_word(hints[f.name]):
+                part.fields[f.name] = self._part(name, value, helps[f.name], is_nested=True)
+                continue
+            flag = Flag([*ALIASES.get((cls, f.name), ()), _flag(name)], hints[f.name], value, helps[f.name])
+            part.fields[f.name] = flag
+            section.flags.append(flag)
+        return part
+
+
+def _flag(name: str) -> str:
+    return f"--{name.replace('_', '-')}"
+
+
+def _helps(cls: type[Any]) -> dict[str, str]:
+    return {name: text for name, _, text in described(cls)}
 
 
 LISTS = "--track", "--import", "--imports", "--faults"
@@ -152,63 +195,6 @@ def _python(words: Sequence[str]) -> int:
     if not words or re.fullmatch(r"python[\d.]*", words[0]) is None:
         return 0
     return 1 + ("-u" in words[1:2])
-
-
-def _registry(command: Any, parts: Sequence[type]) -> ConstructorRegistry:
-    """Rules for tyro: the fields of ``parts`` become flags of ``command``, and values can be written as in Python."""
-    registry = ConstructorRegistry()
-    taken = {f.name for f in fields(command)}
-    free: dict[type, set[str]] = {}  # the fields of each part that need no prefix
-    for part in parts:
-        free[part] = {f.name for f in fields(part)} - taken
-        taken |= free[part]
-
-    @registry.primitive_rule
-    def text(info: PrimitiveTypeInfo) -> PrimitiveConstructorSpec[Any] | None:
-        if get_origin(info.type) is tuple:
-            return None  # tyro reads its entries one by one
-        union = (info.type, *get_args(info.type))
-        if info.type in free or not any(isinstance(t, type) and issubclass(t, (*KINDS, Link, Machines)) for t in union):
-            return None
-        plain = str in union  # an entry of `Grid.methods`, which is read by `Grid`
-        return PrimitiveConstructorSpec(
-            nargs=1,
-            metavar="METHOD" if plain else "VALUE",
-            instance_from_str=lambda words: words[0] if plain else read(words[0]),
-            is_instance=lambda value: True,
-            str_from_instance=lambda value: [value if isinstance(value, str) else repr(value)],
-        )
-
-    @registry.struct_rule
-    def flat(info: StructTypeInfo) -> StructConstructorSpec | None:
-        cls = type(info.default)
-        if cls not in free:
-            return None
-        hidden = "task" if cls is Grid else "seed" if cls in TASKS.values() else ""  # the command has its own flag
-        hints, helps = get_type_hints(cls), {name: text for name, _, text in described(cls)}
-        flags = [
-            StructFieldSpec(
-                name=f.name,
-                type=cast(
-                    Any,
-                    Annotated[
-                        hints[f.name], arg(prefix_name=f.name not in free[cls]), ALIASES.get((cls, f.name), arg())
-                    ],
-                ),
-                default=getattr(info.default, f.name),
-                helptext=helps[f.name],
-            )
-            for f in fields(cls)
-            if f.name != hidden
-        ]
-
-        def build(**settings: Any) -> Any:
-            with usage_errors():
-                return cls(**settings)
-
-        return StructConstructorSpec(instantiate=build, fields=tuple(flags))
-
-    return registry
 
 
 def value_of(argv: Sequence[str], flag: str, default: str) -> str:

@@ -15,15 +15,13 @@ from functools import partial
 from pathlib import Path
 from typing import Annotated, Any, Self
 
-import tyro
-from tyro.conf import Positional, arg
-
 from .._base import hash_seed
 from .._base.log import STAMPED, Lines, lines_to
 from ..core.values import require, require_count
 from ..errors import LinkLost
 from ..runtime.shutdown import grace
 from ..watch.status import RunStatus
+from .arguments import Positional, arg
 from .board import board
 from .command import FAILED, INTERRUPTED, PARTLY, Command, usage_errors, writable
 from .display import command_line, err, line_printer, shown, tell
@@ -43,20 +41,20 @@ class JoinCommand(Command):
     """Join a run on another machine: offbeat join [OPTIONS] INVITATION SCRIPT [ARGUMENTS], or -m MODULE."""
 
     invitation: Positional[
-        Annotated[str, arg(metavar="INVITATION", help_behavior_hint=f"(default: ${VARIABLE}, or a prompt)")]
+        Annotated[str, arg(metavar="INVITATION", default_help=f"(default: ${VARIABLE}, or a prompt)")]
     ] = field(default="", repr=False)
     """The invitation that `offbeat launch --invite` or `offbeat server --invite` has printed. On a shared machine,
     leave it out and paste it at the prompt, because other users can see a command's arguments."""
-    workers: Annotated[int, arg(help_behavior_hint="(default: one per GPU, or 1)")] = 1
+    workers: Annotated[int, arg(default_help="(default: one per GPU, or 1)")] = 1
     """Number of workers on this machine. GPUs are assigned to them round-robin."""
-    gpus: Annotated[float, arg(help_behavior_hint="(default: one, shared if there are more workers)")] = 0.0
+    gpus: Annotated[float, arg(default_help="(default: one, shared if there are more workers)")] = 0.0
     """GPUs per worker, which then sees only its own. Use a fraction to let workers share a GPU."""
     trainer: bool = False
     """Distribute the Hugging Face Trainer of a program that has no line for offbeat. The program may then also be an
     installed command, as in --trainer trl sft --config sft.yaml."""
-    name: Annotated[str | None, arg(metavar="NAME", help_behavior_hint="(default: its host name)")] = None
+    name: Annotated[str | None, arg(metavar="NAME", default_help="(default: its host name)")] = None
     """The name of this machine in the run."""
-    own: Annotated[str, arg(metavar="FLAG,FLAG", help_behavior_hint="(default: none)")] = ""
+    own: Annotated[str, arg(metavar="FLAG,FLAG", default_help="(default: none)")] = ""
     """Flags of the script whose values may differ from the host's, without their dashes, as in batch,data-dir.
     Settings in its YAML or JSON files can be named too."""
     model: bool = True
@@ -66,18 +64,16 @@ class JoinCommand(Command):
     use_all: bool = False
     """Let this machine's workers train even if they are expected to slow the run down. Otherwise they then stand by."""
     patience: Annotated[
-        float | None, arg(metavar="SECONDS", help_behavior_hint="(default: no limit at a terminal, else 3600)")
+        float | None, arg(metavar="SECONDS", default_help="(default: no limit at a terminal, else 3600)")
     ] = None
     """How long to wait for a host that has stopped or cannot be reached."""
     restarts: int = 10
     """Maximum restarts per hour for each worker."""
     show: Annotated[str, arg(metavar="WORKER")] = "0"
     """Whose output to print: a worker's number on this machine, "all" or "none"."""
-    out: Annotated[Path | None, arg(metavar="FOLDER", help_behavior_hint="(default: runs/join, runs/join-2, ...)")] = (
-        None
-    )
+    out: Annotated[Path | None, arg(metavar="FOLDER", default_help="(default: runs/join, runs/join-2, ...)")] = None
     """The folder for the logs, the copy of the run and the model. It must not contain another run."""
-    script: Annotated[tuple[str, ...], tyro.conf.Suppress] = ()
+    script: tuple[str, ...] = ()
 
     def __post_init__(self) -> None:
         with usage_errors():

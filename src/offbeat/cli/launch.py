@@ -11,8 +11,6 @@ from pathlib import Path
 from typing import Annotated, Any, ClassVar, Literal, Self
 
 import msgspec
-import tyro
-from tyro.conf import arg
 
 from .._base import hash_seed
 from .._base.log import STAMPED, Lines, lines_to
@@ -30,6 +28,7 @@ from ..trace import file_in
 from ..watch.background import prepare_watcher
 from ..watch.overview import kept_up
 from ..watch.status import RunStatus
+from .arguments import arg
 from .board import board
 from .command import FAILED, INTERRUPTED, PARTLY, Command, usage_errors, writable
 from .display import command_line, err, line_printer, shown
@@ -73,14 +72,14 @@ class LaunchCommand(Command):
     """Only with --method, or for a task. Without a name, these are the settings of dana-zero."""
     data: Annotated[Any, arg(name="task")]
     """Only for a built-in task. Without a name, these are the settings of digits."""
-    method: Annotated[str | None, arg(metavar="NAME", help_behavior_hint="(default: the automatic mode)")] = None
+    method: Annotated[str | None, arg(metavar="NAME", default_help="(default: the automatic mode)")] = None
     """The training method: a name from `offbeat methods`, or an expression such as "SlowMo(SGP(), period=8)". Without
     this flag, a script that names a method keeps it, and a task uses dana-zero."""
     task: TaskName = "digits"
     on: Literal["here", "ray"] = "here"
     """Where to run the script: on this machine, or on the Ray cluster that it belongs to. With Ray, every node needs
     access to the --out folder."""
-    workers: Annotated[int, arg(help_behavior_hint="(default: 2; with --invite, one per GPU, or 1)")] = 2
+    workers: Annotated[int, arg(default_help="(default: 2; with --invite, one per GPU, or 1)")] = 2
     """Number of workers to start."""
     trainer: bool = False
     """Distribute the Hugging Face Trainer of a program that has no line for offbeat. The program may then also be an
@@ -91,17 +90,17 @@ class LaunchCommand(Command):
     invite: bool = False
     """Let other machines join the run: print an invitation for `offbeat join`, and give each local worker its own GPU.
     Connections are encrypted. The invitation stays valid when the run is resumed."""
-    port: Annotated[int, arg(help_behavior_hint="(default: the first free port from 7460)")] = 0
+    port: Annotated[int, arg(default_help="(default: the first free port from 7460)")] = 0
     """With --invite: the port that other machines connect to."""
-    advertise: Annotated[str | None, arg(metavar="ADDRESS", help_behavior_hint="(default: this machine's)")] = None
+    advertise: Annotated[str | None, arg(metavar="ADDRESS", default_help="(default: this machine's)")] = None
     """With --invite: the address or host name that other machines connect to, such as your router's. Separate several
     with commas."""
-    name: Annotated[str | None, arg(metavar="NAME", help_behavior_hint="(default: its host name)")] = None
+    name: Annotated[str | None, arg(metavar="NAME", default_help="(default: its host name)")] = None
     """With --invite: the name of this machine in the run."""
-    gpus: Annotated[float, arg(help_behavior_hint="(default: the script chooses; none with --on ray)")] = 0.0
+    gpus: Annotated[float, arg(default_help="(default: the script chooses; none with --on ray)")] = 0.0
     """GPUs per worker, which then sees only its own. Use a fraction to let workers share a GPU."""
     gradients: Annotated[
-        int | None, arg(metavar="INT", help_behavior_hint="(default: until the script's loop ends; 4000 for a task)")
+        int | None, arg(metavar="INT", default_help="(default: until the script's loop ends; 4000 for a task)")
     ] = None
     """Length of the run: the total number of minibatch gradients of all workers."""
     warmup: float = 0.0
@@ -125,16 +124,14 @@ class LaunchCommand(Command):
     """Maximum restarts per hour for each process. If a worker fails more often, the run continues without it."""
     timeout: Annotated[float, arg(metavar="SECONDS")] = 30.0
     """Consider a process dead if it has not responded for this long."""
-    every: Annotated[float | None, arg(metavar="SECONDS", help_behavior_hint="(default: 30, or longer)")] = None
+    every: Annotated[float | None, arg(metavar="SECONDS", default_help="(default: 30, or longer)")] = None
     """Time between checkpoints (snapshots). By default, it grows to ten minutes as the run ages, and further if writing
     them takes more than 5 % of the time."""
-    memory: Annotated[float | None, arg(metavar="GB", help_behavior_hint="(default: the machine's or container's)")] = (
-        None
-    )
+    memory: Annotated[float | None, arg(metavar="GB", default_help="(default: the machine's or container's)")] = None
     """Main memory that each server may use. A run that needs more is refused."""
     evaluations: int = 20
     """Number of times to evaluate the task's model, evenly spaced over the run."""
-    page: Annotated[str | None, arg(metavar="[HOST:]PORT", help_behavior_hint="(default: none)")] = None
+    page: Annotated[str | None, arg(metavar="[HOST:]PORT", default_help="(default: none)")] = None
     """Serve a live page and metrics on this port (0 picks a free port). If other machines can reach HOST, OFFBEAT_TOKEN
     must be set."""
     track: Trackers = ()
@@ -144,11 +141,9 @@ class LaunchCommand(Command):
     resume: bool = False
     """Resume from the latest checkpoint in --out, if there is one. All workers are restarted."""
     imports: ModuleNames = ()
-    out: Annotated[
-        Path | None, arg(metavar="FOLDER", help_behavior_hint="(default: runs/launch, runs/launch-2, ...)")
-    ] = None
+    out: Annotated[Path | None, arg(metavar="FOLDER", default_help="(default: runs/launch, runs/launch-2, ...)")] = None
     """The folder for the logs, trace, checkpoints, model and report. It may contain a run only with --resume."""
-    script: Annotated[tuple[str, ...], tyro.conf.Suppress] = ()
+    script: tuple[str, ...] = ()
 
     def __post_init__(self) -> None:
         for name in ("workers", "shards", "ranks", "evaluations"):

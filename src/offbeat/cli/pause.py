@@ -7,9 +7,8 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-from tyro.conf import Positional
-
 from ..launcher.pausing import PauseRequest
+from .arguments import Positional
 from .command import Command, usage_errors
 from .display import err
 

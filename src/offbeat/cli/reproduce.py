@@ -13,8 +13,6 @@ from functools import partial
 from pathlib import Path
 from typing import Annotated, Literal
 
-from tyro.conf import Positional, arg
-
 from .._base.json import dumps
 from .._base.provenance import checkout, hardware, versions
 from ..core.values import require, unknown
@@ -23,6 +21,7 @@ from ..experiment.summaries import outcome
 from ..reproduce import STUDIES, Outcome, Results, Scale, Study, reproduce
 from ..reproduce.verdicts import verdict_table
 from ..tasks.recipe import OnDevice, Recipe
+from .arguments import Positional, arg
 from .command import FAILED, Command, UsageError, usage_errors, writable
 from .display import command_line, err, out, progress, shown, table
 from .on_ray import executor
@@ -44,10 +43,10 @@ class Reproduce(Command):
     scale: Scale = "laptop"
     """laptop uses small models that train on two cores. paper uses the paper's model, data and run length, and is meant
     for --device cuda."""
-    seeds: Annotated[int | None, arg(metavar="INT", help_behavior_hint="(default: 3 for verdicts, else 1)")] = None
+    seeds: Annotated[int | None, arg(metavar="INT", default_help="(default: 3 for verdicts, else 1)")] = None
     """Number of runs per configuration, with seeds 0, 1, ..., or 100, 101, ... for verdicts. A later call adds only
     the missing runs."""
-    jobs: Annotated[int | None, arg(metavar="INT", help_behavior_hint="(default: one per available CPU)")] = None
+    jobs: Annotated[int | None, arg(metavar="INT", default_help="(default: one per available CPU)")] = None
     """Number of simulations to run in parallel. It does not affect the results."""
     device: str = "cpu"
     """The device for models and data, such as cuda. On a GPU, --jobs defaults to 1."""

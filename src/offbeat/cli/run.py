@@ -17,8 +17,6 @@ from typing import TYPE_CHECKING, Annotated, Any, ClassVar, Literal
 
 import msgspec
 import torch
-import tyro
-from tyro.conf import arg
 
 from .._base import hash_seed
 from .._base.awake import kept_awake
@@ -34,6 +32,7 @@ from ..simulator.faults import Fault
 from ..simulator.speed import Speed
 from ..watch import status
 from ..watch.background import prepare_watcher
+from .arguments import arg
 from .board import board
 from .command import FAILED, Command, UsageError, usage_errors, writable
 from .display import err, shown
@@ -62,23 +61,23 @@ class Serve(Command):
         "large model": "weights shard device memory",
     }
 
-    method: Annotated[str | None, arg(metavar="METHOD", help_behavior_hint="(default: the first worker's)")] = None
+    method: Annotated[str | None, arg(metavar="METHOD", default_help="(default: the first worker's)")] = None
     """The training method: a name from `offbeat methods`, optionally with settings, as in "dana-zero(lr=0.02)"."""
     invite: bool = False
     """Print an invitation that other machines pass to `offbeat join`. It contains this machine's addresses, the port
     and a random secret, and stays valid when the run is resumed. Implies --tls and --relay."""
     host: Annotated[
         str | None,
-        arg(metavar="ADDRESS", help_behavior_hint="(default: 127.0.0.1, or 0.0.0.0 with --address-file or --invite)"),
+        arg(metavar="ADDRESS", default_help="(default: 127.0.0.1, or 0.0.0.0 with --address-file or --invite)"),
     ] = None
     """The address to listen on. If other machines can reach it, the run needs a secret: set OFFBEAT_TOKEN, or use
     --address-file or --invite. Connections are encrypted only with --tls."""
     port: int = 0
     """The port to listen on. 0 picks a free port; with --invite, the first free port from 7460."""
-    where: Annotated[Path | None, arg(metavar="FILE", help_behavior_hint="(default: none)")] = None
+    where: Annotated[Path | None, arg(metavar="FILE", default_help="(default: none)")] = None
     """Write the run's address and secret to this file on a shared file system. Workers join with
     OFFBEAT_SERVER=file:FILE, even after the server has moved. A secret is generated if OFFBEAT_TOKEN is not set."""
-    advertise: Annotated[str | None, arg(metavar="ADDRESS", help_behavior_hint="(default: this machine's)")] = None
+    advertise: Annotated[str | None, arg(metavar="ADDRESS", default_help="(default: this machine's)")] = None
     """The address that workers connect to, if it differs from the one that the server listens on. With --invite,
     separate several with commas."""
     tls: bool = False
@@ -86,12 +85,12 @@ class Serve(Command):
     relay: bool = False
     """Send all traffic between workers through this process, so that workers need no open port. By default, only
     workers that cannot connect to each other use the relay."""
-    weights: Annotated[Path | None, arg(metavar="PATH", help_behavior_hint="(default: none)")] = None
+    weights: Annotated[Path | None, arg(metavar="PATH", default_help="(default: none)")] = None
     """The pretrained model that the script loads: a file, or a folder with safetensors files. The first worker then
     uploads only the weights that differ from it."""
     workers: int = 1
     """Number of workers that must finish their training loops before the run ends. More workers may join and leave."""
-    gradients: Annotated[int | None, arg(metavar="INT", help_behavior_hint="(default: until the loops end)")] = None
+    gradients: Annotated[int | None, arg(metavar="INT", default_help="(default: until the loops end)")] = None
     """Length of the run: the total number of minibatch gradients of all workers."""
     seed: int = 0
     """Random seed for the order of the data; 0 leaves a script's order to its own seed."""
@@ -104,12 +103,10 @@ class Serve(Command):
     """The device on which the server keeps and updates the model, such as cuda."""
     timeout: Annotated[float, arg(metavar="SECONDS")] = 30.0
     """Consider a worker dead if it has not responded for this long."""
-    every: Annotated[float | None, arg(metavar="SECONDS", help_behavior_hint="(default: 30, or longer)")] = None
+    every: Annotated[float | None, arg(metavar="SECONDS", default_help="(default: 30, or longer)")] = None
     """Time between checkpoints (snapshots). By default, it grows to ten minutes as the run ages, and further if writing
     them takes more than 5 % of the time."""
-    memory: Annotated[float | None, arg(metavar="GB", help_behavior_hint="(default: the machine's or container's)")] = (
-        None
-    )
+    memory: Annotated[float | None, arg(metavar="GB", default_help="(default: the machine's or container's)")] = None
     """Main memory that this server may use. A run that needs more is refused."""
     linger: Annotated[float, arg(metavar="SECONDS")] = 60.0
     """End the run after this long without any worker, if one has finished its loop and no minibatch is left."""
@@ -122,19 +119,17 @@ class Serve(Command):
     stay: bool = False
     """When the run is over, keep running until SIGTERM. Use this in a Kubernetes StatefulSet, which restarts a server
     that exits."""
-    page: Annotated[str | None, arg(metavar="[HOST:]PORT", help_behavior_hint="(default: none)")] = None
+    page: Annotated[str | None, arg(metavar="[HOST:]PORT", default_help="(default: none)")] = None
     """Serve a live page and metrics on this port (0 picks a free port). If other machines can reach HOST, OFFBEAT_TOKEN
     must be set."""
     track: Trackers = ()
     """Log metrics to these trackers: csv, tensorboard, wandb, mlflow, or your own MODULE:CLASS."""
     status: bool = False
     """Print the status to standard output as JSON lines, instead of showing a table."""
-    resident: Annotated[str | None, arg(metavar="JSON", help_behavior_hint="(default: none)")] = None
+    resident: Annotated[str | None, arg(metavar="JSON", default_help="(default: none)")] = None
     """Internal. `offbeat launch --invite` uses it to pass this machine's name, workers and script."""
     imports: ModuleNames = ()
-    out: Annotated[
-        Path | None, arg(metavar="FOLDER", help_behavior_hint="(default: runs/server, runs/server-2, ...)")
-    ] = None
+    out: Annotated[Path | None, arg(metavar="FOLDER", default_help="(default: runs/server, runs/server-2, ...)")] = None
     """The folder for the trace, checkpoints and model. It may contain a run only with --resume or --reopen."""
 
     def _open_with_invitation(
@@ -288,15 +283,15 @@ class Serve(Command):
 class Work(Command):
     """Run one worker: offbeat worker --server HOST:PORT SCRIPT [ARGUMENTS], or -m MODULE, or --task TASK."""
 
-    server: Annotated[str, arg(metavar="HOST:PORT", help_behavior_hint="(default: $OFFBEAT_SERVER)")] = ""
+    server: Annotated[str, arg(metavar="HOST:PORT", default_help="(default: $OFFBEAT_SERVER)")] = ""
     """The address of the server. With several shards, give all their addresses, separated by commas."""
     problem: Annotated[str | None, NONE, arg(metavar="TASK")] = None
     """A built-in task to train: a name from `offbeat tasks`, or an expression such as
     "Digits(batch=16)"."""
     imports: ModuleNames = ()
-    number: Annotated[
-        int | None, arg(metavar="INT", help_behavior_hint="(default: $OFFBEAT_WORKER, or a free number)")
-    ] = None
+    number: Annotated[int | None, arg(metavar="INT", default_help="(default: $OFFBEAT_WORKER, or a free number)")] = (
+        None
+    )
     """The number of this worker in the run."""
     restarts: int = 0
     """Maximum restarts of the script per hour. For launchers that restart nothing, such as srun and mpirun."""
@@ -304,7 +299,7 @@ class Work(Command):
     """With --task: minimum seconds per gradient, such as "Fixed(0.02)"."""
     faults: Annotated[tuple[Fault, ...], NONE] = ()
     """With --task: faults that slow this worker down, such as "Straggler(worker=0)"."""
-    script: Annotated[tuple[str, ...], tyro.conf.Suppress] = ()
+    script: tuple[str, ...] = ()
 
     @lines_to(Lines(STAMPED))
     def run(self, argv: Sequence[str]) -> int:

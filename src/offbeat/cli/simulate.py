@@ -15,7 +15,6 @@ from typing import Annotated, Any, ClassVar, Literal, Self
 
 import torch
 from rich.markup import escape
-from tyro.conf import Positional, arg
 
 from .. import tracking
 from .._base.json import dumps
@@ -39,6 +38,7 @@ from ..simulator.speedup import Alone, lengths, recipe_of
 from ..tasks import catalogue
 from ..trace import Trace
 from ..watch.watcher import Watcher
+from .arguments import Positional, arg
 from .command import FAILED, INTERRUPTED, Command, usage_errors, writable
 from .display import (
     command_line,
@@ -141,7 +141,7 @@ class Simulate(Command):
     method: MethodName = "dana-zero"
     task: TaskName = "digits"
     preset: PresetName = None
-    chips: Annotated[int | None, arg(metavar="INT", help_behavior_hint="(default: the preset's)")] = None
+    chips: Annotated[int | None, arg(metavar="INT", default_help="(default: the preset's)")] = None
     """With --preset chips: the number of accelerators, which are divided equally among the workers."""
     gradients: int = 4000
     """Length of the run: the total number of minibatch gradients of all workers."""
@@ -163,7 +163,7 @@ class Simulate(Command):
     track: Trackers = ()
     """At the end, log metrics to these trackers: csv, tensorboard, wandb, mlflow, or your own MODULE:CLASS."""
     imports: ModuleNames = ()
-    out: Annotated[Path | None, arg(metavar="FOLDER", help_behavior_hint="(default: runs/METHOD-TASK-WORKERSw)")] = None
+    out: Annotated[Path | None, arg(metavar="FOLDER", default_help="(default: runs/METHOD-TASK-WORKERSw)")] = None
     """The folder for the trace, summary and report."""
 
     def __post_init__(self) -> None:
@@ -267,14 +267,14 @@ class Compare(Command):
     """Settings of the task chosen with --task."""
     task: TaskName = "digits"
     preset: PresetName = None
-    jobs: Annotated[int | None, arg(metavar="INT", help_behavior_hint="(default: one per available CPU)")] = None
+    jobs: Annotated[int | None, arg(metavar="INT", default_help="(default: one per available CPU)")] = None
     """Number of simulations to run in parallel. It does not affect the results."""
     on: Literal["here", "ray"] = "here"
     """Where to run the simulations: on this machine, or on the Ray cluster that it belongs to."""
     batched: Count = 1
     """Compute this many gradients in one call, across all seeds. Results are reproducible bit for bit with the same
     number. auto finds the fastest number for each number of workers, and prints it."""
-    out: Annotated[Path | None, arg(metavar="FOLDER", help_behavior_hint="(default: runs/compare-TASK)")] = None
+    out: Annotated[Path | None, arg(metavar="FOLDER", default_help="(default: runs/compare-TASK)")] = None
     """The folder for the results, traces and report."""
     resume: bool = False
     """Continue an interrupted comparison of the same grid: keep its finished runs, and do only the remaining ones."""
@@ -342,7 +342,7 @@ class Replay(Command):
 
     trace: Positional[Path]
     """The trace file, or the folder of a run."""
-    problem: Annotated[str | None, arg(metavar="TASK", help_behavior_hint="(default: the recorded task)")] = None
+    problem: Annotated[str | None, arg(metavar="TASK", default_help="(default: the recorded task)")] = None
     """For a run of your own script: a task that computes the same gradients, such as digits or "Digits(batch=16)"."""
     imports: ModuleNames = ()
 
