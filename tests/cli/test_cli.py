@@ -187,6 +187,11 @@ def test_flags_take_underscores_none_and_several_words() -> None:
     assert (parsed.cluster.network.download, parsed.track, parsed.speedup) == (None, ("csv", "wandb"), False)
 
 
+def test_a_folder_may_follow_a_flag_that_takes_several_words() -> None:
+    parsed: Any = cli.flags.parse(cli.simulate.Replay, "replay", ["--import", "a", "b", "run"])
+    assert (parsed.imports, parsed.trace) == (("a", "b"), Path("run"))
+
+
 def test_a_worker_takes_a_task_by_its_name_or_as_a_value() -> None:
     assert cli.flags.task_of("quadratic") == ob.tasks.Quadratic()
     assert cli.flags.task_of("Quadratic(d=3)") == ob.tasks.Quadratic(d=3)
@@ -568,7 +573,7 @@ def test_simulate_and_replay_import_methods_of_the_user(
         ("simulate --out --speedup", "argument --out: expected one argument. offbeat simulate --help lists"),
         ("server --shard 1", "--shard: expected 2 arguments"),
         ("report a b", "unexpected argument 'b'"),
-        ("report", "required: PATH"),
+        ("report", "PATH is missing"),
         ("simulate --gradients 0", "gradients = 0: must be"),
         ("simulate --lr -1", "DanaZero.lr = -1: must be a finite number above 0"),
         ("simulate --momentum 1", "DanaZero.momentum = 1.0: must be in [0, 1)"),

@@ -102,6 +102,12 @@ def read_flags(command: str, about: str, sections: Sequence[Section], argv: Sequ
     if rest:
         parser.error(_unknown(next((word for word in rest if word.startswith("--")), rest[0]), flags))
     given = {name: words for name, words in vars(found).items() if words is not None}
+    for flag in flags:
+        if flag.default is MISSING and flag.names[0] not in given:
+            lists = [words for words in given.values() if isinstance(words, list) and words and words[-1] == argv[-1]]
+            if not (flag.is_positional and lists):
+                parser.error(f"{flag.usage} is missing")
+            given[flag.names[0]] = lists[0].pop()  # as in: offbeat replay --import mine FOLDER
     return lambda flag: flag.value(given[flag.names[0]]) if flag.names[0] in given else flag.default
 
 
@@ -113,14 +119,14 @@ class _Parser(argparse.ArgumentParser):
 def _add(parser: _Parser, flag: Flag) -> None:
     name = flag.names[0]
     if flag.is_positional:
-        parser.add_argument(name, metavar=flag.usage, default=None, nargs=None if flag.default is MISSING else "?")
+        parser.add_argument(name, metavar=flag.usage, default=None, nargs="?")
     elif flag.type is bool:
         parser.add_argument(*flag.names, dest=name, action="store_true")
         parser.add_argument(*map(_opposite, flag.names), dest=name, action="store_false")
     elif (entries := _entries(flag.type)) is not None:
         parser.add_argument(*flag.names, dest=name, nargs="*" if Ellipsis in entries else len(entries))
     else:
-        parser.add_argument(*flag.names, dest=name, required=flag.default is MISSING)
+        parser.add_argument(*flag.names, dest=name)
 
 
 def _opposite(switch: str) -> str:
