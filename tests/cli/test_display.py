@@ -3,15 +3,19 @@
 import contextlib
 import io
 import logging
+import re
 import sys
+from types import SimpleNamespace
 
 import pytest
 from rich.console import Group
 from tqdm import tqdm
 
+from offbeat._base.last_words import LastWords
 from offbeat._base.log import WORKER, lines_to
 from offbeat._base.throughput import Throughput
 from offbeat.cli import board, display, ending
+from offbeat.launcher.records import ProcessRecord
 from offbeat.watch.status import RunStatus
 from tests.support.terminals import Terminal
 
@@ -171,6 +175,51 @@ def test_a_line_of_a_script_goes_to_a_redirected_standard_output(screen: io.Stri
     display.out.file = file = io.StringIO()
     display.line_printer("0")(0, "epoch 3 is done")
     assert (file.getvalue(), screen.getvalue()) == ("epoch 3 is done\n", "")
+
+
+def test_the_bars_of_the_shown_script_are_redrawn_above_the_status_in_their_colours(screen: io.StringIO) -> None:
+    with board.board("1", first=2) as show:
+        assert show.terminal is not None
+        assert show.terminal.columns == 60
+        show(status("cpu", refused=0, seconds=1.0))
+        drawn = screen.tell()
+        show.show_bars(2, ["of another worker"])
+        show.show_bars(3, ["\x1b[31mred\x1b[0m \x07", "#" * 70])
+        text = screen.getvalue()[drawn:]
+    assert "another" not in text
+    assert f"\x1b[31mred\x1b[0m \\x07\n{'#' * 60}\n10 steps" in text
+
+
+def test_without_a_terminal_only_a_long_bar_is_printed_now_and_then(capsys, monkeypatch) -> None:
+    with board.board("0") as show:
+        assert show.terminal is None
+        for second, rows in enumerate([["short"], [], *([f"long {k}"] for k in range(12))]):
+            monkeypatch.setattr(board, "time", SimpleNamespace(perf_counter=lambda second=second: second))
+            show.show_bars(0, rows)
+    assert capsys.readouterr().err == "long 5\nlong 10\n"
+
+
+def test_a_helper_that_has_computed_nothing_of_late_is_not_said_to_help(screen: io.StringIO) -> None:
+    said = []
+    with board.board() as show:
+        for step, work in (1, 0), (2, 0.5), (11, 0.5), (12, 0.5), (60, 0.5), (61, 1.0):
+            now = status("cpu", "cpu", refused=0, seconds=1.0, gradients=step, helped={"1": work})
+            now["workers"][1]["helps"] = True
+            drawn = screen.tell()
+            show(now)
+            said.append(re.findall("helps|no jobs", screen.getvalue()[drawn:])[-1])
+    assert said == ["no jobs", "helps", "helps", "no jobs", "no jobs", "helps"]
+
+
+def test_the_last_lines_blame_the_code_after_a_loop_only_if_that_has_ended(capsys: pytest.CaptureFixture[str]) -> None:
+    failed = [ProcessRecord(f"worker {k}", k, False, f"{k}.log", code=1) for k in range(3)]
+    failed[2].words = LastWords(refusal="set a seed")
+    ending.show_failures(at_home(finished=[0]), failed)
+    late, early, refused = capsys.readouterr().err.splitlines()
+    assert late.startswith("offbeat: worker 0 failed: the model is complete, but the code after")
+    assert early.startswith("offbeat: worker 1 failed before the end of its training")
+    assert refused.startswith("offbeat: worker 2 was refused before the end of its training")
+    assert refused.endswith("2.log")
 
 
 def test_a_long_status_is_wrapped_and_not_cut(screen: io.StringIO) -> None:

@@ -245,6 +245,25 @@ def test_each_line_that_a_worker_prints_is_passed_on() -> None:
     assert "no end" in Path("run/logs/worker-0.log").read_text()
 
 
+@pytest.mark.skipif(sys.platform != "linux", reason="needs a pseudo-terminal")
+def test_a_script_writes_to_a_terminal_if_its_launcher_does_and_its_bar_shows_before_it_ends() -> None:
+    def on_bars(worker: int, rows: list[str]) -> None:
+        if rows == ["77 columns"]:
+            Path(f"seen-{worker}").touch()
+
+    lines: list[str] = []
+    launch(
+        "import os, time\nprint(f'\\r{os.get_terminal_size(2).columns} columns', end='')\n"
+        "while not os.path.exists(f'seen-{number}'): time.sleep(0.01)\nprint('\\r\\x1b[31mdone\\x1b[K')",
+        on_line=lambda worker, text: lines.append(text),
+        on_bars=on_bars,
+        terminal=os.terminal_size((77, 20)),
+        restarts=0,
+    )
+    assert lines == ["\x1b[31mdone"] * 2
+    assert Path("run/logs/worker-0.log").read_bytes() == b"\r77 columns\r\x1b[31mdone\x1b[K\n"
+
+
 def test_output_waits_in_memory_while_a_log_cannot_be_written(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("offbeat.launcher.processes.MAX_PENDING", 10)
     path = Path("log")

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import contextlib
 import ctypes
+import errno
 import os
 import select
 import signal
@@ -14,7 +15,7 @@ import subprocess
 import sys
 import time
 from collections.abc import Mapping, Sequence
-from typing import Any
+from typing import IO, Any
 
 from .stopping import JOB, Request, Requests
 
@@ -34,6 +35,9 @@ class Child:
     Ctrl-C reaches only its parent, which decides what follows, unless it ``shares_terminal``. Then it is also no process
     group of its own.
 
+    With the size of a ``terminal``, its standard output is a pseudo-terminal on Linux, and not a pipe. Many programs show
+    their progress only there.
+
     When the parent ends, in whatever way, a child that follows it is asked to stop (see `stopping`). Any other one is
     terminated, except on macOS.
     """
@@ -43,8 +47,12 @@ class Child:
         command: Sequence[str],
         environment: Mapping[str, str] = os.environ,
         shares_terminal: bool = False,
+        terminal: os.terminal_size | None = None,
         **streams: Any,
     ) -> None:
+        ends = None if terminal is None else _pseudo_terminal(terminal)
+        if ends is not None:
+            streams["stdout"] = ends[1]
         self._requests = Requests()
         variables = {**environment, **self._requests.variables}
         try:
@@ -58,19 +66,25 @@ class Child:
             self._process = self._group.start(command, variables, shares_terminal, **streams)
         except BaseException:
             self._requests.close()
+            if ends is not None:
+                ends[0].close()
             raise
+        finally:
+            if ends is not None:
+                ends[1].close()
+        self._output = self._process.stdout if ends is None else ends[0]
         self.pid = self._process.pid
         self._endings = set[int]()  # `TERMINATED` and `KILLED`, if this process has caused them
         self._status: int | None = None
 
     @property
     def output(self) -> int:
-        """The descriptor of the pipe of its standard output."""
-        assert self._process.stdout is not None
-        return self._process.stdout.fileno()
+        """The descriptor of the pipe or the terminal of its standard output."""
+        assert self._output is not None
+        return self._output.fileno()
 
     def read(self) -> bytes | None:
-        """What has arrived in that pipe: None if that is nothing, and no bytes at its end."""
+        """What has arrived there: None if that is nothing, and no bytes at its end."""
         if sys.platform == "win32":
             from .windows import read_pipe
 
@@ -80,6 +94,10 @@ class Child:
             return os.read(self.output, PIECE)
         except BlockingIOError:
             return None
+        except OSError as error:
+            if error.errno != errno.EIO:  # the end of a terminal
+                raise
+            return b""
 
     def poll(self) -> int | None:
         """Its exit status, or minus the number of the signal that has ended it. None while it runs.
@@ -116,8 +134,23 @@ class Child:
 
     def close(self) -> None:
         """Stop reading its output."""
-        if self._process.stdout is not None:
-            self._process.stdout.close()
+        if self._output is not None:
+            self._output.close()
+
+
+def _pseudo_terminal(size: os.terminal_size) -> tuple[IO[bytes], IO[bytes]] | None:
+    """Its ends for reading and for writing. None if there is none, or if it may lose output at its end, as on macOS."""
+    if sys.platform == "linux":
+        import termios
+
+        with contextlib.suppress(OSError):
+            reader, writer = os.openpty()
+            settings = termios.tcgetattr(writer)
+            settings[1] &= ~termios.OPOST  # line feeds stay as they are, for the log
+            termios.tcsetattr(writer, termios.TCSANOW, settings)
+            termios.tcsetwinsize(writer, (size.lines, size.columns))
+            return open(reader, "rb", buffering=0), open(writer, "wb", buffering=0)
+    return None
 
 
 def await_output(children: Sequence[Child]) -> None:

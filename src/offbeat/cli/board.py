@@ -5,8 +5,8 @@ from __future__ import annotations
 import math
 import os
 import time
-from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager
+from collections.abc import Collection, Iterator, Mapping
+from contextlib import contextmanager, nullcontext
 from datetime import timedelta
 from typing import Any, NamedTuple
 
@@ -18,13 +18,14 @@ from rich.text import Text
 from .._base.log import printable
 from .._base.throughput import percent, times
 from ..watch.status import RunStatus, unit_of_progress
-from .display import err, shown, tell, throughput_remarks
+from .display import err, is_shown, script_text, shown, tell, throughput_remarks
 
 SILENT = 10.0
 """Seconds without a sign of life after which the table says that a worker is silent."""
+UNUSED = 10
+"""Steps without a helper's part after which the table says that it has no jobs."""
 PAUSE = 5.0
-"""Seconds between two statuses in a log."""
-ShowStatus = Callable[[dict[str, Any]], None]
+"""Seconds between two statuses in a log, and between two states of a progress bar."""
 
 
 class WorkerLine(NamedTuple):
@@ -39,8 +40,9 @@ class WorkerLine(NamedTuple):
     device: str  # last, because a narrow terminal cuts it
 
 
-def worker_lines(status: RunStatus) -> list[WorkerLine]:
-    """A line for each worker that is in the run, or for which a machine has a place in it."""
+def worker_lines(status: RunStatus, unused: Collection[int] = ()) -> list[WorkerLine]:
+    """A line for each worker that is in the run, or for which a machine has a place in it. The helpers that are
+    ``unused`` have computed nothing of late."""
     joined = {each["worker"]: each for each in status.content["workers"]}
     seated = (machine for machine in status.content.get("machines", ()) if "first" in machine)
     machines = {machine["first"] + k: machine for machine in seated for k in range(machine["workers"])}
@@ -51,7 +53,7 @@ def worker_lines(status: RunStatus) -> list[WorkerLine]:
         lines.append(
             WorkerLine(
                 worker=names.short(number),
-                speed=_speed(figures) if figures else "away" if is_away else "idle",
+                speed=_speed(figures, number in unused) if figures else "away" if is_away else "idle",
                 share=percent(shares.get(number, 0.0)),
                 loss="-" if math.isnan(loss) else f"{loss:.3g}",
                 waiting=percent(figures.get("waiting", math.nan)),
@@ -62,11 +64,11 @@ def worker_lines(status: RunStatus) -> list[WorkerLine]:
     return lines
 
 
-def _speed(worker: Mapping[str, Any]) -> str:
+def _speed(worker: Mapping[str, Any], is_unused: bool) -> str:
     if worker["seen"] > SILENT:
         return f"silent for {worker['seen']:.0f} s"
     if worker.get("helps"):
-        return "helps"
+        return "no jobs" if is_unused else "helps"
     return f"{rate:,.{1 if rate >= 1 else 3}f}/s" if (rate := worker["rate"]) > 0 else "-"
 
 
@@ -76,9 +78,9 @@ def _link(machine: Mapping[str, Any]) -> str:
     return f"{1000 * trip:.{1 if trip < 0.01 else 0}f} ms, {machine['bytes'] / 1e6:,.1f} MB"
 
 
-def worker_table(status: RunStatus) -> Text:
+def worker_table(status: RunStatus, unused: Collection[int] = ()) -> Text:
     """The `worker_lines` under their titles. It is drawn every second, for which a table of rich takes ten times as long."""
-    if not (lines := worker_lines(status)):
+    if not (lines := worker_lines(status, unused)):
         return Text()
     columns = []
     for title, *cells in zip(WorkerLine._fields, *lines, strict=True):
@@ -129,57 +131,106 @@ def headline(status: dict[str, Any]) -> str:
     return ", ".join([*parts, status["ending"]] if status["ending"] else parts)
 
 
-@contextmanager
-def board() -> Iterator[ShowStatus]:
-    """Yields a function that shows the status of a run: as a live table, or without a terminal as lines.
+class Board:
+    """Shows the status of a run when it is called, and the progress bars of its scripts.
 
-    It names each device when a worker first uses it. For a run with an invitation, it also reports machines that join
-    or leave.
+    With a ``live`` display, both are redrawn below all other output. Otherwise they are printed as lines, now and then.
+    It names each device when a worker first uses it. For a run with an invitation, it also reports machines that join or
+    leave. ``show`` and ``first`` are those of `is_shown`.
     """
-    is_present: dict[str, bool] = {}
-    said: set[str] = set()
-    with _live_table() if err.is_terminal and not os.environ.get("CI") else _log_lines() as draw:
 
-        def show_status(status: dict[str, Any]) -> None:
-            is_first = not is_present
-            for machine in status.get("machines", ()):
-                if machine["present"] != is_present.get(machine["name"], False) and not (is_first or status["ending"]):
-                    tell(f"{machine['name']} has {'joined' if machine['present'] else 'left'}")
-                is_present[machine["name"]] = machine["present"]
-            for line in device_lines(RunStatus(status)):
-                if line not in said:
-                    said.add(line)
-                    tell(line)
-            draw(status)
+    def __init__(self, live: Live | None, show: str, first: int) -> None:
+        self._live = live
+        self._show = show
+        self._first = first
+        self._is_present: dict[str, bool] = {}
+        self._said: set[str] = set()
+        self._helped: dict[int, tuple[float, int]] = {}  # by helper: its work, and the step since which it has that
+        self._status: list[Text] = []
+        self._status_due = 0.0
+        self._bars: dict[int, list[Text]] = {}
+        self._bars_due: dict[int, float] = {}
 
-        yield show_status
+    @property
+    def terminal(self) -> os.terminal_size | None:
+        """The room that a script has for its bars; None without a live display."""
+        if self._live is None:
+            return None
+        columns, lines = err.size
+        return os.terminal_size((max(1, columns - len(script_text(self._first, "", self._show))), lines))
 
+    def __call__(self, status: dict[str, Any]) -> None:
+        is_first = not self._is_present
+        for machine in status.get("machines", ()):
+            has_changed = machine["present"] != self._is_present.get(machine["name"], False)
+            if has_changed and not (is_first or status["ending"]):
+                tell(f"{machine['name']} has {'joined' if machine['present'] else 'left'}")
+            self._is_present[machine["name"]] = machine["present"]
+        for line in device_lines(RunStatus(status)):
+            if line not in self._said:
+                self._said.add(line)
+                tell(line)
+        unused = self._unused(status)
+        if self._live is None:
+            self._print_status(status, unused)
+            return
+        refused = f", {status['refused']} refused" if status["refused"] else ""
+        head = printable(f"{headline(status)}, {timedelta(seconds=round(status['seconds']))} so far{refused}")
+        self._status = [Text(head, no_wrap=False, overflow="fold"), worker_table(RunStatus(status), unused)]
+        self._draw(self._live)
 
-@contextmanager
-def _log_lines() -> Iterator[ShowStatus]:
-    due = 0.0
+    def _unused(self, status: dict[str, Any]) -> set[int]:
+        """The helpers that have added nothing to the last `UNUSED` steps, or to any step."""
+        helped = {int(worker): work for worker, work in status.get("helped", {}).items()}
+        step, unused = status["gradients"], set()
+        for worker in (each["worker"] for each in status["workers"] if each.get("helps")):
+            work = helped.get(worker, 0.0)
+            if worker not in self._helped or self._helped[worker][0] != work:
+                self._helped[worker] = work, step
+            if not work or step >= self._helped[worker][1] + UNUSED:
+                unused.add(worker)
+        return unused
 
-    def write(status: dict[str, Any]) -> None:
-        nonlocal due
-        if time.perf_counter() >= due:
-            due = time.perf_counter() + PAUSE
+    def show_bars(self, worker: int, rows: list[str]) -> None:
+        """Replace the bars of a worker's script."""
+        if not is_shown(worker, self._show, self._first):
+            return
+        bars = [script_text(worker, row, self._show) for row in rows]
+        if self._live is None:
+            self._print_bars(worker, bars)
+            return
+        for bar in bars:
+            bar.no_wrap = True
+            bar.overflow = "crop"
+        self._bars[worker] = bars
+        self._draw(self._live)
+
+    def _draw(self, live: Live) -> None:
+        bars = (bar for _, bars in sorted(self._bars.items()) for bar in bars)
+        live.update(Group(*bars, *self._status), refresh=True)
+
+    def _print_status(self, status: dict[str, Any], unused: Collection[int]) -> None:
+        if time.perf_counter() >= self._status_due:
+            self._status_due = time.perf_counter() + PAUSE
             err.print(shown(headline(status)))
             if status.get("machines") and status["workers"]:
-                for line in worker_lines(RunStatus(status)):
+                for line in worker_lines(RunStatus(status), unused):
                     err.print(shown(f"  {line.worker}: speed {line.speed}, share {line.share}, link {line.link}"))
 
-    yield write
+    def _print_bars(self, worker: int, bars: list[Text]) -> None:
+        """A bar that is soon done is printed only once, as the line that it leaves."""
+        now = time.perf_counter()
+        if not bars:
+            self._bars_due.pop(worker, None)
+        elif now >= self._bars_due.setdefault(worker, now + PAUSE):
+            self._bars_due[worker] = now + PAUSE
+            for bar in bars:
+                err.print(bar)
 
 
 @contextmanager
-def _live_table() -> Iterator[ShowStatus]:
-    with Live(console=err, auto_refresh=False, transient=True) as live:
-
-        def draw(status: dict[str, Any]) -> None:
-            refused = f", {status['refused']} refused" if status["refused"] else ""
-            head = printable(f"{headline(status)}, {timedelta(seconds=round(status['seconds']))} so far{refused}")
-            live.update(
-                Group(Text(head, no_wrap=False, overflow="fold"), worker_table(RunStatus(status))), refresh=True
-            )
-
-        yield draw
+def board(show: str = "none", first: int = 0) -> Iterator[Board]:
+    """A `Board`, with a live display at a terminal."""
+    is_live = err.is_terminal and not os.environ.get("CI")
+    with Live(console=err, auto_refresh=False, transient=True) if is_live else nullcontext() as live:
+        yield Board(live, show, first)

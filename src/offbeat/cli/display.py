@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 import os
+import re
 import shlex
 import sys
 import time
@@ -21,6 +22,7 @@ from rich.text import Text
 
 from .._base.log import printable
 from .._base.throughput import Names, Throughput, percent, times
+from ..launcher.screen import COLOUR
 from .quoting import for_sh
 from .unblocked import share_a_terminal
 
@@ -182,19 +184,32 @@ def watching(show_progress: ShowProgress) -> Callable[[Event], None]:
     return watch
 
 
+def is_shown(worker: int, show: str, first: int) -> bool:
+    """Whether ``show`` selects the output of a worker: "all", or its number counted from ``first``."""
+    return show in ("all", str(worker - first))
+
+
+def script_text(worker: int, text: str, show: str) -> Text:
+    """A line of a worker's script, in its own colours."""
+    prefix = f"worker {worker}: " if show == "all" else ""
+    if not COLOUR.search(text):
+        return Text(prefix + printable(text))
+    parts = re.split(f"({COLOUR.pattern})", text)
+    parts[::2] = map(printable, parts[::2])
+    return Text.from_ansi(prefix + "".join(parts))
+
+
 def line_printer(show: str, first: int = 0) -> Callable[[int, str], bool]:
-    """A function that prints a line of a worker if ``show`` selects it: "all", or its number counted from ``first``."""
+    """A function that prints a line of a worker that `is_shown`, and returns whether it has."""
     # only the console that draws the live table can print above it
-    is_shared = share_a_terminal(out.file, err.file)
+    console = err if share_a_terminal(out.file, err.file) else out
 
     def print_line(worker: int, text: str) -> bool:
+        if not is_shown(worker, show, first):
+            return False
         if text.startswith("offbeat: "):  # the script's own lines stay as they are
             text = f"{time.strftime('%H:%M:%S')} {text}"
-        console = err if is_shared else out
-        if show == "all":
-            console.print(f"worker {worker}: {text}", markup=False, soft_wrap=True)
-        elif show == str(worker - first):
-            console.print(text, markup=False, soft_wrap=True)
-        return show in ("all", str(worker - first))
+        console.print(script_text(worker, text, show), soft_wrap=True)
+        return True
 
     return print_line

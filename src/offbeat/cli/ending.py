@@ -13,6 +13,7 @@ from .._base.json import dumps
 from .._base.throughput import LISTED, percent, times
 from ..experiment.excerpt import Excerpt
 from ..experiment.summaries import WATCHDOG, show
+from ..launcher.records import ProcessRecord
 from ..runtime.host.export import loading_calls
 from ..runtime.host.model_file import MODEL
 from ..simulator.run import Run
@@ -119,3 +120,20 @@ def write_results(trace: Trace, folder: Path, argv: Sequence[str], model: bool, 
         page((trace, summary), folder)
     except OSError as error:  # the run is complete, and has its model
         err.print(f"no summary and no page: {shown(error)}; fix this, then run offbeat report {shown(folder)}")
+
+
+def show_failures(status: RunStatus, failed: Sequence[ProcessRecord]) -> None:
+    """Say what the workers that have ``failed`` have left undone, in a run that is complete."""
+    finished = status.content.get("finished", ())
+    if late := [worker.name for worker in failed if worker.number in finished]:
+        err.print(
+            f"offbeat: {', '.join(late)} failed: the model is complete, but the code after their training loops did not "
+            "finish"
+        )
+    for worker in failed:
+        if worker.number not in finished:
+            what = "was refused" if worker.refusal else "failed"
+            err.print(
+                f"offbeat: {worker.name} {what} before the end of its training, and the others have completed the run. "
+                f"The reason is above, and in {shown(worker.log)}"
+            )

@@ -156,7 +156,7 @@ class JoinCommand(Command):
             tell(f"this machine is {guest.name} in the run at {guest.address}")
             if guest.warning:
                 tell(guest.warning)
-            with unblocked_output(), board() as show_status:
+            with unblocked_output(), board(self.show, guest.first) as show_status:
                 end = LocalRun(
                     folder,
                     (),
@@ -167,6 +167,8 @@ class JoinCommand(Command):
                     grace=seconds,
                     on_status=show_status,
                     on_line=line_printer(self.show, guest.first),
+                    on_bars=show_status.show_bars,
+                    terminal=show_status.terminal,
                     each_worker=each_worker,
                     invited=lambda: invitation.token,
                     guest=guest,

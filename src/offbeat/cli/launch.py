@@ -35,6 +35,7 @@ from .display import command_line, err, line_printer, shown
 from .ending import (
     read_trace,
     show_evaluation,
+    show_failures,
     show_model,
     show_outcome,
     show_own_files,
@@ -305,7 +306,7 @@ class LaunchCommand(Command):
             unblocked_output(),
             watcher(folder) as forward_log,
             kept_up(lambda: file_in(folder).parent),
-            board() as show_status,
+            board(self.show) as show_status,
         ):
             crowded = CrowdedGpu(self.workers)
 
@@ -330,6 +331,8 @@ class LaunchCommand(Command):
                 resume=self.resume,
                 on_status=on_status,
                 on_line=line_printer(self.show),
+                on_bars=show_status.show_bars,
+                terminal=show_status.terminal,
                 each_worker=each_worker,
                 invited=partial(self._show_invitation, folder) if self.invite else None,
                 is_trainer=self.trainer,
@@ -379,10 +382,7 @@ class LaunchCommand(Command):
         if show_verdict(trace):
             return FAILED
         if end.failed and end.ending is RunOutcome.OVER:
-            err.print(
-                f"offbeat: {', '.join(end.failed)} failed: the model is complete, but the code after their training "
-                "loops did not finish"
-            )
+            show_failures(last, [end.processes[name] for name in end.failed])
             return PARTLY
         return status or (0 if end.whole else FAILED)
 

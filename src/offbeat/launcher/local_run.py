@@ -40,6 +40,7 @@ from .events import (
 )
 from .pausing import PauseRequest
 from .processes import LogFile, Process
+from .screen import Screen, plain
 from .supervisor import RunOutcome, Supervisor
 
 if TYPE_CHECKING:
@@ -77,7 +78,12 @@ class LocalRun:
     on_status: Callable[[dict[str, Any]], None] = lambda status: None
     """Called with the status of the first server, about once a second."""
     on_line: Callable[[int, str], bool | None] = lambda worker, text: None
-    """Called with the number of a worker and each line that it has printed. Returns whether it shows that."""
+    """Called with the number of a worker and each line that it has printed. Returns whether it shows that.
+    A line may have the codes of colours."""
+    on_bars: Callable[[int, list[str]], None] = lambda worker, rows: None
+    """Called with the number of a worker and its progress bars, when they change."""
+    terminal: os.terminal_size | None = None
+    """The size of the terminal on which these are redrawn. `on_bars` then also gets lines that are not finished."""
     each_worker: Sequence[dict[str, str]] = ()
     """Further variables for each worker, in the order of their numbers."""
     invited: Callable[[], str] | None = None
@@ -114,7 +120,12 @@ class LocalRun:
             self.is_trainer,
         )
         self._supervisor = supervisor
-        self._processes = {name: Process(Path(record.log)) for name, record in supervisor.processes.items()}
+        self._processes = {
+            name: Process(Path(record.log), None if record.is_server else self.terminal)
+            for name, record in supervisor.processes.items()
+        }
+        self._screens = {worker.name: Screen() for worker in supervisor.workers}
+        self._bars: dict[str, list[str]] = {name: [] for name in self._screens}
         self._servers = [server.name for server in supervisor.servers]
         if self.guest is not None:
             self._processes[self._servers[0]] = self.guest
@@ -161,18 +172,32 @@ class LocalRun:
             yield Paused(pauses)
         for name, process in self._processes.items():
             code = process.poll()
-            yield from self._read(name, process.lines())
+            if name in self._servers:
+                yield from self._read(name, process.lines())
+            else:
+                self._show_output(name, has_exited=code is not None)
             if code is not None:
                 yield Exited(name, code, without_report(process.tail()), LastWords.take(self._words_file(name)))
 
+    def _show_output(self, name: str, has_exited: bool) -> None:
+        """Pass on what a worker has written."""
+        process, screen, worker = self._processes[name], self._screens[name], int(name.split()[1])
+        for part in process.output():
+            screen.add(part, time.perf_counter())
+        lines = screen.take_lines(time.perf_counter(), has_ended=has_exited or process.writer is None)
+        bars = screen.bars if self.terminal is None else screen.rows
+        if self._supervisor.is_cut_off(name):
+            lines, bars = [], []
+        with contextlib.suppress(OSError):  # the terminal is closed
+            if bars != self._bars[name]:
+                self._bars[name] = bars
+                self.on_bars(worker, bars)
+            for line in lines:
+                self._show_line(worker, line)
+
     def _read(self, name: str, lines: Iterable[bytes]) -> Iterator[Event]:
-        """Handle the output of a server (its status as JSON, at first with its address) or of a worker (text)."""
+        """Handle the output of a server: its status as JSON, at first with its address."""
         for text in lines:
-            if name not in self._servers:
-                with contextlib.suppress(OSError):  # the terminal is closed
-                    if not self._supervisor.is_cut_off(name):
-                        self._show_line(int(name.split()[1]), _as_displayed(text))
-                continue
             try:
                 content = json.loads(text)
             except ValueError:
@@ -212,8 +237,8 @@ class LocalRun:
         return texts
 
     def _show_line(self, worker: int, line: str) -> None:
-        if not self._echoes.take(line, of="host") and self.on_line(worker, line):
-            self._echoes.note_shown(line, "worker")
+        if not self._echoes.take(plain(line), of="host") and self.on_line(worker, line):
+            self._echoes.note_shown(plain(line), "worker")
 
     def _show_notice(self, text: str) -> None:
         self._record(text)
@@ -280,8 +305,3 @@ def without_report(tail: tuple[str, ...]) -> tuple[str, ...]:
     """The last lines of a script's output. The report that torchrun adds is removed: it does not contain the cause."""
     report = next((k for k, line in enumerate(tail) if "torch/distributed/elastic" in line), len(tail))
     return tail[:report] or tail
-
-
-def _as_displayed(line: bytes) -> str:
-    """What a terminal shows of a line with carriage returns, such as a progress bar: the text after the last one."""
-    return line.decode(errors="replace").rstrip("\r").rpartition("\r")[2]

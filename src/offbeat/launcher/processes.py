@@ -5,11 +5,12 @@ from __future__ import annotations
 import contextlib
 import os
 import subprocess
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 
 from .._base.children import Child
 from .._base.stopping import Request
+from .screen import Screen, plain
 
 MAX_PENDING = 1 << 20
 """Bytes that are kept in memory while a log cannot be written."""
@@ -47,10 +48,11 @@ class LogFile:
 
 
 class Process:
-    """A `Child` that can be restarted. All output is appended to ``log``."""
+    """A `Child` that can be restarted. All output is appended to ``log``. ``terminal`` is that of `Child`."""
 
-    def __init__(self, log: Path) -> None:
+    def __init__(self, log: Path, terminal: os.terminal_size | None = None) -> None:
         self.log = LogFile(log)
+        self._terminal = terminal
         self._child: Child | None = None  # until its end is reported
         self._writer: Child | None = None  # until its output has ended
         self._log_start = 0  # the size of the log when the process was started
@@ -60,14 +62,15 @@ class Process:
     def start(self, command: Sequence[str], environment: dict[str, str], structured: bool = False) -> None:
         """Start the process.
 
-        `lines` returns its standard output. If that is ``structured``, only its errors are logged, which it writes to
-        the log itself. Otherwise `lines` logs all of its output, so that a script continues when the disk is full.
+        `output` yields its standard output. If that is ``structured``, only its errors are logged, which it writes to
+        the log itself. Otherwise `output` logs all of its output, so that a script continues when the disk is full.
         """
         self.close()
         self.log.add(b"")  # creates the file
         self._log_start, self._structured = self.log.size(), structured
         with open(self.log.path, "ab") if structured else contextlib.nullcontext(subprocess.STDOUT) as errors:
-            child = Child(command, environment, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=errors)
+            streams = {"stdin": subprocess.DEVNULL, "stdout": subprocess.PIPE, "stderr": errors}
+            child = Child(command, environment, False, self._terminal, **streams)
         self._child = self._writer = child
 
     @property
@@ -85,16 +88,21 @@ class Process:
         """Whether its output has ended, and `poll` has yet to report the end of the process."""
         return self._child is not None and self._writer is None
 
-    def lines(self) -> list[bytes]:
-        """The complete lines of its output since the last call."""
-        complete: list[bytes] = []
+    def output(self) -> Iterator[bytes]:
+        """What it has written since the last call. If its output has ended, the last part is empty."""
         while self._writer is not None and (part := self._writer.read()) is not None:
-            if not part:
-                complete.extend([self._line] if self._line else [])
-                self.close()
-                break
-            if not self._structured:
+            if part and not self._structured:
                 self.log.add(part)
+            yield part
+            if not part:
+                self.close()
+
+    def lines(self) -> list[bytes]:
+        """The complete lines of its `output`."""
+        complete: list[bytes] = []
+        for part in self.output():
+            if not part and self._line:
+                complete.append(self._line)
             *parts, rest = (self._line + part).split(b"\n")
             complete.extend(parts)
             self._line = rest[-MAX_PENDING:]
@@ -119,7 +127,9 @@ class Process:
 
     def tail(self) -> tuple[str, ...]:
         """The last lines that were logged since it was started, at most 100."""
-        lines = self.log.tail(self._log_start).splitlines()
+        screen = Screen()
+        screen.add(self.log.tail(self._log_start).encode(), 0.0)
+        lines = map(plain, screen.take_lines(0.0, has_ended=True))
         return tuple(line.rstrip() for line in lines if line.strip())[-100:]
 
     def close(self) -> None:
