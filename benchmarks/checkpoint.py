@@ -18,7 +18,7 @@ from tempfile import TemporaryDirectory
 
 import torch
 
-from offbeat.runtime.host.checkpoint_file import Checkpoint, Draft
+from offbeat.checkpoints.file import Checkpoint, Draft
 from offbeat.runtime.protocol.hosting.outlines import encode_changes
 
 from .support.footprint import memory

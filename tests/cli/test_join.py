@@ -304,7 +304,7 @@ def test_a_guest_carries_on_when_the_host_is_gone_and_the_old_host_stays_apart(
     for _ in range(30):  # peers let a newcomer in between two rounds
         home.gate.allow(1, [0, 1, 2])
         time.sleep(0.05)
-    wait_until(lambda: copies.saved_at(folder), "the first copy")
+    wait_until(lambda: copies.summary(folder), "the first copy")
     for pid in home.processes.running("launch") + home.processes.running("server"):
         os.kill(pid, signal.SIGKILL)
     home.shows(guest, "if the host is gone for good")

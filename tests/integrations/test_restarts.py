@@ -8,7 +8,7 @@ import pytest
 import torch
 from torch.utils.data import DataLoader
 
-from offbeat.runtime.host.checkpoint_file import OF_RUN
+from offbeat.checkpoints.file import OF_RUN
 from tests.support.restarts import Restarts
 
 transformers, L = pytest.importorskip("transformers"), pytest.importorskip("lightning")

@@ -347,6 +347,7 @@ def test_another_early_error_gets_three_attempts() -> None:
     for _ in range(4):
         later.exit("worker 1", 1, DISK, after=400)
         later.wait(11)
+        later.steps[0] += 100
         later.join(1)
     assert later.start_count("worker 1") == 5
 
@@ -860,3 +861,24 @@ def test_a_worker_that_was_sent_away_is_not_started_again() -> None:
     run.wait(100)
     assert run.start_count("worker 1") == 1
     assert "after the host had sent it away" in run.messages()
+
+
+@pytest.mark.parametrize(
+    ("code", "lines", "progress", "starts"), [(1, DISK, 0, 3), (KILLED, (), 0, 3), (1, DISK, 1, 9), (75, (), 0, 9)]
+)
+def test_a_run_stops_after_three_failures_at_one_step_however_long_a_cycle_is(
+    code: int, lines: tuple[str, ...], progress: int, starts: int
+) -> None:
+    run = FakeRun.with_joined_workers()
+    run.more["has_helpers"] = True
+    for cycle in range(8):
+        if "worker 0" in run.running:
+            run.steps[0] = 0  # it has gone back
+            run.join(0)
+            run.steps[0] = 30 + progress * cycle
+            run.send_status()
+            run.exit("worker 0", code, lines, after=400.0)
+            run(after=20.0)
+    assert run.effects.count(Start("worker 0")) == starts
+    assert (run.machine.ending is RunOutcome.FAILED) == (starts == 3)
+    assert any("3 times after step 30" in getattr(each, "text", "") for each in run.effects) == (starts == 3)

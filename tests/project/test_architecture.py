@@ -82,6 +82,13 @@ ALLOWED_IMPORTS: dict[str, tuple[set[str], set[str] | None]] = {
 }
 
 LAYERS = {
+    "checkpoints.manager": "replica.checkpoints",
+    "checkpoints.run_copy": "runtime.worker.run_copy",
+    "checkpoints.copy_writer": "runtime.worker.copy_writer",
+    "checkpoints.file": "runtime.host.checkpoint_file",
+    "checkpoints.store": "runtime.host.checkpoint_store",
+    "checkpoints.transport": "runtime.protocol.hosting.checkpoint_transport",
+    "checkpoints": "runtime.protocol.accounts.checkpoints",
     "shared_steps.host": "runtime.protocol.hosting.shared",
     "shared_steps.worker": "runtime.worker.shared",
     "shared_steps.script": "replica.data.shared",

@@ -28,6 +28,7 @@ from markdown_it import MarkdownIt
 
 import offbeat as ob
 from offbeat._base.log import LAUNCH, SERVER, TREE, WORKER
+from offbeat.checkpoints import transport
 from offbeat.cli import COMMANDS
 from offbeat.cli.flags import parse
 from offbeat.core.loops import Request
@@ -343,6 +344,7 @@ def test_the_protocol_page_has_every_state() -> None:
 def test_names_and_numbers_on_the_protocol_page_are_those_of_the_code() -> None:
     modules = {
         "checkpoints": checkpoints,
+        "transport": transport,
         "driver": driver,
         "joining": joining,
         "leased_pass": leased_pass,

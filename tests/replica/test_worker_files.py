@@ -119,9 +119,8 @@ def test_a_worker_that_is_stopped_while_it_waits_for_a_lost_host_saves_its_files
 
 
 def test_the_average_survives_a_crash(clock, tmp_path, monkeypatch):
-    for name in ("SHORTEST", "LONGEST"):
-        monkeypatch.setattr(worker_files, name, 0.0)
-    monkeypatch.setattr(worker_files, "TIME_SHARE", float("inf"))
+    monkeypatch.setattr(worker_files, "usual_interval", lambda age: 0.0)
+    monkeypatch.setattr(worker_files, "AVERAGE_COST", 0.0)
     run = clock.serve(RunConfig(METHOD, beat=0.05))
     with monkeypatch.context() as patch:
         patch.setattr(worker_files.WorkerFiles, "save", lambda *args: None)

@@ -13,10 +13,11 @@ import torch
 from torch import nn
 
 import offbeat as ob
+from offbeat.checkpoints.file import OF_RUN
 from offbeat.errors import MustRestart
-from offbeat.runtime.host.checkpoint_file import OF_RUN
 from offbeat.runtime.protocol.config import RunConfig
 from offbeat.runtime.rendezvous import Rendezvous
+from tests.support.setbacks import Setbacks
 from tests.support.virtual_runs import Clock, VirtualRun
 from tests.support.world import Process
 
@@ -28,7 +29,9 @@ EVERY = 12.0
 
 class Restarts:
     """The main worker has a launcher, which starts it again until its program has returned. ``events`` are methods of this
-    class, or other functions, by the number of its micro-batch in which they happen."""
+    class, or other functions, by the number of its micro-batch in which they happen.
+
+    The `Clock` bounds what a crash may repeat. A stop or an error within a step may repeat nothing."""
 
     def __init__(self, clock: Clock, method: ob.Method | None = None, guests: int = 1, **config: Any) -> None:
         self.clock, self.guests, self.folder = clock, guests, clock.folder / "run"
@@ -41,11 +44,16 @@ class Restarts:
         self.starts = 0  # of the main worker
         self.before_start: Callable[[], object] = lambda: None
         self.has_folder = True
+        self._happened: list[Callable[[], object]] = []
         self.results: dict[int, Any] = {}
 
     @property
     def run(self) -> VirtualRun:
         return self.runs[-1]
+
+    @property
+    def setbacks(self) -> Setbacks:
+        return self.clock.setbacks[self.folder]
 
     @property
     def checkpoints(self) -> list[Path]:
@@ -75,6 +83,8 @@ class Restarts:
             self.clock.sleep(1.0)
         self.run.join()
         assert self.run.succeeded
+        if self._happened and all(event in (self.stop, self.fail) for event in self._happened):
+            assert not self.setbacks.all
         return self.results[0]
 
     def _start(self, program: Program, worker: int) -> Process:
@@ -95,6 +105,7 @@ class Restarts:
             if module.training and torch.is_grad_enabled():
                 self.computed[worker] += 1
                 if not worker and (event := self.events.pop(self.computed[0], None)):
+                    self._happened.append(event)
                     event()
                 process.sleep(1.0)
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+from collections import defaultdict
 from collections.abc import Callable, Iterable
 from functools import partial
 from itertools import count
@@ -16,9 +17,11 @@ from offbeat.names import read
 from offbeat.runtime.host.host import Host
 from offbeat.runtime.io.actor import Actor
 from offbeat.runtime.protocol.config import RunConfig
+from offbeat.runtime.protocol.wire.events import Effect
 from offbeat.runtime.rendezvous import Rendezvous
 from offbeat.runtime.worker.driver import Driver
 from tests.support.runs import TOKEN, make_logger
+from tests.support.setbacks import Setbacks
 from tests.support.world import Process, Thread, World
 
 HOST = "10.0.0.1"
@@ -31,6 +34,12 @@ class VirtualHost(Host):
 
     def __init__(self, process: Process, config: RunConfig, folder: Path, log: logging.Logger, port: int = 0) -> None:
         super().__init__(config, TOKEN, folder, read, log, HOST, port, system=process)
+        self.setbacks = Setbacks()
+
+    def perform(self, effects: Iterable[Effect]) -> None:
+        super().perform(effects)
+        if self.machine.running:
+            self.setbacks.observe(self.now(), self.machine.gradients, self.machine.records.interval)
 
 
 class VirtualRun:
@@ -48,6 +57,8 @@ class VirtualRun:
         self.clock, self.folder, self.log_lines = clock, folder, list[str]()
         self.process = Process(clock.world, "the host", HOST)
         self.server: Any = VirtualHost(self.process, config, folder, make_logger(self.log_lines), port)
+        self.server.setbacks = clock.setbacks[folder] if resume else Setbacks()
+        clock.setbacks[folder] = self.server.setbacks
         self.succeeded: bool | None = None  # the result of `Host.run`; None until it returns
         self.resumed = resume and self.server.resume(restarted)
         self.thread = self.process.thread("main", self._run)
@@ -130,6 +141,7 @@ class Clock:
         self._process = Process(self.world, "the test", "")
         self.now, self.sleep = self._process.now, self._process.sleep
         self._runs: list[VirtualRun] = []
+        self.setbacks = defaultdict[Path, Setbacks](Setbacks)
 
     def serve(self, config: RunConfig, folder: str = "run", **options: Any) -> VirtualRun:
         """Start a host."""
@@ -178,13 +190,14 @@ class Clock:
         return meet
 
     def close(self) -> None:
-        """Kill all processes. Raises the error of a host that has failed."""
+        """Kill all processes. Raises the error of a host that has failed, and fails if a run has gone back too far."""
         self.world.close()
         for run in self._runs:
             if run.server.archive.trace is not None:
                 run.server.archive.trace.close()
         if errors := [run.process.error for run in self._runs if run.process.error]:
             raise errors[0]
+        assert not [text for each in self.setbacks.values() for text in each.excessive()]
 
 
 def compute(replica: ob.Replica, seconds: float) -> None:

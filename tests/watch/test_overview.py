@@ -14,7 +14,6 @@ import offbeat as ob
 from offbeat import cli
 from offbeat.experiment.excerpt import Excerpt, read_bounded
 from offbeat.runtime.host import trace_writer
-from offbeat.runtime.protocol.host import snapshot_interval
 from offbeat.simulator.run import Run
 from offbeat.trace import Incident, Notice, line
 from offbeat.watch import overview
@@ -139,8 +138,3 @@ def test_a_resume_reads_only_the_end_of_the_trace(path: Path, damaged: int, monk
     length = trace_writer.intact_length(path, len(data))
     assert length == intact.rfind(b"\n") + 1
     assert json.loads(data[:length].splitlines()[-1])
-
-
-def test_checkpoints_become_rarer_with_age_and_with_their_cost() -> None:
-    cases = (0, 0.1), (3600, 0.1), (7 * 86_400, 0.1), (0, 10), (7 * 86_400, 60)
-    assert [snapshot_interval(*case) for case in cases] == [30, 180, 600, 200, 1200]

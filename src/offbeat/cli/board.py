@@ -124,6 +124,8 @@ def headline(status: dict[str, Any]) -> str:
         parts.append(f"{timedelta(seconds=round(ahead))} left")
     expected = sum(machine["workers"] for machine in status.get("machines", ()) if machine["present"])
     parts.append(f"{alive} of {max(alive, expected, status['launched'])} workers")
+    if (age := status.get("checkpoint_age") or 0.0) >= 60:
+        parts.append(f"saved {age // 60:,.0f} min ago")
     if (speedup := RunStatus(status).speedup) is not None:
         parts.append(f"{times(speedup)} times as fast as the fastest")
     else:

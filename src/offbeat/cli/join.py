@@ -8,7 +8,6 @@ import os
 import re
 import sys
 import textwrap
-import time
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from functools import partial
@@ -180,10 +179,10 @@ class JoinCommand(Command):
         if guest.result is None:
             if end.ending is RunOutcome.STOPPED:
                 err.print("offbeat: this machine has left the run; run the same command to join again")
-            if (saved := copies.saved_at(folder)) is not None:
+            if summary := copies.summary(folder):
                 err.print(
-                    f"offbeat: it has a copy of the run, saved {time.strftime('%a %H:%M:%S', time.localtime(saved))}. If "
-                    f"the host is gone for good, continue from that:\n  {shown(self._takeover(folder, guest.status))}"
+                    f"offbeat: {shown(summary)}. If the host is gone for good, continue from that:\n  "
+                    + shown(self._takeover(folder, guest.status))
                 )
             return INTERRUPTED if end.ending is RunOutcome.STOPPED else FAILED
         copies.discard(folder)

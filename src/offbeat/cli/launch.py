@@ -19,6 +19,7 @@ from ..core.values import brief, refuse, require, require_count
 from ..experiment import warmed
 from ..names import load, method_of
 from ..runtime.host.model_file import MODEL, unite_files
+from ..runtime.protocol.config import GoBack
 from ..runtime.rendezvous import refuse_on_windows
 from ..runtime.shutdown import grace
 from ..shared_steps.choice import Wish
@@ -62,7 +63,7 @@ class LaunchCommand(Command):
     )
     GROUPS: ClassVar = {
         "invitation": "invite port advertise name",
-        "checkpoint and recovery": "resume every restarts timeout",
+        "checkpoint and recovery": "resume go_back every restarts timeout",
         "monitoring": "show page track",
         "cluster": "on shards ranks transport relay memory",
         "training": "method gradients warmup seed imports",
@@ -141,6 +142,10 @@ class LaunchCommand(Command):
     """Whose output to print: a worker's number, "all" or "none". The logs have the output of all workers."""
     resume: bool = False
     """Resume from the latest checkpoint in --out, if there is one. All workers are restarted."""
+    go_back: GoBack = "auto"
+    """With shared steps: whether a resume or a restart goes back to the main worker's last checkpoint, which makes the
+    result exact. Otherwise the run keeps its newest weights, without the optimizer's state. With auto, it goes back by
+    at most three intervals between checkpoints."""
     imports: ModuleNames = ()
     out: Annotated[Path | None, arg(metavar="FOLDER", default_help="(default: runs/launch, runs/launch-2, ...)")] = None
     """The folder for the logs, trace, checkpoints, model and report. It may contain a run only with --resume."""
@@ -231,6 +236,7 @@ class LaunchCommand(Command):
                 "show",
                 "memory",
                 "share_steps",
+                "go_back",
             ):
                 default = getattr(type(self), name)
                 require(self, name, getattr(self, name) == default, "is not supported with --on ray")
@@ -418,6 +424,7 @@ class LaunchCommand(Command):
         flags += ["--timeout", str(self.timeout), "--evaluations", str(self.evaluations)]
         flags += [] if self.every is None else ["--snapshot-every", str(self.every)]
         flags += [] if self.memory is None else ["--memory-limit", str(self.memory)]
+        flags += [] if self.go_back == "auto" else ["--go-back", self.go_back]
         flags += ["--relay"] if self.relay else []
         flags += self._invitation_flags() if self.invite else []
         flags += ["--gradients", str(gradients)] if gradients else []

@@ -28,6 +28,7 @@ from ..core.problem import Problem, widened
 from ..errors import Failure
 from ..model import vitals
 from ..names import launched_method, load, method_of, read
+from ..runtime.protocol.config import GoBack, RunConfig
 from ..simulator.faults import Fault
 from ..simulator.speed import Speed
 from ..watch import status
@@ -45,7 +46,6 @@ from .whereabouts import Whereabouts
 if TYPE_CHECKING:
     from ..runtime.host.host import Host
     from ..runtime.host.weights import Weights
-    from ..runtime.protocol.config import RunConfig
     from ..runtime.worker.driver import Driver
 
 
@@ -55,7 +55,7 @@ class Serve(Command):
 
     GROUPS: ClassVar = {
         "connection": "invite host port advertise where tls relay transport",
-        "checkpoint and recovery": "resume again every timeout linger stay",
+        "checkpoint and recovery": "resume again go_back every timeout linger stay",
         "monitoring": "page track status evaluations",
         "training": "method gradients seed imports",
         "large model": "weights shard device memory",
@@ -116,6 +116,10 @@ class Serve(Command):
     """Resume from the latest complete checkpoint in --out, if there is one. All workers must be restarted."""
     again: bool = False
     """Resume after only the server has stopped. Workers that are still training reconnect by themselves."""
+    go_back: GoBack = "auto"
+    """With shared steps: whether a resume or a restart goes back to the main worker's last checkpoint, which makes the
+    result exact. Otherwise the run keeps its newest weights, without the optimizer's state. With auto, it goes back by
+    at most three intervals between checkpoints."""
     stay: bool = False
     """When the run is over, keep running until SIGTERM. Use this in a Kubernetes StatefulSet, which restarts a server
     that exits."""
@@ -185,7 +189,6 @@ class Serve(Command):
         from ..runtime.host.host import Host
         from ..runtime.host.weights import Weights
         from ..runtime.io.network import any_host
-        from ..runtime.protocol.config import RunConfig
         from ..runtime.rendezvous import FILE, AddressFile
         from ..runtime.shutdown import INCOMPLETE, LEAVING, stop_status
 
@@ -212,6 +215,7 @@ class Serve(Command):
                 self.relay or self.invite,
                 self.invite,
                 has_launcher=self.status and VARIABLE in os.environ,
+                go_back=self.go_back,
             )
             weights = None if self.weights is None else Weights(self.weights)
             default, stopped = Path("runs/server"), stop_status()

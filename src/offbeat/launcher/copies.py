@@ -5,13 +5,17 @@ from __future__ import annotations
 import contextlib
 import hashlib
 import shutil
+import time
 from pathlib import Path
 
 from .._base.files import replace_text
+from .._base.formats import OtherVersion
+from .._base.log import LAUNCH
+from ..checkpoints.file import OF_RUN
+from ..checkpoints.store import CheckpointStore, described, line_of
+from ..runtime.host import snapshot
 from ..runtime.host.archive import SNAPSHOTS, STATE
-from ..runtime.host.checkpoint_file import OF_RUN
 from ..runtime.host.model_file import MODEL
-from ..runtime.host.snapshot import list_snapshots
 from .folder import FolderInUse, FolderLock
 
 MARK = "copy-of.txt"
@@ -34,16 +38,31 @@ def is_copy_of(token: str, folder: Path) -> bool:
     return False
 
 
-def saved_at(folder: Path) -> float | None:
-    """The time of day at which the newest copy was written, as from ``time.time``; None if there is none."""
-    return next((path.stat().st_mtime for path in list_snapshots(folder / SNAPSHOTS)), None)
+def summary(folder: Path) -> str:
+    """When the copy in ``folder`` was saved, and where a takeover would continue; empty if there is no intact one."""
+    try:
+        found = snapshot.newest(folder / SNAPSHOTS, LAUNCH, device="meta")
+        if found is None:
+            return ""
+        path, content = found
+        point, checkpoint = CheckpointStore(folder, LAUNCH).choose(content, "auto")
+        saved = time.strftime("%a %H:%M:%S", time.localtime(path.stat().st_mtime))
+    except (OSError, OtherVersion) as error:
+        LAUNCH.warning(f"this machine's copy of the run cannot be read ({error})")
+        return ""
+    text = f"it has a copy of the run, saved {saved}"
+    if checkpoint is not None:
+        return f"{text}. A takeover continues from {described(point, checkpoint, point.lost_steps)}"
+    if line_of(content).number:
+        return f"{text}. No checkpoint has arrived, so after a takeover the optimizer begins anew"
+    return text
 
 
 def discard(folder: Path) -> None:
     """Delete the copy of a run that is over."""
     shutil.rmtree(folder / OF_RUN, ignore_errors=True)
     with contextlib.suppress(OSError):
-        for path in *list_snapshots(folder / SNAPSHOTS), folder / SNAPSHOTS / STATE:
+        for path in *snapshot.list_snapshots(folder / SNAPSHOTS), folder / SNAPSHOTS / STATE:
             path.unlink(missing_ok=True)
         (folder / SNAPSHOTS).rmdir()
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 import signal
+from collections import Counter
 from dataclasses import dataclass, field
 from enum import Enum, auto
 
@@ -65,6 +66,7 @@ class ProcessRecord:
     counted: float = 0.0  # when the bucket was last updated
     failure: int = 0  # the last `status`
     failures: int = 0  # how often in a row it has failed at its start with that one
+    failed_at: Counter[int] = field(default_factory=Counter)  # how often it has failed, by the steps of the run
 
     @property
     def has_ended_itself(self) -> bool:
@@ -111,6 +113,18 @@ class ProcessRecord:
             self.failures = 0
         self.failure = self.status
         self.failures = self.failures + 1 if self.has_failed_at_start else 0
+
+    def count_failure_at(self, steps: int) -> int:
+        """Count its end in a run that has these ``steps``. Returns how often it has failed there.
+
+        A lost connection is not its fault, and neither is a signal that ends a server.
+        """
+        if self.is_server and self.code < 0:
+            return 0
+        if not self.is_server and (self.status == Status.CUT_OFF or not self.joined):
+            return 0
+        self.failed_at[steps] += 1
+        return self.failed_at[steps]
 
     def count_restart(self, per_hour: int) -> bool:
         """Count a restart. Returns whether the limit ``per_hour`` still allows it."""

@@ -50,6 +50,8 @@ STATUS_WAIT = 10.0
 """Seconds to wait for a status that shows whether a dead worker had left the run."""
 TRIES, PROGRAM_TRIES = 3, 2
 """Allowed failures at the start with one status: `TRIES` in general, `PROGRAM_TRIES` for an error in the script."""
+STEP_TRIES = 3
+"""Allowed failures at one step of the run. Each restart repeats the steps before it, which may take minutes."""
 JOIN_TIME, TRAINER_JOIN_TIME = 45.0, 300.0
 """Seconds after which the user is told what a script may lack that has not joined. With ``--trainer`` it rarely lacks
 anything, and shows its own progress while it loads its model."""
@@ -474,6 +476,10 @@ class Supervisor:
         p.count_failure()
         if p.failures >= (PROGRAM_TRIES if p.status == Status.WRONG_PROGRAM else TRIES):
             return f"{p.failures} times in the same way before its first step"
+        steps = sum(self._status.steps.values())
+        is_helper = self._status.has_helpers and p.number > 0  # its restart repeats nothing
+        if not is_helper and p.count_failure_at(steps) >= STEP_TRIES:
+            return f"{STEP_TRIES} times after step {steps:,} of the run"
         if not p.count_restart(self.restarts):
             return f"once more; {self.restarts} restarts an hour are allowed (--restarts)"
         return ""

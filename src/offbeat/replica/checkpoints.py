@@ -1,9 +1,9 @@
 """`Checkpoints`: with shared steps, the main worker saves its state at the start of a step, and goes back to it.
 
 At that moment the script has done all that follows a step, and nothing of the next. The host adds the accounts, and
-`checkpoint_file` has the format. The file is written while the step is computed, and the optimizer waits for the rest.
+`file` has the format. The file is written while the step is computed, and the optimizer waits for the rest.
 
-When a new process of the main worker joins, the host goes back to the newest checkpoint, and names it. The process
+When a new process of the main worker joins, the host names the checkpoint to which it has gone back. The process
 restores it at the start of its own first step. So it replaces whatever the script or a library has loaded before, from
 checkpoints of other steps.
 """
@@ -18,26 +18,26 @@ from collections.abc import Callable
 from enum import Enum, auto
 from functools import partial
 from pathlib import Path
-from typing import Any, NamedTuple, cast
+from typing import Any, NamedTuple, NoReturn, cast
 
 from torch import nn
 
 from .._base.formats import OtherVersion
-from ..runtime.host.checkpoint_file import CHECKPOINTS, Checkpoint, Draft, Torn, names_in, path_of, prune
+from ..checkpoints.file import CHECKPOINTS, Checkpoint, Draft, Torn, names_in, path_of, prune
+from ..checkpoints.restore_point import FEW
+from ..checkpoints.run_copy import changes_of
+from ..checkpoints.schedule import CHECKPOINT_COST, COPY_RATE, SaveSchedule
 from ..runtime.host.snapshot import Damaged
 from ..runtime.protocol.accounts.checkpoint_line import place_of
 from ..runtime.protocol.accounts.jobs import Role
 from ..runtime.protocol.accounts.requests import CheckpointTerms
 from ..runtime.worker.lease_book import Stage, Ticket
-from ..runtime.worker.run_copy import changes_of
 from ..whole_steps.worker import ClockedWorker
 from .data.passes import Passes
 from .kept import KeptObjects
 from .script_state import ScheduleState, generator_states, load_buffers, load_generator_states, small_buffers
 from .worker_files import WorkerFiles
 
-COST_FACTOR = 50.0
-"""Checkpoints are at least this many times as far apart as one takes to reach the disk, unless the user has said."""
 LONG_STEP = 1.0
 """Seconds of a step from which the next one keeps the `ScriptMoment` of its start, since a stop may not wait for its end."""
 PATIENCE, SLOWEST = 30.0, 2e7
@@ -129,8 +129,10 @@ class Checkpoints:
         self._waits_at_once = False  # whether the script changes its tensors while it computes a step
         self._spent: list[Ticket] = []  # see `ClockedWorker.ask_checkpoint`
         self._joins: int | None = None  # the worker's `joins` at its first shared step
-        self._began = self._due = -math.inf  # when the last step has begun, and when the next checkpoint is due
-        self._interval = 0.0  # seconds
+        self._began = -math.inf  # when the last step has begun
+        self._saves = SaveSchedule(CHECKPOINT_COST)
+        self._has_new_pass = False  # whether a pass has begun since the last step
+        passes.before_pass.append(self._note_pass)
         self._newest = ""  # the name of the last checkpoint that is complete
         self._is_exact = False  # whether the run stands at `_pending`. If not, only the optimizer's state is of use.
         self._pending = self._open()  # until it is restored
@@ -164,7 +166,8 @@ class Checkpoints:
             states["scaler"] = self.scaler.state_dict()
         return ScriptMoment(self._passes.position - (not is_between), states, self._objects.states(), is_between)
 
-    def _draft(self, moment: ScriptMoment) -> Draft:
+    def _draft(self, moment: ScriptMoment, terms: CheckpointTerms) -> Draft:
+        """Also plans the next checkpoint. This one has the interval, so that a host can tell whether it is old."""
         assert self._files is not None
         passes, frozen = self._passes, self._passes.model.buffers.frozen
         states = moment.states | self._files.states() | {"changed": [] if frozen is None else changes_of(frozen)}
@@ -177,7 +180,8 @@ class Checkpoints:
                 text = f"its checkpoints lack the state of its {name}, because {error}: a restart would not be exact"
                 passes.warn_host(f"checkpoint of {name}", text)
                 lapse = lapse or f"a checkpoint has lacked the state of the {name}"
-        draft.add("own", {"lapse": lapse, "interval": self._interval, "is_between": moment.is_between})
+        self._saves.plan(self._worker.now(), terms.interval, terms.is_fixed, draft.size / COPY_RATE)
+        draft.add("own", {"lapse": lapse, "interval": self._saves.interval, "is_between": moment.is_between})
         draft.seal()
         return draft
 
@@ -227,8 +231,7 @@ class Checkpoints:
             if checkpoint.has(name):
                 kept.load_state_dict(checkpoint.state(name, self._devices))
         passes.note_lapse(own["lapse"] if fits else "the optimizer has begun anew")
-        self._interval = own["interval"]
-        self._due = self._worker.now() + self._interval
+        self._saves.plan(self._worker.now(), checkpoint.interval, is_fixed=True)
         self._worker.log.info(f"worker 0 continues from its checkpoint of step {checkpoint.position:,}")
 
     def _go_on_without(self) -> None:
@@ -255,6 +258,11 @@ class Checkpoints:
             return
         with passes.guard.driving(), worker.waiting():
             self._await_reading()
+            # other workers may have been stopped too, before they had added their parts to a sum of the evaluation
+            may_lack_sums = self._has_new_pass and self._phase is StepPhase.BETWEEN and passes.has_sums
+            if may_lack_sums and passes.guard.terminating():
+                self._phase = StepPhase.ELSEWHERE
+                self._leave()
             has_remainder = self._phase is StepPhase.COMPUTING and passes.model.flat.has_gradients()
             self._phase, self._moment = StepPhase.ELSEWHERE, None
             if self._pending is not None:
@@ -281,15 +289,13 @@ class Checkpoints:
         worker, guard, now = self._worker, self._passes.guard, self._worker.now()
         self._collect()
         is_long, self._began = now >= self._began + LONG_STEP, now
-        is_due = self._writing is None and (now >= self._due or worker.wants_checkpoint)
+        is_due = self._writing is None and (now >= self._saves.due or worker.wants_checkpoint)
         if not ((is_stopped := guard.terminating()) or is_due or is_long):
             return
         self._passes.model.commit_edits()
         self._moment = moment = self._capture(is_between=False)
         if is_stopped:
-            worker.log.info("worker 0 leaves because it was asked to stop")
-            guard.leave(done=False)
-            raise SystemExit(guard.stop_status)
+            self._leave()
         if is_due:
             self._objects.save()
             if worker.report.losses:
@@ -300,6 +306,15 @@ class Checkpoints:
                 writing.thread = worker.conduct.system.thread("offbeat's checkpoint", run)
             if self._waits_at_once:
                 self._await_reading()
+
+    def _leave(self) -> NoReturn:
+        guard = self._passes.guard
+        self._worker.log.info("worker 0 leaves because it was asked to stop")
+        guard.leave(done=False)
+        raise SystemExit(guard.stop_status)
+
+    def _note_pass(self, number: int) -> None:
+        self._has_new_pass = True
 
     def before_step(self) -> None:
         """Call this before an optimizer changes the weights."""
@@ -313,6 +328,7 @@ class Checkpoints:
             self._moment = None
 
     def after_step(self) -> None:
+        self._has_new_pass = False
         if self._phase is StepPhase.STEPPING:
             self._phase, self._spent = StepPhase.BETWEEN, self._worker.book.at(Stage.BEGUN)
 
@@ -325,9 +341,8 @@ class Checkpoints:
 
     def _begin_writing(self, terms: CheckpointTerms, moment: ScriptMoment) -> Writing:
         assert self._folder is not None
-        self._interval = terms.interval if terms.is_fixed else max(terms.interval, self._interval)
         path = path_of(self._folder, terms.name)
-        self._writing = Writing(self._draft(moment), path, terms, moment.position, self._worker)
+        self._writing = Writing(self._draft(moment, terms), path, terms, moment.position, self._worker)
         return self._writing
 
     def _await_reading(self) -> None:
@@ -342,21 +357,25 @@ class Checkpoints:
         """Take the outcome of a checkpoint whose thread has ended."""
         if (writing := self._writing) is None or writing.ended is None:
             return
-        self._writing, terms = None, writing.terms
-        cost = 0.0 if terms.is_fixed else COST_FACTOR * (writing.ended - writing.began)
-        self._interval = max(terms.interval, cost)
-        self._due = writing.began + self._interval
+        self._writing = None
         if writing.error is None:
-            self._newest = terms.name
+            self._newest = writing.terms.name
+            self._saves.note_saved(writing.ended - writing.began)
         elif not isinstance(writing.error, Torn):
             self._warn_of(writing, getattr(writing.error, "strerror", None) or repr(writing.error))
         elif writing.draft.is_wanted and (self._waits_at_once or self._worker.left):
             self._warn_of(writing, "the script has changed its tensors meanwhile")
         elif writing.draft.is_wanted:
-            self._waits_at_once, self._due = True, -math.inf
+            self._waits_at_once = True
+            self._saves.hurry()
 
     def _warn_of(self, writing: Writing, cause: str) -> None:
-        fallback = "go back to an earlier one" if self._newest else f"lack {LACKING}"
+        fallback = f"lack {LACKING}"
+        if self._newest:
+            fallback = (
+                f"go back to an earlier one. Once that is {FEW} intervals old, it would keep the newer weights instead"
+            )
+            fallback += f", and lack {LACKING} (see --go-back)"
         self._passes.warn_host(
             f"checkpoint: {cause.partition(',')[0]}",
             f"its checkpoint of step {writing.position:,} cannot be written to {writing.path.parent} ({cause}), so a "
@@ -366,7 +385,8 @@ class Checkpoints:
     # leaving
 
     def note_failure(self) -> None:
-        """Record that the script ends with an error. After a step, it may then have done half of what follows that."""
+        """Record that an error or a stop interrupts the script. After a step, it may then have done half of what follows
+        that, such as an evaluation. So it gets no last checkpoint, and repeats that from an earlier one."""
         if self._phase is StepPhase.BETWEEN:
             self._phase = StepPhase.ELSEWHERE
 

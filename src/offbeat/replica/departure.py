@@ -31,8 +31,8 @@ class Departure(Duties):
     def may_hand_in(self, done: bool) -> bool:
         return self.sync.may_hand_in(done)
 
-    def save_objects(self, done: bool, has_failed: bool) -> None:
-        if has_failed:
+    def save_objects(self, done: bool, is_interrupted: bool) -> None:
+        if is_interrupted:
             self.checkpoints.note_failure()
         self.kept.save(self.checkpoints.prepare_last(done))
 

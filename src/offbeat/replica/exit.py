@@ -91,8 +91,8 @@ class Duties:
         """Pass on the script's edits if its work is ``done``. Returns whether the worker may send its state."""
         return False
 
-    def save_objects(self, done: bool, has_failed: bool) -> None:
-        """Give the run the objects that the script keeps there. It ``has_failed`` if an error has ended it."""
+    def save_objects(self, done: bool, is_interrupted: bool) -> None:
+        """Give the run the objects that the script keeps there. It ``is_interrupted`` if it has not chosen where to end."""
 
     def close_passes(self, done: bool) -> None:
         """Account for the last minibatches of a script that is ``done``, or whose last steps the run gets."""
@@ -225,7 +225,7 @@ class ExitGuard:
                     finally:
                         self._note_read()
                         if sends and not self.has_ranks:  # ranks leave one by one
-                            self._save(done, has_failed=is_interrupted and not self.terminating())
+                            self._save(done, is_interrupted)
                         if not driver.left:
                             self._depart(driver, done, sends, may_return)
         finally:
@@ -238,9 +238,9 @@ class ExitGuard:
         driver.leave(done, sends, duties.values, may_return, duties.after_hand_in)
         duties.save_files(done, sends)
 
-    def _save(self, done: bool, has_failed: bool) -> None:
+    def _save(self, done: bool, is_interrupted: bool) -> None:
         try:
-            self._duties.save_objects(done, has_failed)
+            self._duties.save_objects(done, is_interrupted)
         except (OSError, ValueError) as error:
             self.log.warning(f"the last changes of the script's registered objects are not kept: {error}")
 

@@ -18,16 +18,14 @@ from torch.optim.swa_utils import AveragedModel
 
 from .._base import formats
 from .._base.files import remove, whole_file
-from ..runtime.host.checkpoint_file import Checkpoint
+from ..checkpoints.file import Checkpoint
+from ..checkpoints.schedule import AVERAGE_COST, SaveSchedule, usual_interval
 from ..runtime.worker.driver import Driver
 from .average import RunDecay
 from .optim.optimizer import OptimizerBinding
 from .optim.state import counting_entries, load_state
 
 OPTIMIZER, AVERAGE = "optimizer.pt", "average.pt"
-SHORTEST, LONGEST, AGE_SHARE, TIME_SHARE = 30.0, 600.0, 0.1, 0.01
-"""An average is written after `AGE_SHARE` of the worker's time so far, but within these seconds, and so seldom that it
-takes at most `TIME_SHARE` of the time."""
 
 
 class WorkerFiles:
@@ -40,7 +38,8 @@ class WorkerFiles:
         self._first_groups = [[counting_entries(group) for group in one.param_groups] for one in self._optimizers]
         self._average: tuple[AveragedModel, RunDecay] | None = None
         self._began = self._worker.now()
-        self._due = self._began + SHORTEST
+        self._schedule = SaveSchedule(AVERAGE_COST)
+        self._schedule.plan(self._began, usual_interval(0.0))
         if not worker.terms.step:  # they are of another run
             self._remove(OPTIMIZER, AVERAGE)
 
@@ -103,11 +102,11 @@ class WorkerFiles:
 
     def after_step(self) -> None:
         """Write the average if that is due."""
-        if self._average is not None and (began := self._worker.now()) >= self._due:
+        if self._average is not None and (began := self._worker.now()) >= self._schedule.due:
             self._write_average()
             now = self._worker.now()
-            usual = min(max(SHORTEST, AGE_SHARE * (now - self._began)), LONGEST)
-            self._due = now + max(usual, (now - began) / TIME_SHARE)
+            self._schedule.note_saved(now - began)
+            self._schedule.plan(now, usual_interval(now - self._began))
 
     def save(self, step: int, with_optimizers: bool, is_intact: bool) -> None:
         """Write the files of a worker that has left at this ``step`` of the run. Unless its state ``is_intact``, it may be

@@ -27,7 +27,7 @@ from ..runtime.protocol.accounts.checkpoint_line import name_of
 from ..runtime.protocol.accounts.jobs import Role
 from ..runtime.protocol.accounts.requests import AskCheckpoint, AskStandby, CheckpointTerms
 from ..runtime.protocol.config import RunConfig
-from ..runtime.protocol.host import OUTLINE_INTERVAL, snapshot_interval
+from ..runtime.protocol.host import OUTLINE_INTERVAL
 from ..runtime.protocol.hosting.admission import Parse, Refusal
 from ..runtime.protocol.hosting.outlines import OLD_COPY, Entries, encode_changes, entries_of
 from ..runtime.protocol.hosting.sessions import State
@@ -373,8 +373,7 @@ class ClockedServerMachine(ServerMachine):
         outline = encode_changes({}, entries_of(self.outline() | own | {"changed": list(self.model_state.changed)}))
         line.stands_at = name if request.is_last else ""
         self.checkpoints += 1
-        every = self.config.every
-        terms = CheckpointTerms(name, outline, every or snapshot_interval(self.seconds, 0.0), every is not None)
+        terms = CheckpointTerms(name, outline, records.interval, self.config.every is not None)
         self.dispatcher.complete(terms.bulletin, session.worker)
         return terms
 

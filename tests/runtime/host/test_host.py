@@ -98,7 +98,7 @@ def disk(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Disk:
     disk = Disk(tmp_path)
     for module in (trace_writer, whole_file):
         monkeypatch.setattr(module, "open", disk.open, raising=False)
-    monkeypatch.setattr(host, "RETRY_PAUSE", 0.05)
+    monkeypatch.setattr("offbeat.checkpoints.schedule.RETRY_PAUSE", 0.05)
     monkeypatch.setattr(host, "STOP_PATIENCE", 0.2)
     return disk
 
@@ -708,7 +708,7 @@ def test_a_large_snapshot_waits_a_while_for_the_last_one_when_the_work_is_done(
 ) -> None:
     monkeypatch.setattr(host, "BRIEF", 0.0)
     monkeypatch.setattr(host, "ENDING_FACTOR", 1e30)
-    monkeypatch.setattr(host, "INTERVAL", 600.0)
+    monkeypatch.setattr(host, "SHORTEST", 600.0)
     run = serve(RunConfig(ob.ASGD(), workers=2, beat=0.05))
     monkeypatch.setattr(type(run.machine), "is_done", property(lambda machine: bool(machine.finished)))
     first, second = (connect_worker(run.rendezvous(worker), PROBLEM) for worker in range(2))

@@ -215,7 +215,7 @@ def test_a_large_snapshot_waits_for_the_start_of_a_round_but_not_for_ever(pair, 
     assert run._is_time_to_save(due), "it is small"
     monkeypatch.setattr(host, "BRIEF", 0.0)
     assert not run._is_time_to_save(time.perf_counter())
-    assert run._is_time_to_save(due - host.INTERVAL)
+    assert run._is_time_to_save(due - host.SHORTEST)
     monkeypatch.setattr("offbeat.whole_steps.host.JUST_NOW", math.inf)
     assert run._is_time_to_save(time.perf_counter())
 

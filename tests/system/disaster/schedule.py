@@ -20,6 +20,7 @@ import torch
 from torch import Tensor
 
 import offbeat as ob
+from offbeat.checkpoints.run_copy import RunCopy
 from offbeat.core.loops import SERVER
 from offbeat.core.topology import Ring
 from offbeat.errors import Diverged, LinkLost
@@ -36,7 +37,6 @@ from offbeat.runtime.rendezvous import Rendezvous
 from offbeat.runtime.worker.driver import Driver
 from offbeat.runtime.worker.entry import enter
 from offbeat.runtime.worker.lease_book import Stage, Ticket
-from offbeat.runtime.worker.run_copy import RunCopy
 from offbeat.trace import Event
 from tests.support.world import Process, World
 

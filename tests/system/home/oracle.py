@@ -82,6 +82,8 @@ def differences_of_peers(home: Home, is_disturbed: bool) -> list[str]:
 
 
 def errors(home: Home):
+    """What is wrong in any kind of run: going back too far, and exceptions."""
+    yield from home.setbacks.excessive()
     for process in home.world.processes:
         error = process.error or process.result
         is_expected = isinstance(error, SystemExit | Diverged | LinkLost) or re.search(

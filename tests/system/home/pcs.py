@@ -17,6 +17,7 @@ from offbeat.runtime.host.snapshot import list_snapshots
 from offbeat.runtime.protocol.config import RunConfig
 from offbeat.runtime.rendezvous import Rendezvous
 from tests.support.runs import TOKEN
+from tests.support.setbacks import Setbacks
 from tests.support.virtual_runs import HOST, VirtualHost
 from tests.support.world import Process, World
 
@@ -161,6 +162,7 @@ class Launcher:
         log.addHandler(Logged(self.home.note))
         self.close()
         self.host = host = Host(process, self.home.config, self.pc.folder / "run", log, 1)
+        host.setbacks = self.home.setbacks
         host.home, self._reported = self.home, (-math.inf, None)
         if reopens or self.resume:
             host.resume(restarted=not reopens)
@@ -224,6 +226,7 @@ class Home:
         self.given_up: set[int] = set()  # the marks that rollbacks have taken out of the model
         self.start = frozenset[int]()  # the marks of the checkpoint from which the first PC begins
         self.is_over = False
+        self.setbacks = Setbacks()
 
     def note(self, text: str) -> None:
         self.lines.append(text)

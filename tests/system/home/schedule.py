@@ -240,6 +240,7 @@ class Play:
             return
         home.launcher.kill()
         home.launcher.pc.is_gone = True
+        home.setbacks.intervals = 2  # the newest checkpoint may be on its way
         for guest in home.guests:
             guest.is_paused = True
             self._later(3.0, guest.ask_to_stop)

@@ -25,6 +25,10 @@ from ..._base.provenance import versions
 from ..._base.throughput import Names, Throughput
 from ..._base.token import require_secret
 from ...auto.choice import Automatic
+from ...checkpoints.file import Checkpoint
+from ...checkpoints.restore_point import RestorePoint
+from ...checkpoints.schedule import COPY_RATE, SHORTEST, SNAPSHOT_COST, SaveSchedule, daily_use
+from ...checkpoints.store import CheckpointStore, described, gone_back, is_copy, line_of
 from ...core.clocked import ClockedMethod
 from ...core.gossip import GossipMethod
 from ...core.loops import messages
@@ -44,18 +48,16 @@ from ..protocol.accounts.note_table import OUTPUT
 from ..protocol.accounts.requests import Lead
 from ..protocol.config import RunConfig
 from ..protocol.coordinator import CoordinatorMachine
-from ..protocol.host import INTERVAL, snapshot_interval
 from ..protocol.hosting.admission import Parse
 from ..protocol.hosting.needs import MIN_STAGING
 from ..protocol.hosting.sessions import State
 from ..protocol.server import ServerMachine
+from ..protocol.tensors.description import STATE_DTYPES
 from ..protocol.wire.events import Effect, Event, Link, Received, Record, Save, Transmit
 from ..protocol.wire.frames import AskHost, Frame, Guest, Hello, Jobs, Model, MovePiece, PartTaken, Push
 from ..shutdown import SAME_SIGNAL, SIGNAL_SKEW
 from . import snapshot
 from .archive import Archive
-from .checkpoint_file import Checkpoint
-from .checkpoints import CheckpointStore, gone_back, line_of
 from .computations import Computations
 from .model_file import BEST_MODEL, files_of, model_content, write_model
 from .notice_board import NoticeBoard
@@ -65,14 +67,10 @@ from .trace_writer import WriteReporter, length_before
 from .traffic import TrafficCounter, carried
 from .weights import Weights
 
-RETRY_PAUSE = 5.0
-"""Seconds before a failed snapshot is retried, or `RunConfig.every` if that is shorter."""
 PATIENCE, STOP_PATIENCE = 120.0, 60.0
 """Seconds for which failed writes of the last files are retried: at the end of the run, and after `Host.stop`."""
 EVALUATION_PATIENCE = 600.0
 """Seconds for which the host waits for the last evaluation."""
-COPY_RATE = 5e8
-"""Bytes per second at which a snapshot is expected to enter the file system's cache: see `Host.save`."""
 BRIEF = 0.1
 """Seconds for which a snapshot may keep messages waiting at any time."""
 ENDING_FACTOR = 10.0
@@ -88,9 +86,12 @@ NONE_COPIED = (
     "state of the optimizer, which begins anew"
 )
 UNSEEN = (
-    "no checkpoint of worker 0 has appeared in {}, so a crash would cost its optimizer's state. If it runs on another "
-    "machine, give both a shared disk, and set its OFFBEAT_WORKER_FOLDER to workers/0 in the run's folder"
+    "no checkpoint of worker 0 has appeared in {}, so a crash would cost its optimizer's state, and the result would not "
+    "be exact. Checkpoints need that worker on the host's machine, as with offbeat launch --invite. Or give both a shared "
+    "disk, and start the worker with OFFBEAT_WORKER_FOLDER set to workers/0 in the run's folder"
 )
+ADAM_COPIES = 3
+"""The copies of the weights in a checkpoint, for an estimate before the optimizer has a state."""
 
 
 class Host(Actor[ServerMachine | CoordinatorMachine]):
@@ -123,7 +124,11 @@ class Host(Actor[ServerMachine | CoordinatorMachine]):
         self.board = NoticeBoard(log)
         self.archive = Archive(folder, self.board.log)
         self.checkpoints = CheckpointStore(folder, self.board.log)
-        self._has_seen_checkpoints = False  # or has said that it sees none
+        self._schedule = SaveSchedule(SNAPSHOT_COST)
+        self._newest_checkpoint = ""  # the name of the last one that this process has seen
+        self._saved_at: float | None = None  # when the state was saved to which a crash would go back
+        self._has_told_unseen = False
+        self._has_told_use = False
         self.traffic = TrafficCounter()
         self.throughput = Throughput()  # since this process began
         self.machine = self._new_machine(config)
@@ -206,7 +211,8 @@ class Host(Actor[ServerMachine | CoordinatorMachine]):
 
     def _main_loop(self, watch: Callable[[], None], evaluator: Evaluator) -> None:
         """Write the trace and snapshots, and start evaluations, until the run is over or this process must end."""
-        snapshot_due, meter = self.now() + (self.config.every or INTERVAL), self.system.meter()
+        meter = self.system.meter()
+        self._schedule.plan(self.now(), self.config.every or SHORTEST)
         while not self.must_end:
             self.attention.wait(0.2 if not self.stop_requested else 0.02)
             self.attention.clear()
@@ -227,13 +233,15 @@ class Host(Actor[ServerMachine | CoordinatorMachine]):
                     self._record_traffic()
             self._go_back_if_due()
             self._serve_checkpoints()
+            self._tell_daily_use()
             self.flush()
-            if (self.snapshot_requested or self._is_time_to_save(snapshot_due)) and not self._expects_end():
+            if (self.snapshot_requested or self._is_time_to_save(self._schedule.due)) and not self._expects_end():
                 self.snapshot_requested = False
                 if self.machine.finished:  # the others may end meanwhile, and a launcher must then wait for this host
                     self.ending = "writing a snapshot"
                     watch()
-                snapshot_due, self.ending = self._save_regularly(), ""
+                self._save_regularly()
+                self.ending = ""
         self._await_models(watch)
 
     @property
@@ -248,7 +256,7 @@ class Host(Actor[ServerMachine | CoordinatorMachine]):
             return False
         with self.lock:
             machine = self.machine
-            if isinstance(machine, ServerMachine) and not self.config.every and now < due + INTERVAL:
+            if isinstance(machine, ServerMachine) and not self.config.every and now < due + SHORTEST:
                 machine.now = self.now()
                 if machine.expects_messages and machine.state_bytes > BRIEF * COPY_RATE:
                     return False
@@ -260,17 +268,21 @@ class Host(Actor[ServerMachine | CoordinatorMachine]):
         with self.lock:
             now, duration = self.now(), self.machine.state_bytes / COPY_RATE
             self._ending_since = min(self._ending_since, now) if self.machine.is_done else math.inf
-        return duration > BRIEF and 0 <= now - self._ending_since < min(INTERVAL, ENDING_FACTOR * duration)
+        return duration > BRIEF and 0 <= now - self._ending_since < min(SHORTEST, ENDING_FACTOR * duration)
 
-    def _save_regularly(self) -> float:
-        """Write a snapshot. Returns when the next one is due."""
+    def _save_regularly(self) -> None:
+        """Write a snapshot, and plan the next one."""
         uploads = self.machine.upload_seconds if isinstance(self.machine, CoordinatorMachine) else 0.0
         began = self.now()
-        saved, now = self.save(), self.now()
+        if not self.save():
+            self._schedule.note_failed(self.now())
+            return
+        self._schedule.note_saved(self.now() - began + uploads)
         with self.lock:  # the first snapshot is quicker than the next, because most of it is zeros
-            duration = max(now - began, self.machine.state_bytes / COPY_RATE)
-        pause = self.config.every or snapshot_interval(self.seconds, duration + uploads)
-        return now + (pause if saved else min(pause, RETRY_PAUSE))
+            least, expected = self.machine.records.interval, self.machine.state_bytes / COPY_RATE + uploads
+            if not (self.machine.dispatcher.line.number and self._newest_checkpoint):
+                self._saved_at = self.now()
+        self._schedule.plan(self.now(), least, self.config.every is not None, expected)
 
     def has_model_since(self, moment: float) -> bool:
         """Whether the model of the host is as new as ``moment``, on the monotonic clock, or cannot become so in time.
@@ -282,7 +294,7 @@ class Host(Actor[ServerMachine | CoordinatorMachine]):
                 return True
             if self.machine.models_requested_at < moment:
                 self.machine.request_models(self.now())
-            overdue = self.now() - moment > (self.config.every or INTERVAL) and not self.network.staging.receiving
+            overdue = self.now() - moment > (self.config.every or SHORTEST) and not self.network.staging.receiving
             return not self.machine.is_collecting or overdue
 
     def _await_models(self, watch: Callable[[], None]) -> None:
@@ -330,7 +342,7 @@ class Host(Actor[ServerMachine | CoordinatorMachine]):
             self.perform(self.machine.disconnect_all())
             self.config = replace(self.config, method=self.machine.other_method)
             self.machine = self._new_machine(self.config, self.machine.resumed)
-        may_deliver = isinstance(frame, PartTaken | Jobs) and self.machine.deliveries.names
+        may_deliver = isinstance(frame, PartTaken | Jobs) and self.machine.checkpoint_transport.names
         if self.machine.over or self.machine.awaits_checkpoint or may_deliver:
             self.attention.set()
 
@@ -338,57 +350,113 @@ class Host(Actor[ServerMachine | CoordinatorMachine]):
         """Go back to a checkpoint if the main worker waits for that, and send the guests the parts that are due."""
         with self.lock:
             machine, line = self.machine, self.machine.dispatcher.line.number
-        if machine.awaits_checkpoint:
-            self._return_to(self.checkpoints.newest(line), line)
+            present = machine.snapshot() if machine.awaits_checkpoint else None
+        if present is not None:
+            self._restore(*self.checkpoints.choose(present, self.config.go_back), "the run goes back to")
         elif line and isinstance(machine, ClockedServerMachine):
             name, size = self.checkpoints.latest(line)
-            if not (name or self._has_seen_checkpoints) and machine.checkpoints > 1:
+            if name and name != self._newest_checkpoint:
+                self._newest_checkpoint, self._saved_at = name, self.now()
+            if not (self._newest_checkpoint or self._has_told_unseen) and machine.checkpoints > 1:
+                self._has_told_unseen = True
                 self.board.log.warning(UNSEEN.format(self.checkpoints.folder))
-            self._has_seen_checkpoints |= bool(name) or machine.checkpoints > 1
             self._deliver(name, size)
+
+    def _tell_daily_use(self) -> None:
+        """After the first step, say once what the run's checkpoints will write and send."""
+        with self.lock:
+            machine, admission = self.machine, self.machine.admission
+            if self._has_told_use or not machine.gradients or self.config.shard[0]:
+                return
+            self._has_told_use = True
+            state, weights, checkpoint = machine.state_bytes, admission.parameters * admission.dtype.itemsize, 0
+            if (
+                machine.dispatcher.line.number
+            ):  # the host's state is then zeros but for the model, and those take no room
+                sizes = [STATE_DTYPES[name].itemsize for name in admission.description.dtypes]
+                state = weights
+                checkpoint = ADAM_COPIES * admission.parameters * max(sizes, default=admission.dtype.itemsize)
+        if text := daily_use(state, weights, checkpoint, self.config.every, self.config.has_invitation):
+            self.board.log.info(text)
 
     def _deliver(self, newest: str, size: int) -> None:
         """Send the guests the next parts of checkpoints. The ``newest`` one has this ``size``."""
         with self.lock:
-            deliveries = self.machine.deliveries
-            parts = list(deliveries.due(self.machine.sessions.values(), newest, size, self.now()))
-            under_way = deliveries.names
+            transport = self.machine.checkpoint_transport
+            parts = list(transport.due(self.machine.sessions.values(), newest, size, self.now()))
+            under_way = transport.names
         for session, frame, length in parts:
             try:
                 data = self.checkpoints.part(frame.name, frame.offset, length)
             except OSError:  # the main worker has replaced it before its first part
                 with self.lock:
-                    deliveries.forget(session)
+                    transport.forget(session)
                 continue
             with self.network.locked():
                 if session.state is not State.GONE:
                     self.perform([Transmit(session.link, frame, data)])
         self.checkpoints.close(under_way)
 
-    def _return_to(self, checkpoint: Checkpoint | None, line: int) -> None:
-        """Let the main worker join, at the newest ``checkpoint`` of a ``line`` if that has one."""
-        with self.lock:
-            old = self.machine
-            present, stands_at = old.snapshot(), old.dispatcher.line.stands_at
-        is_due = checkpoint is not None and checkpoint.name != stands_at
-        content = gone_back(present, checkpoint, old.admission.dtype) if checkpoint and is_due else None
-        if checkpoint is None and old.gradients and not stands_at:
-            self.board.log.warning(NO_CHECKPOINT.format(self.checkpoints.folder))
+    def _goes_back(self, point: RestorePoint, checkpoint: Checkpoint | None) -> bool:
+        """Whether the run is to continue from a ``checkpoint`` at which it does not stand yet."""
+        return checkpoint is not None and point.is_exact and checkpoint.name != self.machine.dispatcher.line.stands_at
+
+    def _restore(
+        self, point: RestorePoint, checkpoint: Checkpoint | None, verb: str, lost: int = 0, is_takeover: bool = False
+    ) -> None:
+        """Bring the run to a restore ``point``, and let the main worker join there. ``checkpoint`` is the newest one.
+
+        The terminals get a sentence that begins with ``verb``. ``lost`` are the steps that were cut from the trace before.
+        """
+        line = self.machine.dispatcher.line
+        if checkpoint is not None and self._goes_back(point, checkpoint):
+            text = f"{verb} {described(point, checkpoint, max(point.lost_steps, lost))}"
+            if is_takeover:
+                text += ", and any that this machine's copy lacks. The trace begins here"
+            if point.is_checkpoint_old:
+                text += self._keep_abandoned(checkpoint.position + point.lost_steps)
+            self._go_back(checkpoint, text)
+            return
+        if checkpoint is not None and not point.is_exact:
+            self.board.log.warning(f"the run continues from {described(point, checkpoint, 0)}")
+            with self.lock:
+                line.end()
+        elif checkpoint is None and line.number and self.machine.gradients and not line.stands_at:
+            self.board.log.warning(NONE_COPIED if is_takeover else NO_CHECKPOINT.format(self.checkpoints.folder))
+        with self.network.locked():
+            self.act(self.machine.admit_main)
+
+    def _go_back(self, checkpoint: Checkpoint, text: str) -> None:
+        """Replace the machine by one that stands at a ``checkpoint``, and cut the trace there. ``text`` says so."""
+        x = checkpoint.vector(self.machine.admission.dtype)
         with self.archive.writing:
             with self.network.locked():
-                if checkpoint is None or content is None or old.dispatcher.line.number != line:
+                old = self.machine
+                if old.dispatcher.line.number != line_of(checkpoint.outline).number:  # it has ended meanwhile
                     self.act(old.admit_main)
                     return
                 old.now = self.now()
+                content = gone_back(old.snapshot(), checkpoint, x)
                 self.perform(old.hand_over("the run goes back to a checkpoint"))
-                text = f"the run goes back to {_described(checkpoint, old.gradients - sum(content['steps'].values()))}"
                 machine = self._machine_for(content)
                 entries = len(self.archive.trace.pending)
-                self.perform(machine.go_back(old, content | {"seconds": self.seconds}, text))
+                self.perform(machine.go_back(old, content, text))
                 self.machine = machine
+                self._saved_at = self.now()
                 self.act(machine.admit_main)
             self.archive.trace.flush(entries)
             self.archive.trace.cut(length_before(self.archive.trace.path, MAIN, content["steps"].get(MAIN, 0)))
+
+    def _keep_abandoned(self, step: int) -> str:
+        """Write the model of a ``step`` from which the run goes far back, since later snapshots will replace those that
+        have it. Returns a sentence to append."""
+        name = f"model-of-step-{step}.pt"
+        try:
+            content = model_content(self.x(), self.machine.admission, self.machine.model_state, self.folder)
+            snapshot.write_whole(self.folder / name, content)
+        except OSError as error:
+            return f". The newer weights could not be kept ({error})"
+        return f". {name} keeps the newer weights"
 
     def _go_back_if_due(self) -> None:
         """Carry out the pilot's change: to the model of the best snapshot, or back to the one that this has replaced."""
@@ -753,7 +821,8 @@ class Host(Actor[ServerMachine | CoordinatorMachine]):
                 staging.exit.open()
 
     def resume(self, restarted: bool = False) -> bool:
-        """Resume the run from the newest intact snapshot in the folder. Returns False if there is none.
+        """Resume the run from the newest intact snapshot in the folder. Returns False if there is none. A run
+        with shared steps then goes on to its `RestorePoint`.
 
         The workers of the snapshot count as crashed and join again. Gradients since the snapshot are lost; the log has
         their number. ``restarted``: all workers were started again, so none has ended its loop.
@@ -763,23 +832,30 @@ class Host(Actor[ServerMachine | CoordinatorMachine]):
             self.machine.resumed = (self.folder / "trace.jsonl").exists()  # then all its gradients are lost
             return False
         path, content = found
+        del found  # going back to a checkpoint frees the snapshot's model
         if is_format_1(content):
             content = migrated(content, self.folder / "trace.jsonl", self.parse, self.config.method)
         self.machine = self._machine_for(content)
         self.config = self.machine.config
         self.machine.transfers.model_state = self.archive.read_state()
-        line = line_of(content)
-        checkpoint = self.checkpoints.newest(line.number) if line.number else None
-        if checkpoint is not None and checkpoint.name != line.stands_at:
-            content.pop("state", None)
-            content.pop("x", None)
-            self._resume_at(checkpoint, content, restarted)
-            return True
         effects = self.machine.resume(content, str(path), self.now(), restarted)
-        lost, seconds = self.archive.open(content["trace"], self._header())
-        self.perform(effects + self.machine.admit_main(self.now()))
+        content = {name: value for name, value in content.items() if name not in ("state", "x")}  # the machine has them
+        point, checkpoint = self.checkpoints.choose(content, self.config.go_back)
+        size, goes_back = content["trace"], self._goes_back(point, checkpoint)
+        if size and checkpoint is not None and goes_back:
+            size = length_before(self.folder / "trace.jsonl", MAIN, checkpoint.outline["steps"].get(MAIN, 0))
+        lost, seconds = self.archive.open(size, self._header())
+        self.perform(effects)
+        if not goes_back:
+            self._saved_at = self.now()
+            self.board.log.warning(self._resumption(path, content, lost, seconds))
+        self._restore(point, checkpoint, "resumed from", lost, is_copy(content))
+        return True
+
+    def _resumption(self, path: Path, content: dict[str, Any], lost: int, seconds: float) -> str:
+        """What to tell of a run that continues from a snapshot. The trace had ``lost`` more steps, until ``seconds``."""
         text = f"resumed from {path.name} at {self.machine.gradients:,} steps; "
-        if content["trace"] or not self.machine.gradients:
+        if not is_copy(content) or not self.machine.gradients:
             text += f"lost since then: {lost:,} steps, {max(0.0, seconds - content['seconds']):.1f} s"
             if lost:
                 text += ", which are repeated"
@@ -788,26 +864,7 @@ class Host(Actor[ServerMachine | CoordinatorMachine]):
         text += time.strftime(". It was saved %a %H:%M:%S", time.localtime(path.stat().st_mtime))
         if any(key.is_in_epoch for key in self.machine.leases.passes):
             text += f", in epoch {self.machine.leases.epoch()}"
-        self.board.log.warning(text)
-        if line.number and self.machine.gradients and not line.stands_at:
-            is_copy = "numbers" in content
-            self.board.log.warning((NONE_COPIED if is_copy else NO_CHECKPOINT).format(self.checkpoints.folder))
-        return True
-
-    def _resume_at(self, checkpoint: Checkpoint, present: dict[str, Any], restarted: bool) -> None:
-        """`resume` from a ``checkpoint`` of the line that the newest snapshot has. ``present`` is that one's content."""
-        machine = self.machine
-        machine.admission.resume(present, str(checkpoint.path))
-        content = gone_back(present, checkpoint, machine.admission.dtype)
-        effects = machine.resume(content, str(checkpoint.path), self.now(), restarted)
-        size = length_before(self.folder / "trace.jsonl", MAIN, content["steps"].get(MAIN, 0))
-        lost, _ = self.archive.open(size if present["trace"] else 0, self._header())
-        self.perform([*effects, *machine.admit_main(self.now()), Save()])
-        repeated = max(lost, sum(present["steps"].values()) - machine.gradients)
-        text = f"resumed from {_described(checkpoint, repeated)}"
-        if not present["trace"]:
-            text += ", and any that this machine's copy lacks. The trace begins here"
-        self.board.log.warning(text)
+        return text
 
     def _require_fit(self, path: Path, outline: dict[str, Any]) -> None:
         """Raise ``ValueError`` if a snapshot is of another run, or too large. Its ``outline`` has no numbers.
@@ -907,6 +964,7 @@ class Host(Actor[ServerMachine | CoordinatorMachine]):
                 "ending": self.ending or ("sending the model" if self._sends_result else ""),
                 "output": machine.dispatcher.notes.value(OUTPUT) or "",
                 "shortage": machine.shortage,
+                "checkpoint_age": None if self._saved_at is None else now - self._saved_at,
                 "notices": self.board.notices(),
             }
             if self.reception is not None:
@@ -972,12 +1030,6 @@ def machine_kind(method: Method | None) -> type[CoordinatorMachine | ServerMachi
     if isinstance(method, ClockedMethod | Automatic):
         return ClockedServerMachine
     return CoordinatorMachine if isinstance(method, GossipMethod | PeriodicMethod) else ServerMachine
-
-
-def _described(checkpoint: Checkpoint, repeated: int) -> str:
-    """The end of a sentence about a run that continues from a ``checkpoint``, and has had ``repeated`` steps since."""
-    steps = f"{repeated:,} steps" if repeated > 1 else "1 step" if repeated == 1 else "no step"
-    return f"the checkpoint of step {checkpoint.position:,}, and repeats {steps}"
 
 
 def _rate(moments: deque[tuple[float, int]]) -> float:

@@ -9,6 +9,7 @@ Format 5 has the `RunValues`, and more numbers at the end of the automatic mode'
 Format 6 may be a guest's copy, which has the model and some numbers in the place of a server's state: see `RunCopy`.
 Format 7 has the 128-bit XXH3 as its hash. Earlier ones have SHA-256, which takes longer than writing the file.
 Format 8 has the `CheckpointLine`, the `Origins`, and the helpers' shares of the work.
+Format 9 has the time for which the run has trained: see `Records.trained`.
 """
 
 from __future__ import annotations
@@ -39,7 +40,7 @@ from ..protocol.tensors.tensor_bytes import aligned_bytes, view
 MAGIC = formats.SNAPSHOT.encode() + b"\n"
 IN_ONE_PIECE = b"offbeat snapshot 1\n", b"offbeat snapshot 2\n"
 WITH_SHA = *IN_ONE_PIECE, *(b"offbeat snapshot %d\n" % number for number in (3, 4, 5, 6))
-EARLIER = *WITH_SHA, b"offbeat snapshot 7\n"
+EARLIER = *WITH_SHA, b"offbeat snapshot 7\n", b"offbeat snapshot 8\n"
 HEAD = len(MAGIC) + 33
 """Bytes before a snapshot's content: the name of the format, and the content's hash."""
 LONGEST_LINE = 65
@@ -159,8 +160,8 @@ def write_whole(path: Path, content: dict[str, Any]) -> None:
             raise
 
 
-def read(path: Path, check: Check | None = None) -> dict[str, Any]:
-    """The content of a snapshot. This never runs code that the file may contain.
+def read(path: Path, check: Check | None = None, device: str = "cpu") -> dict[str, Any]:
+    """The content of a snapshot. On the ``device`` "meta", its large tensors take no memory.
 
     Raises `Damaged` for a file that is not an intact snapshot, and `OtherVersion` for an unknown version of the format.
     """
@@ -185,7 +186,7 @@ def read(path: Path, check: Check | None = None) -> dict[str, Any]:
 
         if check is not None:
             check(path, load("meta"))
-        content: dict[str, Any] = load("cpu")
+        content: dict[str, Any] = load(device)
     return content
 
 
@@ -218,14 +219,16 @@ def list_snapshots(folder: Path) -> list[Path]:
     return sorted(folder.glob("*.snapshot"), reverse=True)
 
 
-def newest(folder: Path, log: logging.Logger, check: Check | None = None) -> tuple[Path, dict[str, Any]] | None:
+def newest(
+    folder: Path, log: logging.Logger, check: Check | None = None, device: str = "cpu"
+) -> tuple[Path, dict[str, Any]] | None:
     """The path and the content of the newest intact snapshot, or None. Damaged ones are logged.
 
     Raises `OtherVersion` for a snapshot of an unknown version: to take an older one instead would lose a part of the run.
     """
     for path in list_snapshots(folder):
         try:
-            return path, read(path, check)
+            return path, read(path, check, device)
         except Damaged as damaged:
             log.warning(f"{damaged}; trying the previous one")
     return None

@@ -4,11 +4,14 @@ from __future__ import annotations
 
 import math
 from dataclasses import dataclass
+from typing import Literal, get_args
 
 from ...core.method import Method
 from ...core.values import require, require_count
 
 TRANSPORTS = ("auto", "shared", "tcp")
+GoBack = Literal["auto", "always", "never"]
+"""Whether a run goes back to a checkpoint that is older than its host's model: see `choose_restore_point`."""
 
 
 @dataclass(frozen=True)
@@ -45,6 +48,8 @@ class RunConfig:
     """Whether other machines are invited, so that `workers` counts only a part of the workers."""
     has_launcher: bool = False
     """Whether a launcher looks after worker 0, and ends the run if that cannot come. So the run waits for it."""
+    go_back: GoBack = "auto"
+    """See `GoBack`."""
 
     def __post_init__(self) -> None:
         if self.gradients is not None:
@@ -53,6 +58,7 @@ class RunConfig:
         require(self, "transport", self.transport in TRANSPORTS, f"choose one of {', '.join(TRANSPORTS)}")
         require(self, "transport", not self.relay or self.transport != "shared", "the relay needs tcp or auto")
         require(self, "device", not self.device.startswith("mps"), "it has no float64 for counts: use cpu")
+        require(self, "go_back", self.go_back in get_args(GoBack), f"choose one of {', '.join(get_args(GoBack))}")
         require(self, "linger", self.linger >= 0, "must be 0 seconds or more")
         require(self, "memory", self.memory is None or self.memory > 0, "must be above 0 GB")
         for name in ("timeout",) if self.every is None else ("timeout", "every"):

@@ -20,6 +20,8 @@ from torch import Tensor
 
 from ...auto.best import BestModel
 from ...auto.pilot import Change, Pilot
+from ...checkpoints.restore_point import saved_state
+from ...checkpoints.transport import CheckpointTransport
 from ...core.method import Method, ServerMethod
 from ...core.tree import finite
 from ...kernels.vector import vectors
@@ -34,7 +36,6 @@ from .accounts.requests import ReadNote, WriteNote
 from .config import RunConfig
 from .hosting.admission import Admission, NumberInUse, OtherKind, Parse, Refusal
 from .hosting.calls import Calls
-from .hosting.deliveries import Deliveries
 from .hosting.needs import Needs
 from .hosting.outlines import Entries, encode_changes, entries_of
 from .hosting.records import Records
@@ -63,20 +64,10 @@ from .wire.events import (
 )
 from .wire.form import Form
 
-INTERVAL, LONG_INTERVAL, COST_FACTOR = 30.0, 600.0, 20.0
-"""See `snapshot_interval`."""
 OUTLINE_INTERVAL = 30.0
 """Seconds between two outlines for a worker that has to copy its model for each."""
 NOTICEABLE = 10.0
 """Seconds after which the terminal says that a worker waits for the start."""
-
-
-def snapshot_interval(age: float, duration: float) -> float:
-    """Seconds until the next snapshot of a run of this ``age``, unless `RunConfig.every` says, if one has this ``duration``.
-
-    Neither writing them nor a crash costs more than one part in `COST_FACTOR`. Rare ones spare the disk of a long run.
-    """
-    return max(INTERVAL, min(LONG_INTERVAL, age / COST_FACTOR), COST_FACTOR * duration)
 
 
 class NotFiniteRefusal(Refusal):
@@ -147,7 +138,7 @@ class HostMachine(ABC, Generic[S]):
         """Seconds for which the host has computed so far. A driver sets it."""
         self._values: RunValues | None = None
         self.shortage = ""  # why the run could not begin with the last worker's model, if memory was the reason
-        self.deliveries = Deliveries()
+        self.checkpoint_transport = CheckpointTransport()
         self._next_beat = now + config.beat  # when heartbeats are sent next
 
     # implemented by the kinds of hosts
@@ -390,7 +381,7 @@ class HostMachine(ABC, Generic[S]):
             self._dismiss(session, str(corrupt), "lost")
 
     def _on_frame(self, session: S, frame: f.Frame, payload: Payload) -> None:
-        self.deliveries.observe(session, frame, self.now)
+        self.checkpoint_transport.observe(session, frame, self.now)
         match frame:
             case f.PartTaken():
                 pass
@@ -515,11 +506,13 @@ class HostMachine(ABC, Generic[S]):
         if hello.standing == "goes on" or (hello.standing == "cut off" and not self.config.has_launcher):
             line.end()
         if line.number and self._is_checkpoint_chosen and hello.standing == "cut off":
-            raise RestartRefusal("worker 0 has lost its connection: it starts again, to continue from the checkpoint")
+            raise RestartRefusal(  # in the form of a worker's warning, which its own terminal shows only once
+                "worker 0: the connection was lost, so the script starts again, to continue from the checkpoint"
+            )
         return bool(line.number) and not self._is_checkpoint_chosen
 
     def admit_main(self, now: float) -> list[Effect]:
-        """Let the main worker join, because the run stands at its newest checkpoint, or has none to go back to."""
+        """Let the main worker join, because the run stands at its newest checkpoint, or does not go back to any."""
         self.now, self._effects = now, []
         self.awaits_checkpoint, self._is_checkpoint_chosen = False, True
         if not self.dispatcher.line.stands_at:
@@ -730,7 +723,7 @@ class HostMachine(ABC, Generic[S]):
         joining, session.state = session.state == State.JOINING, State.GONE
         self._emit(Close(session.link))
         self.calls.on_end(session)
-        self.deliveries.forget(session)
+        self.checkpoint_transport.forget(session)
         if joining and not self.running:
             self._admit_queued()  # one of them becomes the first worker
         if self.sessions.get(session.worker) is not session:
@@ -822,7 +815,9 @@ class HostMachine(ABC, Generic[S]):
         """Continue the run of ``old`` from the ``content`` of a checkpoint, with no workers. ``text`` says so."""
         self.transfers.model_state = old.model_state
         self.resume(content, "the checkpoint", self.now)
-        self.lifecycle.has_begun, self.lifecycle.stranded = False, {MAIN}
+        self.lifecycle.has_begun = False
+        self.lifecycle.stranded = old.lifecycle.stranded | {MAIN}
+        self.admission.default_expected = old.admission.default_expected
         self.records.told, self.records.devices = old.records.told, old.records.devices
         self.records.announce(Notice(self.seconds, self.gradients, "warning", text))
         self._emit(Save())
@@ -861,6 +856,7 @@ class HostMachine(ABC, Generic[S]):
             "seed": self.config.seed,
             **self.model_state.changes(),
             "seconds": self.seconds,
+            "trained": self.records.trained,
             "incarnation": self.incarnation,
             "steps": dict(self.records.steps),
             "inherited": dict(self.records.inherited),
@@ -935,3 +931,5 @@ class HostMachine(ABC, Generic[S]):
         self.dispatcher.load(content["leases"])
         self.lifecycle.has_main = not self.admission.problem
         self.began = self.now - content["seconds"]
+        self.records.trained = saved_state(content).trained
+        self.records.last_gradient_at = content["seconds"]

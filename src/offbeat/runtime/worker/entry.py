@@ -13,6 +13,8 @@ from typing import cast
 from torch import Tensor
 
 from ...auto.choice import Automatic
+from ...checkpoints.copy_writer import CopyWriter
+from ...checkpoints.run_copy import RunCopy
 from ...core.gossip import GossipMethod
 from ...core.method import Method, ServerMethod
 from ...core.periodic import PeriodicMethod
@@ -22,7 +24,6 @@ from ...kernels.home import Home
 from ...whole_steps.worker import ClockedWorker
 from ..protocol.hosting.admission import OtherKind, Parse
 from ..rendezvous import Rendezvous
-from .copy_writer import CopyWriter
 from .describe import Introduction
 from .driver import PLAIN, Conduct, Driver
 from .exchange import Exchange, RankExchange, RemoteServer
@@ -32,7 +33,6 @@ from .joining import Applicant
 from .own_model import OwnModel
 from .peer import Peer
 from .ranks import RankGroup
-from .run_copy import RunCopy
 from .standalone import StandalonePeer, StandaloneServer
 from .worker import Worker
 

@@ -15,6 +15,7 @@ from torch import Tensor
 
 from ..._base.cpus import memory, memory_in_use
 from ..._base.log import WORKER
+from ...checkpoints.run_copy import RunCopy
 from ...core.method import Method
 from ...core.rates import local_rule
 from ...errors import LinkLost, NumberTaken
@@ -29,7 +30,6 @@ from .describe import Introduction
 from .frozen import FrozenState
 from .host_link import HostLink, exclusive, receive_entries, send_entries
 from .own_model import OwnModel
-from .run_copy import RunCopy
 
 T = TypeVar("T")
 

@@ -13,6 +13,7 @@ from ...._base.log import printable
 from ....auto.best import BestModel
 from ....auto.pilot import Pilot
 from ....auto.watchdog import Vitals
+from ....checkpoints.schedule import usual_interval
 from ....core.units import Minibatches, Steps, Usage
 from ....trace import Event as Gradient
 from ....trace import Incident, Load, Note, Notice, Traffic
@@ -73,6 +74,9 @@ class Records:
         self._warnings: set[str] = set()  # each `Hello.warning` that was announced
         self.refused = 0  # frames and workers
         self.last_gradient_at = 0.0  # in seconds of the run
+        self.trained = 0.0
+        """The seconds for which the run has trained. A pause or an evaluation counts as one interval between checkpoints
+        at most, so it does not make a checkpoint look old."""
         self.pilot: Pilot | None = None  # once the run has begun
         self.kept = BestModel(0)  # by the number of its snapshot; 0: none
         self.told: set[str] = set()  # see `tell`
@@ -86,6 +90,11 @@ class Records:
     def seconds(self) -> float:
         """Of the run so far."""
         return self._clock()
+
+    @property
+    def interval(self) -> float:
+        """The least seconds between two snapshots or checkpoints at present."""
+        return self.config.every or usual_interval(self.seconds)
 
     def add_worker(self, session: Session) -> None:
         """Record that a worker has joined. A warning that several workers have is announced once, unless they may be
@@ -193,6 +202,7 @@ class Records:
         ``extra`` are the method's own figures, and ``first`` is the first tensor of the message, if there is one.
         """
         now = self._clock()
+        self.trained += min(now - self.last_gradient_at, self.interval)
         self.last_gradient_at = now
         if session.worker == 0:
             self.lifecycle.begin()

@@ -3,13 +3,15 @@
 import io
 import json
 
+import numpy as np
 import pytest
 import torch
 
 from offbeat._base import formats
-from offbeat.runtime.host import checkpoint_file, trace_writer
-from offbeat.runtime.host.checkpoint_file import HEAD, OF_RUN, Checkpoint, Draft, Torn, names_in, path_of, prune
-from offbeat.runtime.host.checkpoints import CheckpointStore
+from offbeat.checkpoints import file
+from offbeat.checkpoints.file import HEAD, OF_RUN, Checkpoint, Draft, Torn, names_in, path_of, prune
+from offbeat.checkpoints.store import CheckpointStore
+from offbeat.runtime.host import trace_writer
 from offbeat.runtime.host.snapshot import Damaged
 from offbeat.runtime.protocol.accounts.checkpoint_line import name_of
 from offbeat.runtime.protocol.hosting.outlines import encode_changes, entries_of
@@ -22,7 +24,7 @@ pytestmark = [pytest.mark.quick, pytest.mark.portable]
 
 @pytest.fixture(autouse=True)
 def small_pieces(monkeypatch):
-    monkeypatch.setattr(checkpoint_file, "AT_ONCE", 64)
+    monkeypatch.setattr(file, "AT_ONCE", 64)
 
 
 def weights():
@@ -66,8 +68,24 @@ def test_a_tensor_that_changes_before_it_is_written_leaves_no_file(tmp_path, k):
     assert not list(tmp_path.iterdir())
 
 
+def test_a_long_log_is_not_read_back_entry_by_entry(tmp_path):
+    log = [{"step": k, "loss": np.float32(0.5), "range": (1, None)} for k in range(10_000)]
+    (draft := Draft([])).add("trainer", {"logs": log, "tensors": list(torch.arange(200.0))})
+    assert len(draft._states["trainer"]) < 10_000  # what torch.load has to check
+    found = Checkpoint(write(tmp_path, draft=draft)).state("trainer")
+    assert found["logs"] == log
+    assert type(found["logs"][0]["loss"]) is float
+    assert torch.equal(torch.stack(found["tensors"]), torch.arange(200.0))
+
+
+def test_a_checkpoint_of_format_1_opens(tmp_path):
+    path = write(tmp_path)
+    path.write_bytes(path.read_bytes().replace(b"checkpoint 2", b"checkpoint 1", 1))
+    assert Checkpoint(path).position == 3
+
+
 def test_a_state_that_would_run_code_is_refused():
-    for state in {"rate": lambda: 1}, {"path": io.BytesIO()}:
+    for state in [print] * 200, {"rate": lambda: 1}, {"path": io.BytesIO()}:
         with pytest.raises(ValueError, match="other things than numbers"):
             Draft([]).add("object", state)
 
@@ -96,7 +114,7 @@ def test_a_host_takes_the_newest_intact_one_of_its_line(tmp_path):
 
 def test_a_checkpoint_of_another_version_is_not_skipped(tmp_path):
     path = write(tmp_path / OF_RUN)
-    path.write_bytes(path.read_bytes().replace(b"checkpoint 1", b"checkpoint 2", 1))
+    path.write_bytes(path.read_bytes().replace(b"checkpoint 2", b"checkpoint 3", 1))
     with pytest.raises(formats.OtherVersion, match="install a newer offbeat"):
         CheckpointStore(tmp_path, make_logger()).newest(5)
 

@@ -2,7 +2,7 @@
 
 import pytest
 
-from offbeat.runtime.protocol.hosting.deliveries import QUEUE, Deliveries
+from offbeat.checkpoints.transport import QUEUE, CheckpointTransport
 from offbeat.runtime.protocol.hosting.sessions import Session
 from offbeat.runtime.protocol.tensors.tensor_bytes import PART
 from offbeat.runtime.protocol.wire import frames as f
@@ -17,7 +17,7 @@ class Guest:
 
     def __init__(self):
         self.session = Session(object(), False, 0.0, hello=f.Hello("it", 1, 0, keeps_copy=True))
-        self.deliveries, self.now = Deliveries(), 0.0
+        self.deliveries, self.now = CheckpointTransport(), 0.0
         assert not self.due()
         self.now = 100.0
 

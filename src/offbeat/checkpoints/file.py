@@ -3,7 +3,7 @@
 The main worker writes it, and its host reads it. It has a line with the name of its format, a line with the 128-bit XXH3
 of the rest, the length of a description in 8 bytes, the description as ``torch.save`` writes it, and then the bytes of
 all tensors. The first tensors are the weights. The description has the host's outline, and the script's states by name,
-which the host does not read.
+of which the host reads only two small ones.
 
 A `Draft` copies no tensor. It is written while the step is computed, in which the weights and the optimizer's state stay
 as they are. A checksum of each tensor shows if they have not.
@@ -25,17 +25,17 @@ from torch import Tensor
 from torch.utils._pytree import tree_map
 from xxhash import xxh3_128
 
-from ..._base import formats
-from ..._base.files import whole_file
-from ...kernels import blocks, pages
-from ...kernels.devices import beside_script
-from ...kernels.home import views
-from ...kernels.vector import Vector, is_large
-from ..protocol.accounts.checkpoint_line import place_of
-from ..protocol.hosting.outlines import decode_changes, outline_of
-from ..protocol.tensors.description import STATE_DTYPES
-from ..protocol.tensors.tensor_bytes import view
-from .snapshot import LONGEST_LINE, Damaged, begin_file
+from .._base import formats
+from .._base.files import whole_file
+from ..kernels import blocks, pages
+from ..kernels.devices import beside_script
+from ..kernels.home import views
+from ..kernels.vector import Vector, is_large
+from ..runtime.host.snapshot import LONGEST_LINE, Damaged, begin_file
+from ..runtime.protocol.accounts.checkpoint_line import place_of
+from ..runtime.protocol.hosting.outlines import decode_changes, outline_of
+from ..runtime.protocol.tensors.description import STATE_DTYPES
+from ..runtime.protocol.tensors.tensor_bytes import view
 
 CHECKPOINTS = "checkpoints"
 """The folder of the files, in that of the main worker."""
@@ -51,6 +51,12 @@ WORDS = {1: torch.uint8, 2: torch.int16, 4: torch.int32, 8: torch.int64}
 """By the size of an element: the integers as which a checksum reads it."""
 PLACE = "offbeat tensor"
 """The only key of a dictionary that stands for a tensor in a state. Its value is the tensor's index."""
+PACKED = "offbeat list"
+"""The same for a long list of plain values, such as a Trainer's log. Its value is the index of a tensor with its pickle."""
+LONG_LIST = 100
+"""The length from which a list is packed. ``torch.load`` reads a hundred times more slowly than ``pickle``."""
+NUMBERS: dict[str, type] = {"bool": bool, "int": int, "float": float}
+"""The types that the numbers of NumPy have in a packed list."""
 
 
 class Torn(Exception):
@@ -114,10 +120,15 @@ class Draft:
             if _is_plain(value):
                 tensors.append(value.detach())
                 return {PLACE: len(tensors) - 1}
+            if _is_long(value):
+                if (packed := _packed(value)) is None:
+                    return [tree_map(described, each, is_leaf=_is_long) for each in value]
+                tensors.append(_as_tensor(packed))
+                return {PACKED: len(tensors) - 1}
             return value.item() if type(value).__module__ == "numpy" and getattr(value, "ndim", 1) == 0 else value
 
         try:
-            torch.save(tree_map(described, state), file := io.BytesIO())
+            torch.save(tree_map(described, state, is_leaf=_is_long), file := io.BytesIO())
             torch.load(io.BytesIO(file.getbuffer()), "meta", weights_only=True)
         except (pickle.PickleError, AttributeError, TypeError, RuntimeError):
             raise ValueError("it has other things than numbers, text, tensors, and lists and dictionaries") from None
@@ -163,7 +174,7 @@ class Draft:
 
 
 class Checkpoint:
-    """The file at ``path``. Reading it never runs code that it may contain.
+    """The file at ``path``, whose hash is checked at once. Tensors are read only on demand, so the file must stay.
 
     Raises `Damaged` unless it is intact, `OtherVersion` for an unknown version of the format, and ``OSError``.
     """
@@ -189,6 +200,11 @@ class Checkpoint:
             except (pickle.UnpicklingError, RuntimeError, EOFError, LookupError, TypeError, ValueError) as error:
                 raise Damaged(f"{path} cannot be read ({str(error).partition(chr(10))[0][:200]})") from None
 
+    @property
+    def interval(self) -> float:
+        """The seconds after which the next checkpoint was due."""
+        return float(self.state("own")["interval"])
+
     def has(self, name: str) -> bool:
         return name in self._states
 
@@ -201,6 +217,9 @@ class Checkpoint:
             def filled(value: Any) -> Any:
                 if not _is_place(value):
                     return value
+                if PACKED in value:
+                    file.seek(self._offsets[value[PACKED]])
+                    return _ListUnpickler(io.BytesIO(file.read(self._tensors[value[PACKED]].bytes))).load()
                 dtype, shape, strides, device = self._tensors[value[PLACE]]
                 device = device if device in places else "cpu"
                 t = torch.empty_strided(shape, strides, dtype=STATE_DTYPES[dtype], device=device)
@@ -249,7 +268,8 @@ class Checkpoint:
 def require_intact(file: BinaryIO, path: Path) -> None:
     """Read a ``file`` from its start to its end. Raises as `Checkpoint`."""
     name, digest = file.readline(LONGEST_LINE), file.readline(LONGEST_LINE)
-    if not formats.check(name.removesuffix(b"\n").decode("latin-1"), formats.CHECKPOINT, str(path)):
+    format = name.removesuffix(b"\n").decode("latin-1")
+    if not (format in formats.EARLIER_CHECKPOINTS or formats.check(format, formats.CHECKPOINT, str(path))):
         raise Damaged(f"{path} is not a checkpoint")
     if hashlib.file_digest(file, xxh3_128).hexdigest().encode() + b"\n" != digest:  # type: ignore[arg-type]
         raise Damaged(f"{path} does not match its hash: it was cut short or changed")
@@ -263,7 +283,44 @@ def _is_plain(value: Any) -> bool:
 
 
 def _is_place(value: Any) -> bool:
-    return isinstance(value, dict) and value.keys() == {PLACE}
+    return isinstance(value, dict) and value.keys() in ({PLACE}, {PACKED})
+
+
+def _is_long(value: Any) -> bool:
+    return type(value) is list and len(value) >= LONG_LIST
+
+
+class _ListPickler(pickle.Pickler):
+    """Writes numbers, texts and Python's own containers. It does not ask `reducer_override` about those."""
+
+    def reducer_override(self, value: Any) -> Any:
+        if any(value is kind for kind in NUMBERS.values()):
+            return NotImplemented
+        if (
+            type(value).__module__ == "numpy"
+            and getattr(value, "ndim", 1) == 0
+            and type(value.item()) in NUMBERS.values()
+        ):
+            return type(value.item()), (value.item(),)
+        raise pickle.PicklingError(f"{type(value).__name__} is not a plain value")
+
+
+class _ListUnpickler(pickle.Unpickler):
+    """Reads what `_ListPickler` writes. It finds no other class or function than `NUMBERS`."""
+
+    def find_class(self, module: str, name: str) -> type:
+        if module != "builtins" or name not in NUMBERS:
+            raise pickle.UnpicklingError(f"it refers to {module}.{name}")
+        return NUMBERS[name]
+
+
+def _packed(values: list[Any]) -> bytes | None:
+    """The pickle of a list; None unless it has only plain values."""
+    try:
+        _ListPickler(file := io.BytesIO(), 4).dump(values)
+    except pickle.PicklingError:
+        return None
+    return file.getvalue()
 
 
 def _checksum(t: Tensor) -> Tensor:

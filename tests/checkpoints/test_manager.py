@@ -13,9 +13,9 @@ import torch
 from torch import nn
 
 import offbeat as ob
-from offbeat.replica import checkpoints
-from offbeat.runtime.host import checkpoint_file
-from offbeat.runtime.host.checkpoint_file import OF_RUN, Checkpoint, names_in
+from offbeat.checkpoints import file
+from offbeat.checkpoints.file import OF_RUN, Checkpoint, names_in
+from offbeat.checkpoints.restore_point import FEW
 from offbeat.watch.status import RunStatus
 from tests.support.restarts import Restarts
 from tests.system.disaster.schedule import small_blocks
@@ -121,6 +121,42 @@ def test_an_error_after_a_step_goes_back_since_the_script_has_done_only_half_of_
     assert repeated(run)
 
 
+@pytest.mark.parametrize("step", [12, STEPS])
+def test_a_stop_during_an_evaluation_repeats_it(clock, step):
+    def evaluate_and_clamp(model):
+        if run.computed[0] == 4 * step and run.starts == 1:
+            (guard,) = run.processes[0]._guards()
+            run.stop()
+            guard.leave(done=False, is_interrupted=True)  # as the thread does that enforces a stop
+            raise SystemExit
+        clamp(model)
+
+    run = Restarts(clock, guests=0)
+    assert_as_alone(run, Script(after_step=evaluate_and_clamp))
+    assert repeated(run)
+
+
+def test_a_stop_repeats_an_evaluation_whose_sum_may_lack_the_parts_of_others(clock):
+    def script(rendezvous, paced):
+        model = paced(nn.Linear(20, 20))
+        replica = ob.Replica(model, optimizer=torch.optim.SGD(model.parameters(), 0.01), rendezvous=rendezvous)
+        replica.share_steps()
+        for epoch in replica.epochs(2):
+            for micro_batches in replica.shard(DATA[:16], accumulate=4):
+                for x in micro_batches:
+                    model(x).square().mean().backward()
+                replica.step()
+            if run.starts == 1:
+                run.stop()
+            replica.reduce(1)
+            evaluated.append(epoch)
+        replica.finish()
+
+    run, evaluated = Restarts(clock, guests=0), []
+    run.train(script)
+    assert evaluated == [0, 0, 1]
+
+
 @pytest.mark.parametrize(("dtype", "in_blocks", "tolerance"), [(torch.float32, True, 1e-5), (torch.bfloat16, False, 0)])
 def test_large_and_half_precision_models_go_back_too(clock, dtype, in_blocks, tolerance):
     with small_blocks(128) if in_blocks else nullcontext():
@@ -206,6 +242,7 @@ def test_a_damaged_checkpoint_is_named_and_the_one_before_is_used(clock):
 
     run = Restarts(clock)
     run.events[29], run.before_start = run.kill, damage
+    run.setbacks.intervals = 2
     assert_as_alone(run, Script())
     assert run.said(".checkpoint does not match its hash")
 
@@ -250,14 +287,81 @@ def test_without_a_launcher_a_main_worker_that_is_cut_off_goes_on_and_says_so(cl
     assert run.said("since worker 0 has had to reload the run's model")
 
 
-def test_a_full_disk_is_named_and_the_training_goes_on(clock, monkeypatch):
-    def fill():
-        monkeypatch.setattr(checkpoints.shutil, "disk_usage", lambda _: shutil._ntuple_diskusage(1, 1, 0))
+def fill_disk(monkeypatch):
+    monkeypatch.setattr(shutil, "disk_usage", lambda _: shutil._ntuple_diskusage(1, 1, 0))
 
+
+def test_a_full_disk_is_named_and_the_training_goes_on(clock, monkeypatch):
     run = Restarts(clock)
-    run.events = {15: fill, 35: monkeypatch.undo, 36: run.kill}
+    run.events = {15: partial(fill_disk, monkeypatch), 35: monkeypatch.undo, 36: run.kill}
+    run.setbacks.intervals = FEW
     assert_as_alone(run, Script())
     assert run.said("MB are free), so a restart would go back to an earlier one")
+
+
+def stop_and_resume(run):
+    def resume():
+        if run.starts == 2:
+            run.run.stop()
+            run.runs.append(run.clock.serve(run.config, resume=True, port=1, restarted=True))
+
+    run.before_start = resume
+    run.stop()
+
+
+@pytest.mark.parametrize("event", [Restarts.kill, Restarts.stop, Restarts.cut_power, stop_and_resume])
+def test_newer_weights_win_over_an_old_checkpoint(clock, monkeypatch, event):
+    run = Restarts(clock, guests=0)
+    run.events = {15: partial(fill_disk, monkeypatch), 80: partial(event, run)}
+    run.train(Script())
+    assert run.said("without the optimizer's state, because the last checkpoint is")
+    assert run.said("so the result will not be exact")
+    assert [event.step for event in run.run.trace()] == list(range(STEPS))
+
+
+@pytest.mark.parametrize("event", [Restarts.kill, stop_and_resume])
+def test_the_user_may_choose_an_old_checkpoint_and_the_newer_weights_stay(clock, monkeypatch, event):
+    run = Restarts(clock, guests=0, go_back="always")
+    run.events = {15: partial(fill_disk, monkeypatch), 80: partial(event, run)}
+    run.setbacks.intervals = 7
+    assert_as_alone(run, Script())
+    (setback,) = run.setbacks.all
+    assert setback.after == 3
+    assert torch.load(run.folder / f"model-of-step-{setback.before}.pt").keys() == run.model.keys()
+
+
+def test_the_user_may_refuse_to_repeat_any_step(clock):
+    run = Restarts(clock, guests=0, go_back="never")
+    run.events[34] = run.kill
+    run.train(Script())
+    assert run.said("as --go-back never says")
+    assert not run.setbacks.all
+
+
+def test_a_long_pause_does_not_make_a_checkpoint_old(clock):
+    def sleep():
+        if run.starts == 2:
+            clock.sleep(1000.0)
+
+    run = Restarts(clock, guests=0, every=30.0)
+    run.events, run.before_start = {10: run.stop, 38: run.kill}, sleep
+    assert_as_alone(run, Script())
+    assert repeated(run)[0] > FEW
+
+
+def test_one_write_that_stalls_does_not_delay_the_next_checkpoints(clock, monkeypatch):
+    def stalling(draft, *args):
+        if not calls:
+            run.processes[0].sleep(8.0)
+        calls.append(None)
+        write(draft, *args)
+
+    run, write, calls = Restarts(clock, guests=0, every=None), file.Draft.write, []
+    monkeypatch.setattr(file.Draft, "write", stalling)
+    run.events[94] = run.kill
+    run.events[90] = lambda: calls.append(run.run.server.status()["checkpoint_age"])
+    assert_as_alone(run, Script())
+    assert 0 < max(filter(None, calls)) < 35
 
 
 def test_a_step_does_not_wait_for_ever_for_a_disk_that_blocks(clock, monkeypatch):
@@ -267,8 +371,8 @@ def test_a_step_does_not_wait_for_ever_for_a_disk_that_blocks(clock, monkeypatch
         calls.append(None)
         write(draft, *args)
 
-    run, write, calls = Restarts(clock, guests=0), checkpoint_file.Draft.write, []
-    monkeypatch.setattr(checkpoint_file.Draft, "write", blocking)
+    run, write, calls = Restarts(clock, guests=0), file.Draft.write, []
+    monkeypatch.setattr(file.Draft, "write", blocking)
     run.events[94] = run.kill
     assert_as_alone(run, Script())
     assert run.said("its disk has not taken it within 30 s")

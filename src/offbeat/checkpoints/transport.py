@@ -1,4 +1,4 @@
-"""`Deliveries`: when a host sends which part of a checkpoint to the guests that keep a copy of the run.
+"""`CheckpointTransport`: when a host sends which part of a checkpoint to the guests that keep a copy of the run.
 
 A checkpoint must not delay a step. So parts leave only while the helpers compute, when the links are idle. Each guest
 has one part under way, which is so small that a move behind it would hardly wait.
@@ -10,9 +10,10 @@ import math
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 
-from ..tensors.tensor_bytes import PART
-from ..wire import frames as f
-from .sessions import Session
+from ..runtime.protocol.hosting.sessions import Session
+from ..runtime.protocol.tensors.tensor_bytes import PART
+from ..runtime.protocol.wire import frames as f
+from .schedule import download_interval
 
 SMALLEST = 1 << 14
 """The bytes of the first part, and of the smallest ones."""
@@ -20,9 +21,6 @@ QUEUE = 0.02
 """Seconds for which a part may occupy a link."""
 EXCHANGE = 2.0
 """Seconds after a message of a step in which the next one is expected, unless the jobs come first."""
-BUDGET, LONGEST_PAUSE = 2e6, 540.0
-"""A guest gets checkpoints at `BUDGET` bytes a second on average, which spares the processors and its disk. But it
-gets a new one after `LONGEST_PAUSE` seconds."""
 
 
 @dataclass
@@ -38,8 +36,9 @@ class GuestDelivery:
     fastest: float = math.inf  # seconds between a part and its receipt
 
 
-class Deliveries:
-    """Those of one host. All times are seconds of its clock."""
+class CheckpointTransport:
+    """Paces the checkpoints that one host sends to its guests. The host shows it each frame by `observe`, and sends the
+    parts that are `due`. A guest gets a whole checkpoint before the next one. All times are seconds of the host's clock."""
 
     def __init__(self) -> None:
         self._deliveries: dict[Session, GuestDelivery] = {}
@@ -85,7 +84,7 @@ class Deliveries:
             delivery = self._deliveries.setdefault(session, GuestDelivery(now))
             if delivery.sent_at is not None or now < self._busy_until:
                 continue
-            is_new = newest not in ("", delivery.name) and now >= delivery.began + min(size / BUDGET, LONGEST_PAUSE)
+            is_new = newest not in ("", delivery.name) and now >= delivery.began + download_interval(size)
             if is_new and delivery.sent == delivery.size:
                 delivery.began, delivery.name, delivery.size, delivery.sent = now, newest, size, 0
             if count := min(delivery.part, delivery.size - delivery.sent):

@@ -12,18 +12,22 @@ from typing import Any, BinaryIO
 import torch
 from torch import Tensor
 
-from ..protocol.accounts.checkpoint_line import CheckpointLine
-from ..protocol.accounts.note_table import TABLE
-from ..protocol.accounts.notes import Lifetime
-from .checkpoint_file import OF_RUN, Checkpoint, names_in, path_of
-from .snapshot import Damaged
+from ..runtime.host.snapshot import Damaged
+from ..runtime.protocol.accounts.checkpoint_line import CheckpointLine
+from ..runtime.protocol.accounts.note_table import TABLE
+from ..runtime.protocol.accounts.notes import Lifetime
+from ..runtime.protocol.config import GoBack
+from .file import OF_RUN, Checkpoint, names_in, path_of
+from .restore_point import RestorePoint, choose_restore_point, saved_state
+from .schedule import download_interval
 
-OF_HOST = "incarnation", "joins", "finished", "kept", "members"
+OF_HOST = "incarnation", "joins", "finished", "kept"
 """The entries of a snapshot that are about processes and files, and so do not go back."""
 
 
 class CheckpointStore:
-    """The checkpoints of the run in ``folder``."""
+    """Reads the checkpoints in the ``folder`` of a run, or of a guest's copy. The main worker may add and delete files at
+    any time. Only one thread may use it."""
 
     def __init__(self, folder: Path, log: logging.Logger) -> None:
         self.folder, self.log = folder / OF_RUN, log
@@ -42,6 +46,20 @@ class CheckpointStore:
             except OSError as error:
                 self.log.warning(f"{path_of(self.folder, name)} cannot be read ({error}); trying the previous one")
         return None
+
+    def choose(self, present: dict[str, Any], go_back: GoBack) -> tuple[RestorePoint, Checkpoint | None]:
+        """`choose_restore_point` for a run whose snapshot has the ``present`` content, and the checkpoint that it has
+        considered."""
+        line = line_of(present).number
+        checkpoint = self.newest(line) if line else None
+        if checkpoint is None:
+            return choose_restore_point(saved_state(present), None, 0.0, go_back), None
+        interval = checkpoint.interval
+        if is_copy(present):
+            interval = max(interval, download_interval(checkpoint.path.stat().st_size))
+        return choose_restore_point(
+            saved_state(present), saved_state(checkpoint.outline), interval, go_back
+        ), checkpoint
 
     def latest(self, line: int) -> tuple[str, int]:
         """The name and the size of the newest one of a ``line``, which is not read; no name if there is none."""
@@ -69,15 +87,21 @@ class CheckpointStore:
         shutil.rmtree(self.folder, ignore_errors=True)
 
 
+def is_copy(content: dict[str, Any]) -> bool:
+    """Whether a snapshot's ``content`` is that of a guest's copy."""
+    return content.get("trace") == 0
+
+
 def line_of(content: dict[str, Any]) -> CheckpointLine:
     """That of a snapshot's ``content``. Up to format 7 there is none."""
     return CheckpointLine(*content.get("leases", {}).get("line", ()))
 
 
-def gone_back(present: dict[str, Any], checkpoint: Checkpoint, dtype: torch.dtype) -> dict[str, Any]:
-    """The content of a snapshot for the run at a ``checkpoint``, whose ``present`` one is of the same line."""
+def gone_back(present: dict[str, Any], checkpoint: Checkpoint, x: Tensor) -> dict[str, Any]:
+    """The content of a snapshot for the run at a ``checkpoint`` with the weights ``x`` [d]. Its ``present`` one is of
+    the same line."""
     content = checkpoint.outline | {name: present[name] for name in OF_HOST if name in present}
-    content |= {"x": checkpoint.vector(dtype), "seconds": max(content["seconds"], present["seconds"])}
+    content |= {"x": x, "seconds": max(content["seconds"], present["seconds"])}
     if present["inherited"] != content["inherited"]:  # this machine has taken the run over since
         content |= {"inherited": dict(content["steps"]), "helped": {}}
 
@@ -90,3 +114,19 @@ def gone_back(present: dict[str, Any], checkpoint: Checkpoint, dtype: torch.dtyp
     later = checkpoint.state("changed") if checkpoint.has("changed") else ()
     content["changed"] = list({each[0][0]: each for each in (*earlier, *later)}.values())
     return content
+
+
+def described(point: RestorePoint, checkpoint: Checkpoint, repeated: int) -> str:
+    """The end of a sentence about a run that continues from a ``point``, given its newest ``checkpoint``. The run has had
+    ``repeated`` steps after that point."""
+    if point.is_exact:
+        steps = {0: "no step", 1: "1 step"}.get(repeated, f"{repeated:,} steps")
+        return f"the checkpoint of step {checkpoint.position:,}, and repeats {steps}"
+    ahead = point.steps - saved_state(checkpoint.outline).steps
+    text = f"the newest weights, of step {checkpoint.position + ahead:,}, without the optimizer's state"
+    if not point.is_checkpoint_old:
+        return f"{text}, as --go-back never says"
+    return (
+        f"{text}, because the last checkpoint is {ahead:,} steps older. With --go-back always, a run repeats such steps, "
+        "and its result is exact"
+    )

@@ -17,13 +17,13 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor
 
-from ..protocol.hosting.outlines import Entries, decode_changes, outline_of
-from ..protocol.tensors.description import StateAccount
-from ..protocol.tensors.model_state import ModelState
-from ..protocol.wire import frames as f
-from .driver import Driver
-from .frozen import FrozenState
-from .host_link import HostLink
+from ..runtime.protocol.hosting.outlines import Entries, decode_changes, outline_of
+from ..runtime.protocol.tensors.description import StateAccount
+from ..runtime.protocol.tensors.model_state import ModelState
+from ..runtime.protocol.wire import frames as f
+from ..runtime.worker.driver import Driver
+from ..runtime.worker.frozen import FrozenState
+from ..runtime.worker.host_link import HostLink
 
 BUFFER_INTERVAL = 60.0
 """Seconds between two looks at the buffers, which are compared with the run's for that."""

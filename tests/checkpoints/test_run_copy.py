@@ -13,13 +13,14 @@ import torch
 from torch import nn
 
 import offbeat as ob
+from offbeat.checkpoints import run_copy
+from offbeat.checkpoints.copy_writer import CopyWriter
+from offbeat.checkpoints.run_copy import Moment
+from offbeat.checkpoints.schedule import COPY_INTERVAL, RETRY_PAUSE
 from offbeat.runtime.host import snapshot
 from offbeat.runtime.protocol.config import RunConfig
 from offbeat.runtime.protocol.hosting.outlines import decode_changes, encode_changes, entries_of, outline_of
 from offbeat.runtime.protocol.wire import frames as f
-from offbeat.runtime.worker import run_copy
-from offbeat.runtime.worker.copy_writer import MAX_AGE, RETRY_PAUSE, CopyWriter
-from offbeat.runtime.worker.run_copy import Moment
 from tests.base.test_formats import fields
 from tests.support.census import use_small_blocks
 from tests.support.runs import make_logger, wait_until
@@ -47,7 +48,12 @@ def test_a_copy_is_written_at_first_when_it_is_old_when_the_host_is_lost_and_at_
         writer.write_if_due(now)
         return float(snapshot.read(snapshot.list_snapshots(tmp_path / "snapshots")[0])["x"])
 
-    assert [stored_at(now) for now in (1.0, 2.0, MAX_AGE, MAX_AGE + 1)] == [1.0, 1.0, 1.0, MAX_AGE + 1]
+    assert [stored_at(now) for now in (1.0, 2.0, COPY_INTERVAL, COPY_INTERVAL + 1)] == [
+        1.0,
+        1.0,
+        1.0,
+        COPY_INTERVAL + 1,
+    ]
     copy.is_cut_off = True
     assert stored_at(600.0) == 600.0
     copy.is_cut_off = False
@@ -117,7 +123,7 @@ def test_a_run_continues_from_a_copy_with_its_data_its_schedule_and_its_values(
             break
     first.replica.leave(done=False)
     content = newest()  # only now, because the first copy of all may have been that of a recent round
-    known = fields("offbeat snapshot 8")
+    known = fields("offbeat snapshot 9")
     assert set(content) == known[""] | known["a server's copy"]
 
     resumed = serve(RunConfig(beat=0.05), folder="guest", resume=True, restarted=True)

@@ -14,22 +14,20 @@ from pathlib import Path
 
 from torch import Tensor
 
-from ..._base import files
-from ...kernels import background
-from ...kernels.batch import export
-from ...kernels.vector import Vector
-from ..host import checkpoint_file, snapshot
-from ..host.archive import SNAPSHOTS, STATE
-from ..host.trace_writer import WriteReporter
-from ..io.system import SYSTEM, System
-from ..protocol.tensors.tensor_bytes import view
-from ..protocol.wire import frames as f
+from .._base import files
+from ..kernels import background
+from ..kernels.batch import export
+from ..kernels.vector import Vector
+from ..runtime.host import snapshot
+from ..runtime.host.archive import SNAPSHOTS, STATE
+from ..runtime.host.trace_writer import WriteReporter
+from ..runtime.io.system import SYSTEM, System
+from ..runtime.protocol.tensors.tensor_bytes import view
+from ..runtime.protocol.wire import frames as f
+from .file import OF_RUN, names_in, path_of, prune, require_intact
 from .run_copy import Moment, RunCopy
+from .schedule import COPY_INTERVAL, SaveSchedule
 
-MAX_AGE = 540.0
-"""Seconds of age at which the copy on the disk is replaced. That leaves a minute of ten to write the next one."""
-RETRY_PAUSE = 30.0
-"""Seconds before a failed write is repeated."""
 TICK = 0.2
 """Seconds between two looks at the copy."""
 
@@ -43,7 +41,8 @@ class CopyWriter:
     ) -> None:
         self.copy, self.folder, self.stopped = copy, folder / SNAPSHOTS, stopped
         self.reporter = WriteReporter("this machine's copy of the run", folder, log)
-        self._written = self._retry_at = -math.inf  # the `Moment.time` of the copy on the disk
+        self._schedule = SaveSchedule()
+        self._written = -math.inf  # the `Moment.time` of the copy on the disk
         self._joins: int | None = None  # and its `Moment.joins`
         self._checkpoint = CheckpointCopy(folder, log)
         self._system, self._attention, self._is_closing = system, system.event(), False
@@ -76,16 +75,21 @@ class CopyWriter:
         if (moment := self.copy.moment) is None:
             return
         is_outdated = self._joins not in (None, moment.joins)  # the run may have gone back since that copy
-        is_due = is_outdated or self.copy.is_cut_off or self.stopped() or now >= self._written + MAX_AGE
-        if moment.time > self._written and is_due and now >= self._retry_at:
-            try:
-                self._write(moment, keep=1 if is_outdated else 2)
-            except OSError as error:
-                self.reporter.failed(error)
-                self._retry_at = now + RETRY_PAUSE
-                return
-            self.reporter.succeeded()
-            self._written, self._joins = moment.time, moment.joins
+        is_urgent = is_outdated or self.copy.is_cut_off or self.stopped()
+        is_due = now >= self._schedule.due or (is_urgent and not self._schedule.is_retrying)
+        if moment.time <= self._written or not is_due:
+            return
+        began = self._system.now()
+        try:
+            self._write(moment, keep=1 if is_outdated else 2)
+        except OSError as error:
+            self.reporter.failed(error)
+            self._schedule.note_failed(now)
+            return
+        self.reporter.succeeded()
+        self._written, self._joins = moment.time, moment.joins
+        self._schedule.note_saved(self._system.now() - began)
+        self._schedule.plan(moment.time, COPY_INTERVAL, is_fixed=True)
 
     def _write(self, moment: Moment, keep: int) -> None:
         self.folder.mkdir(parents=True, exist_ok=True)
@@ -103,14 +107,14 @@ class CheckpointCopy:
     """Puts a checkpoint together in the run's ``folder``, where a takeover finds it. Only the newest one stays."""
 
     def __init__(self, folder: Path, log: logging.Logger) -> None:
-        self._folder = folder / checkpoint_file.OF_RUN
+        self._folder = folder / OF_RUN
         self._reporter = WriteReporter("this machine's copy of a checkpoint", folder, log)
         self._path: Path | None = None  # of the incomplete file
         self._size = 0  # its bytes
 
     def add(self, frame: f.CheckpointPart, data: Tensor) -> bool:
         """Write a part. Returns whether the rest of its checkpoint is wanted."""
-        path = checkpoint_file.path_of(self._folder, frame.name)
+        path = path_of(self._folder, frame.name)
         part = path.with_name(f"{path.name}.part")
         try:
             if not frame.offset:
@@ -129,18 +133,18 @@ class CheckpointCopy:
 
     def _begin(self, part: Path, size: int) -> None:
         self._folder.mkdir(parents=True, exist_ok=True)
-        checkpoint_file.prune(self._folder, checkpoint_file.names_in(self._folder))
+        prune(self._folder, names_in(self._folder))
         if shutil.disk_usage(self._folder).free < size:
             raise OSError(errno.ENOSPC, f"it needs {size / 1e6:,.0f} MB of free space")
         self._path, self._size = part, 0
 
     def _complete(self, part: Path, path: Path) -> None:
         with open(part, "rb") as file:
-            checkpoint_file.require_intact(file, part)
+            require_intact(file, part)
         files.sync(part)
         files.replace(part, path)
         files.sync(self._folder)
-        checkpoint_file.prune(self._folder, [path.stem])
+        prune(self._folder, [path.stem])
         self._path = None
         self._reporter.succeeded()
 
