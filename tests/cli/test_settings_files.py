@@ -31,6 +31,12 @@ def test_values_count_and_their_spelling_does_not(read, guest, names):
     assert other_settings(read(guest), read(HOST), ["output_dir"]) == names
 
 
+def test_the_order_of_a_list_counts_and_that_of_the_keys_inside_of_it_does_not(read):
+    host = read("datasets: [{path: a, type: {x: 1, y: 2}}, {path: b}]")
+    assert read("datasets: [{type: {y: 2, x: 1}, path: a}, {path: b}]") == host
+    assert read("datasets: [{path: b}, {path: a, type: {x: 1, y: 2}}]") != host
+
+
 def test_no_value_leaves_the_machine(read):
     assert "secret" not in str(read(HOST))
 

@@ -223,6 +223,22 @@ def test_each_call_means_what_it_means_alone_or_warns_once(pcs, tmp_path, librar
     assert any("replica.global_step, which counts all" in text for text in notices) == counts_own_steps
 
 
+@pytest.mark.parametrize("library", ["Trainer", "accelerate"])
+def test_a_loss_of_transformers_may_reduce_its_count_of_boxes_without_a_warning(pcs, tmp_path, library):
+    def program(rendezvous, paced):
+        names = {"__name__": "transformers.loss.loss_for_object_detection", "utils": accelerate.utils, "torch": torch}
+        sums = set()
+
+        def in_step(**_):
+            sums.add(float(eval("utils.reduce(torch.ones(1))", names)))
+
+        SCRIPTS[library](rendezvous, paced(Net()), in_step, tmp_path)
+        return sums
+
+    assert list(pcs.train(program)) == [{1.0}] * 3
+    assert not [text for text in pcs.run.notices() if "covers only" in text]
+
+
 def test_the_lists_and_the_manual_have_each_public_name_of_the_libraries():
     pattern = r"(?<!post)process(es)?(_|$)|(?<!parallel_)(?<!shard_)rank|world|zero$"
     pattern += "|gather|reduce|barrier|broadcast|everyone|_trigger"

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import importlib.util
 import json
 import math
 import runpy
@@ -648,6 +649,19 @@ def test_the_strategy_belongs_to_the_package_that_the_script_imports(monkeypatch
     strategy = runpy.run_module("offbeat.integrations.lightning.strategy")["OffbeatStrategy"]
     assert issubclass(strategy, other.strategies.Strategy)
     assert not issubclass(strategy, L.pytorch.strategies.Strategy)
+
+
+@pytest.mark.parametrize("used", ["pytorch_lightning", "lightning.pytorch"])
+def test_the_strategy_may_be_imported_before_the_package_that_the_script_uses(used, monkeypatch) -> None:
+    package = pytest.importorskip(used)
+    pytest.importorskip("pytorch_lightning")
+    spec = importlib.util.find_spec("offbeat.integrations.lightning.strategy")
+    spec.loader.exec_module(fresh := importlib.util.module_from_spec(spec))
+    monkeypatch.setattr(fresh, "_has_modules", lambda name: name == used)  # other tests have modules of both
+    assert isinstance(
+        package.Trainer(strategy=fresh.OffbeatStrategy(), accelerator="cpu", logger=False).strategy,
+        fresh.OffbeatStrategy,
+    )
 
 
 @pytest.mark.parametrize(

@@ -106,6 +106,28 @@ def test_a_speed_up_is_told_once_and_again_after_a_lasting_change():
     assert [text[:30] for text in told] == ["worker 0 takes its steps alone", "2 workers share the 4 micro-ba"]
 
 
+def test_random_numbers_and_rounding_are_told_when_they_are_found_and_stay_in_the_promise():
+    judge, exact = Judge(True), measured().evidence(CODINGS[0])
+    phases = [exact, exact._replace(is_random=True), exact, exact._replace(coding=SHORTEST), exact] * 2
+    told = [choice.text for step, each in enumerate(phases, 1) if (choice := judge.judge(each, step, step, 1000))]
+    assert [text.partition("as it would alone,")[2].partition(" up to")[0] for text in told] == [
+        "", " apart from its random numbers,", " apart from that rounding and its random numbers,"
+    ]  # fmt: skip
+    assert "requested" not in "".join(told)
+
+
+def test_no_speed_up_is_promised_if_there_is_next_to_none():
+    evidence = measured().evidence(SHORTEST)
+    evidence = evidence._replace(prospect=evidence.prospect._replace(serial=100.0))
+    assert 1 < evidence.prospect.shared < 1.05
+    assert "hardly faster than on worker 0 alone" in Judge(True).judge(evidence, 1, 1, 1000).text
+
+
+def test_advice_that_may_change_the_model_says_so():
+    assert "batch norm" in accumulation_advice(8, 2.0, 1, WorkerSpeed(2.0, up=0.1))
+    assert "batch norm" in measured(pace=2.0, count=2).evidence(SHORTEST).limit().cure
+
+
 def test_a_script_without_accumulation_is_told_how_to_share_if_that_would_pay():
     assert "turn the batch of 8 into 2 x 4" in accumulation_advice(8, 2.0, 1, WorkerSpeed(2.0, up=0.1))
     assert not accumulation_advice(8, 2.0, 1, WorkerSpeed(2.0, up=5.0))

@@ -14,15 +14,13 @@ from ..methods.added_moves.gain import SHORT_RUN
 from ..methods.added_moves.plan import CROWDED
 from ..methods.added_moves.times import Bottleneck
 from ..shared_steps.buckets import BUCKETS
-from ..shared_steps.choice import accumulation_advice
+from ..shared_steps.choice import FEWER, LARGER, NO_GAIN, accumulation_advice
 from ..shared_steps.plan import BACKWARD, FORWARD, WorkerSpeed
 from ..trace import Event
 
 ROUNDS, SECONDS = 5, 10.0
 """The forecast comes after `ROUNDS` rounds with the same workers, or at the first round `SECONDS` seconds after the
 newest worker's first exchange began. Until then, the timings are those of its first steps, which are slow."""
-NO_GAIN = 1.05
-"""A speed-up below this counts as no speed-up."""
 SLOWER, QUICK = 10, 0.03
 """The forecast is repeated if exchanges take `SLOWER` times as long as it said, and as `QUICK` seconds. A slow link may
 not have been timed before."""
@@ -44,7 +42,6 @@ WHY_WHOLE = "They take whole steps, because shared ones need gradient accumulati
 SHORTEST = 1.65, 4.1
 """The bits for each parameter in the shortest move and gradient of a shared step."""
 SHARED = ", but they share cores, so one alone would be faster than it is here"
-FEWER, LARGER = "train fewer parameters (as with LoRA)", "use larger minibatches"
 OWN_CORES = "give each worker a core of its own"
 ADVICE = {
     Bottleneck.UNKNOWN: ("", ["use a faster link", FEWER, LARGER]),

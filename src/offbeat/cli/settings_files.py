@@ -25,7 +25,7 @@ def settings_of(arguments: Sequence[str]) -> dict[str, str]:
     found: dict[str, str] = {}
     for name, value in islice(chain.from_iterable(map(_read, files)), MAX_SETTINGS):
         label = printable(name)[:60]
-        text = found.get(label, "") + ascii(value)  # several files may have a name
+        text = found.get(label, "") + ascii(_in_order(value))  # several files may have a name
         found[label] = hashlib.sha256(text.encode()).hexdigest()[:8]
     return found
 
@@ -43,6 +43,17 @@ def _read(file: Path) -> Iterator[tuple[str, object]]:
     with contextlib.suppress(ImportError, ValueError, msgspec.DecodeError):  # PyYAML is optional
         content = msgspec.json.decode(text) if suffix == ".json" else msgspec.yaml.decode(text)
     yield from _flattened((), content if isinstance(content, dict) else {file.name: content})
+
+
+def _in_order(value: object, outer: tuple[object, ...] = ()) -> object:
+    """``value`` with the keys of all its dictionaries sorted. ``outer`` are the values around it: YAML allows cycles."""
+    if any(value is each for each in outer):
+        return ...
+    if isinstance(value, dict):
+        return {key: _in_order(value[key], (*outer, value)) for key in sorted(value, key=str)}
+    if isinstance(value, list):
+        return [_in_order(each, (*outer, value)) for each in value]
+    return value
 
 
 def _flattened(keys: tuple[str, ...], value: object) -> Iterator[tuple[str, object]]:

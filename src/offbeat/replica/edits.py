@@ -133,15 +133,16 @@ class ParameterGuard:
         kind = type(self._module).__name__
         if strange := [name for name, p in named.items() if p.requires_grad and id(p) not in self._chosen]:
             raise RuntimeError(
-                f"{kind} has trainable parameters that were missing or frozen when its Replica was made "
-                f"({', '.join(strange)}), and would not be trained. Add, unfreeze or replace parameters first, then "
-                "make the Replica. To unfreeze parameters later in training, freeze them after the Replica is made. "
-                "To load a state, leave out assign=True"
+                f"{kind} has trainable parameters that were missing or frozen when the training began "
+                f"({', '.join(strange)}), and would not be trained. Add or replace parameters before that. To unfreeze "
+                "some later, leave them trainable until the training has begun, and freeze them then: inside of the "
+                "loop over accelerator.epochs, in a Trainer's on_train_begin, in Lightning's on_train_start, or after "
+                "you make a Replica. To load a state, leave out assign=True"
             )
         if gone := len(self._chosen - {id(p) for p in named.values()}):
             raise RuntimeError(
-                f"{gone} parameters that {kind} had when its Replica was made are no longer in it: change the module "
-                "first, then make the Replica"
+                f"{gone} parameters that {kind} had when the training began are no longer in it: change the module "
+                "before that, or before you make a Replica"
             )
         self._record()
 

@@ -27,6 +27,12 @@ NOTABLE = 1.15
 """The factor by which a cure must speed up the run to be named, and by which a speed-up must change to be told again."""
 STEADY = 8
 """Steps for which such a change must last."""
+NO_GAIN = 1.05
+"""A speed-up below this counts as none."""
+FEWER = "train fewer parameters (which changes the model)"
+LARGER = "use a larger batch (which changes the model)"
+SPLIT = "changes the model only if it has batch norm, or a loss that compares the examples of a batch"
+"""What follows from smaller micro-batches."""
 
 
 class StepChoice(NamedTuple):
@@ -114,7 +120,7 @@ def limits(prospect: Prospect) -> list[Limit]:
         ),
         Limit(
             f"{count} micro-batches are too few for these workers",
-            "halve the batch size and double the accumulation",
+            f"halve the batch size and double the accumulation (which {SPLIT})",
             prospect._replace(steps=halves).with_speeds(_with_lower_floor(halves)),
         ),
     ]
@@ -146,6 +152,13 @@ class Evidence(NamedTuple):
     lapse: str = ""  # what a restart has lost
 
     @property
+    def apart(self) -> list[str]:
+        """In what the script differs from its lone run, although all works as it should."""
+        is_exact = self.coding.move is self.coding.gradient is Bits.DENSE
+        differences = [] if is_exact else ["that rounding"]
+        return [*differences, "its random numbers"] if self.is_random else differences
+
+    @property
     def promise(self) -> str:
         """What the user may expect of the result, as the start of a sentence that goes on with the speed-up."""
         if self.advancing:
@@ -157,8 +170,7 @@ class Evidence(NamedTuple):
                 f"An audit cannot tell whether they compute the same function, since {self.obstacle}. The script trains"
             )
         condition = "" if self.is_audited else " if all have the same code and files"
-        is_exact = self.coding.move is self.coding.gradient is Bits.DENSE
-        apart = " and ".join(["that rounding"] * (not is_exact) + ["its random numbers"] * self.is_random)
+        apart = " and ".join(self.apart)
         return f"The script trains as it would alone{condition},{apart and f' apart from {apart},'}"
 
 
@@ -171,6 +183,8 @@ class Judge:
         self._patience = 1  # the factor of `LASTING_STEPS` and `LASTING_SECONDS`
         self._against: tuple[int, float] | None = None  # the step and the time since which the other way seems better
         self._told = 0, 0.0, ""  # the workers, the speed-up and the caveat in the last line
+        self._is_random = False  # whether an audit has found random numbers; a later one may not look for them
+        self._apart: set[str] = set()  # all that a line has named of `Evidence.apart`
         self._changed: int | None = None  # the step since which that speed-up seems wrong
 
     def judge(self, evidence: Evidence | None, step: int, now: float, steps_left: float) -> StepChoice | None:
@@ -178,6 +192,8 @@ class Judge:
         if evidence is None:
             self._against = None
             return None if self.shares else self._turn(StepChoice(True, ""))
+        self._is_random |= evidence.is_random
+        evidence = evidence._replace(is_random=self._is_random)
         prospect = evidence.prospect
         if not self.shares:
             is_over = prospect.whole() < CLOSE * prospect.shared
@@ -200,26 +216,30 @@ class Judge:
         return choice
 
     def _news(self, evidence: Evidence, step: int) -> StepChoice | None:
-        """The line for shared steps: for each further helper, and after a lasting change."""
+        """The line for shared steps: for each further helper, for each new caveat, and after a lasting change."""
         workers, speedup = len(evidence.prospect.speeds), evidence.prospect.shared
         has_changed = max(speedup, self._told[1]) > NOTABLE**2 * min(speedup, self._told[1])
         self._changed = (self._changed or step) if has_changed else None
         caveat = evidence.advancing or evidence.lapse or evidence.obstacle
-        if workers <= self._told[0] and caveat == self._told[2] and step < (self._changed or step) + STEADY:
+        is_told = workers <= self._told[0] and caveat == self._told[2] and self._apart.issuperset(evidence.apart)
+        if is_told and step < (self._changed or step) + STEADY:
             return None
+        self._apart.update(evidence.apart)
         self._told, self._changed = (workers, speedup, caveat), None
-        return StepChoice(True, _for_sharing(evidence, self._is_forced))
+        return StepChoice(True, _for_sharing(evidence))
 
 
-def _for_sharing(evidence: Evidence, is_forced: bool) -> str:
+def _for_sharing(evidence: Evidence) -> str:
     prospect, limit = evidence.prospect, evidence.limit()
     if prospect.seconds >= prospect.alone(MAIN):
         text = "worker 0 takes its steps alone, since sharing them would be no faster. The others are tried again later"
     else:
+        speed = f"up to {prospect.shared:.1f} times as fast as on the fastest one"
+        if prospect.alone(MAIN) < NO_GAIN * prospect.seconds:
+            speed = "hardly faster than on worker 0 alone, so the others get few jobs or none"
         text = (
             f"{len(prospect.speeds)} workers share the {len(prospect.steps[-1])} micro-batches of each step, with "
-            f"{evidence.coding}{', as requested' if is_forced else ''}. {evidence.promise} up to "
-            f"{prospect.shared:.1f} times as fast as on the fastest one"
+            f"{evidence.coding}. {evidence.promise} {speed}"
         )
     return text if limit is None else f"{text}. The limit is that {limit.cause}: to gain more, {limit.cure}"
 
@@ -244,6 +264,7 @@ def accumulation_advice(batch: int, step: float, helpers: int, helper: WorkerSpe
     if prospect.shared < NOTABLE or prospect.favours_whole():
         return ""
     return (
-        f"To get the model of one worker up to {prospect.shared:.1f} times as fast, turn the batch of {batch} into "
-        f"{batch // count} x {count}: a batch size of {batch // count}, and a gradient accumulation of {count}"
+        f"To share its steps, up to {prospect.shared:.1f} times as fast as one worker, turn the batch of {batch} into "
+        f"{batch // count} x {count}: a batch size of {batch // count}, and a gradient accumulation of {count}. That "
+        f"{SPLIT}"
     )

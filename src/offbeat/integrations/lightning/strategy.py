@@ -4,7 +4,7 @@
     trainer.fit(model, loader, validation)
 
 Use `OffbeatStrategy` in place of ``"ddp"``. Each process then trains at its own pace. The strategy works with whichever
-package the script has imported: ``lightning`` or ``pytorch_lightning``.
+package the script imports, before this one or after it: ``lightning`` or ``pytorch_lightning``.
 """
 
 from __future__ import annotations
@@ -13,6 +13,7 @@ import contextlib
 import os
 import sys
 from importlib import import_module
+from importlib.util import find_spec
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -33,21 +34,48 @@ from .finetuning import Unfreezing
 from .logs import LOG_SUMS, STATE_CURE, USE_SUMS, syncs_at_end
 from .loops import LightningFit, attach, is_setting_up, stand_in
 
+UNITED, SEPARATE = "lightning.pytorch", "pytorch_lightning"
+"""Both packages have the same classes, but each accepts only its own."""
+
+
+def _parts_of(package: str) -> tuple[Any, Any, Any]:
+    return (
+        import_module(f"{package}.plugins.environments").LightningEnvironment,
+        import_module(f"{package}.strategies").SingleDeviceStrategy,
+        import_module(f"{package}.utilities.rank_zero").rank_zero_only,
+    )
+
+
+def _has_modules(package: str) -> bool:
+    """Whether a program has derived a class from the ``LightningModule`` of a ``package``."""
+    derived = sys.modules[package].LightningModule.__subclasses__()
+    return any(not kind.__module__.startswith(f"{package}.") for kind in derived)
+
+
+def _follow_imports() -> None:
+    """Change to ``pytorch_lightning`` if the script has imported that after this module, and uses only that."""
+    is_united = SingleDeviceStrategy.__module__.startswith(UNITED)
+    if is_united and SEPARATE in sys.modules and not _has_modules(UNITED) and (is_first or _has_modules(SEPARATE)):
+        globals().update(
+            zip(("LightningEnvironment", "SingleDeviceStrategy", "rank_zero_only"), _parts_of(SEPARATE), strict=True)
+        )
+        OffbeatStrategy.__bases__ = (SingleDeviceStrategy,)
+
+
 if TYPE_CHECKING:
     from lightning.fabric.plugins.environments.lightning import LightningEnvironment
     from lightning.pytorch.strategies import SingleDeviceStrategy
     from lightning.pytorch.trainer.connectors.data_connector import _DataConnector as ConnectorBase
 
     rank_zero_only: Any
+    is_first: bool
 else:
     ConnectorBase = object  # see `extend`
-    # both packages have the same classes, but each accepts only its own
-    separate = "pytorch_lightning" in sys.modules and "lightning.pytorch" not in sys.modules
-    package = "pytorch_lightning" if separate else "lightning.pytorch"
+    separate = SEPARATE in sys.modules and UNITED not in sys.modules
+    is_first = not separate and UNITED not in sys.modules  # the script has yet to import its package
     try:
-        LightningEnvironment = import_module(f"{package}.plugins.environments").LightningEnvironment
-        SingleDeviceStrategy = import_module(f"{package}.strategies").SingleDeviceStrategy
-        rank_zero_only = import_module(f"{package}.utilities.rank_zero").rank_zero_only
+        package = SEPARATE if separate or (is_first and find_spec("lightning") is None) else UNITED
+        LightningEnvironment, SingleDeviceStrategy, rank_zero_only = _parts_of(package)
     except ImportError as error:
         raise ImportError(f"{error}: this strategy needs pip install lightning") from error
 
@@ -92,6 +120,7 @@ class OffbeatStrategy(SingleDeviceStrategy):
         watchdog: bool = True,
         **kwargs: Any,
     ) -> None:
+        _follow_imports()
         super().__init__("cpu" if device is None else device, **kwargs)
         self.parallel_devices = None if device is None else [self._root_device]  # else the Trainer sets them
         if int(os.environ.get("SLURM_NTASKS", 1)) > 1 and "SLURM_NTASKS_PER_NODE" not in os.environ:

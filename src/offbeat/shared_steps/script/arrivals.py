@@ -42,8 +42,8 @@ class Arrivals:
         self._compiling = BeforeCompiling(self._release_all)
 
     def begin(self, start: Callable[[], None], await_buckets: Callable[[int], bool], may_overlap: bool) -> None:
-        """Begin a job. After ``start``, another thread writes the weights. ``await_buckets`` waits for the first so
-        many buckets, and returns False if they will not come."""
+        """Begin a job. After ``start``, another thread writes the weights. ``await_buckets`` waits for a given number of
+        buckets, counted from the first, and returns False if they will not come."""
         self._await, self._is_sound, self.waited, self._ready = await_buckets, True, 0.0, 0
         may_overlap = may_overlap and not _has_compiled()
         plain = {k for k, weight in enumerate(self._weights) if may_overlap and is_only_way_in(weight)} - self._unseen

@@ -2,7 +2,8 @@
 
 With shared steps, that state follows only the micro-batches of its own worker. Batch norm is the exception: see
 `statistics`. The watch compares the attributes of some objects before and after the main worker's first micro-batches.
-An attribute that is merely overwritten, such as the last loss, goes up and down, and so is not reported.
+An attribute that is merely overwritten, such as the last loss, goes up and down, and so is not reported. A buffer with
+``persistent=False`` may be a cache that grows now and then, so it is reported only if every micro-batch changes it.
 """
 
 from __future__ import annotations
@@ -23,6 +24,8 @@ DEPTH, LARGEST = 2, 256
 """How deep dictionaries are searched, and the most entries that such a one, or a tensor among the attributes, may have."""
 BUFFER, FROZEN = "the buffer ", "the frozen parameter "
 """The beginnings of the names for which any change counts."""
+UNSAVED = "the unsaved buffer "
+"""That of those which may move either way, but must change each time."""
 OWN_CURE = "For a sum in your own loop, use micro_batches.record"
 _MODULE_PARTS = frozenset(vars(nn.Module()))
 
@@ -68,6 +71,7 @@ class StateWatch:
             return
         after = self._read()
         ways = {name: now > before.get(name, 0.0) for name, now in after.items() if now != before.get(name, 0.0)}
+        ways |= {name: True for name in ways if name.startswith(UNSAVED)}
         self._count += 1
         self._ways = dict(ways.items() & (ways if self._ways is None else self._ways).items())
         tensors = (name for name in ways if name in before and name.startswith((BUFFER, FROZEN)))
@@ -91,13 +95,20 @@ class StateWatch:
                 continue
             path = f"{prefix}." if prefix else ""
             for name, buffer in module.named_buffers(recurse=False):
-                if name not in module._non_persistent_buffers_set and _is_readable(buffer):
-                    yield BUFFER + path + name, buffer.sum(dtype=torch.float32)
+                if _is_readable(buffer):
+                    kind = UNSAVED if name in module._non_persistent_buffers_set else BUFFER
+                    yield kind + path + name, _summary(buffer)
             for name, p in module.named_parameters(recurse=False):
                 if not p.requires_grad and _is_readable(p) and p.is_contiguous():
                     yield FROZEN + path + name, p.view(-1)[:: max(1, p.numel() // SAMPLED)].sum(dtype=torch.float32)
             own = {name: each for name, each in vars(module).items() if name not in _MODULE_PARTS}
             yield from _numbers(f"model.{prefix}".rstrip("."), own, DEPTH, ".{}")
+
+
+def _summary(buffer: Tensor) -> Tensor:
+    """A number that changes with a ``buffer``, also if its sum stays, as that of probabilities does."""
+    total = buffer.sum(dtype=torch.float32)
+    return total + torch.linalg.vector_norm(buffer).float() if buffer.is_floating_point() else total
 
 
 def _is_readable(tensor: Tensor) -> bool:

@@ -76,7 +76,7 @@ class Needs(NamedTuple):
                     cures.append(f"divide the model among {shards:,} or more such machines (offbeat server --shard)")
                 if 2 * self.model <= room:
                     cures.append("use a method without a server, such as DiLoCo")
-            cures.append("train fewer parameters, as with LoRA")
+            cures.append("train fewer parameters, as with LoRA, which changes the model")
         return (
             f"{self.describe(workers)}, and has {amount(limit)}: {', or '.join(cures)}; "
             "--memory-limit overrides the limit of the machine or container"
@@ -138,7 +138,10 @@ def worker_shortage(method: Method, model: int, in_use: int, limit: float) -> st
     copies = worker_copies(method) if in_use + MANY_COPIES * model > limit else 0
     if in_use + copies * model <= limit or not copies:
         return ""
-    cures = ["give it more memory (in WSL: memory= in .wslconfig)", "train fewer parameters, as with LoRA"]
+    cures = [
+        "give it more memory (in WSL: memory= in .wslconfig)",
+        "train fewer parameters, as with LoRA, which changes the model",
+    ]
     if in_use < limit:
         cures.append(f"use a method with fewer copies, such as {'LocalSGD' if in_use + model <= limit else 'DanaZero'}")
     return (
