@@ -22,7 +22,7 @@ from rich.text import Text
 
 from .._base.log import printable
 from .._base.throughput import Names, Throughput, percent, times
-from ..launcher.screen import COLOUR
+from ..launcher.terminal import COLOUR
 from .quoting import for_sh
 from .unblocked import share_a_terminal
 

@@ -5,7 +5,7 @@ orders of events. `local_run` carries out its effects. torchrun only starts the 
 all processes when one dies.
 
 A process is asked to stop by a message (`_base.stopping`), and ends with the launcher (`_base.children`). It prints to
-a pipe or a pseudo-terminal, so a full disk does not end it. A `screen` turns that into lines and progress bars.
+a pipe or a pseudo-terminal, so a full disk does not end it. A virtual `terminal` turns that into lines and progress bars.
 Signal handlers only set a flag, because taking a lock or printing could deadlock. A server that still has a thread
 inside torch ends with ``os._exit``, because Python's shutdown would abort it.
 

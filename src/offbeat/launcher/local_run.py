@@ -40,8 +40,8 @@ from .events import (
 )
 from .pausing import PauseRequest
 from .processes import LogFile, Process
-from .screen import Screen, plain
 from .supervisor import RunOutcome, Supervisor
+from .terminal import VirtualTerminal, plain
 
 if TYPE_CHECKING:
     from .guest import GuestLauncher
@@ -124,7 +124,7 @@ class LocalRun:
             name: Process(Path(record.log), None if record.is_server else self.terminal)
             for name, record in supervisor.processes.items()
         }
-        self._screens = {worker.name: Screen() for worker in supervisor.workers}
+        self._screens = {worker.name: VirtualTerminal() for worker in supervisor.workers}
         self._bars: dict[str, list[str]] = {name: [] for name in self._screens}
         self._servers = [server.name for server in supervisor.servers]
         if self.guest is not None:

@@ -10,7 +10,7 @@ from pathlib import Path
 
 from .._base.children import Child
 from .._base.stopping import Request
-from .screen import Screen, plain
+from .terminal import VirtualTerminal, plain
 
 MAX_PENDING = 1 << 20
 """Bytes that are kept in memory while a log cannot be written."""
@@ -127,7 +127,7 @@ class Process:
 
     def tail(self) -> tuple[str, ...]:
         """The last lines that were logged since it was started, at most 100."""
-        screen = Screen()
+        screen = VirtualTerminal()
         screen.add(self.log.tail(self._log_start).encode(), 0.0)
         lines = map(plain, screen.take_lines(0.0, has_ended=True))
         return tuple(line.rstrip() for line in lines if line.strip())[-100:]

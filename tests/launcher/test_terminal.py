@@ -9,17 +9,17 @@ from rich.console import Console
 from rich.live import Live
 from tqdm import tqdm
 
-from offbeat.launcher.screen import HOLD, MOST_ROWS, Screen, plain
+from offbeat.launcher.terminal import HOLD, MOST_ROWS, VirtualTerminal, plain
 
 pytestmark = [pytest.mark.quick, pytest.mark.portable]
 
 
 class Viewer(io.StringIO):
-    """A file that passes what is written to a `Screen`, in pieces of ``size`` bytes, and looks at it after each."""
+    """A file that passes what is written to a `VirtualTerminal`, in pieces of ``size`` bytes, and looks at it after each."""
 
     def __init__(self, size: int = 1 << 16) -> None:
         super().__init__()
-        self.screen, self.size, self.now, self.lines = Screen(), size, 0.0, list[str]()
+        self.screen, self.size, self.now, self.lines = VirtualTerminal(), size, 0.0, list[str]()
 
     def write(self, text: str) -> int:
         data = text.encode()

@@ -1,4 +1,4 @@
-"""`Screen`: what a terminal would show of a script's output, as finished lines and as progress bars. No input or output."""
+"""`VirtualTerminal`: what a terminal would show of a script's output, as finished lines and as progress bars. No input or output."""
 
 from __future__ import annotations
 
@@ -57,7 +57,7 @@ class _Row:
             self.written = ""
 
 
-class Screen:
+class VirtualTerminal:
     """Follows the cursor of one process, as tqdm and rich move it. Its texts keep their colours, and no other code.
 
     Each row is returned once by `take_lines`, when the process is done with it. Until then it is among the `rows`.
