@@ -9,7 +9,7 @@ import torch
 from torch import nn
 
 import offbeat as ob
-from offbeat.shared_steps.audits import Auditor, AuditResult, Standing
+from offbeat.shared_steps.audits import Auditor, AuditRecord, AuditResult
 from offbeat.shared_steps.codecs import Bits
 from offbeat.watch.status import RunStatus
 from offbeat.whole_steps.worker import ClockedWorker
@@ -101,7 +101,7 @@ class Masked(torch.utils.data.TensorDataset):
 
 @pytest.mark.parametrize(
     ("kind", "words"),
-    [("dropout", PROMISE), ("masks", "make different micro-batches"), ("noise", "another gradient each time")],
+    [("dropout", PROMISE), ("masks", PROMISE), ("noise", "another gradient each time")],
 )
 def test_random_numbers_raise_no_false_alarm(clock, monkeypatch, kind, words):
     def with_own_stream(world):
@@ -124,13 +124,13 @@ def test_random_numbers_raise_no_false_alarm(clock, monkeypatch, kind, words):
     team = Team(clock)
     clock.map(script, range(2))
     assert team.has_said(words)
-    assert team.has_said(PROMISE) == (kind == "dropout")
+    assert team.has_said(PROMISE) == (kind != "noise")
     assert share_of_guest(team) > 0.4
 
 
 def test_audits_cost_a_long_run_less_than_two_percent():
-    auditor, standing, audits = Auditor(["weight"]), Standing(), 0
-    auditor.standings[1], finding = standing, AuditResult(0, "", False, [[1.0]])
+    auditor, audits = Auditor(["weight"]), 0
+    auditor.records[1], finding = AuditRecord(), AuditResult("", False, [[1.0]])
     for step in range(1, 1001):
         auditor.note_evaluation(step)
         if audit := auditor.order(1, step, 0):
@@ -146,11 +146,11 @@ def test_audits_cost_a_long_run_less_than_two_percent():
 ])  # fmt: skip
 def test_unlike_devices_may_round_and_draw_differently(platform, is_random, length, result):
     auditor = Auditor(["weight"])
-    auditor.standings[1] = Standing()
-    for step in range(1, 3):
+    auditor.records[1] = AuditRecord()
+    for step in 1, 5:
         if audit := auditor.order(1, step, 0):
-            auditor.add(1, AuditResult(0, platform, is_random, [[length]] * audit.times, is_coarse=True))
-            auditor.add_own(audit, AuditResult(0, "same", is_random, [[1.0]]), Bits.DENSE)
+            auditor.add(1, AuditResult(platform, is_random, [[length]] * audit.times, is_coarse=True))
+            auditor.add_own(audit, AuditResult("same", is_random, [[1.0]]), Bits.DENSE)
     assert result == ("differs" if auditor.warnings else "cannot tell" if auditor.obstacle([1]) else "passes")
 
 
@@ -249,19 +249,12 @@ def summing(team, worker, epochs, factor=1.0, data=DATA[:48]):
     return sums
 
 
-def test_sums_over_short_epochs_stay_exact_and_the_promise_has_its_condition(clock):
-    team = Team(clock)
-    main, _ = clock.map(lambda worker: summing(team, worker, 3), range(2))
-    assert main == pytest.approx(summing(team, None, 3), rel=1e-12)
-    assert team.has_said(f"{PROMISE} if all have the same code and files")
-    assert share_of_guest(team) > 0.4
-
-
-@pytest.mark.parametrize("factor", [3.0, 0.2])
-def test_a_gradient_of_an_odd_length_brings_an_audit_all_the_same(clock, factor):
+@pytest.mark.parametrize("factor", [1.3, 3.0])
+def test_short_epochs_with_sums_are_audited_from_the_first_job_on(clock, factor):
     team = Team(clock)
     clock.map(lambda worker: summing(team, worker, 3, factor), range(2))
     assert team.has_said("worker 1 differs")
+    assert share_of_guest(team) == 0
 
 
 def test_a_sum_with_audits_in_it_is_scaled_and_says_so(clock):

@@ -116,7 +116,7 @@ class Invitation:
         with whole_file(folder / FILE, private=True) as file:
             file.write(f"{self.word}\n".encode())
 
-    def show(self, folder: Path, script: Sequence[str]) -> None:
+    def show(self, folder: Path, script: Sequence[str], sends_data: bool = True) -> None:
         """Print the command with which a machine joins. Output that is no terminal may be a log, so it names the file."""
         err.print(
             f"offbeat: this run is at {shown(', '.join(self.hosts))}, port {self.port}. On each other machine, run"
@@ -127,6 +127,10 @@ class Invitation:
         err.print(f"\n  {join} {shown(for_sh(words))}\n")
         if for_all_shells(words) is None:
             err.print(f"or in PowerShell\n\n  {shown(for_powershell(join, words))}\n")
+        if sends_data:
+            err.print(
+                "offbeat: machines that join can read your training data. To prevent that, launch with --local-data"
+            )
         if not is_private:
             err.print(f"offbeat: this output is not a terminal, so the invitation is only in {shown(folder / FILE)}")
         if all(map(is_loopback, self.hosts)):

@@ -14,7 +14,7 @@ from functools import partial
 from pathlib import Path
 from typing import Annotated, Any, Self
 
-from .._base import hash_seed
+from .._base import hash_seed, start_seed
 from .._base.log import STAMPED, Lines, lines_to
 from ..core.values import require, require_count
 from ..errors import LinkLost
@@ -146,6 +146,9 @@ class JoinCommand(Command):
                 copies.mark(folder, invitation.token)
             hash_seed.store_seed(folder, guest.hash_seed)  # for a takeover
             variables[hash_seed.VARIABLE] = hash_seed.choose_seed(guest.hash_seed)
+            if self.trainer:
+                start_seed.store(folder, guest.start_seed)
+                variables[start_seed.VARIABLE] = str(guest.start_seed)
             if self.copy:
                 each_worker[0]["OFFBEAT_COPY_TO"] = str(folder.resolve())
                 guest.on_loss = lambda: tell(

@@ -12,7 +12,7 @@ from typing import Annotated, Any, ClassVar, Literal, Self
 
 import msgspec
 
-from .._base import hash_seed
+from .._base import hash_seed, start_seed
 from .._base.log import STAMPED, Lines, lines_to
 from .._base.token import read_token
 from ..core.values import brief, refuse, require, require_count
@@ -63,7 +63,7 @@ class LaunchCommand(Command):
     )
     GROUPS: ClassVar = {
         "invitation": "invite port advertise name",
-        "checkpoint and recovery": "resume go_back every restarts timeout",
+        "checkpoint and recovery": "resume go_back data_may_differ every restarts timeout",
         "monitoring": "show page track",
         "cluster": "on shards ranks transport relay memory",
         "training": "method gradients warmup seed imports",
@@ -89,6 +89,11 @@ class LaunchCommand(Command):
     share_steps: Wish = "auto"
     """Whether the workers share the micro-batches of each step, in a program that accumulates gradients. That gives the
     model of one machine. With auto, they take whole steps and add their updates if the links are too slow."""
+    local_data: bool = False
+    """Do not send micro-batches to other workers. Each then loads its own, and needs the same data. A run keeps this
+    setting when it is resumed."""
+    data_may_differ: bool = False
+    """With --resume: continue although this machine prepares other training data than the run has had."""
     invite: bool = False
     """Let other machines join the run: print an invitation for `offbeat join`, and give each local worker its own GPU.
     Connections are encrypted. The invitation stays valid when the run is resumed."""
@@ -237,6 +242,8 @@ class LaunchCommand(Command):
                 "memory",
                 "share_steps",
                 "go_back",
+                "local_data",
+                "data_may_differ",
             ):
                 default = getattr(type(self), name)
                 require(self, name, getattr(self, name) == default, "is not supported with --on ray")
@@ -276,6 +283,7 @@ class LaunchCommand(Command):
     def run(self, argv: Sequence[str]) -> int:
         with usage_errors():
             self._refuse_beside_invitation()
+            require(self, "data_may_differ", self.resume or not self.data_may_differ, "needs --resume")
             for name in "on", "ranks":
                 if (value := getattr(self, name)) != getattr(type(self), name):
                     refuse_on_windows(f"--{name} {value}")
@@ -297,9 +305,11 @@ class LaunchCommand(Command):
             watcher = prepare_watcher(self.page, self.track, read_token())
             default = Path("runs") / "launch"
             folder, lock = claim(self.out, default, "launch", writable, self.resume)
-            take_over(folder)
+            take_over(folder, self.data_may_differ)
             check_shards(folder, max(self.shards, self.ranks))
         variables[hash_seed.VARIABLE] = hash_seed.settle_seed(folder, self.resume)
+        if self.trainer:
+            variables[start_seed.VARIABLE] = str(start_seed.settle(folder))
         if self.out is None and folder != default:
             reason = "it has the latest run" if self.resume else "the folders before it contain earlier runs"
             err.print(f"offbeat: the run's folder is {shown(folder)}: {reason}")
@@ -401,9 +411,8 @@ class LaunchCommand(Command):
     def _show_invitation(self, folder: Path) -> str:
         """Print the invitation that the server has stored. Returns its token."""
         invitation = Invitation.stored(folder)
-        invitation.show(
-            folder, ["--trainer", Path(self.script[0]).as_posix(), *self.script[1:]] if self.trainer else self.script
-        )
+        script = ["--trainer", Path(self.script[0]).as_posix(), *self.script[1:]] if self.trainer else self.script
+        invitation.show(folder, script, sends_data=not self.local_data)
         return invitation.token
 
     def _invitation_flags(self) -> list[str]:
@@ -432,6 +441,8 @@ class LaunchCommand(Command):
         variables = {} if "OMP_NUM_THREADS" in os.environ else {"OMP_NUM_THREADS": "1"}
         variables |= {"OFFBEAT_IMPORT": " ".join(self.imports)} if self.imports else {}
         variables |= {} if self.share_steps == "auto" else {"OFFBEAT_SHARE_STEPS": self.share_steps}
+        variables |= {"OFFBEAT_LOCAL_DATA": "1"} if self.local_data else {}
+        variables |= {"OFFBEAT_DATA_MAY_DIFFER": "1"} if self.data_may_differ else {}
         if self.imports and self.script and self.script[0] != "-m":  # the server finds modules beside the script, too
             folder = str(Path(self.script[0]).resolve().parent)
             variables["PYTHONPATH"] = os.pathsep.join(filter(None, (folder, os.environ.get("PYTHONPATH", ""))))
@@ -447,6 +458,8 @@ class LaunchCommand(Command):
         else:
             require(self, "ranks", self.ranks == 1, "only the workers of a script can have more than one")
             require(self, "share_steps", self.share_steps != "always", "only the steps of a script can be shared")
+            for name in "local_data", "data_may_differ":
+                require(self, name, not getattr(self, name), "is only for a script")
             task = replace(self.data, seed=self.seed)
             task.x0()  # raises errors about its data before any process starts
             worker = [*offbeat, "worker", "--task", repr(task), *modules]

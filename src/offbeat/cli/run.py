@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Annotated, Any, ClassVar, Literal
 import msgspec
 import torch
 
-from .._base import hash_seed
+from .._base import hash_seed, start_seed
 from .._base.awake import kept_awake
 from .._base.json import dumps
 from .._base.log import SERVER, STAMPED, WORKER, Lines, lines_to
@@ -158,6 +158,7 @@ class Serve(Command):
         reception = server.invite(None if self.resident is None else msgspec.json.decode(self.resident, type=Guest))
         reception.stays = self.stay
         reception.hash_seed = hash_seed.settle_seed(folder, is_resumed)
+        reception.start_seed = start_seed.settle(folder)
         if is_resumed:
             reception.resume()
         return server, replace(invited, port=server.port)

@@ -16,6 +16,7 @@ from ..checkpoints.store import CheckpointStore, described, line_of
 from ..runtime.host import snapshot
 from ..runtime.host.archive import SNAPSHOTS, STATE
 from ..runtime.host.model_file import MODEL
+from ..runtime.rendezvous import OTHER_DATA_MARK
 from .folder import FolderInUse, FolderLock
 
 MARK = "copy-of.txt"
@@ -29,6 +30,7 @@ def _digest(token: str) -> str:
 def mark(folder: Path, token: str) -> None:
     """Record that ``folder`` is that of a guest of the run with this ``token``. Raises ``OSError``."""
     replace_text(folder / MARK, _digest(token))
+    (folder / OTHER_DATA_MARK).unlink(missing_ok=True)  # its worker compares the data again
 
 
 def is_copy_of(token: str, folder: Path) -> bool:
@@ -67,14 +69,21 @@ def discard(folder: Path) -> None:
         (folder / SNAPSHOTS).rmdir()
 
 
-def take_over(folder: Path) -> None:
+def take_over(folder: Path, data_may_differ: bool = False) -> None:
     """If ``folder`` is a guest's, make it that of a run of its own, to which no guest of the old run writes again.
 
-    Raises ``ValueError`` while that guest is running.
+    Raises ``ValueError`` while that guest is running, and if it has had other data, unless these ``may_differ``.
     """
+    if (folder / OTHER_DATA_MARK).exists() and not data_may_differ:
+        raise ValueError(
+            f"the training data of this machine differed from the run's when it helped, so the run would go on with other "
+            f"data. To accept that, add --data-may-differ. If you have copied the run's data since, delete "
+            f"{folder / OTHER_DATA_MARK}"
+        )
     if (folder / MARK).exists():
         try:
             with FolderLock(folder, "join"):
                 (folder / MARK).unlink()
+                (folder / OTHER_DATA_MARK).unlink(missing_ok=True)
         except FolderInUse:
             raise ValueError(f"offbeat join is still using {folder}: press Ctrl-C there first") from None

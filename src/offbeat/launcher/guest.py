@@ -158,6 +158,8 @@ class GuestLauncher(Process):
         """The host's, about the settings of this machine; empty if it has none."""
         self.hash_seed = self._news.hash_seed
         """The ``PYTHONHASHSEED`` of the run."""
+        self.start_seed = self._news.start_seed
+        """See `_base.start_seed`."""
 
     @property
     def status(self) -> dict[str, Any]:

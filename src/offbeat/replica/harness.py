@@ -190,10 +190,6 @@ class Harness:
         """Say whether the main worker may give out micro-batches yet. Helpers wait meanwhile."""
         self._sharing.give_out_jobs(gives)
 
-    def hide_audits(self) -> None:
-        """Say that the program's sums travel with the gradients, so that an audit's micro-batch does not count in them."""
-        self._sharing.hides_audits = True
-
     def keep_first(self, first: First) -> None:
         """Say whether the main worker is to compute the first micro-batch of the next steps."""
         self._sharing.first = first

@@ -218,7 +218,7 @@ class Replica(Optimizer):
 
         # the parts that follow the run
         skips = Skips(worker, callable_modules(module), flat.tensors, binding.monitor)
-        self.passes = passes = Passes(worker, ranks, guard, self._sync, skips, is_alone, max_steps)
+        self.passes = passes = Passes(worker, ranks, guard, self._sync, skips, is_alone, max_steps, rendezvous)
         folder = worker_folder(rendezvous)
         self._files = WorkerFiles(folder, worker, binding) if folder and ranks.size == 1 else None
         holder = weakref.ref(self)  # a replica leaves its run when the script drops it
@@ -233,7 +233,7 @@ class Replica(Optimizer):
         self._restored = restored = None if checkpoints.restores else self._restore_optimizers()
         if restored is not None:
             worker.log.info(f"worker {worker.terms.worker} continues with its optimizer's state")
-        self._sharing = SharedSteps(passes, module, rendezvous.share_steps)
+        self._sharing = SharedSteps(passes, module, rendezvous.share_steps, rendezvous.local_data)
         self._stepper = Stepper(passes, self._sync, self._rates, watchdog, restored, self._sharing.figures)
         guard.take_on(
             Departure(self._sync, passes, self._stepper, self._kept, self._intervals, self._files, checkpoints)

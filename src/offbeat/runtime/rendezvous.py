@@ -29,6 +29,8 @@ Address = str | Callable[[], str]
 dialled, so the server may move."""
 FILE = "file:"
 """The prefix of ``OFFBEAT_SERVER`` if it names a file that contains the server's address."""
+OTHER_DATA_MARK = "has-other-data.txt"
+"""The file in `Rendezvous.copy_to` which says that this machine's training data differ from the run's."""
 INTERNET = "198.51.100.1"
 """An address that stands for the internet when a route is looked up. It is reserved for documentation (RFC 5737)."""
 
@@ -72,6 +74,10 @@ class Rendezvous:
     """The clock, connections and threads of the worker's process. It is for tests, and may change."""
     share_steps: Wish = "auto"
     """At worker 0, whether the workers share the micro-batches of each step: "auto", "always" or "never"."""
+    local_data: bool = False
+    """At worker 0, whether it keeps its micro-batches to itself, so that each helper loads its own."""
+    data_may_differ: bool = False
+    """At worker 0, whether it continues a run although it has prepared other training data than the run has had."""
 
     @contextlib.contextmanager
     def current(self) -> Iterator[None]:
@@ -98,7 +104,8 @@ class Rendezvous:
     def read(cls, environment: Mapping[str, str] = os.environ, launchers: bool = True) -> Rendezvous:
         """Read ``OFFBEAT_SERVER``, ``OFFBEAT_TOKEN``, ``OFFBEAT_WORKER``, ``OFFBEAT_METHOD``, ``OFFBEAT_PATIENCE``,
         ``OFFBEAT_HOST``, ``OFFBEAT_BACKEND``, ``OFFBEAT_MEMORY``, ``OFFBEAT_IMPORT``, ``OFFBEAT_COPY_TO``,
-        ``OFFBEAT_WORKER_FOLDER``, ``OFFBEAT_USE_ALL`` and ``OFFBEAT_SHARE_STEPS``.
+        ``OFFBEAT_WORKER_FOLDER``, ``OFFBEAT_USE_ALL``, ``OFFBEAT_SHARE_STEPS``, ``OFFBEAT_LOCAL_DATA`` and
+        ``OFFBEAT_DATA_MAY_DIFFER``.
 
         ``OFFBEAT_SERVER=file:PATH`` names the file with address and token of ``offbeat server --address-file PATH``.
         This method waits until the file exists. The address is read again each time the server is dialled.
@@ -139,6 +146,8 @@ class Rendezvous:
             worker_folder=environment.get("OFFBEAT_WORKER_FOLDER", ""),
             use_all=environment.get("OFFBEAT_USE_ALL", "") not in ("", "0"),
             share_steps=cast(Wish, environment.get("OFFBEAT_SHARE_STEPS") or "auto"),
+            local_data=environment.get("OFFBEAT_LOCAL_DATA", "") not in ("", "0"),
+            data_may_differ=environment.get("OFFBEAT_DATA_MAY_DIFFER", "") not in ("", "0"),
         )
         if run.servers and isinstance(run.servers[0], AddressFile):
             return replace(run, token=run.token or run.servers[0].wait(run.patience))

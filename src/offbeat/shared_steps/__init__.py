@@ -1,8 +1,8 @@
 """Shared steps: the workers divide the micro-batches of each step, and only the main one has an optimizer.
 
 The main worker owns the model. After each step it *publishes* its move, which the host passes on to the other workers.
-These are *helpers*. They get *jobs*: some micro-batches of the main worker's present step, for which they return one
-gradient. A helper holds nothing that the run could lose. Both messages travel in pieces, while the workers compute.
+These are *helpers*. They get *jobs*: some micro-batches of the main worker's present step, with their data, for which
+they return one gradient. A helper holds nothing that the run could lose. Both messages travel in pieces, while the workers compute.
 
 The decisions:
 
@@ -10,6 +10,8 @@ The decisions:
     times.py     what the main worker has measured of workers and links
     measures.py  what follows from that for the next steps
     dealer.py    the main worker's decisions during a step
+    helpers.py   the state that decides which work a helper gets
+    backoff.py   how long to wait before another try
     capacity.py  how large a micro-batch a helper can compute
     audits.py    whether a helper computes the main worker's function
     choice.py    whether sharing pays, and what limits it

@@ -3,35 +3,58 @@
 from __future__ import annotations
 
 import math
-from dataclasses import dataclass
+from collections import deque
+from collections.abc import Iterable
 
-FIRST_BAN, GROWTH = 200, 4
-"""The steps for which a helper gets no micro-batch of a size at which it has failed, and the factor for each further
-failure. A ban ends because a script also fails for other reasons than memory."""
+from .backoff import Backoff
+
+FIRST_BAN, LONGEST_BAN = 200, 3200
+"""The steps for which a helper gets no micro-batch of a size at which it has failed. A ban ends because memory may be
+free again, and because a script also fails for other reasons."""
+REMEMBERED = 64
+"""How many of a helper's last micro-batches show what fits."""
 
 
-@dataclass
 class Capacity:
-    """It outlasts the helper's processes, since an error for lack of memory ends most scripts."""
+    """Sets a `limit` once a helper has failed on a larger micro-batch than any that it is known to manage. It outlasts
+    the helper's processes, since an error for lack of memory ends most scripts."""
 
-    largest: float = 0.0  # of those that it has computed
-    limit: float = math.inf  # it gets only smaller ones
-    until: int = 0  # the step at which that ends
-    ban: int = FIRST_BAN
-    has_broken_off: bool = False
+    def __init__(self) -> None:
+        self.limit = math.inf
+        """The helper gets only smaller sizes."""
+        self._fitting: deque[float] = deque(maxlen=REMEMBERED)
+        self._ban = Backoff(FIRST_BAN, LONGEST_BAN)
+        self._failed = math.inf  # the size that has caused the last ban
+        self._is_tried = False  # whether the helper has computed a micro-batch, or has broken one off
+
+    def add(self, sizes: Iterable[float]) -> None:
+        """Record that the helper has computed micro-batches of these ``sizes``."""
+        for size in sizes:
+            self._fitting.append(size)
+            self._is_tried = True
+            if size >= self._failed:
+                self._failed = math.inf
+                self._ban.recover()
 
     def fail(self, size: float, step: int, smallest: float, is_broken_off: bool) -> bool:
-        """Record that the helper has failed on a micro-batch. Returns whether its ``size`` may be the cause. Until the
-        helper has computed any, it is hoped to manage the ``smallest`` one of the ``step``. See `Timing` for
-        ``is_broken_off``: a script may begin with a look at one micro-batch."""
-        if is_broken_off and not (self.largest or self.has_broken_off):
-            self.has_broken_off = True
+        """Record that the helper has failed on a micro-batch. Returns whether it gets a `limit` for that.
+
+        A failure outdates the successes with this ``size`` or more, since another program may have taken memory. So the
+        second one sets a limit. Without any success, the helper is hoped to manage the ``smallest`` size of the
+        ``step``. See `Timing` for ``is_broken_off``: a script may begin with a look at one micro-batch.
+        """
+        if is_broken_off and not self._is_tried:
+            self._is_tried = True
             return False
-        if (fitting := self.largest or smallest) >= size:
+        fitting = max(self._fitting, default=smallest)
+        if fitting >= size:
+            self._fitting = deque((each for each in self._fitting if each < size), maxlen=REMEMBERED)
             return False
-        self.limit, self.until, self.ban = (fitting + size) / 2, step + self.ban, GROWTH * self.ban
+        self.limit, self._failed = (fitting + size) / 2, size
+        self._ban.pause(step)
         return True
 
     def begin(self, step: int) -> None:
-        if step >= self.until:
+        """Lift the limit if its time is over with this ``step``."""
+        if not self._ban.is_paused(step):
             self.limit = math.inf

@@ -147,7 +147,6 @@ class Evidence(NamedTuple):
     limit: Callable[[], Limit | None]
     advancing: str = ""  # state that follows only one worker's micro-batches
     obstacle: str = ""  # why an audit cannot tell whether the workers compute the same function
-    is_audited: bool = True
     is_random: bool = False  # whether micro-batches draw random numbers, which differ from worker to worker
     lapse: str = ""  # what a restart has lost
 
@@ -169,9 +168,8 @@ class Evidence(NamedTuple):
             return (
                 f"An audit cannot tell whether they compute the same function, since {self.obstacle}. The script trains"
             )
-        condition = "" if self.is_audited else " if all have the same code and files"
         apart = " and ".join(self.apart)
-        return f"The script trains as it would alone{condition},{apart and f' apart from {apart},'}"
+        return f"The script trains as it would alone,{apart and f' apart from {apart},'}"
 
 
 class Judge:

@@ -11,31 +11,29 @@ from __future__ import annotations
 import math
 from collections import Counter, deque
 from collections.abc import Callable, Iterable, Sequence
-from dataclasses import dataclass, field
 from statistics import median_low
 from typing import Literal, NamedTuple
 
-from .audits import Audit, Auditor, AuditResult, Standing
+from .audits import Audit, Auditor, AuditRecord, AuditResult, Verdict
+from .backoff import Backoff
 from .choice import Judge, StepChoice
 from .codecs import Bits
 from .codings import Coding
+from .helpers import Helper, HelperState, OpenJob
 from .measures import EVIDENCE, Measures
 from .plan import MAIN, split
 from .times import INSTANT, KEPT, HelperTimes, Timing, total_computing
 
 LEAST_PATIENCE = 0.05
 """Seconds by which any job may be late."""
-FIRST_REST, LONGEST_REST = 4, 256
-"""Steps after which a helper that gets no jobs is tried again. They double with each trial."""
 FOLLOWS = 3
 """Steps after its last job for which a helper still gets each move. Later it catches up when it has a job."""
-LOSING, FIRST_BREAK = 8, 16
-"""If most of the last `LOSING` steps were slower than those of the main worker alone, it takes `FIRST_BREAK` steps
-alone. That number doubles each time."""
+LOSING = 8
+"""If most of the last `LOSING` steps were slower than those of the main worker alone, it takes a break from dealing."""
+FIRST_BREAK, LONGEST_BREAK = 16, 1024
+"""The steps of such a break."""
 ABSURD = 100.0
 """A gradient is bad if it is this many times as long, for each micro-batch, as any of the main worker's last ones."""
-STRIKES = 3
-"""Bad gradients in a row after which a helper gets only trials."""
 UNHEARD, UNHEARD_SHARE = 2.0, 0.02
 """Moves that no helper needs are at least `UNHEARD` seconds apart, and take at most this share of the time."""
 REVIEWED = 4
@@ -72,35 +70,6 @@ class Wait(NamedTuple):
 Action = Deal | Compute | Add | Wait
 
 
-@dataclass
-class OpenJob:
-    """Some micro-batches that a helper has."""
-
-    sizes: dict[int, float]  # by index
-    coding: Coding
-    followers: int  # helpers that have got its move
-    senders: int  # and jobs with it
-    began: float
-    expected: float  # when its gradient is; for a trial, when it began
-    has_arrived: bool = False
-    audited: dict[int, float] = field(default_factory=dict)  # the size of its `Audit.micro_batch`
-    audits: int = 0  # how often it computes that
-
-
-@dataclass
-class Helper:
-    """What the main worker knows of a helper, apart from its times."""
-
-    is_near: bool  # whether it is on the host's machine, and the main worker too
-    parts: int = 1  # see `Dealer.join`
-    job: OpenJob | None = None  # until it reports, even if that is no longer awaited
-    last_step: int = 0  # in which it has got a job
-    rest: int = FIRST_REST
-    strikes: int = 0
-    drops: int = 0  # jobs in a row that it has given up
-    is_reader: bool = False  # whether its script reads the weights after a step
-
-
 class Dealer:
     """Shares the steps of one main worker, with one of these ``codings``. ``is_forced``: even if whole steps are faster.
 
@@ -125,7 +94,7 @@ class Dealer:
         self._chosen = -math.inf  # the step at which that was chosen
         self._lengths: deque[float] = deque(maxlen=KEPT)  # of the main worker's last gradients
         self._gains: deque[float] = deque(maxlen=LOSING)  # the seconds that each of the last shared steps has saved
-        self._alone_until, self._break = 0, FIRST_BREAK  # see `LOSING`
+        self._break = Backoff(FIRST_BREAK, LONGEST_BREAK)  # see `LOSING`
         self._followers: set[int] = set()  # of the last move
         self._published = self._ended = math.nan  # when the last move and the last gradient were complete
         self._coded = 0.0  # seconds since then
@@ -146,14 +115,16 @@ class Dealer:
 
     # events
 
-    def join(self, worker: int, is_near: bool, parts: int = 1) -> None:
+    def join(self, worker: int, is_near: bool, parts: int = 1) -> Helper:
         """Add a helper, which computes each micro-batch in this many ``parts``."""
         self.leave(worker)
-        self.helpers[worker] = Helper(is_near, parts, last_step=self.step)
+        self.helpers[worker] = Helper(is_near, parts, self.step)
         self.measures.helpers[worker] = HelperTimes()
-        self._alone_until, self._chosen = 0, -math.inf
+        self._break.recover()
+        self._chosen = -math.inf
         if self.auditor is not None:
-            self.auditor.standings[worker] = Standing(parts)
+            self.auditor.records[worker] = AuditRecord(parts)
+        return self.helpers[worker]
 
     def leave(self, worker: int, stays_in_run: bool = False) -> None:
         """Remove a helper. A gradient that it has completed still counts. One that ``stays_in_run`` takes whole steps,
@@ -176,14 +147,13 @@ class Dealer:
         if timing is not None:
             self._note_sizes(worker, job, timing)
         if self.auditor is not None:
-            self.auditor.add(worker, finding)
+            self._note_verdict(worker, self.auditor.add(worker, finding))
         if timing is None or not timing.computed or not timing.computed.keys() <= job.sizes.keys():
-            helper.drops += 1
+            helper.note_fault()
             self._take_back(worker)
             return False
-        helper.drops = 0
         times, link = self.measures.helpers[worker], self.measures.link
-        if helper.rest > FIRST_REST:
+        if helper.rest.has_grown:
             times.forget()
         for index, seconds in timing.computed.items():
             times.compute.add(job.sizes[index], seconds)
@@ -193,42 +163,65 @@ class Dealer:
         if worker in self._awaited:
             self._requeue(index for index in job.sizes if index not in timing.computed)
             job.sizes, job.has_arrived = {index: job.sizes[index] for index in timing.computed}, True
+        else:
+            helper.note_success()  # it was only late, which its times show
         return job.has_arrived
 
     def _note_sizes(self, worker: int, job: OpenJob, timing: Timing) -> None:
         capacity, sizes = self.measures.capacities[worker], job.sizes | job.audited
-        capacity.largest = max([capacity.largest, *(sizes.get(index, 0.0) for index in timing.computed)])
-        failed = min((sizes.get(index, 0.0) for index in timing.failed), default=0.0)
-        if capacity.fail(failed, self.step, min(self._sizes), timing.is_broken_off):
+        capacity.add(sizes[index] for index in timing.computed if index in sizes)
+        failed = min((sizes[index] for index in timing.failed if index in sizes), default=None)
+        if failed is not None and capacity.fail(failed, self.step, min(self._sizes), timing.is_broken_off):
             self.too_small.append(worker)
+
+    def add_own_audit(self, audit: Audit, finding: AuditResult, bits: Bits) -> None:
+        """See `Auditor.add_own`."""
+        assert self.auditor is not None
+        for worker, verdict in self.auditor.add_own(audit, finding, bits).items():
+            self._note_verdict(worker, verdict)
+
+    def _note_verdict(self, worker: int, verdict: Verdict | None) -> None:
+        if self.auditor is not None and (helper := self.helpers.get(worker)) is not None and verdict is not None:
+            helper.note_audit(verdict)
+            if not helper.counts:
+                self.auditor.demand(worker)
+
+    def postpone_audit(self, worker: int) -> None:
+        """Let a helper's next job have an audit, and come soon, because its present one could not have that."""
+        assert self.auditor is not None
+        self.auditor.demand(worker)
+        self.helpers[worker].rest.recover()
 
     def distrust(self, worker: int) -> None:
         """After `Add`, drop the gradient of a helper that computes another function. It then gets only trials."""
         self._take_back(worker)
         if worker in self.helpers:
-            self.helpers[worker].strikes = STRIKES + 1
+            self.helpers[worker].note_fault(is_grave=True)
 
     def accepts(self, worker: int, length: float, own_length: Callable[[], float]) -> bool:
         """After `Add`, whether a gradient of this ``length`` counts. Otherwise the main worker computes it again, so a
         false alarm only costs time. ``own_length`` returns that of its own gradient so far, and is rarely called."""
-        helper, count = self.helpers.get(worker, Helper(False)), len(self._awaited[worker].sizes)
-        if self.auditor is not None:
-            self.auditor.screen(worker, length, own_length, count / max(1, self._counted[MAIN]))
-            if not self.auditor.standings[worker].counts:
-                self._take_back(worker)
-                return False
+        job = self._awaited[worker]
+        helper, count = job.helper, len(job.sizes)
         is_own_finite = True
-        if self.step % KEPT == 0 or not length <= ABSURD * count * max(self._lengths, default=0.0):
+        if self.step % KEPT == 0 or not self._is_plausible(length / count):
             is_own_finite = math.isfinite(own := own_length())
-            self._lengths.extend([own] * is_own_finite)
-        if not length <= ABSURD * count * max(self._lengths, default=0.0):
-            helper.strikes += is_own_finite  # else the step is to blame, or a scaler
+            if is_own_finite:
+                self._lengths.append(own)
+        is_plausible = self._is_plausible(length / count)
+        if is_plausible:
+            helper.note_success()
+        elif is_own_finite:  # else the step is to blame, or a scaler
+            helper.note_fault()
+        if not (is_plausible and helper.counts):
             self._take_back(worker)
             return False
-        helper.strikes = 0
         self._counted[worker] += count
         del self._awaited[worker]
         return True
+
+    def _is_plausible(self, length: float) -> bool:
+        return length <= ABSURD * max(self._lengths, default=0.0)
 
     # a step
 
@@ -300,16 +293,20 @@ class Dealer:
             return
         self.measures.coding.append(coded)
         self._gains.append(self._own_time(self._sizes) - (self._last[1] - self._began) - coded)
-        if len(self._gains) == LOSING and sorted(self._gains)[LOSING // 2] < 0:
-            self._alone_until, self._break = self.step + self._break, min(2 * self._break, LONGEST_REST)
+        if len(self._gains) < LOSING:
+            return
+        if sorted(self._gains)[LOSING // 2] < 0:
+            self._break.pause(self.step)
             self._gains.clear()
+        elif min(self._gains) > 0:
+            self._break.recover()
 
     # dealing
 
     def _deal(self, now: float) -> Deal | None:
         """Share the queue with the helpers that are idle. One that joins or reports during a step gets a part of its
         rest."""
-        if len(self._queue) < 2 or self._free < math.inf or self.step <= self._alone_until or not self.may_deal:
+        if len(self._queue) < 2 or self._free < math.inf or self._break.is_paused(self.step - 1) or not self.may_deal:
             return None
         idle = [worker for worker, each in self.helpers.items() if each.job is None and worker not in self._considered]
         if not idle:
@@ -323,16 +320,16 @@ class Dealer:
 
     def _audits(self, workers: Iterable[int]) -> dict[int, Audit]:
         audits, index = dict[int, Audit](), self._queue[0]
-        for worker in workers if self.auditor is not None else ():
-            limit, job = self.measures.capacities[worker].limit, self._awaited[worker]
-            if self.auditor and self._sizes[index] < limit and (audit := self.auditor.order(worker, self.step, index)):
-                audits[worker], job.audited = audit, {index: self._sizes[index]}
-                job.audits = audit.times
+        if self.auditor is None:
+            return audits
+        for worker in workers:
+            job = self._awaited[worker]
+            if not job.helper.counts:
+                self.auditor.demand(worker)
+            fits = self._sizes[index] < self.measures.capacities[worker].limit
+            if fits and (audit := self.auditor.order(worker, self.step, index)):
+                audits[worker], job.audited, job.audits = audit, {index: self._sizes[index]}, audit.times
         return audits
-
-    def _is_distrusted(self, worker: int) -> bool:
-        differs = self.auditor is not None and self.auditor.standings[worker].differs
-        return differs or self.helpers[worker].strikes >= STRIKES
 
     @property
     def _kept(self) -> set[int]:
@@ -342,8 +339,8 @@ class Dealer:
         return {count - 1, 0 if keeps_first else count - 1}.intersection(self._queue)
 
     def _jobs(self, idle: Sequence[int], now: float) -> dict[int, list[int]]:
-        idle = [worker for worker in idle if not (self.auditor and self.auditor.standings[worker].is_unfit)]
-        trusted = [worker for worker in idle if not self._is_distrusted(worker)]
+        idle = [worker for worker in idle if self.helpers[worker].state is not HelperState.UNFIT]
+        trusted = [worker for worker in idle if self.helpers[worker].is_planned]
         speeds = self.measures.speeds(trusted, self.coding)
         planned = split({index: self._sizes[index] for index in self._queue}, speeds, self._kept).shares
         self._queue = planned.pop(MAIN)
@@ -353,8 +350,11 @@ class Dealer:
             helper, sizes, expected = self.helpers[worker], {index: self._sizes[index] for index in indices}, now
             if worker in planned and self.measures.helpers[worker].jobs:
                 expected += speeds[worker].seconds(list(sizes.values()), len(jobs))
-                helper.rest, self._has_planned = FIRST_REST, True
-            helper.job = self._awaited[worker] = OpenJob(sizes, self.coding, followers, len(jobs), now, expected)
+                helper.rest.recover()
+                helper.rest.pause(self.step)  # in case that the next plans leave it out
+                self._has_planned = True
+            job = OpenJob(helper, sizes, self.coding, followers, len(jobs), now, expected)
+            helper.job = self._awaited[worker] = job
             helper.last_step = self.step
         return jobs
 
@@ -364,9 +364,8 @@ class Dealer:
         trials, shares = {}, [self._queue, *planned]
         for worker in unused:
             helper = self.helpers[worker]
-            is_known = self.measures.helpers[worker].jobs + helper.drops >= EVIDENCE
-            # one that loads slowly drops a job that it has not expected, to be ready for the next step
-            is_resting = is_known and self.step < helper.last_step + helper.rest and helper.drops % EVIDENCE == 0
+            is_known = self.measures.helpers[worker].jobs + helper.faults >= EVIDENCE
+            is_resting = is_known and helper.rest.is_paused(self.step) and not helper.may_retry
             limit = self.measures.capacities[worker].limit
             spare = (
                 (share is not self._queue, self._sizes[index], -index, share)
@@ -377,8 +376,10 @@ class Dealer:
             if not is_resting and (best := min(spare, default=None)) is not None:
                 trials[worker] = [-best[2]]
                 best[3].remove(-best[2])
-                if helper.drops % EVIDENCE == 0:
-                    helper.rest = min(2 * helper.rest, LONGEST_REST) if is_known else FIRST_REST
+                if not is_known:
+                    helper.rest.recover()
+                if not (is_known and helper.may_retry):
+                    helper.rest.pause(self.step)
         return trials
 
     def _choose_coding(self) -> None:
@@ -395,7 +396,8 @@ class Dealer:
         One that still has an old job is left out, so that no moves queue up for a slow link. If the script
         ``expects_edit`` of its weights, the move waits for that, unless a helper's script waits for the move.
         """
-        if self.step < self._alone_until or (expects_edit and not any(h.is_reader for h in self.helpers.values())):
+        has_reader = any(helper.is_reader for helper in self.helpers.values())
+        if self._break.is_paused(self.step) or (expects_edit and not has_reader):
             return []
         return [w for w, each in self.helpers.items() if each.job is None and self.step < each.last_step + FOLLOWS]
 
@@ -441,9 +443,10 @@ class Dealer:
         if is_settled and self.step % REVIEWED:
             return None
         left = self.step if steps_left is None else steps_left
-        evidence = self.measures.evidence(self.coding, list(filter(self._is_distrusted, self.helpers)))
+        if any(helper.has_other_data for helper in self.helpers.values()):
+            left = 0  # it could take no whole step
+        evidence = self.measures.evidence(self.coding, [w for w, each in self.helpers.items() if not each.is_planned])
         if evidence is not None and (auditor := self.auditor) is not None:
-            obstacle, is_audited = auditor.obstacle(self.helpers), auditor.has_checked(self.helpers)
-            evidence = evidence._replace(advancing=advancing, obstacle=obstacle, is_audited=is_audited)
+            evidence = evidence._replace(advancing=advancing, obstacle=auditor.obstacle(self.helpers))
             evidence = evidence._replace(is_random=auditor.is_random, lapse=lapse)
         return self.judge.judge(evidence, self.step, now, left)

@@ -8,11 +8,11 @@ from functools import partial
 from statistics import fmean
 
 from .capacity import Capacity
-from .choice import Evidence, Limit, Prospect, limits, worst_of
+from .choice import FEWER, LARGER, Evidence, Limit, Prospect, limits, worst_of
 from .codecs import Bits
 from .codings import Coding
 from .plan import MAIN, WorkerSpeed, split, timed
-from .times import INSTANT, ComputeTimes, HelperTimes, LinkTimes, MainLink, Recent, Transit
+from .times import INSTANT, ComputeTimes, HelperTimes, LinkTimes, MainLink, Recent, Transit, total_computing
 
 NEARLY_FREE, FREE_SECONDS = 0.015, 0.002
 """A finer coding is chosen if it lengthens a step by at most this fraction, or by these seconds."""
@@ -20,11 +20,16 @@ SHORT_MESSAGE, TINY_MESSAGE = 1 << 18, 1 << 13
 """Bytes up to which a message is dense before its link is timed, and on any link: a few packets take only its latency."""
 HEAVY = 20_000_000
 """The bytes of a dense message from which a codec may pay even on one machine, where it has at least 8 bits."""
+LIGHT_INPUTS, UNTIMED_INPUTS = 1 << 16, 1 << 20
+"""Bytes up to which the micro-batches of a step travel on any link, and on one that is not timed yet."""
+INPUTS_SHARE = 0.03
+"""Otherwise they travel if that takes at most this share of a step, and go on doing so up to twice as much."""
+PACKING_RATE = 3e8
+"""The bytes of them that are packed, passed on and unpacked in a second."""
 EVIDENCE = 3
 """Jobs after which a helper's speed counts as known. The first ones compile and allocate."""
 TYPICAL = 4
 """How many of the last steps stand for those to come."""
-FEWER = "train fewer parameters (as with LoRA)"
 
 
 class Measures:
@@ -78,6 +83,15 @@ class Measures:
             speeds[worker] = speed._replace(limit=self.capacities[worker].limit)
         return speeds
 
+    def is_light(self, size: float, helper: int, has_travelled: bool) -> bool:
+        """Whether micro-batches of this ``size`` in bytes reach a ``helper`` without slowing the step."""
+        times, count = self.helpers[helper], len(self.helpers)
+        if size <= LIGHT_INPUTS or not (times.jobs and self.own.samples):
+            return size <= UNTIMED_INPUTS
+        seconds = size / PACKING_RATE + self.link.out.seconds(size) + count * times.down.seconds(size)
+        step = total_computing(self.own.speed(WorkerSpeed(1.0)), [self._steps[-1]]) / (1 + count)
+        return seconds <= (2 * INPUTS_SHARE if has_travelled else INPUTS_SHARE) * (step + self.loading.usual())
+
     def coding_for(self, helpers: Sequence[int], are_near: bool) -> Coding:
         """The finest coding that the computations of these ``helpers`` hide. ``are_near``: all are on the host's machine."""
         codings = self._codings[:1] if self._codings[0].gradient_bytes <= TINY_MESSAGE else self._codings
@@ -128,7 +142,7 @@ class Measures:
         with_main_link = max(self.link.back.seconds(shortest.gradient_bytes), 0.0)
         candidates = [
             Limit(
-                f"every worker loads all micro-batches, which takes {share(prospect.loading)}",
+                f"worker 0 loads all micro-batches of a step, which takes {share(prospect.loading)}",
                 "add loader processes (num_workers, or dataloader_num_workers in a Trainer)",
                 sooner(lambda times: times.late.usual())._replace(loading=0.0),
             ),
@@ -144,12 +158,12 @@ class Measures:
             ),
             Limit(
                 f"a job and its answer take {1000 * latency:,.0f} ms on their way",
-                "use machines that are closer to each other, or larger steps",
+                f"use machines that are closer to each other, or {LARGER}",
                 sooner(_latency),
             ),
             Limit(
                 f"coding the messages takes {share(prospect.coding + coding)}",
-                f"{FEWER}, or use larger steps",
+                f"{FEWER}, or {LARGER}",
                 sooner(_coding)._replace(coding=0.0),
             ),
         ]

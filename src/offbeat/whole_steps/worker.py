@@ -22,7 +22,7 @@ from ..core.method import Message
 from ..core.tree import leaves
 from ..errors import Diverged, LinkLost, MessageRejected, MustRestart, UpdateRefused
 from ..kernels import pages
-from ..runtime.protocol.accounts.jobs import HelperJob, Role
+from ..runtime.protocol.accounts.jobs import HelperJob, InputProblem, Role
 from ..runtime.protocol.accounts.minibatches import Opening
 from ..runtime.protocol.accounts.requests import (
     AskCheckpoint,
@@ -492,7 +492,8 @@ class ClockedWorker(Worker):
         engine = self.engine if isinstance(self.engine, Helping) else self._become_helper()
         engine.go_on()
         while True:
-            answer = self._ask_now(AskJob(opening, micro_batches, engine.version))
+            answer = self._ask_now(AskJob(opening, micro_batches, engine.version, self.has_other_data))
+            self.has_other_data |= answer.job is not None and answer.job.has_other_data
             self.failures = 0
             self.learn(answer.bulletin)
             self._follow(engine, answer)
@@ -547,10 +548,10 @@ class ClockedWorker(Worker):
                     return
             engine.write(weights)
 
-    def decline(self, job: HelperJob) -> None:
+    def decline(self, job: HelperJob, problem: InputProblem | None = None) -> None:
         """Give a job back before it has begun."""
         with self.lock:
-            self.host.send(f.JobDone(job.number, Timing({})))
+            self.host.send(f.JobDone(job.number, Timing({}), problem=problem))
 
     def end_job(self, engine: Helping, done: f.JobDone) -> None:
         """See `Helping.end`."""

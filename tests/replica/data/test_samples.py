@@ -14,7 +14,7 @@ from torch import Tensor
 from torch.utils.data import DataLoader, Dataset
 
 import offbeat as ob
-from offbeat.replica.data import leased_pass
+from offbeat.replica.data import comparison
 from offbeat.replica.data.samples import sample_of
 from offbeat.runtime.protocol.accounts.samples import differences
 from tests.support.loaders import leave_run, make_replicas, run_config, train_step
@@ -131,7 +131,7 @@ def test_a_worker_with_other_data_is_refused(accumulate: int | None, is_late: bo
 def test_a_worker_whose_data_may_differ_on_purpose_is_warned(
     doubt: str, clock: Clock, caplog: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(leased_pass, "VERDICT", 0.0)  # the other worker does not answer
+    monkeypatch.setattr(comparison, "VERDICT", 0.0)  # the other worker does not answer
     run = clock.serve(run_config())
     replicas = make_replicas(run)
     for k, replica in enumerate(replicas):
@@ -146,7 +146,7 @@ def test_a_worker_whose_data_may_differ_on_purpose_is_warned(
 def test_a_worker_that_joins_in_a_later_epoch_is_refused_once_another_one_shows_the_present_data(
     changes: bool, clock: Clock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(leased_pass, "VERDICT", 0.0)
+    monkeypatch.setattr(comparison, "VERDICT", 0.0)
     run, machine = clock.serve(run_config()), [0]
     a, b = make_replicas(run)
     ours = DataLoader(Files(lambda k: k + 1000 * machine[0]), 10)
@@ -167,7 +167,7 @@ def test_a_worker_that_joins_in_a_later_epoch_is_refused_once_another_one_shows_
 def test_a_late_worker_with_other_data_takes_no_step_also_after_its_restart(
     clock: Clock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(leased_pass, "VERDICT", 60.0)
+    monkeypatch.setattr(comparison, "VERDICT", 60.0)
     run, (ours, theirs) = clock.serve(run_config()), (DataLoader(Files(int, machine), 10) for machine in range(2))
     a, b = make_replicas(run)
     for _ in a.shard(ours, epoch=0):
@@ -203,7 +203,7 @@ def test_a_data_set_is_sampled_once(clock: Clock) -> None:
     for _ in replica.epochs(3):
         for _ in replica.shard(DataLoader(data, 50)):
             train_step(replica, torch.ones(1))
-    assert len(read) == 3 * SIZE + 2 * 16
+    assert len(read) == 3 * SIZE + 2 * 16 + 2 * SIZE
     leave_run(run, replica)
 
 

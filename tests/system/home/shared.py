@@ -202,5 +202,7 @@ def _differences(schedule: Schedule, diary: SharedDiary, model: dict, is_exact: 
     if not schedule.events and not any(schedule.joins) and set(schedule.paces) == {1.0}:
         if diary.gradients.count(0) > 0.6 * len(right.gradients):
             yield f"the main worker has computed {diary.gradients.count(0)} of {len(right.gradients)} micro-batches"
-        margin = 0.02 if has_audited_sums and schedule.traits.epochs == 1 else 0  # three micro-batches count twice
+        # each helper's audits count up to three micro-batches of an epoch twice, whose sums vary by about a quarter
+        audited = 3 * (len(schedule.paces) - 1)
+        margin = 0.25 * audited / (schedule.traits.examples / 4) if has_audited_sums else 0
         yield from (f"a sum is {total}" for _, k, total in diary.sums if abs(total / right.sums[k][2] - 1) > margin)

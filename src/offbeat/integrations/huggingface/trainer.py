@@ -284,7 +284,6 @@ class _Distributed(TrainerBase):
         if run.harness.has_several:
             _refuse_repeats(self.args)
         run.harness.replica.share_steps(self.accelerator.scaler)
-        run.harness.hide_audits()
         run.harness.advise_on_state(STATE_CURE)
         run.harness.watch_state("trainer", self, CARRIED)
         if reason := obstacle(self):

@@ -240,7 +240,6 @@ class OffbeatStrategy(SingleDeviceStrategy):
         self._states = fit.states
         harness.advise_on_metrics(USE_SUMS)
         harness.advise_on_state(STATE_CURE)
-        harness.hide_audits()
         replica.share_steps(getattr(self.precision_plugin, "scaler", None))
         for callback in trainer.callbacks:
             if callback not in (

@@ -3,24 +3,30 @@
 Python imports a module of this name when it starts. That also reaches the processes which a command starts, as
 ``trl sft`` starts its script. Nothing else is imported until the program itself imports the Trainer or
 accelerate.
+
+It also gives the global random generators the run's seed, as each is imported: see `_base.start_seed`.
 """
 
 from __future__ import annotations
 
 import importlib
 import os
+import random
 import sys
 from importlib.machinery import ModuleSpec, PathFinder
 from importlib.util import module_from_spec
 from types import ModuleType
 from typing import Any
 
+SEED = os.environ.get("OFFBEAT_START_SEED", "")
+IS_SEEDED = SEED.isdecimal() and "--multiprocessing-fork" not in sys.orig_argv  # a pool's processes must differ
+
 
 class TrainerFinder:
-    """Lets accelerate and the module of the Trainer load as usual, and then adapts them."""
+    """Lets some modules load as usual, and then adapts them."""
 
     def find_spec(self, name: str, path: Any = None, target: Any = None) -> ModuleSpec | None:
-        if name not in ("accelerate", "transformers.trainer"):
+        if name not in ("accelerate", "transformers.trainer", *(("torch", "numpy.random") if IS_SEEDED else ())):
             return None
         others = (finder for finder in sys.meta_path if not isinstance(finder, TrainerFinder))
         spec = next(filter(None, (finder.find_spec(name, path, target) for finder in others)), None)
@@ -30,13 +36,21 @@ class TrainerFinder:
 
             def exec_module(module: ModuleType) -> None:
                 execute(module)
-                if name == "accelerate":
-                    importlib.import_module("offbeat.integrations.accelerate.state")
-                else:
-                    distribute_trainers()
+                adapt(name, module)
 
             loader.exec_module = exec_module
         return spec
+
+
+def adapt(name: str, module: Any) -> None:
+    if name == "torch":
+        module.manual_seed(int(SEED))
+    elif name == "numpy.random":
+        module.seed(int(SEED))
+    elif name == "accelerate":
+        importlib.import_module("offbeat.integrations.accelerate.state")
+    else:
+        distribute_trainers()
 
 
 def distribute_trainers() -> None:
@@ -55,5 +69,7 @@ def run_hidden_module() -> None:
 
 
 if __name__ == "sitecustomize":
+    if IS_SEEDED:
+        random.seed(int(SEED))
     sys.meta_path.insert(0, TrainerFinder())
     run_hidden_module()

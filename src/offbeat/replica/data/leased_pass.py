@@ -12,12 +12,13 @@ from collections import deque
 from collections.abc import Generator, Iterator
 from typing import Any, NamedTuple
 
-from ...core.method import ServerMethod, only_sends_gradients
+from ...core.method import only_sends_gradients
 from ...runtime.protocol.accounts.jobs import HelperJob
 from ...runtime.protocol.accounts.minibatches import UNOPENED, Lease, Opening, PassKey
-from ...runtime.protocol.accounts.requests import AskPlace, CheckIn, CompareData, EndPass, SkipFirst
+from ...runtime.protocol.accounts.requests import AskMainPass, AskPlace, EndPass, SkipFirst
 from ...runtime.worker.lease_book import Share, Stage, Ticket
-from ...shared_steps.script.helped_pass import JobSource, helped_steps
+from ...shared_steps.script.helped_pass import HelpedPass, JobSource
+from ...shared_steps.script.packing import Destination
 from ...whole_steps.worker import ClockedWorker
 from .dummy_steps import rehearsal
 from .orders import preserved
@@ -28,8 +29,6 @@ from .sources import DataSource
 MAX_WAIT = 60.0
 """Seconds for which a worker that got nothing of a pass waits for the next pass to begin, and for which the main
 worker waits for the others' last minibatches."""
-VERDICT = 10.0
-"""Seconds for which a newcomer whose data are in doubt waits for the comparison, before it trains on them."""
 UNKNOWN_ORDER = (
     "it leaves out {} minibatches of pass {}, but this machine remembers no order of that pass for this script and seed, "
     "or several. Unless the script seeds each epoch, these may not be the minibatches that its checkpoint has used: save "
@@ -65,15 +64,24 @@ class LeasedPass:
         usual_length = source.length if plan.first is None else None
         self.first = passes.first(plan) if usual_length is None else key.number * usual_length
         """The position before the pass."""
-        if source.length is None:
+        main = passes.comparison.main_opening(self.opening) if plan.may_share else None
+        self.is_led = main is not None
+        """Whether this is a helper's pass, which has the length and the order of the main worker's."""
+        if main is not None:
+            self.opening = self.opening._replace(length=main.length, order=main.order)
+            self.first = main.first
+        elif source.length is None:
             self.first = passes.request(AskPlace(self.opening._replace(first=self.first))).first
         self.opening = self.opening._replace(first=self.first, limit=plan.limit(self.first))
         self.done = 0
         """Minibatches of the pass, up to the last one that this worker has begun."""
         self.job: HelperJob | None = None
         """That of the present step, if the worker only helps with it."""
+        self.indices: list[Any] = []
+        """Those of the last minibatch that it has begun."""
         self._micro_batches: int | None = None  # see `allow_jobs`
         self._rehearses = False
+        self._destination = Destination()
         self.loading: deque[Loading] = deque()
         self._ahead: deque[list[Any]] = deque()  # indices that `has_more` has leased, and the loader has not drawn
         self._other: tuple[PassKey, PassOrder | None] | None = None  # the last other pass of which it had a lease
@@ -98,17 +106,30 @@ class LeasedPass:
         return self.end < self.first + self._length()
 
     def _length(self) -> int:
-        """The minibatches of the pass. If they must be listed, that ends somewhere after the limit."""
+        """The minibatches of the pass. If they must be counted, that ends somewhere after the limit."""
         if self.opening.length is not None:
             return self.opening.length
+        return self._main_length() if self.is_led and self.worker.is_to_help else self._own_length()
+
+    def _main_length(self) -> int:
+        """As far as the main worker has come. A helper's own data may have another end, and take long to read."""
+        key = self.opening.key
+        if (length := self.passes.request(AskMainPass(*key)).length) is not None:
+            return length
+        front = self.worker.front
+        done = max(self.done, front.minibatch + 1) if front is not None and front.key == key else self.done
+        return done + 1 if done == self.opening.limit else done
+
+    def _own_length(self) -> int:
         with preserved(self.source.owners):
             return self.listing.order.count(self.opening.limit)
 
-    def allow_jobs(self, micro_batches: int, rehearses: bool) -> None:
+    def allow_jobs(self, micro_batches: int, rehearses: bool, destination: Destination) -> None:
         """Let the worker help in this pass if its host says so: see `AskJob.micro_batches`. If it ``rehearses``, the
-        body of its loop runs once even without a job."""
+        body of its loop runs once even without a job. The micro-batches of jobs go to the ``destination``."""
         self._micro_batches = micro_batches
         self._rehearses = rehearses
+        self._destination = destination
 
     @property
     def _is_to_help(self) -> bool:
@@ -126,16 +147,18 @@ class LeasedPass:
                 self.listing.begin()
             if skip and self.listing.is_new:
                 passes.warn_host("skip", UNKNOWN_ORDER.format(skip, self.opening.number))
-            if passes.is_new(self.source.data):
-                self._send_sample()
+            if not passes.alone:
+                passes.comparison.begin(self.source, self.opening, self.plan.is_training, self.plan.may_share)
             passes.keep_last(self.opening)  # before a reserve could take it
-            if (count := max(skip, self.plan.start - self.first)) > 0:
+            if (count := max(skip, self.plan.start - self.first)) > 0 and not worker.has_other_data:
                 passes.request(SkipFirst(self.opening, count, is_start=count > skip or passes.share is None))
             while not whole:  # minibatches may come back after a loader that reads ahead has drawn the last one
                 if self._is_to_help:
                     order = self.listing.order
                     yield from self._helped()
                     whole = worker.left or (self._is_to_help and order is self.listing.order)
+                elif worker.has_other_data and not worker.left:
+                    passes.comparison.await_shared_steps()
                 else:
                     yield from self._leased()
                     whole = not ((self._has_run_out and self.has_more()) or self._is_to_help)
@@ -169,7 +192,7 @@ class LeasedPass:
         for minibatch in self._load():
             if self.worker.wants_sample and not self._has_answered and passes.running == 1:
                 self._has_answered = True
-                self._send_sample()
+                passes.comparison.send(self.source, self.opening)
             passes.remind_host()
             passes.model.show_own()  # the worker may have rejoined the run while it asked for the minibatch
             if self._is_to_help:
@@ -186,8 +209,8 @@ class LeasedPass:
         worker = self.worker
         assert isinstance(worker, ClockedWorker)
         jobs = JobSource(self._ask_job, worker.decline, worker.now)
-        for job, micro_batches in helped_steps(self.source, self._own_indices, jobs):
-            if self._agree_again():  # the step was loaded in the old order
+        for job, micro_batches in HelpedPass(self.source, self._own_indices, jobs, self._destination):
+            if self._agree_again() and not job.packed:  # the step was loaded in the old order
                 worker.decline(job)
                 break
             self.job = job
@@ -204,6 +227,7 @@ class LeasedPass:
             return None
         assert isinstance(worker, ClockedWorker)
         self.passes.remind_host()
+        self.passes.comparison.tell_of_other_data()
         job = self.passes.model.follow(lambda: worker.ask_job(self.opening, self._micro_batches or 0))
         if job is None and self._is_to_help and self._rehearses and not self._served:
             self._rehearses = False
@@ -216,18 +240,6 @@ class LeasedPass:
         self.worker.book.move([ticket for one in self.loading for ticket in one.tickets], Stage.VOID)
         self.loading.clear()
         self._ahead.clear()
-
-    def _send_sample(self) -> None:
-        """Let the run compare this worker's data with those of others."""
-        passes = self.passes
-        if not isinstance(self.source.data, range) and (sample := passes.ranks.broadcast(self.source.sample())):
-            answer = passes.request(CompareData(self.opening, sample))
-            end = self.worker.now() + VERDICT
-            is_served = isinstance(self.worker.terms.method, ServerMethod)  # peers may wait for this one to get on
-            while answer.bulletin.is_doubted and is_served and not passes.ranks.any(self.worker.now() > end):
-                self.worker.sleep(0.05)
-                answer = passes.request(CheckIn())
-        self.worker.wants_sample = False
 
     def _load(self) -> Iterator[Any]:
         return self.source.load(self)
@@ -304,6 +316,7 @@ class LeasedPass:
             return False
         for ticket in tickets:
             self.worker.book.begin(ticket, self._share, indices)
+        self.indices = indices
         if place.key == self.opening.key:
             self.done = max(self.done, place.minibatch + 1)
         self.passes.weigh(self.weight)

@@ -7,7 +7,7 @@ last items that it has passed over, and for an older one it reads the stream aga
 
 from __future__ import annotations
 
-from collections.abc import Generator, Iterable, Iterator
+from collections.abc import Callable, Generator, Iterable, Iterator
 from contextlib import closing
 from itertools import count
 from typing import Any
@@ -86,8 +86,11 @@ class NumberedStream(DataSource):
     def too_small(self, indices: list[Any]) -> bool:
         return False
 
-    def sample(self) -> Sample:
+    def sample(self, now: Callable[[], float] | None) -> Sample:
         return []
+
+    def reload(self, minibatches: list[Any], seed: int) -> None:
+        return None
 
     def digest(self, order: Order) -> str:
         return f"{self.source.kind} {self._digest}"
@@ -113,7 +116,7 @@ class LeasedStream(LeasedPass):
         finally:
             self.stream.draws.follow()
 
-    def _length(self) -> int:
+    def _own_length(self) -> int:
         stream, limit = self.stream, self.opening.limit
         if stream.total is None and not (self.worker.left or self.passes.is_complete()):  # else it may be endless
             stream.reach(float("inf") if limit is None else limit + 1)

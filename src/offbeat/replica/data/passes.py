@@ -5,7 +5,6 @@ Passes are numbered in the order in which a script begins them, so that all work
 
 from __future__ import annotations
 
-import contextlib
 import math
 import weakref
 from collections.abc import Callable, Iterator
@@ -17,12 +16,14 @@ from ...runtime.protocol.accounts.done import Done
 from ...runtime.protocol.accounts.minibatches import COUNTED, Lease, Opening, PassKey
 from ...runtime.protocol.accounts.note_table import MAIN_EPOCH
 from ...runtime.protocol.accounts.requests import A, AskEpoch, HostRequest, KeepLast, Tell
+from ...runtime.rendezvous import Rendezvous
 from ...runtime.worker.driver import Driver, raise_refusal
 from ...runtime.worker.lease_book import Share
 from ...runtime.worker.ranks import RankGroup
 from ..exit import ExitGuard
 from ..model_sync import ModelSync
 from .attendance import Attendance
+from .comparison import DataComparison
 from .cursor import Cursor, tolerance
 from .dummy_steps import Fillers
 from .origins import RunOrigins
@@ -57,6 +58,10 @@ class PassPlan(NamedTuple):
     """Whether no other pass is expected, unless this one is part of an epoch."""
     needs_step: bool = False
     """Whether the loop is a script's own, which may fail after a pass without any step."""
+    is_training: bool = False
+    """Whether the pass may have steps. `Shard` sets this field and the next."""
+    may_share: bool = False
+    """Whether those have several micro-batches, which the workers could divide."""
 
     def limit(self, first: int) -> int | None:
         """How many steps may follow the position ``first``; None: any number."""
@@ -75,6 +80,7 @@ class Passes:
         skips: Skips,
         alone: bool,
         max_steps: int | None,
+        rendezvous: Rendezvous,
     ) -> None:
         """``alone``: the run has no host, and ends with this process."""
         self.worker = worker
@@ -86,6 +92,7 @@ class Passes:
         self.is_main = worker.terms.worker == 0
         self.notes = RunNotes(self.request, self.is_main)
         self.origins = RunOrigins(worker, ranks, self.request, self.warn_host)
+        self.comparison = DataComparison(worker, ranks, self.request, self.warn_host, rendezvous)
         self.cursor = Cursor(max_steps)
         self.fillers = Fillers(self.cursor)
         self.attendance = Attendance(worker, self.cursor, self.request)
@@ -138,7 +145,6 @@ class Passes:
         self._epoch = -1  # the epoch of the last pass
         self._in_epoch = 0  # how many of its passes have begun
         self._logged = set[str]()
-        self._sampled: dict[int, Callable[[], object]] = {}  # by `id`: references to the data of earlier passes
 
     def epochs(self, epochs: range, on_epoch: Callable[[int], None] | None = None) -> Iterator[int]:
         """See `Replica.epochs`. ``on_epoch`` is called with each epoch, before it begins."""
@@ -285,12 +291,6 @@ class Passes:
         self.has_plain_epochs = True
         self.attendance.expect_epochs()
 
-    def expects_pass(self, steps: int | None) -> bool:
-        """Whether the script has announced further training after the present pass, which has these ``steps``."""
-        if self.cursor.max_steps is not None:
-            return steps is not None and self.cursor.next_training[1] + steps < self.cursor.max_steps
-        return bool(self.guard.epochs_left)
-
     def note_sum(self) -> None:
         self.has_sums = True
 
@@ -371,15 +371,6 @@ class Passes:
         """Let the next pass of the present epoch be its first one again. The last one has had no step."""
         self._epoch = -1
         self.minibatches = self._entered_with  # else a scheduler would count them for its first step
-
-    def is_new(self, data: object) -> bool:
-        """Whether ``data`` are yet to be compared with those of other workers. They count as compared from now on."""
-        if self.alone or isinstance(data, range) or self._sampled.get(id(data), lambda: None)() is data:
-            return False
-        self._sampled = {key: known for key, known in self._sampled.items() if known() is not None}
-        with contextlib.suppress(TypeError):  # a list has no weak references, and is quick to sample again
-            self._sampled[id(data)] = weakref.ref(data)
-        return True
 
     def first(self, plan: PassPlan) -> int:
         """The position before a pass that begins now, as far as this worker knows."""

@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import math
 import sys
+import time
 import zlib
-from collections.abc import Iterator, Mapping
-from itertools import islice
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import suppress
+from itertools import count, islice
 from numbers import Number
 from pathlib import PurePath
 from typing import Any, NamedTuple
@@ -14,8 +17,9 @@ import torch
 from torch import Tensor
 from torch.utils.data import DataLoader
 
-from ...runtime.protocol.accounts.samples import Column, Sample
-from .generators import GeneratorStates
+from ...runtime.protocol.accounts.samples import EXACT, ROUNDED, SINGLES, Column, Sample
+from .contents import contents_of, digest_of
+from .generators import GeneratorStates, RandomSource, generators_of
 
 EXAMPLES, PARTS, ELEMENTS = 16, 8, 16
 """Limits: the examples in a sample, the parts of an example, and the elements that `_summary` picks from a tensor."""
@@ -27,6 +31,10 @@ NOISE = 4.0
 """The tolerance, as a multiple of the largest difference between two readings of an example."""
 MAX_OWNERS = 256
 """How many objects inside of a data set are searched for random generators."""
+MOST_DIGESTED, BLOCK = 1 << 14, 64
+"""The most examples that the digests of a sample cover, and how many one digest does after the `SINGLES`."""
+QUICK, PATIENCE = 0.004, 1.0
+"""Seconds: the most that one reading of an example may take if the sample is to have digests, and the most for those."""
 
 
 class Summary(NamedTuple):
@@ -37,8 +45,11 @@ class Summary(NamedTuple):
     is_hash: bool = False  # whether their distance means nothing
 
 
-def sample_of(data: Any, loader: DataLoader[Any] | None = None) -> Sample:
-    """A sample of the map-style ``data``; empty if they cannot be read by number. No random generator changes.
+def sample_of(
+    data: Any, loader: DataLoader[Any] | None = None, now: Callable[[], float] | None = time.perf_counter
+) -> Sample:
+    """A sample of the map-style ``data``; empty if they cannot be read by number. No random generator changes. It has
+    digests only with a clock ``now``.
 
     If ``loader`` reads in other processes, so does this: a data set may open its files at the first example, and forked
     processes must not inherit them.
@@ -47,17 +58,74 @@ def sample_of(data: Any, loader: DataLoader[Any] | None = None) -> Sample:
     if loader is not None and loader.num_workers:
         names = "worker_init_fn", "multiprocessing_context", "timeout"
         options = {"num_workers": 1} | {name: getattr(loader, name) for name in names}
-    try:
+    clock, columns = now or time.perf_counter, list[Column]()
+    with suppress(Exception), GeneratorStates(0, owners_of(data))():  # the script's own loop shows any error
         indices = sorted({(2 * k + 1) * len(data) // (2 * EXAMPLES) for k in range(EXAMPLES)})
-        with GeneratorStates(0, _owners(data))():
-            rows = list(DataLoader(data, batch_size=None, sampler=2 * indices, collate_fn=_summaries, **options))
-    except Exception:  # the script's own loop shows the error, if it concerns that at all
-        return []
+        digested = [] if now is None else [index for index in _spread(len(data)) for _ in range(2)]
+        reader = _Reader(data, 2 * len(indices))
+        readings = iter(DataLoader(data, None, sampler=2 * indices + digested, collate_fn=reader, **options))
+        rows, began = [next(readings)], clock()
+        rows += islice(readings, 2 * len(indices) - 1)
+        columns += _columns(rows)
+        if clock() - began <= QUICK * len(rows):
+            columns += _digests(readings, clock)
+    return columns
+
+
+class _Reader:
+    """The ``collate_fn`` of a sample. It sums up the first ``summed`` examples of the ``data``, and makes digests of all
+    others. Before each of those it seeds the random generators, so that random masks are the same on all machines."""
+
+    def __init__(self, data: Any, summed: int) -> None:
+        self._data = data
+        self._left = summed
+        self._generators: list[RandomSource] = []  # of the process that reads
+
+    def __call__(self, example: Any) -> list[Summary] | tuple[int, int]:
+        self._left -= 1
+        reading = _summaries(example) if self._left >= 0 else _digests_of(example)
+        if self._left == 0:
+            self._generators = list(generators_of(owners_of(self._data)).values())
+        for generator in self._generators:
+            generator.seed(0)
+        return reading
+
+
+def _spread(length: int) -> list[int]:
+    """Indices into data of this ``length``, in an order in which any first ones are spread over all of them."""
+    stride = next(k for k in count(math.ceil(0.618 * length)) if math.gcd(k, length) == 1)
+    return [k * stride % length for k in range(min(length, MOST_DIGESTED))]
+
+
+def _digests_of(example: Any) -> tuple[int, int]:
+    exact = rounded = 0
+    for content in contents_of(example):
+        if isinstance(content, bytes):
+            exact = digest_of(content, exact)
+        else:
+            rounded = digest_of(content, rounded)
+    return exact, rounded
+
+
+def _digests(readings: Iterator[tuple[int, int]], now: Callable[[], float]) -> list[Column]:
+    """Those of as many examples as there is time for. Each has two ``readings``. If these differ, there are none."""
+    end, exact, rounded = now() + PATIENCE, list[float](), list[float]()
+    while now() < end and (block := list(islice(readings, 2 if len(exact) < SINGLES else 2 * BLOCK))):
+        if block[::2] != block[1::2]:
+            return []
+        for digests, own in zip((exact, rounded), zip(*block, strict=True), strict=True):
+            digests.append(float(zlib.crc32(repr(own).encode())))
+    return [Column(EXACT, 0.0, exact), Column(ROUNDED, 0.0, rounded)] if exact else []
+
+
+def _columns(rows: Sequence[list[Summary]]) -> list[Column]:
+    """Of the ``rows`` of two readings of the same examples."""
+    examples = len(rows) // 2
     columns = []
     for part, summaries in enumerate(zip(*rows, strict=False)):
         for k in range(2 + PROJECTIONS):
             numbers = [summary.numbers[k] for summary in summaries]
-            first, second = numbers[: len(indices)], numbers[len(indices) :]
+            first, second = numbers[:examples], numbers[examples:]
             noise = max(abs(a - b) for a, b in zip(first, second, strict=True))
             tolerance = NOISE * noise + max(summary.roundings[k] for summary in summaries)
             columns.append(Column(part, -1.0 if noise and summaries[0].is_hash else tolerance, first))
@@ -123,7 +191,7 @@ def projections(x: Tensor, count: int) -> list[float]:
     return found
 
 
-def _owners(data: Any) -> list[Any]:
+def owners_of(data: Any) -> list[Any]:
     """``data`` and the objects inside of it, such as transforms, the outermost first."""
     found, seen = [data], {id(data)}
     for owner in found:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Generator, Iterable, Iterator, Mapping
 from contextlib import closing, nullcontext
+from functools import partial
 from itertools import islice
 from typing import Any, Generic, TypeVar
 
@@ -15,6 +16,7 @@ from ...runtime.protocol.accounts.minibatches import PassKey
 from ...runtime.worker.lease_book import Share
 from ...shared_steps.script.micro_batches import MicroBatches, StepPart
 from ...shared_steps.script.steps import SharedSteps
+from .bystander_pass import BystanderPass
 from .generators import generators_of
 from .leased_pass import LeasedPass
 from .leased_stream import LeasedStream
@@ -33,7 +35,7 @@ class Shard(Generic[T]):
     Its length is that of the whole pass. Other attributes are those of the data.
     """
 
-    current_pass: LeasedPass | StreamedPass
+    current_pass: LeasedPass | StreamedPass | BystanderPass
     """The pass from which the last item was requested."""
 
     def __init__(
@@ -125,11 +127,16 @@ class Shard(Generic[T]):
             passes.cursor.stop_at(stop)
         if passes.is_at_limit:
             passes.length.note_pass_after_end()
+        is_training = torch.is_grad_enabled()
+        may_share = is_training and self._sharing is not None and self._sharing.may_share(self._accumulate or 1)
+        plan = plan._replace(is_training=is_training, may_share=may_share)
         return plan._replace(start=max(plan.start, passes.cursor.start), stop=stop)
 
-    def _new_pass(self, key: PassKey, plan: PassPlan) -> LeasedPass | StreamedPass:
+    def _new_pass(self, key: PassKey, plan: PassPlan) -> LeasedPass | StreamedPass | BystanderPass:
         passes = self._passes
         source = self._source
+        if passes.worker.has_other_data and not plan.may_share:
+            return BystanderPass(key, passes.first(plan), self._first_item)
         if isinstance(source, StreamSource):
             return (LeasedStream if self._is_leased(source, key) else StreamedPass)(passes, source, key, plan)
         if self._may_differ:
@@ -143,7 +150,7 @@ class Shard(Generic[T]):
             return False
         if passes.worker.terms.has_invitation:
             return True
-        may_share = self._sharing is not None and self._sharing.may_share_stream(self._accumulate or 1)
+        may_share = self._sharing is not None and self._sharing.may_share(self._accumulate or 1)
         is_repeatable = not isinstance(stream.items, Iterator)  # whole steps may need an item again
         return may_share and is_repeatable and not has_partitions(passes, key)
 
@@ -185,13 +192,16 @@ class Shard(Generic[T]):
             if is_training:
                 length = source.length if isinstance(source, DataSource) else None
                 first = current.first if length is None or plan.first is not None else key.number * length
+                if isinstance(current, LeasedPass) and passes.worker.has_other_data:
+                    first, length = current.first, current.opening.length
                 passes.note_beginning(key, first, length, skip, plan.is_whole_run)
             items = current.items(skip, share)
             if self._sharing is not None and is_training and isinstance(source, DataSource):
                 batching = source.batching if (self._accumulate or 1) == 1 else None
                 self._sharing.batch = 0 if batching is None else batching.size
-            if self._sharing is not None and self._sharing.is_enabled and self._accumulate is not None:
-                items = self._as_steps(self._sharing, items, share, is_training and torch.is_grad_enabled())
+            has_steps = self._accumulate is not None and not isinstance(current, BystanderPass)
+            if self._sharing is not None and self._sharing.is_enabled and has_steps:
+                items = self._as_steps(self._sharing, items, share, plan.is_training)
             with closing(items):
                 for item in items:
                     guard.unfinished = True  # the end of a nested pass has reset it
@@ -222,15 +232,14 @@ class Shard(Generic[T]):
         with closing(items):
             if may_share and isinstance(current, StreamedPass):
                 sharing.rule_out("each of them reads its own part of a stream, in a run without --invite")
-            length = None if isinstance(current, StreamedPass) else current.opening.length
-            micro_batches = sharing.begin_pass(self._accumulate or 1, length) if may_share else 0
-            if not may_share or isinstance(current, StreamedPass):
+            micro_batches = sharing.begin_pass(self._accumulate or 1) if may_share else 0
+            if not (may_share and isinstance(current, LeasedPass)):
                 yield from (MicroBatches(item, StepPart(len(item))) for item in items)
                 return
             if isinstance(current, ResizedPass):
                 sharing.rule_out("their batch sizes differ")
                 micro_batches = 0
-            current.allow_jobs(micro_batches, rehearses=self._is_watched or self._plan.needs_step)
+            current.allow_jobs(micro_batches, self._is_watched or self._plan.needs_step, sharing.destination)
             began = (now := self._passes.worker.now)()
             joins = position = 0  # of a helper's last job
             for item in items:
@@ -241,7 +250,8 @@ class Shard(Generic[T]):
                     joins, position = self._passes.worker.joins, current.job.position
                 for prepare in self._passes.before_shared_step:
                     prepare()
-                with sharing.step(item, current.job, share, loading) as step:
+                reload = partial(current.source.reload, current.indices)
+                with sharing.step(item, current.job, share, loading, reload) as step:
                     yield step
                 began = now()
 

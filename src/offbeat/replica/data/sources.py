@@ -14,6 +14,7 @@ from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sized
 from contextlib import suppress
 from copy import copy
+from functools import partial
 from itertools import islice
 from typing import Any, NamedTuple
 
@@ -24,9 +25,9 @@ from torch.utils.data.dataloader import _BaseDataLoaderIter
 from ..._base.porting import FROM_DDP
 from ...runtime.protocol.accounts.samples import Sample
 from ...runtime.worker.ranks import RankGroup
-from .generators import GeneratorStates
+from .generators import GeneratorStates, generators_of
 from .orders import Order, digest
-from .samples import sample_of
+from .samples import owners_of, sample_of
 
 WorkerInit = Callable[[int], None]
 Clones = weakref.WeakKeyDictionary[Any, tuple[Any, "LeasedSampler"]]
@@ -61,9 +62,20 @@ class DataSource(ABC):
         """None if the size of its steps is fixed."""
         return None
 
-    def sample(self) -> Sample:
-        """A sample of the `data`."""
-        return sample_of(self.data)
+    @property
+    def joins_minibatches(self) -> bool:
+        """Whether `load` makes one minibatch of the indices of several."""
+        return False
+
+    def sample(self, now: Callable[[], float] | None) -> Sample:
+        """A sample of the `data`: see `sample_of`."""
+        return sample_of(self.data, None, now)
+
+    def reload(self, minibatches: list[Any], seed: int) -> list[Any] | None:
+        """The ``minibatches`` with these indices, made with all random generators at a ``seed``. That changes neither
+        the generators nor a `load` that is under way. None: the data cannot be read again."""
+        with GeneratorStates(seed, owners_of(self.data))():
+            return list(self.load(minibatches))
 
     @property
     def draws_seed(self) -> bool:
@@ -207,13 +219,34 @@ class LoaderSource(DataSource):
         about = type(data).__qualname__, len(data) if isinstance(data, Sized) else None, self.batched, _chosen(data)
         return f"{self.kind} {order.digest()} {digest(about)}"
 
-    def sample(self) -> Sample:
-        return sample_of(self.data, self.loader)
+    @property
+    def joins_minibatches(self) -> bool:
+        return self.batched
+
+    def sample(self, now: Callable[[], float] | None) -> Sample:
+        return sample_of(self.data, self.loader, now)
+
+    def reload(self, minibatches: list[Any], seed: int) -> list[Any] | None:
+        sampler = LeasedSampler(self.sampler, self.most)
+        clone = inner = self._copy(self.loader, sampler)
+        while wrapped := [value for value in vars(inner).values() if isinstance(value, DataLoader)]:
+            inner = wrapped[0]
+        vars(inner).update(
+            num_workers=min(1, inner.num_workers),  # see `sample_of`
+            persistent_workers=False,
+            generator=torch.Generator().manual_seed(seed),
+            worker_init_fn=partial(_seed_process, inner.worker_init_fn, seed),
+        )
+        with GeneratorStates(seed, owners_of(self.data) + owners_of(inner.collate_fn))():
+            return list(self._read(clone, sampler, minibatches))
 
     def load(self, leased: Iterable[list[Any]]) -> Iterator[Any]:
         clone, sampler = self.clones.get(self.loader) or (None, LeasedSampler(self.sampler, self.most))
         clone = self._copy(self.loader, sampler, clone)
         self.clones[self.loader] = clone, sampler
+        return self._read(clone, sampler, leased)
+
+    def _read(self, clone: Any, sampler: LeasedSampler, leased: Iterable[list[Any]]) -> Iterator[Any]:
         rank, size = self.ranks.rank, self.ranks.size
         sampler.leased = iter(indices[rank::size] if self.batched else indices[0] for indices in leased)
         if self.most is None:
@@ -304,8 +337,15 @@ class AccumulatedSource(DataSource):
     def digest(self, order: Order) -> str:
         return self.source.digest(order)
 
-    def sample(self) -> Sample:
-        return self.source.sample()
+    @property
+    def joins_minibatches(self) -> bool:
+        return self.source.joins_minibatches
+
+    def sample(self, now: Callable[[], float] | None) -> Sample:
+        return self.source.sample(now)
+
+    def reload(self, minibatches: list[Any], seed: int) -> list[Any] | None:
+        return self.source.reload(minibatches, seed)
 
     def load(self, leased: Iterable[list[Any]]) -> Iterator[list[Any]]:
         sizes, group = deque[int](), list[Any]()
@@ -353,6 +393,13 @@ def inner_loader(items: Any) -> str:
     """The attribute in which ``items`` wrap a ``DataLoader``; empty if they do not."""
     attributes = {} if isinstance(items, DataLoader) else getattr(items, "__dict__", {})
     return next((name for name, value in attributes.items() if isinstance(value, DataLoader)), "")
+
+
+def _seed_process(initialize: WorkerInit, seed: int, worker: int) -> None:
+    """Let a loader's process draw the numbers that the script's own one would draw from this ``seed``."""
+    initialize(worker)
+    for generator in generators_of().values():
+        generator.seed(seed)
 
 
 def _length(sized: Any) -> int | None:

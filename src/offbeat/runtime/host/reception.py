@@ -59,6 +59,7 @@ class Reception:
         self.is_open = True  # whether workers may connect
         self.stays = False  # whether `hand_out` also waits for guests that may still come
         self.hash_seed = DEFAULT_SEED  # for the guests' workers
+        self.start_seed = 0  # likewise
         self.result: f.FinalModel | None = None  # once it is written
         self.refusals: list[str] = []  # and warnings of guests, for the host's terminal
         self.carried = Counter[int]()  # bytes of each worker's payloads, in both directions
@@ -119,7 +120,8 @@ class Reception:
                 status = dumps(self.status() | {"refusals": [], "shortage": ""})  # these are about other machines
                 warning = self._compare_settings(frame, seat) if is_new else ""
                 first = seat.workers.start
-                link.send(f.News(seat.name, first, self.timeout, status, self.result, warning, self.hash_seed))
+                seeds = self.hash_seed, self.start_seed
+                link.send(f.News(seat.name, first, self.timeout, status, self.result, warning, *seeds))
         elif seat is not None and isinstance(frame, f.AskResult) and self.result is not None:
             try:
                 with open(self.folder / MODEL, "rb") as file:

@@ -137,6 +137,7 @@ class Driver(ABC):
         self.others = Tally()  # the last `Bulletin.others`
         self.front: Lease | None = None  # the last `Bulletin.front`
         self.role = Role.STEPS  # its `Bulletin.role`
+        self.has_other_data = False  # whether its training data are known to differ from the main worker's
         self.wants_checkpoint = False  # and its `Bulletin.wants_checkpoint`
         self.run_round = RunRound()  # and its `Bulletin.round`
         self.minibatches_left: int | None = None  # the last `Bulletin.left`
@@ -279,6 +280,7 @@ class Driver(ABC):
         self.minibatches_left = self.minibatches_left if bulletin.left is None else bulletin.left
         self.slips = max(self.slips, bulletin.slips)
         self.wants_sample |= bulletin.wants_sample
+        self.has_other_data |= bulletin.has_other_data
         if bulletin.front is not None:
             self.front, self.run_round = bulletin.front, bulletin.round
         if bulletin.others.steps:  # not each answer comes from the first host

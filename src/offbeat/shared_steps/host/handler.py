@@ -285,7 +285,8 @@ class SharedHost:
         try:
             if parts := sharing.parts_of(worker, request):
                 main = self._sessions.get(MAIN, session)
-                sharing.introduce(worker, all(is_near(each, self._records.config) for each in (session, main)), parts)
+                are_near = all(is_near(each, self._records.config) for each in (session, main))
+                sharing.introduce(worker, are_near, parts, request.has_other_data)
         except ValueError as error:
             answer.bulletin.refused = str(error)
             self._records.tell(session, f"it is refused: {error}")

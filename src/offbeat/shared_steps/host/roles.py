@@ -31,7 +31,7 @@ from .relay import MoveRelay
 
 AWAY, FORCED_AWAY = 600.0, 86400.0
 """Seconds for which helpers wait for a main worker that is away, before they take whole steps: in the automatic mode,
-and if the user has asked for shared steps."""
+and if the user has asked for shared steps or a helper has other data."""
 NOTICEABLE = 5.0
 """Seconds after which the terminal says that they wait."""
 
@@ -42,6 +42,7 @@ class HostedHelper:
 
     is_introduced: bool = False  # whether the main worker knows it
     parts: int = 1  # see `HelperJoined`
+    has_other_data: bool = False  # likewise
     offered: HelperJob | None = None  # until it asks
     offered_at: float = 0.0
     taken: HelperJob | None = None  # until it reports
@@ -131,7 +132,10 @@ class Sharing:
             self._away_since = math.inf
             return
         self._away_since = min(self._away_since, now)
-        patience = (FORCED_AWAY if self._is_forced else AWAY) if lifecycle.config.has_launcher else lifecycle.patience
+        has_other_data = any(stay.has_other_data for stay in self._leases.roster.present.values())
+        patience = FORCED_AWAY if self._is_forced or has_other_data else AWAY
+        if not lifecycle.config.has_launcher:
+            patience = lifecycle.patience
         name = self._records.dispatcher.name_of(MAIN)
         if now >= self._away_since + patience:
             self._is_suspended = True
@@ -166,19 +170,21 @@ class Sharing:
         """Whether the main worker shares its steps, and no other worker takes any."""
         return self._is_led and self._sessions.keys() - self.helpers.keys() == {MAIN}
 
-    def introduce(self, worker: int, is_near: bool, parts: int) -> None:
-        """Tell the main worker of a helper that asks for a job, once the run `is_ready`, and when its ``parts`` change."""
+    def introduce(self, worker: int, is_near: bool, parts: int, has_other_data: bool) -> None:
+        """Tell the main worker of a helper that asks for a job, once the run `is_ready`, and again after a change."""
         helper = self.helpers[worker]
-        if self.is_ready and not (helper.is_introduced and helper.parts == parts):
+        is_known = helper.is_introduced and (helper.parts, helper.has_other_data) == (parts, has_other_data)
+        if self.is_ready and not is_known:
             self._drop_offer(worker)
-            helper.is_introduced, helper.parts = True, parts
-            self._tell_main(f.HelperJoined(worker, is_near, parts))
+            helper.is_introduced, helper.parts, helper.has_other_data = True, parts, has_other_data
+            self._tell_main(f.HelperJoined(worker, is_near, parts, has_other_data))
 
     def offer(self, frame: f.Jobs) -> None:
         """Keep the main worker's jobs until their helpers ask."""
         for worker, job in frame.jobs.items():
             if (helper := self.helpers.get(worker)) and helper.is_introduced:  # else a `HelperLeft` is on its way
-                helper.offered, helper.offered_at = job, self._now()
+                helper.offered = job._replace(packed=b"" if job.checksums else frame.packed)
+                helper.offered_at = self._now()
 
     def drop_offers(self) -> None:
         """Drop the jobs that nobody has taken, because a move makes them out of date."""

@@ -8,6 +8,7 @@ from typing import Any, NamedTuple
 
 import torch
 
+from ...core.seeds import derive
 from ...replica.model_sync import ModelSync
 from ...runtime.protocol.accounts.jobs import HelperJob
 from ...runtime.protocol.wire.frames import JobDone
@@ -18,7 +19,7 @@ from .after_step import AfterStep
 from .arrivals import Arrivals
 from .backward import BackwardWatch
 from .micro_batches import StepPart
-from .probe import Probe
+from .probe import Probe, devices_in, seed_streams
 from .watchers import Watchers
 
 
@@ -65,7 +66,7 @@ class HelperPart(StepPart):
         self._probe: Probe | None = None
         indices, parts = list(job.indices), job.parts
         if (audit := job.audit) is not None and (audit.micro_batch + 1) * parts <= len(micro_batches):
-            self._probe = Probe(audit, micro_batches[audit.micro_batch * parts], self._model, sync.flat, scale)
+            self._probe = Probe(audit, self._model, sync.flat, scale)
             self.audited = audit.times * parts
             indices[:0] = [audit.micro_batch] * audit.times
         self._queue = [index * parts + part for index in indices for part in range(parts)]
@@ -101,6 +102,8 @@ class HelperPart(StepPart):
     def _begin(self, index: int) -> None:
         if self.taken == self.audited:
             self._statistics.begin()
+            # here, because the script may set the main worker's seed before each epoch or step
+            seed_streams(derive(self._job.seed, *self._job.indices), devices_in(self._sync.flat))
         if self.taken:  # the first one may run what a script does once for each step
             self._state.before()
         self._backward.begin(self._send_early if not self._queue and self._factor == 1 else None)

@@ -5,7 +5,6 @@ from __future__ import annotations
 import math
 from collections.abc import Mapping, Sequence
 from functools import cache
-from typing import Any
 
 from ...replica.data.passes import Passes
 from ...runtime.protocol.accounts.jobs import HelperJob
@@ -13,14 +12,16 @@ from ...runtime.protocol.wire import frames as f
 from ...whole_steps.worker import ClockedWorker
 from ..audits import Audit
 from ..codecs import Bits
-from ..dealer import STRIKES, Add, Compute, Deal, Dealer, Wait
+from ..dealer import Add, Compute, Deal, Dealer, Wait
+from ..helpers import FAULTS
 from ..worker.leading import Leading
+from .inputs import JobInputs
 from .micro_batches import StepPart
 from .probe import Probe
 from .watchers import Watchers
 
 
-def take_news(worker: ClockedWorker, dealer: Dealer) -> dict[int, f.JobDone]:
+def take_news(worker: ClockedWorker, dealer: Dealer, inputs: JobInputs) -> dict[int, f.JobDone]:
     """Tell the ``dealer`` what has arrived about the other workers. Returns the jobs that it needs, by helper."""
     host, done = worker.host, {}
     while host.whole_steps:
@@ -29,8 +30,8 @@ def take_news(worker: ClockedWorker, dealer: Dealer) -> dict[int, f.JobDone]:
     while host.news:
         frame, arrival = host.news.popleft()
         match frame:
-            case f.HelperJoined(helper, is_near, parts):
-                dealer.join(helper, is_near, max(1, parts))
+            case f.HelperJoined(helper, is_near, parts, has_other_data):
+                dealer.join(helper, is_near, max(1, parts)).has_other_data = has_other_data
             case f.HelperLeft(helper, stays):
                 dealer.leave(helper, stays)
             case f.JobDropped(helper, step):
@@ -42,6 +43,8 @@ def take_news(worker: ClockedWorker, dealer: Dealer) -> dict[int, f.JobDone]:
                     dealer.helpers[frame.worker].is_reader = True
                 if dealer.report(frame.worker, step, timing, arrival, frame.finding):
                     done[frame.worker] = frame
+                if frame.problem is not None:
+                    inputs.examine(frame.worker, step, frame.problem)
     return done
 
 
@@ -69,22 +72,24 @@ def tell_of_helpers(dealer: Dealer, passes: Passes) -> None:
 
 
 class LeaderPart(StepPart):
-    """The main worker's part of the step of ``micro_batches`` that its ``dealer`` has begun. ``scale`` is that of its
-    scaler, if it has one."""
+    """The main worker's part of the step of ``count`` micro-batches that its ``dealer`` has begun. ``scale`` is that of
+    its scaler, if it has one."""
 
     is_shared = True
 
     def __init__(
         self,
-        micro_batches: Sequence[Any],
+        count: int,
         scale: float | None,
         dealer: Dealer,
+        inputs: JobInputs,
         worker: ClockedWorker,
         passes: Passes,
         watchers: Watchers,
     ) -> None:
         super().__init__(0)
-        self._micro_batches = micro_batches
+        self._count = count
+        self._inputs = inputs
         ticket = worker.book.last_begun
         assert ticket is not None
         self._lease = ticket.lease
@@ -124,17 +129,17 @@ class LeaderPart(StepPart):
         if self.has_queued or not self.taken:  # a step's last one may run what a script does once for each step
             self._state.before()
         if self._audit is not None and self._audit.micro_batch == index:
-            self._probe = Probe(self._audit, self._micro_batches[index], self._model, self._flat, self._scale or 1.0)
+            self._probe = Probe(self._audit, self._model, self._flat, self._scale or 1.0)
             self._probe.begin(adds=self.taken > 0)
 
     def _end_audit(self) -> None:
-        audit, probe, auditor = self._audit, self._probe, self._dealer.auditor
-        if audit is None or probe is None or auditor is None or self._engine is None:
+        audit, probe = self._audit, self._probe
+        if audit is None or probe is None or self._engine is None:
             return
         self._audit = self._probe = None
         probe.end()
         exact = Bits.DENSE if self.taken == 1 else Bits.SIXTEEN  # a sum has rounded the gradient of a later one
-        auditor.add_own(audit, probe.finding(), min(self._engine.bits or Bits.DENSE, exact))
+        self._dealer.add_own_audit(audit, probe.finding(), min(self._engine.bits or Bits.DENSE, exact))
 
     def end_micro_batch(self) -> None:
         self._state.after()
@@ -147,7 +152,7 @@ class LeaderPart(StepPart):
     def _run_dealer(self) -> int | None:
         worker = self._worker
         while True:
-            self._arrived |= take_news(worker, self._dealer)
+            self._arrived |= take_news(worker, self._dealer, self._inputs)
             match self._dealer.next(worker.now()):
                 case Compute(index):
                     return index
@@ -174,12 +179,13 @@ class LeaderPart(StepPart):
         job = HelperJob(
             dealer.step, self._lease, self._passes.position, [], engine.version, dealer.coding.gradient, self._scale
         )
-        job = job._replace(micro_batches=len(self._micro_batches))
-        engine.give_out({
-            helper: job._replace(indices=own, audit=audits.get(helper), parts=dealer.helpers[helper].parts)
-            for helper, own in shares.items()
-        })  # fmt: skip
-        self._audit = next(iter(audits.values()), self._audit)
+        job = job._replace(micro_batches=self._count, is_from_cpu=all(p.is_cpu for p in self._flat.tensors))
+        jobs = {}
+        for helper, indices in shares.items():
+            own = job._replace(indices=indices, audit=audits.get(helper), parts=dealer.helpers[helper].parts)
+            jobs[helper] = self._inputs.complete(own, helper)
+            self._audit = jobs[helper].audit or self._audit
+        engine.give_out(jobs, self._inputs.packed)
 
     def _lead(self, helpers: Sequence[int]) -> None:
         """Make sure that the last move leads to the model as it is, with any edits of the script."""
@@ -206,15 +212,16 @@ class LeaderPart(StepPart):
             )
             return
         is_sound = engine is not None and engine is self._worker.engine and self._statistics.are_sound(frame.statistics)
-        if self._dealer.accepts(helper, engine.length(helper) if engine and is_sound else math.nan, self._own_length):
+        length = engine.length(helper) if engine and is_sound else math.nan
+        if self._dealer.accepts(helper, length, self._own_length):
             self._accepted[helper] = frame
             self._statistics.add(frame.statistics)
             for name, numbers in frame.records.items():
                 self.received[name] += numbers
-        elif helper in self._dealer.helpers and self._dealer.helpers[helper].strikes == STRIKES:
+        elif helper in self._dealer.helpers and self._dealer.helpers[helper].faults == FAULTS:
             self._passes.warn_host(
                 f"bad helper {helper}",
-                f"it has dropped {STRIKES} gradients of worker {helper} in a row, which were not finite or far too large, "
+                f"it has dropped {FAULTS} gradients of worker {helper} in a row, which were not finite or far too large, "
                 "and has computed them itself: test that worker's card and its memory",
             )
 

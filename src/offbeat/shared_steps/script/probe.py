@@ -3,11 +3,9 @@
 from __future__ import annotations
 
 import math
-import numbers
 import random
 import sys
-import zlib
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from functools import partial
 from typing import Any
 
@@ -16,7 +14,6 @@ from torch import Tensor, nn
 
 from ...model.parameters import Parameters
 from ..audits import Audit, AuditResult
-from .micro_batches import leaves_of
 
 NUMBERS = 128
 """A sketch has at least this many, so that a distance is known to about a tenth."""
@@ -25,16 +22,15 @@ AT_ONCE = 1 << 22
 
 
 class Probe:
-    """Watches how the script computes the ``micro_batch`` of an ``audit``. Its gradient goes into ``flat``, the
+    """Watches how the script computes the micro-batch of an ``audit``. Its gradient goes into ``flat``, the
     parameters of the ``model``, with this ``scale``."""
 
-    def __init__(self, audit: Audit, micro_batch: Any, model: nn.Module, flat: Parameters, scale: float) -> None:
+    def __init__(self, audit: Audit, model: nn.Module, flat: Parameters, scale: float) -> None:
         self._audit = audit
         self._model = model
         self._flat = flat
         self._scale = scale
-        self._inputs = checksum(micro_batch)
-        self._devices = {p.device for p in flat.tensors} - {torch.device("cpu")}
+        self._devices = devices_in(flat)
         self._restorers: list[Callable[[], object]] = []  # of the random streams, and of dropout
         self._seeded: list[Tensor] = []  # torch's states
         self._before: Tensor | float = 0.0
@@ -43,35 +39,17 @@ class Probe:
 
     def begin(self, adds: bool = False) -> None:
         """Seed the global random streams. With ``adds``, the model has the gradients of earlier micro-batches."""
-        seed = self._audit.seed
         self._before = sketch(self._flat) if adds else 0.0
-        self._restorers = [partial(random.setstate, random.getstate())]
-        random.seed(seed)
-        if (numpy := sys.modules.get("numpy")) is not None:
-            self._restorers.append(partial(numpy.random.set_state, numpy.random.get_state()))
-            numpy.random.seed(seed)
-        for device, get_state, set_state in self._streams():
-            self._restorers.append(partial(set_state, get_state()))
-            set_state(torch.Generator(device).manual_seed(seed).get_state())
+        self._restorers = seed_streams(self._audit.seed, self._devices)
         for module in () if self._audit.has_dropout else self._model.modules():
             if isinstance(module, nn.modules.dropout._DropoutNd):
                 self._restorers.append(partial(setattr, module, "p", module.p))
                 module.p = 0.0
-        self._seeded = [get_state() for _, get_state, _ in self._streams()]
-
-    def _streams(self) -> list[tuple[torch.device, Callable[[], Tensor], Callable[[Tensor], None]]]:
-        streams: list[Any] = [(torch.device("cpu"), torch.get_rng_state, torch.set_rng_state)]
-        for device in self._devices:
-            if device.type in ("cuda", "xpu", "mps"):
-                module = getattr(torch, device.type)
-                streams.append(
-                    (device, partial(module.get_rng_state, device), partial(module.set_rng_state, device=device))
-                )
-        return streams
+        self._seeded = [get_state() for _, get_state, _ in _streams(self._devices)]
 
     def end(self) -> None:
         """After the micro-batch's backward passes, sketch its gradient."""
-        states = (get_state() for _, get_state, _ in self._streams())
+        states = (get_state() for _, get_state, _ in _streams(self._devices))
         self._is_random |= not all(map(torch.equal, states, self._seeded))
         self.close()
         self._sketches.append(((sketch(self._flat) - self._before) / self._scale).tolist())
@@ -85,7 +63,39 @@ class Probe:
         names = sorted(map(_name_of, self._devices)) or [torch.backends.cpu.get_cpu_capability()]
         platform = ", ".join([*names, torch.__version__])
         is_coarse = bool(self._devices) or any(p.itemsize < 4 for p in self._model.parameters())
-        return AuditResult(self._inputs, platform, self._is_random, self._sketches, is_coarse)
+        return AuditResult(platform, self._is_random, self._sketches, is_coarse)
+
+
+def devices_in(flat: Parameters) -> set[torch.device]:
+    """Those of the parameters, without the CPU."""
+    return {p.device for p in flat.tensors} - {torch.device("cpu")}
+
+
+def seed_streams(seed: int, devices: Iterable[torch.device]) -> list[Callable[[], object]]:
+    """Seed Python's, NumPy's and torch's random streams, the latter on the CPU and on these ``devices``. Returns the
+    functions that restore them."""
+    restorers: list[Callable[[], object]] = [partial(random.setstate, random.getstate())]
+    random.seed(seed)
+    if (numpy := sys.modules.get("numpy")) is not None:
+        restorers.append(partial(numpy.random.set_state, numpy.random.get_state()))
+        numpy.random.seed(seed % (1 << 32))
+    for device, get_state, set_state in _streams(devices):
+        restorers.append(partial(set_state, get_state()))
+        set_state(torch.Generator(device).manual_seed(seed).get_state())
+    return restorers
+
+
+def _streams(
+    devices: Iterable[torch.device],
+) -> list[tuple[torch.device, Callable[[], Tensor], Callable[[Tensor], None]]]:
+    streams: list[Any] = [(torch.device("cpu"), torch.get_rng_state, torch.set_rng_state)]
+    for device in devices:
+        if device.type in ("cuda", "xpu", "mps"):
+            module = getattr(torch, device.type)
+            streams.append(
+                (device, partial(module.get_rng_state, device), partial(module.set_rng_state, device=device))
+            )
+    return streams
 
 
 def _name_of(device: torch.device) -> str:
@@ -113,18 +123,3 @@ def sketch(flat: Parameters) -> Tensor:
                     part += some @ (own.float() @ right)
         parts.append(part.flatten().to(flat.tensors[0].device))
     return torch.cat(parts).cpu().double()
-
-
-def checksum(item: Any) -> int | None:
-    """Of a micro-batch; None if it has an object whose contents are unknown."""
-    total = 0
-    for leaf in leaves_of(item):
-        if isinstance(leaf, Tensor) and leaf.layout is torch.strided and not leaf.is_nested:
-            total = zlib.crc32(leaf.detach().cpu().contiguous().view(-1).view(torch.uint8).numpy().data, total)
-        elif leaf is None or isinstance(leaf, str | bytes | numbers.Number):
-            total = zlib.crc32(repr(leaf).encode(), total)
-        elif hasattr(leaf, "tobytes"):
-            total = zlib.crc32(leaf.tobytes(), total)
-        else:
-            return None
-    return total

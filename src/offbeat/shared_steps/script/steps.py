@@ -12,6 +12,7 @@ from torch import nn
 from ...replica.data.passes import Passes
 from ...replica.model_sync import ModelSync
 from ...runtime.protocol.accounts.jobs import HelperJob, Role
+from ...runtime.protocol.accounts.note_table import SENDS_DATA
 from ...runtime.protocol.accounts.requests import ShareSteps
 from ...runtime.worker.lease_book import Share, Stage
 from ...whole_steps.worker import ClockedWorker
@@ -24,16 +25,17 @@ from ..worker.leading import Leading
 from .after_step import AfterStep
 from .arrivals import Arrivals
 from .backward import BackwardWatch
+from .helped_pass import destination_of
 from .helper import HelperPart, Rehearsal, ScriptHabits
+from .inputs import JobInputs, Reload
 from .leader import LeaderPart, publish, take_news, tell_of_helpers
 from .micro_batches import MicroBatches, StepPart, size_of
+from .packing import Destination
 from .state import StateWatch
 from .statistics import Statistics
 from .watchers import Watchers
 
 T = TypeVar("T")
-LONG_PASS = 500
-"""The micro-batches of a pass from which a few more, for audits, hardly change a script's sums over it."""
 NO_SCALER = (
     "the step has a GradScaler that share_steps does not know, so the workers' gradients would have different scales: "
     "call replica.share_steps(scaler)"
@@ -49,20 +51,20 @@ NO_EFFECT = (
 
 
 class SharedSteps:
-    """The shared steps of one replica with this ``model``. Only the main worker's ``wish`` counts."""
+    """The shared steps of one replica with this ``model``. Only the main worker's ``wish`` counts, and its
+    ``local_data``: see `Rendezvous`."""
 
-    def __init__(self, passes: Passes, model: nn.Module, wish: Wish) -> None:
+    def __init__(self, passes: Passes, model: nn.Module, wish: Wish, local_data: bool = False) -> None:
         self.is_enabled = False
         """Whether the script expects `MicroBatches`."""
         self.batch = 0
         """The examples in a step of the last pass for training, if that has one minibatch; else 0."""
-        self.hides_audits = False
-        """See `Harness.hide_audits`."""
         self.first: First = "free"
         """For the next steps."""
         self.state = StateWatch(model)
         self._passes = passes
         self._wish = wish
+        self._local_data = local_data
         worker = passes.worker
         may_share = isinstance(worker, ClockedWorker) and worker.can_share and worker.terms.has_several
         self._worker = cast(ClockedWorker, worker) if may_share else None
@@ -73,11 +75,12 @@ class SharedSteps:
         self._obstacle = "--share-steps never says so" if wish == "never" and self._is_main else ""
         self._micro_batches = 0  # in a step of the last pass
         self._dealer: Dealer | None = None
+        self._inputs: JobInputs | None = None  # of that dealer
         self._declared: tuple[int, bool] | None = None  # the worker's `joins`, and whether it has then asked to share
         self._habits: ScriptHabits | None = None  # of a helper
-        self._spares_sums = False  # see `begin_pass`
         self._has_told_batch = False
         self._may_deal = True
+        self._has_inputs = False  # whether the present step has them for jobs
         self._part: StepPart | None = None  # of the present step
 
     def enable(self, scaler: Any) -> None:
@@ -98,23 +101,23 @@ class SharedSteps:
         """See `Harness.give_out_jobs`."""
         self._may_deal = gives
         if self._dealer is not None:
-            self._dealer.may_deal = gives
+            self._dealer.may_deal = gives and self._has_inputs
+
+    @property
+    def destination(self) -> Destination:
+        """That of the micro-batches which jobs carry to this worker."""
+        return destination_of(self._watchers.model)
 
     # passes
 
-    def may_share_stream(self, micro_batches: int) -> bool:
+    def may_share(self, micro_batches: int) -> bool:
         """Whether steps with this many ``micro_batches`` may be shared. All workers give the same answer."""
         return self.is_enabled and self._worker is not None and micro_batches > 1
 
-    def begin_pass(self, micro_batches: int, steps: int | None) -> int:
-        """Begin a pass for training, whose ``steps`` have ``micro_batches`` parts. Returns `AskJob.micro_batches`.
-
-        A script's own sums count the micro-batch of an audit twice. So audits are rare in a short pass if the script
-        adds up such sums, and in the first of several epochs, which shows whether it does.
-        """
-        passes = self._passes
-        may_sum = passes.has_sums or (passes.share is None and passes.expects_pass(steps))
-        self._spares_sums = may_sum and not self.hides_audits and micro_batches * (steps or LONG_PASS) < LONG_PASS
+    def begin_pass(self, micro_batches: int) -> int:
+        """Begin a pass for training, whose steps have ``micro_batches`` parts. Returns `AskJob.micro_batches`."""
+        if self._worker is not None and self._is_main and not self._micro_batches:
+            self._agree_on_data(self._worker)
         if self._worker is not None and micro_batches > 1 and not self._obstacle:
             with self._worker.waiting():  # else the first job would count the compiler's time
                 self._worker.packers.moves.kernels(self._worker.devices[0])
@@ -125,8 +128,15 @@ class SharedSteps:
             self._passes.run_epoch()  # waits for the main worker's choice, and brings this one's role
         return 0 if self._obstacle else micro_batches
 
+    def _agree_on_data(self, worker: ClockedWorker) -> None:
+        """A run that has kept its data local goes on doing so. Its user may not want guests to read them."""
+        notes = self._passes.notes
+        if self._local_data:
+            notes.write(SENDS_DATA, False)
+        self._local_data = not notes.agree(SENDS_DATA, worker.terms.step == 0)
+
     @property
-    def _may_share(self) -> bool:
+    def _is_shareable(self) -> bool:
         return self._micro_batches > 1 and not self._obstacle
 
     def _declare(self, text: str = "") -> None:
@@ -138,12 +148,14 @@ class SharedSteps:
         is_forced = self._wish == "always"
         if self._dealer is None and not self._obstacle:
             self._dealer = Dealer(worker.codings, is_forced, Auditor(self._passes.model.flat.names))
-            self._dealer.may_deal = self._may_deal
-        shares = self._may_share and self._dealer is not None and self._dealer.judge.shares
+            self._inputs = JobInputs(self._dealer, self._passes, may_send=not self._local_data)
+        shares = self._is_shareable and self._dealer is not None and self._dealer.judge.shares
         if not shares and worker.engine is not None:
             self._passes.model.change_engine(worker.resign)
-        text = text if self._may_share else whole_steps(self._obstacle or "a step now has only one micro-batch")
-        self._passes.request(ShareSteps(self._micro_batches * shares, is_forced, text, self._may_share and not shares))
+        text = text if self._is_shareable else whole_steps(self._obstacle or "a step now has only one micro-batch")
+        self._passes.request(
+            ShareSteps(self._micro_batches * shares, is_forced, text, self._is_shareable and not shares)
+        )
         if self._dealer is not None and self._declared and self._declared[0] != worker.joins:
             for helper in list(self._dealer.measures.helpers):  # a new connection knows none
                 self._dealer.leave(helper)
@@ -153,12 +165,12 @@ class SharedSteps:
 
     @contextmanager
     def step(
-        self, micro_batches: list[T], job: HelperJob | None, share: Share, loading: float
+        self, micro_batches: list[T], job: HelperJob | None, share: Share, loading: float, reload: Reload
     ) -> Iterator[MicroBatches[T]]:
         """Inside of ``with``, the script has this step of the pass of ``share``, which has taken ``loading`` seconds to
         come. At a helper it has a ``job``."""
         part = self._part = (
-            self._leader_part(micro_batches, loading) if job is None else self._helper_part(micro_batches, job)
+            self._leader_part(micro_batches, loading, reload) if job is None else self._helper_part(micro_batches, job)
         )
         self._passes.guard.on_error = part.close  # a traceback may keep this context open until the worker has left
         try:
@@ -176,27 +188,34 @@ class SharedSteps:
                 share.minibatches += part.taken / len(micro_batches) - (job is None)  # a lease has counted as a whole
                 share.audited += min(part.taken, part.audited) / len(micro_batches)
 
-    def _leader_part(self, micro_batches: list[Any], loading: float) -> StepPart:
-        worker, dealer = self._worker, self._dealer
+    def _leader_part(self, micro_batches: list[Any], loading: float, reload: Reload) -> StepPart:
+        worker, dealer, inputs = self._worker, self._dealer, self._inputs
         if self._habits is not None:
             self._habits.backward.close()
-        if worker is None or dealer is None or worker.left:
+        if worker is None or dealer is None or inputs is None or worker.left:
             return StepPart(len(micro_batches))
-        if self._declared != (worker.joins, dealer.judge.shares and self._may_share):
+        if self._declared != (worker.joins, dealer.judge.shares and self._is_shareable):
             self._declare()
-        take_news(worker, dealer)
+        take_news(worker, dealer, inputs)
         assert dealer.auditor is not None
-        dealer.auditor.are_rare = self._spares_sums
         caveats = self.state.advancing, self._passes.lapse
-        if self._may_share and (verdict := dealer.verdict(worker.now(), worker.minibatches_left, *caveats)) is not None:
+        if (
+            self._is_shareable
+            and (verdict := dealer.verdict(worker.now(), worker.minibatches_left, *caveats)) is not None
+        ):
             self._declare(verdict.text)
+        leads = worker.role is Role.LEADS and worker.book.last_begun is not None
+        self._has_inputs = leads and bool(dealer.helpers or not dealer.step)  # a newcomer can wait for the next step
+        self.give_out_jobs(self._may_deal)
+        if self._has_inputs:
+            inputs.begin(micro_batches, reload)
         dealer.begin([max(1, size_of(micro_batch)) for micro_batch in micro_batches], worker.now(), loading, self.first)
-        if worker.role is not Role.LEADS or worker.book.last_begun is None:
+        if not leads:
             return StepPart(len(micro_batches))
         if self._showings != self._passes.model.showings:
             self._showings = self._passes.model.showings
             dealer.auditor.note_evaluation(dealer.step)
-        return LeaderPart(micro_batches, self._scale(), dealer, worker, self._passes, self._watchers)
+        return LeaderPart(len(micro_batches), self._scale(), dealer, inputs, worker, self._passes, self._watchers)
 
     def _scale(self) -> float | None:
         return None if self._scaler is None else float(self._scaler.get_scale())
@@ -213,7 +232,8 @@ class SharedSteps:
             or not worker.report.losses
         ):
             return
-        take_news(worker, dealer)
+        assert self._inputs is not None
+        take_news(worker, dealer, self._inputs)
         tell_of_helpers(dealer, self._passes)
         if self.state.advancing:
             self._passes.warn_host("shared state", self.state.warning)

@@ -69,11 +69,11 @@ class Leading:
 
     # gradients
 
-    def give_out(self, jobs: Mapping[int, HelperJob]) -> None:
-        """Send ``jobs`` of one step, by helper."""
+    def give_out(self, jobs: Mapping[int, HelperJob], packed: bytes) -> None:
+        """Send ``jobs`` of one step, by helper. Those without checksums carry its ``packed`` micro-batches."""
         self._coder.later(partial(self._expect, next(iter(jobs.values())).number))
         self._host.jobs_given += len(jobs)
-        self._host.send(f.Jobs(dict(jobs)))
+        self._host.send(f.Jobs(dict(jobs), b"" if all(job.checksums for job in jobs.values()) else packed))
 
     def _expect(self, number: int) -> None:
         if number != self._number:

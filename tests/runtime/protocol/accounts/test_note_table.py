@@ -19,6 +19,7 @@ STORED = {
     "identity of the run": ["0123"],
     "minibatch of {} examples": ["8"],
     "first step of {} examples": ["16"],
+    "jobs carry their micro-batches": ["true", "false"],
     "projected data of steps": ["[7, [[1.0, -0.5]]]"],
     "epochs of the script": ["[1, -2, 2]"],
     "doubt about the epochs of the script": ["[3, 4]", "null"],

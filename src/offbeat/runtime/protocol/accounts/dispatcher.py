@@ -13,6 +13,7 @@ from .done import Tallies
 from .epoch_sums import EpochSums
 from .jobs import Role
 from .leases import Leases
+from .main_passes import MainPasses
 from .minibatches import MAIN, Opening, PassKey
 from .note_table import TABLE
 from .notes import Notes
@@ -31,6 +32,7 @@ class Dispatcher:
         self.origins = Origins(leases.passes)
         self.name_of: Callable[[int], str] = "worker {}".format  # in notices; a host adds the worker's machine
         self.samples = Samples(KEPT, lambda worker: self.name_of(worker))
+        self.main_passes = MainPasses()
         self.lead_limit = LeadLimit(leases)
         self.sums = EpochSums()
         self.tallies = Tallies()
@@ -69,9 +71,13 @@ class Dispatcher:
             if self._must_wait(worker, request):
                 return request.answer_kind(bulletin=r.Bulletin(waits=True))
             warning = ""
+            if isinstance(request, r.CompareData) and worker == MAIN:
+                self._check_restart(request)
             if (opening := opened_by(request)) is not None:
                 self.leases.repeat(worker, self._finished.pop(worker))
                 warning = self.leases.open(worker, opening)
+                if worker == MAIN:
+                    self.main_passes.open(opening)
                 wants_more = isinstance(request, r.AskPlace if opening.partitions else r.LeaseRequest)
                 if wants_more and self.lead_limit.holds_within(worker, opening):
                     return request.answer_kind(bulletin=r.Bulletin(waits=True))
@@ -82,13 +88,21 @@ class Dispatcher:
         self.complete(answer.bulletin, worker)
         return answer
 
+    def _check_restart(self, request: r.CompareData) -> None:
+        """Raise ``ValueError`` if the main worker has prepared other data than the run has had, and that is not accepted."""
+        opening = request.opening
+        if request.after_restart == "stop":
+            self.samples.require_same(opening.series, opening.number, opening.length, request.sample)
+        elif request.after_restart == "accept":
+            self.samples.drop(opening.series)
+            self.leases.replace_data(opening)
+
     def _must_wait(self, worker: int, request: r.HostRequest[Any]) -> bool:
         """Whether a request would decide the run's start in the place of worker 0, or move the run on to a later pass."""
         leases = self.leases
         opening = opened_by(request)
-        decides = isinstance(request, r.AskEpoch | r.ContinueFrom | r.AskOrigin) or getattr(
-            request, "keeps_earlier", False
-        )
+        decides = isinstance(request, r.AskEpoch | r.ContinueFrom | r.AskOrigin | r.AskMainPass)
+        decides |= getattr(request, "keeps_earlier", False)
         if isinstance(request, r.AskDone):
             decides = request.awaits_main
         if (opening or decides) and self.holds_back(worker):
@@ -98,23 +112,28 @@ class Dispatcher:
         stay = leases.roster.stay(worker)
         if isinstance(request, r.AddPart):
             stay.is_ahead = leases.is_ahead(worker, request.part.key)
-        if isinstance(request, r.AskOrigin) and request.offer:
-            stay.is_ahead = self._awaits_origin(worker, PassKey(request.series, request.number))
+        if isinstance(request, r.AskMainPass) or (isinstance(request, r.AskOrigin) and request.offer):
+            key = PassKey(request.series, request.number)
+            is_known = key in self.main_passes if isinstance(request, r.AskMainPass) else self.origins.of(key)
+            stay.is_ahead = not is_known and self._awaits_main(worker, key)
             return stay.is_ahead
         if opening is None:
             return False
         stay.is_ahead = leases.is_ahead(worker, opening.key) and self._will_be_reached(worker)
         return stay.is_ahead or self.lead_limit.holds_before(worker, opening.key)
 
-    def _awaits_origin(self, worker: int, key: PassKey) -> bool:
-        """Whether a worker is to help in a pass whose order the main worker has yet to draw."""
+    def _is_to_help(self, worker: int) -> bool:
+        return self.role_of(worker) in (Role.HELPS, Role.CALLED)
+
+    def _awaits_main(self, worker: int, key: PassKey) -> bool:
+        """Whether a worker is to help in a pass to which the main worker has yet to come."""
         leases = self.leases
         main = leases.roster[MAIN]
         has_come = (
             main.has_finished or main.may_return or leases.roster.stay(MAIN).reached.get(key.series, -1) >= key.number
         )
-        is_open = not (self.origins.of(key) or leases.passes.is_over(key) or leases.is_closed)
-        return self.role_of(worker) in (Role.HELPS, Role.CALLED) and key.has_positions and is_open and not has_come
+        is_open = not (leases.passes.is_over(key) or leases.is_closed)
+        return self._is_to_help(worker) and key.has_positions and is_open and not has_come
 
     def _done(self, series: int) -> r.DoneSoFar:
         done = self.leases.done(series)
@@ -148,12 +167,19 @@ class Dispatcher:
                 return leases.place(worker, opening)
             case r.EndPass(opening, length):
                 leases.end(opening.key, length)
+                if worker == MAIN:
+                    self.main_passes.end(opening, length)
             case r.SkipFirst(opening, minibatches, is_start):
                 leases.skip(opening.key, 0 if is_start and leases.has_begun else minibatches)
             case r.KeepLast(opening):
                 leases.keep_last(opening.key)
-            case r.CompareData(opening, sample):
-                warning = self.samples.compare(worker, opening.series, opening.number, opening.length, sample)
+            case r.AskMainPass(series, number):
+                main = self.main_passes.of(PassKey(series, number)) if self._is_to_help(worker) else r.MainPass()
+                main.is_over = leases.passes.is_over(PassKey(series, number))
+                return main
+            case r.CompareData(opening, sample, may_help):
+                helps = may_help and self._is_to_help(worker)
+                warning = self.samples.compare(worker, opening.series, opening.number, opening.length, sample, helps)
                 return r.Noted(bulletin=r.Bulletin(warning=warning))
             case r.AskEpoch(epochs):
                 leases.expect_epochs(epochs)
@@ -187,7 +213,10 @@ class Dispatcher:
                 return r.CheckpointTerms()
             case r.AskTally():
                 return r.OwnTally(self.tallies.of(worker))
-            case r.AskJob() | r.AskMove() | r.Lead():
+            case r.AskJob():
+                leases.roster.stay(worker).has_other_data = request.has_other_data
+                return r.Assignment()
+            case r.AskMove() | r.Lead():
                 return r.Assignment()
             case r.CheckIn() | r.AskStandby() | r.Tell() | r.ShareSteps():
                 pass
@@ -209,6 +238,7 @@ class Dispatcher:
         bulletin.slips = self.lead_limit.slips
         bulletin.role = self.role_of(worker)
         bulletin.wants_checkpoint = bulletin.role is Role.LEADS and not self.line.number
+        bulletin.has_other_data = worker in self.samples.other_helpers
         bulletin.is_doubted = self.samples.is_pending(worker, self.leases.roster.present)
 
     def state(self) -> dict[str, Any]:

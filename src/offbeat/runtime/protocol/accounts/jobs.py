@@ -12,6 +12,13 @@ from ....shared_steps.codecs import Bits
 from ..fields import Count
 from .minibatches import Lease
 
+MOST_PACKED = 1 << 24
+"""The most bytes of the micro-batches that a job carries."""
+MOST_FIELDS = 32
+"""A micro-batch with more entries has one checksum for all."""
+Packed = Annotated[bytes, Meta(max_length=MOST_PACKED)]
+"""The micro-batches of a step: see `shared_steps.script.packing`."""
+
 
 class Role(Enum):
     """What a worker does with the training data."""
@@ -20,6 +27,26 @@ class Role(Enum):
     LEADS = 1  # it takes all steps, and gives out jobs
     CALLED = 2  # it is to send its last steps, and ask for a job
     HELPS = 3  # it computes jobs, and the method's server has no state for it
+
+
+class Checksum(NamedTuple):
+    """Of one field of a micro-batch: see `shared_steps.script.checksums`."""
+
+    digest: Annotated[int, Meta(ge=0, lt=1 << 32)]  # of what must be equal
+    sums: Annotated[list[float], Meta(max_length=16)]  # of what machines may round differently
+    tolerance: float  # by which each sum may differ
+
+
+StepChecksums = list[list[Checksum | None]]
+"""By micro-batch and field. None: the field is random."""
+
+
+class InputProblem(NamedTuple):
+    """Why a helper cannot use the micro-batches of its job."""
+
+    fields: list[Annotated[int, Meta(ge=0, lt=MOST_FIELDS)]] = []  # noqa: RUF012  # in which its own ones differ
+    seeded: StepChecksums = []  # noqa: RUF012  # of its own ones after loading them with `HelperJob.seed`, if it has
+    unreadable: Annotated[str, Meta(max_length=400)] = ""  # what the packed ones have that it cannot make
 
 
 class HelperJob(NamedTuple):
@@ -35,3 +62,9 @@ class HelperJob(NamedTuple):
     audit: Audit | None = None
     micro_batches: Count = 0  # of the main worker, in the whole step
     parts: Annotated[int, Meta(ge=1)] = 1  # how many of the helper's make one of those
+    seed: Annotated[int, Meta(ge=0)] = 0  # of the step. That of the helper's random numbers follows from it.
+    packed: Packed = b""  # all micro-batches of the step, unless the helper is to load them. The host sets it.
+    is_from_cpu: bool = False  # whether the main worker has no device, so that none of their tensors is on one
+    checksums: StepChecksums = []  # noqa: RUF012  # of the main worker's micro-batches, if the helper is to load its own
+    is_seeded: bool = False  # whether both load them with the seed
+    has_other_data: bool = False  # whether the main worker has found that out about the helper

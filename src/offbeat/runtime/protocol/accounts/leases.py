@@ -285,6 +285,15 @@ class Leases:
             "random_split a generator"
         )
 
+    def replace_data(self, opening: Opening) -> None:
+        """Continue an unfinished pass at the same index, with the length and the order of ``opening``."""
+        self._newest.pop(opening.series, None)
+        if (pass_ := self.passes.get(opening.key)) is not None:
+            pass_.length, pass_.order, pass_.first = opening.length, opening.order, opening.first
+            pass_.end = math.inf
+            if opening.length is not None:
+                self.end(opening.key, opening.length)
+
     def _note_length(self, opening: Opening) -> None:
         if opening.length is not None and opening.key.is_in_epoch:
             self.lengths[opening.series] = opening.length

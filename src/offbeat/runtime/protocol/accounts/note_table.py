@@ -33,6 +33,8 @@ MINIBATCH_SIZE = Note("minibatch of {} examples", int, Writer.ANY)
 """By the size of a data set: the examples in a minibatch that the run leases."""
 STEP_SIZE = Note("first step of {} examples", int, Writer.MAIN)
 """Likewise, those in a step that has the weight 1."""
+SENDS_DATA = Note("jobs carry their micro-batches", bool, Writer.MAIN)
+"""False after ``--local-data``, and in a run that a release without such jobs has begun."""
 DRAWN_DATA = Note("projected data of steps", v.DataSummary, Writer.ANY)
 """See `Replica.steps`."""
 SCRIPT_EPOCHS = Note("epochs of the script", v.EpochLine, Writer.ANY)

@@ -8,7 +8,7 @@ travel with a message and its reply. Whatever their job, each request takes a `H
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Annotated, Generic, NamedTuple, Self, TypeVar, get_args
+from typing import Annotated, Generic, Literal, NamedTuple, Self, TypeVar, get_args
 
 import msgspec
 
@@ -53,6 +53,8 @@ class Bulletin(msgspec.Struct, array_like=True):
     """Whether the worker is to send `CompareData` for its present data, to decide about a newcomer's."""
     is_doubted: bool = False
     """Whether such a comparison is pending for this worker's data."""
+    has_other_data: bool = False
+    """Whether it has shown that those of a helper differ."""
     waits: bool = False
     """Whether the worker is to ask again, since the run has no use for it yet. The answer then has no content."""
     front: Lease | None = None
@@ -186,6 +188,10 @@ class CompareData(PassRequest[Noted]):
     """Sends a ``sample`` of data over which the worker has had no pass before, or because `Bulletin.wants_sample`."""
 
     sample: Sample
+    may_help: bool = False
+    """Whether the worker could help in this pass. With other data it then goes on, as long as the steps are shared."""
+    after_restart: Literal["warn", "stop", "accept"] = "warn"
+    """Of the main worker's first pass for training: what to do if the run has had other data."""
 
 
 # shared steps
@@ -202,6 +208,23 @@ class ShareSteps(HostRequest[Noted]):
     """The reason, for the terminals."""
     may_return: bool = False
     """Whether whole steps are its own choice, so that it wants `WholeSteps` frames to review that."""
+
+
+class MainPass(Response):
+    """A pass as the main worker has it."""
+
+    opening: Opening | None = None
+    """None: the steps are not shared, or that worker has not been there."""
+    length: Count | None = None
+    """Its minibatches, once they are known."""
+    is_over: bool = False
+
+
+class AskMainPass(HostRequest[MainPass]):
+    """Requests the main worker's form of a pass. A worker that is to help waits until that one has come there."""
+
+    series: int
+    number: Count
 
 
 class Assignment(Response):
@@ -224,6 +247,8 @@ class AskJob(PassRequest[Assignment]):
     """In a step of this worker; 0: it cannot share its steps."""
     version: Count | None = None
     """Of the server's model that it holds. A helper's host knows that from its second request on."""
+    has_other_data: bool = False
+    """Whether its own data differ from the main worker's."""
 
 
 class AskMove(HostRequest[Assignment]):
@@ -392,8 +417,9 @@ class AskTally(HostRequest[OwnTally]):
 AnyRequest = (
     CheckIn | LeaseRequest | AskPlace | EndPass | SkipFirst | KeepLast | CompareData | AskEpoch | StopRun | AskDone
     | ContinueFrom | ReadNote | WriteNote | ShareRates | AddPart | AskTally | AskStandby | Tell | ShareSteps | AskJob
-    | StayNear | Lead | AskMove | AskOrigin | AskCheckpoint
+    | StayNear | Lead | AskMove | AskOrigin | AskCheckpoint | AskMainPass
 )  # fmt: skip
 AnyResponse = (
     CheckpointTerms | Noted | Grant | PassPlace | RunEpoch | DoneSoFar | NoteText | SumSoFar | OwnTally | Assignment
-)
+    | MainPass
+)  # fmt: skip

@@ -20,6 +20,7 @@ class Stay:
     round: int = 0  # the minibatches that it has last reported as used
     stands_by: bool = False  # whether it takes no share of the minibatches at present
     is_ahead: bool = False  # whether it waits until the run has come to its pass
+    has_other_data: bool = False  # whether it only helps with the main worker's steps, and leases nothing
     is_starved: bool = False  # whether it got nothing for its present loop
     completed: Opening | None = None  # the pass that had nothing more for it, until it gets a minibatch again
     messages: int = 0  # with minibatches, since the main worker's last progress: see `LeadLimit`
@@ -47,7 +48,7 @@ class Stay:
     def may_come_to(self, key: PassKey) -> bool:
         """Whether it is worth reserving a minibatch of a pass for it."""
         takes_no_part = key.is_later_in_epoch and key.series not in self.reached
-        if takes_no_part or self.is_ahead:
+        if takes_no_part or self.is_ahead or self.has_other_data:
             return False
         last = self.reached.get(key.series, -1)
         if last == key.number:  # if it has found nothing, it may have ended its loop

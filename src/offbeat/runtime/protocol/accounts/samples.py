@@ -1,10 +1,13 @@
 """Compares the content of the workers' data sets by a sample, since equal indices need not be equal examples.
 
 A worker reads the same few examples twice, and sums up each of their parts, such as image and label, in numbers. What
-differs between its two readings is random, as by augmentation, and sets the tolerance of the comparison.
+differs between its two readings is random, as by augmentation, and sets the tolerance of the comparison. If examples are
+quick to read, the sample also has digests of many more, which show a single corrected row.
 
 Data may change from pass to pass. So if a newcomer's differ from those of an earlier pass, the host asks the other workers
-for a sample of their present data. The newcomer is refused if theirs have not changed, or differ in the same pass.
+for a sample of their present data. They count as other data if those have not changed, or differ in the same pass.
+
+A worker with other data is refused, unless it is a helper: its jobs have the main worker's micro-batches.
 """
 
 from __future__ import annotations
@@ -15,9 +18,20 @@ from typing import Any, NamedTuple
 
 from .minibatches import MAIN, PassKey
 
+EXACT, ROUNDED = -1, -2
+"""The `Column.part` of the digests: of what must be equal, and of floats and pixels."""
+SINGLES = 16
+"""The first digests are of one example each, and the others of several."""
+OTHER_AFTER_RESTART = (
+    "this process has prepared other training data than the run has had so far, {}. Some examples would be used twice and "
+    "others never, and validation data could be trained on. Restore the data files, and set a seed before the data are "
+    "shuffled or split. A chat template with the date changes them too. To go on with these data, resume with "
+    "--data-may-differ"
+)
+
 
 class Column(NamedTuple):
-    """One number for each example of a sample."""
+    """One number for each example of a sample, or the digests of one kind."""
 
     part: int  # of an example, which the number is about
     tolerance: float  # by which a number may differ at another worker; below 0: the numbers are random
@@ -48,40 +62,88 @@ class Samples:
         self._refusals: dict[int, str] = {}  # by worker, until it has left
         self._refused: dict[int, tuple[Sample, str]] = {}  # the same with its sample, in case it is restarted
         self._odd: set[int] = set()  # workers whose data have differed in a pass; no other is compared with theirs
+        self._helpers: set[int] = set()  # by their last sample
+        self.other_helpers: set[int] = set()
+        """The helpers with other data."""
 
-    def compare(self, worker: int, series: int, number: int, length: int | None, sample: Sample) -> str:
+    def compare(
+        self, worker: int, series: int, number: int, length: int | None, sample: Sample, helps: bool = False
+    ) -> str:
         """Compare a worker's data for a pass with those that the run has seen. Returns a warning, or an empty text.
 
-        Raises ``ValueError`` if it is certain that they differ: in all parts, from another worker's in the same pass.
-        If these are the main worker's data, that other worker gets the `refusal`.
+        Raises ``ValueError`` if it is certain that they differ from another worker's in the same pass. If these are the
+        main worker's data, that other worker gets the `refusal`. One that ``helps`` joins the `other_helpers` instead.
         """
         new = Seen(worker, series, number, length, sample)
-        if (refused := self._refused.get(worker)) is not None and not any(differences(sample, refused[0]) or [True]):
+        self._helpers = self._helpers | {worker} if helps else self._helpers - {worker}
+        refused = self._refused.get(worker)
+        if refused is not None and not helps and differences(sample, refused[0]) and not may_differ(sample, refused[0]):
             raise ValueError(refused[1])
         if self.wants(worker) and self._decide(new):
             return ""
         alike = [seen for seen in self._seen if (seen.series, seen.length) == (series, length)]
         is_newcomer = (worker, series) not in self._senders
-        joins_later = is_newcomer and len(alike) == 1 and PassKey(series, number).is_in_epoch
         self._senders.add((worker, series))
-        first = next((seen for seen in alike if seen.number == number or joins_later), None)
+        first = next((seen for seen in alike if seen.number == number), None)
+        if first is None and is_newcomer and PassKey(series, number).is_in_epoch and _are_constant(alike):
+            first = alike[-1]
         if first is None:
-            if worker not in self._odd:
-                self._seen.append(new)
+            self._keep(new, alike)
             return ""
-        if not any(differing := differences(sample, first.sample)):
+        if not may_differ(sample, first.sample):
             return ""
         if worker and first.worker != worker and first.number == number:
             self._odd.add(worker)
-        if all(differing) and first.worker != worker:
+        if first.worker != worker and (self._differ(new, first) or first.worker in self._helpers):
             if self._overrules(new, first):
                 self._seen[self._seen.index(first)] = new
                 self._refuse(first, new)
                 return ""
-            if first.number == number:
+            if first.number != number:
+                self._doubted[worker] = new, first
+            elif helps:
+                self.other_helpers.add(worker)
+            else:
                 raise ValueError(self._text(new, first))
-            self._doubted[worker] = new, first
-        return self._text(new, first)
+        return "" if helps else self._text(new, first)
+
+    def _keep(self, new: Seen, alike: Sequence[Seen]) -> None:
+        """Keep the first sample of a pass. Of equal ones in a row, the first and the last are enough."""
+        if new.worker in self._odd or new.worker in self.other_helpers:
+            return
+        if len(alike) > 1 and alike[-1].number < new.number and _are_constant([*alike[-2:], new]):
+            self._seen.remove(alike[-1])
+        self._seen.append(new)
+
+    def _differ(self, new: Seen, other: Seen) -> bool:
+        """Whether to act on a difference. A helper loses little by a false alarm."""
+        return (may_differ if new.worker in self._helpers else certainly_differ)(new.sample, other.sample)
+
+    def require_same(self, series: int, number: int, length: int | None, sample: Sample) -> None:
+        """Raise ``ValueError`` if a new process of the main worker has other data for a pass than the run has had.
+
+        That needs a sample of the same pass, or several that show constant data. Otherwise the script may make new ones
+        for each pass.
+        """
+        is_in_epoch = PassKey(series, number).is_in_epoch
+        earlier = [
+            seen
+            for seen in self._seen
+            if seen.series == series
+            and (is_in_epoch or length == seen.length or number == seen.number)
+            and (seen.worker == MAIN or (seen.worker, series) not in self._senders)
+        ]
+        if not _are_constant(earlier) or (len(earlier) == 1 and earlier[0].number != number):
+            return
+        last = earlier[-1]
+        if None not in (length, last.length) and length != last.length:
+            raise ValueError(OTHER_AFTER_RESTART.format(f"with {length:,} steps in an epoch for {last.length:,}"))
+        if may_differ(sample, last.sample):
+            raise ValueError(OTHER_AFTER_RESTART.format("with other examples or in another order"))
+
+    def drop(self, series: int) -> None:
+        """Forget the data of a series, because the run goes on with others."""
+        self._seen = deque((seen for seen in self._seen if seen.series != series), self._seen.maxlen)
 
     def _overrules(self, new: Seen, first: Seen) -> bool:
         """Whether the main worker has come second to a pass. What a snapshot has of the data stays."""
@@ -89,6 +151,9 @@ class Samples:
         return new.worker == MAIN and new.number == first.number and is_recent
 
     def _refuse(self, wrong: Seen, right: Seen) -> None:
+        if wrong.worker in self._helpers:
+            self.other_helpers.add(wrong.worker)
+            return
         text = self._text(wrong, right)
         self._refusals[wrong.worker] = text
         self._refused[wrong.worker] = wrong.sample, text
@@ -107,9 +172,8 @@ class Samples:
         judged = [pair for pair in self._doubted.values() if (pair[0].series, pair[0].length) == kind]
         for new, first in judged:
             del self._doubted[new.worker]
-            is_constant = witness.number >= new.number and not any(differences(witness.sample, first.sample))
-            differing = differences(new.sample, witness.sample)
-            if (is_constant or witness.number == new.number) and differing and all(differing):
+            is_constant = witness.number >= new.number and not may_differ(witness.sample, first.sample)
+            if (is_constant or witness.number == new.number) and self._differ(new, witness):
                 self._refuse(new, witness)
             elif witness.number < new.number:  # it has yet to come to that pass
                 self._doubted[new.worker] = new, first
@@ -121,7 +185,8 @@ class Samples:
 
     def forget(self, worker: int) -> None:
         """Drop what is pending about a worker that leaves. Its next process is a newcomer again."""
-        self._odd.discard(worker)
+        for workers in self._odd, self._helpers, self.other_helpers:
+            workers.discard(worker)
         if self._doubted.pop(worker, None) or self._refusals.pop(worker, ""):
             self._senders = {sender for sender in self._senders if sender[0] != worker}
 
@@ -140,15 +205,43 @@ class Samples:
     def _text(self, new: Seen, first: Seen) -> str:
         where = "before it restarted" if first.worker == new.worker else f"at {self._name_of(first.worker)}"
         return (
-            f"shard: the data of pass {new.number} differ: the same indices give other examples at this worker than "
-            f"{where}, so some are used twice and others never. All workers need the same data in the same order: sort "
-            "the names of files, and set a seed before data are drawn or split. If each worker has its own data, iterate "
-            "over them without shard"
+            f"the data of pass {new.number} differ: the same indices give other examples at this worker than {where}, so "
+            "some are used twice and others never. All workers need the same data in the same order: copy the data files "
+            "again, sort the names of files, and set a seed before data are drawn or split. A chat template with the date "
+            "changes them too"
         )
+
+
+def _are_constant(samples: Sequence[Seen]) -> bool:
+    """Whether there are any, and all are of the same data."""
+    return bool(samples) and not any(
+        each.length != samples[0].length or may_differ(each.sample, samples[0].sample) for each in samples[1:]
+    )
+
+
+def certainly_differ(ours: Sample, theirs: Sample) -> bool:
+    """Whether a digest of what must be equal differs, or all parts do."""
+    differing = differences(ours, theirs)
+    return any(_unequal_digests(ours, theirs, EXACT)) or (bool(differing) and all(differing))
+
+
+def may_differ(ours: Sample, theirs: Sample) -> bool:
+    """Whether anything differs. The digests of floats count if most single examples show that both machines round alike."""
+    rounded = _unequal_digests(ours, theirs, ROUNDED)
+    singles = rounded[:SINGLES]
+    has_other_floats = any(rounded) and singles.count(True) <= singles.count(False)
+    return has_other_floats or any(_unequal_digests(ours, theirs, EXACT)) or any(differences(ours, theirs))
+
+
+def _unequal_digests(ours: Sample, theirs: Sample, part: int) -> list[bool]:
+    """For each digest that both have. A slower machine has fewer."""
+    a, b = (next((column.numbers for column in each if column.part == part), ()) for each in (ours, theirs))
+    return [x != y for x, y in zip(a, b, strict=False)]
 
 
 def differences(ours: Sample, theirs: Sample) -> list[bool]:
     """Whether it differs, for each part that can be compared. A part that is the same in all examples shows nothing."""
+    ours, theirs = ([column for column in each if column.part >= 0] for each in (ours, theirs))
     if [(column.part, len(column.numbers)) for column in ours] != [(c.part, len(c.numbers)) for c in theirs]:
         return []
     parts: dict[int, bool] = {}

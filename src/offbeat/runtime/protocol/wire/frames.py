@@ -31,7 +31,7 @@ from ....shared_steps.codecs import Bits
 from ....shared_steps.times import Seconds, Timing, Transit
 from ....trace import Load
 from ..accounts.checkpoint_line import CheckpointName, Standing
-from ..accounts.jobs import HelperJob
+from ..accounts.jobs import HelperJob, InputProblem, Packed
 from ..accounts.minibatches import Lease, Opening
 from ..accounts.requests import AnyRequest, AnyResponse, Grant, HostRequest, LeaseRequest, Response
 from ..accounts.seats import MAX_SETTINGS, MAX_WORKERS, NAME, Program
@@ -795,6 +795,8 @@ class News(Frame, tag=58):
     """For the guest's terminal, in the first answer."""
     hash_seed: Annotated[str, Meta(pattern=SEED_PATTERN)] = DEFAULT_SEED
     """The ``PYTHONHASHSEED`` of the run's workers."""
+    start_seed: Annotated[int, Meta(ge=0, lt=1 << 32)] = 0
+    """With which their programs begin under ``--trainer``."""
 
 
 class AskResult(Frame, tag=59):
@@ -846,6 +848,8 @@ class HelperJoined(Frame, tag=63):
     """Whether both are on the host's machine."""
     parts: Count = 1
     """How many of its micro-batches make one of the main worker's."""
+    has_other_data: bool = False
+    """See `AskJob`."""
 
 
 class HelperLeft(Frame, tag=64):
@@ -861,6 +865,8 @@ class Jobs(Frame, tag=65):
 
     jobs: dict[Count, HelperJob]
     """By helper."""
+    packed: Packed = b""
+    """The micro-batches of the step, which the host puts into each job that has no checksums."""
 
 
 class JobDone(Frame, tag=66):
@@ -885,6 +891,8 @@ class JobDone(Frame, tag=66):
     """The name of state that the helper's micro-batches advance, if it has found any."""
     is_reader: bool = False
     """Whether its script has read the weights after a step."""
+    problem: InputProblem | None = None
+    """Why it has given the job back, if that is for its micro-batches."""
     worker: Count = 0
     """The helper. The host sets it."""
 

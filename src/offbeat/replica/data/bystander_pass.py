@@ -1,0 +1,31 @@
+"""A pass at a helper with other data, in which it cannot help: an evaluation, for example."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Generator
+from typing import Any
+
+from ...runtime.protocol.accounts.minibatches import Opening, PassKey
+from ...runtime.worker.lease_book import Share
+
+
+class BystanderPass:
+    """Leases nothing, and leaves the whole pass ``key`` to the other workers. A script may fail after an empty loop, so it
+    gets the ``first_item`` of its own data, which `Replica.reduce` leaves out. The pass ends at its ``first`` position."""
+
+    done = 0
+
+    def __init__(self, key: PassKey, first: int, first_item: Callable[[], list[Any]]) -> None:
+        self.opening = Opening(*key, None, "")
+        self.first = self.end = first
+        self._first_item = first_item
+
+    def items(self, skip: int, share: Share) -> Generator[Any]:
+        share.strays += 1
+        yield from self._first_item()
+
+    def has_more(self) -> bool:
+        return False
+
+    def is_cut(self) -> bool:
+        return False

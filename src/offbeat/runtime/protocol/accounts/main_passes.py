@@ -1,0 +1,30 @@
+"""`MainPasses`: the main worker's last passes, whose lengths and orders its helpers take in the place of their own."""
+
+from __future__ import annotations
+
+from .minibatches import Opening, PassKey
+from .pass_table import KEPT
+from .requests import MainPass
+
+
+class MainPasses:
+    """Remembers the last `KEPT` passes that the main worker has opened at this host, also when they are over."""
+
+    def __init__(self) -> None:
+        self._passes: dict[PassKey, tuple[Opening, int | None]] = {}
+
+    def __contains__(self, key: PassKey) -> bool:
+        return key in self._passes
+
+    def open(self, opening: Opening) -> None:
+        _, length = self._passes.get(opening.key, (None, None))
+        self._passes[opening.key] = opening, length if opening.length is None else opening.length
+        if len(self._passes) > KEPT:
+            del self._passes[next(iter(self._passes))]
+
+    def end(self, opening: Opening, length: int) -> None:
+        """Record that a pass has turned out to have ``length`` minibatches."""
+        self._passes[opening.key] = opening, max(0, length)
+
+    def of(self, key: PassKey) -> MainPass:
+        return MainPass(*self._passes.get(key, ()))

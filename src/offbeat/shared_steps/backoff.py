@@ -1,0 +1,33 @@
+"""`Backoff`: how long the main worker waits before it tries again what has not paid."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+
+@dataclass
+class Backoff:
+    """Counts in steps. The ``first`` pause is short, and each further one twice as long, up to the ``longest``. Its owner
+    calls `recover` after a success, so that old failures do not count for ever."""
+
+    first: int
+    longest: int
+    _length: int = 0  # of the last pause; 0: there was none since the last recovery
+    _end: int = 0
+
+    def pause(self, step: int) -> None:
+        """Begin a pause with this ``step``."""
+        self._length = min(2 * self._length, self.longest) if self._length else self.first
+        self._end = step + self._length
+
+    def recover(self) -> None:
+        """End the pause, and let the next one be short."""
+        self._length = self._end = 0
+
+    def is_paused(self, step: int) -> bool:
+        return step < self._end
+
+    @property
+    def has_grown(self) -> bool:
+        """Whether the last pause was longer than the first."""
+        return self._length > self.first

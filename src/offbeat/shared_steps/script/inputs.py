@@ -1,0 +1,159 @@
+"""`JobInputs`: how the main worker's micro-batches reach its helpers.
+
+A job *carries* all micro-batches of its step, as the main worker's loader has made them, so that a script can count
+their tokens. Otherwise the helper loads them itself, and the job has their checksums. A helper whose micro-batches
+differ gives the job back.
+
+Random masks or crops differ too. So both workers then load that step again with one seed. If they agree, the fields
+that have differed count as random. From then on only audits compare those: their steps are loaded with a seed.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import Any
+
+import torch
+
+from ...core.seeds import derive
+from ...replica.data.passes import Passes
+from ...runtime.protocol.accounts.jobs import MOST_PACKED, HelperJob, InputProblem, StepChecksums
+from ..dealer import Dealer
+from ..times import Recent
+from .checksums import checksums_of, differing_fields
+from .packing import CannotTravel, TooLarge, pack, unpack
+
+Reload = Callable[[int], list[Any] | None]
+"""Loads a step's micro-batches again, with all random generators at a seed. None: they are of a stream."""
+REMEASURED = 100
+"""Steps after which micro-batches that are too large to travel are packed again, to see whether that still holds."""
+KEPT_STEPS = 8
+"""For how many steps the main worker can examine a difference."""
+
+
+@dataclass
+class StepInputs:
+    """The micro-batches of one step, as they were before the script has had them."""
+
+    seed: int
+    reload: Reload
+    is_seeded: bool = False  # whether they were loaded with that seed
+    packed: bytes = b""
+    checksums: StepChecksums | None = None
+
+
+class JobInputs:
+    """Decides for each job whether it carries its micro-batches, and examines the differences that helpers report.
+
+    If the run ``may_send`` none, all helpers load their own. `begin` must come before each step that may have jobs.
+    """
+
+    def __init__(self, dealer: Dealer, passes: Passes, may_send: bool) -> None:
+        self._dealer = dealer
+        self._passes = passes
+        self._may_send = may_send
+        self._steps: dict[int, StepInputs] = {}  # by `Dealer.step`; only the last one has its bytes
+        self._sizes = Recent()  # of the last steps that were packed
+        self._packed_at = 0  # the step of the last attempt
+        self._can_travel = False  # whether that has succeeded
+        self._served: set[int] = set()  # the helpers whose last job has carried its micro-batches
+        self._unreadable: set[int] = set()  # those that lack a class of these
+        self._random: set[int] = set()  # fields
+        self._wants_seed = False  # whether an audit waits for a step that is loaded with one
+
+    @property
+    def packed(self) -> bytes:
+        """The micro-batches of the present step, for the jobs that have no checksums."""
+        return self._steps[self._dealer.step].packed
+
+    def begin(self, micro_batches: list[Any], reload: Reload) -> None:
+        """Prepare for the dealer's next step. An audit may replace its ``micro_batches`` by ones with other random
+        numbers."""
+        number = self._dealer.step + 1
+        step = StepInputs(derive(torch.initial_seed(), self._passes.position), reload)
+        for earlier in self._steps.values():
+            earlier.packed = b""
+        self._steps = {k: each for k, each in self._steps.items() if k > number - KEPT_STEPS} | {number: step}
+        if self._wants_seed and (seeded := reload(step.seed)) is not None:
+            micro_batches[:] = seeded
+            step.is_seeded = True
+        self._wants_seed = False
+        helpers = self._dealer.helpers
+        is_wanted = not helpers or any(map(self._would_carry, helpers))
+        if self._may_send and (is_wanted or number >= self._packed_at + REMEASURED):
+            self._packed_at = number
+            step.packed = self._pack(micro_batches)
+            self._can_travel = bool(step.packed)
+        if not (step.packed and all(map(self._would_carry, helpers))):
+            step.checksums = checksums_of(micro_batches)
+
+    def _pack(self, micro_batches: list[Any]) -> bytes:
+        try:
+            packed = pack(micro_batches)
+        except TooLarge:
+            self._sizes.append(MOST_PACKED)
+            return b""
+        except CannotTravel as error:
+            self._warn_of_loading(f"its micro-batches have {error}")
+            return b""
+        self._sizes.append(len(packed))
+        return packed
+
+    def _warn_of_loading(self, cause: str) -> None:
+        self._passes.warn_host(
+            "local data",
+            f"{cause}, so they cannot travel with a job. Each helper loads its own, and needs the same data. Tensors, "
+            "arrays and plain values can travel, in dictionaries, lists, tuples and dataclasses",
+        )
+
+    def _would_carry(self, worker: int) -> bool:
+        helper = self._dealer.helpers[worker]
+        if helper.parts > 1 or worker in self._unreadable:
+            return False
+        return helper.has_other_data or self._dealer.measures.is_light(
+            self._sizes.usual(), worker, worker in self._served
+        )
+
+    def complete(self, job: HelperJob, worker: int) -> HelperJob:
+        """The ``job`` of a helper in the present step, with all that concerns its inputs."""
+        step, helper = self._steps[self._dealer.step], self._dealer.helpers[worker]
+        job = job._replace(seed=step.seed, has_other_data=helper.has_other_data)
+        if step.packed and self._would_carry(worker):
+            self._served.add(worker)
+            return job
+        self._served.discard(worker)
+        if step.checksums is None:  # the helper has joined during the step
+            step.checksums = checksums_of(unpack(step.packed))
+        unchecked = set() if step.is_seeded or helper.has_other_data else self._random
+        if unchecked and job.audit is not None:
+            self._dealer.postpone_audit(worker)
+            self._wants_seed = True
+            job = job._replace(audit=None)
+        checksums = [[None if k in unchecked else each for k, each in enumerate(row)] for row in step.checksums]
+        return job._replace(checksums=checksums, is_seeded=step.is_seeded)
+
+    def examine(self, worker: int, number: int, problem: InputProblem) -> None:
+        """Find out why a helper has given back its job of the step with this ``number``."""
+        helper, step = self._dealer.helpers.get(worker), self._steps.get(number)
+        if helper is None or step is None:
+            return
+        if problem.unreadable:
+            self._unreadable.add(worker)
+            self._dealer.postpone_audit(worker)
+            self._warn_of_loading(f"at worker {worker}, its micro-batches have {problem.unreadable}")
+            return
+        seeded = step.reload(step.seed) if problem.seeded and not helper.has_other_data else None
+        if seeded is not None and not differing_fields(checksums_of(seeded), problem.seeded):
+            self._random.update(problem.fields)
+            self._dealer.postpone_audit(worker)
+            self._wants_seed = True
+            return
+        helper.has_other_data = True
+        if not (self._can_travel and self._would_carry(worker)):
+            self._passes.warn_host(
+                f"other inputs {worker}",
+                f"worker {worker} has loaded other micro-batches than it has, and no common seed makes them equal. So it "
+                "uses none of those. Give both the same data, and let random transforms draw from the generators of "
+                "torch, Python or NumPy",
+            )
