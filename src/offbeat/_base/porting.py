@@ -13,14 +13,14 @@ FROM_DDP = (
 NO_GROUP = f"offbeat starts each worker as a script of its own, without ranks or a process group. {FROM_DDP}"
 OWN_SHARE = (
     "A worker gets only some minibatches of a pass, and none after the last step, so next() may find none: use a for "
-    "loop over replica.shard, or make a new iterator after StopIteration and end the loop by replica.global_step"
+    "loop over the data, or make a new iterator after StopIteration and end the loop by the run's global_step"
 )
 ADVICE = {
     r"environment variable (RANK|WORLD_SIZE|MASTER_ADDR|MASTER_PORT) expected": NO_GROUP,
     r"KeyError: '(LOCAL_)?(RANK|WORLD_SIZE)'": NO_GROUP,
     r"Default process group has not been initialized": NO_GROUP,
     r"DistNetworkError: .*(EADDRINUSE|ddress already in use)": NO_GROUP,
-    r"Sampler' object has no attribute 'set_epoch'": "Remove the call of set_epoch: replica.shard shuffles each pass",
+    r"Sampler' object has no attribute 'set_epoch'": "Remove the call of set_epoch: the run shuffles each pass",
     r"^StopIteration$": OWN_SHARE,
 }
 """By a pattern for the line of an error. A script may fail so before it has imported offbeat."""

@@ -11,6 +11,7 @@ from torch import nn
 from torch.optim import Optimizer
 
 from ..replica.data.passes import PassPlan
+from ..replica.data.sources import inner_loader
 from ..replica.harness import Harness
 from ..replica.optim.optimizer import OptionalOptimizer
 from ..replica.replica import Replica
@@ -78,6 +79,11 @@ class Steps:
     """This worker's steps of one epoch."""
 
     def __init__(self, harness: Harness, loader: Any, epoch: int, accumulate: int, plan: PassPlan) -> None:
+        if name := inner_loader(loader):
+            raise ValueError(
+                f"the program trains on a {type(loader).__name__}, whose minibatches cannot be shared because it wraps a "
+                f"DataLoader (its {name}): train on the DataLoader itself, or without offbeat"
+            )
         self.epoch = epoch
         self._shard = harness.shard(loader, epoch, accumulate, plan)
         self._steps = cast(Generator[MicroBatches[Any]], iter(self._shard))

@@ -278,7 +278,7 @@ def test_passes_that_differ_among_workers_are_refused(clock: Clock) -> None:
         (
             iter([1, 2]),
             iter([2, 1]),
-            "pass 6 begins with another item at this worker .* pass the DataLoader itself to shard",
+            "pass 6 begins with another item at this worker .* pass the DataLoader itself",
         ),
         (
             DataLoader(random_split(number_dataset(), [18, 6])[0], 2),  # without a seed
@@ -503,7 +503,7 @@ def test_minibatches_that_make_steps_of_another_size_are_refused_with_the_cure(c
     )
     assert (sorted(flatten(examples)), all(examples)) == (list(range(DATASET_SIZE)), True)
     next(iter(first.shard(loader(batch=4))))
-    with pytest.raises(ValueError, match=r"divide batch_size by a whole number n, .*loop over shard\(loader, accum"):
+    with pytest.raises(ValueError, match=r"divide batch_size by a whole number n, .*accumulate= in your own loop"):
         next(iter(second.shard(loader(batch=2))))
     leave_run(run, first, second)
 

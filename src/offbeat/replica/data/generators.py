@@ -135,7 +135,7 @@ def load(source: RandomSource, name: str, text: str) -> None:
         source.load(text)
     except (ValueError, TypeError, LookupError, RuntimeError, OverflowError) as error:
         raise ValueError(
-            f"shard: the generator {name.split()[0]!r} does not take the state that the run has for it "
+            f"the generator {name.split()[0]!r} does not take the state that the run has for it "
             f"({str(error)[:100]}): give all workers the same kind of generator, on the CPU"
         ) from None
 

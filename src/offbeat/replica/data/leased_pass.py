@@ -306,8 +306,8 @@ class LeasedPass:
         if not self.loading:
             if not self._served:
                 raise ValueError(
-                    f"shard: the {self.source.name} yields minibatches that it has not drawn from its batch_sampler, "
-                    "so they cannot be shared: shard a DataLoader that creates its iterator when a loop over it begins"
+                    f"the {self.source.name} yields minibatches that it has not drawn from its batch_sampler, "
+                    "so they cannot be shared: use a DataLoader that creates its iterator when a loop over it begins"
                 )
             return True  # the loader makes several minibatches from one lease
         loaded = self.loading.popleft()
@@ -360,7 +360,7 @@ class LeasedPass:
             return None
         if (innermost := next(reversed(passes.leased))) is not self:
             raise ValueError(
-                f"shard: pass {self.opening.number} continues before the end of pass {passes.leased[innermost]}, which "
+                f"pass {self.opening.number} continues before the end of pass {passes.leased[innermost]}, which "
                 "was begun later, as in zip(shard(a), shard(b)); their minibatches would go to different workers: "
                 "combine the data sets (torch.utils.data.StackDataset) and shard one loader; to evaluate on some "
                 "minibatches in the middle of a pass, use the plain loader"
@@ -374,11 +374,11 @@ class LeasedPass:
                 if not (worker.book.may_get_more and worker.may_pause) or passes.ranks.any(passes.guard.terminating()):
                     break
                 if passes.ranks.any(worker.now() > end):
-                    passes.warn_once("waited", f"shard: after {MAX_WAIT:g} s, this worker goes on without the others")
+                    passes.warn_once("waited", f"after {MAX_WAIT:g} s, this worker goes on without the others")
                     break
                 if not self._waits:
                     text = "has nothing left for this worker, which waits until others begin the next one"
-                    passes.warn_once("wait", f"shard: pass {self.opening.number} {text}")
+                    passes.warn_once("wait", f"pass {self.opening.number} {text}")
                 with worker.waiting():
                     worker.sleep(pause)
                 pause = min(2 * pause, 0.1 if self._waits else 1.0)
@@ -392,7 +392,7 @@ class LeasedPass:
         if not (self._served or is_after_end or passes.stopped()):
             passes.warn_once(
                 "nothing",
-                f"shard: pass {self.opening.number} has nothing left for this worker, so the body of its loop does "
+                f"pass {self.opening.number} has nothing left for this worker, so the body of its loop does "
                 f"not run{passes.hint_to_catch_up}",
             )
         return None
@@ -414,7 +414,7 @@ class LeasedPass:
             if not (self._served or self.passes.has_plain_epochs):  # an integration says so in its own words
                 self.passes.warn_once(
                     "late",
-                    f"shard: pass {self.opening.number} was over before this worker began it, so its loop gets one "
+                    f"pass {self.opening.number} was over before this worker began it, so its loop gets one "
                     f"minibatch of pass {lease.number}{self.passes.hint_to_catch_up}",
                 )
             return self._other[1].order[lease.minibatch]

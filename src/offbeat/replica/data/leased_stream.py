@@ -69,10 +69,10 @@ class NumberedStream(DataSource):
         if index < self.read and index not in self._passed:
             if isinstance(self.source.items, Iterator):
                 raise ValueError(
-                    f"shard: another worker has returned item {index} of this {self.name}, which can be read only "
+                    f"another worker has returned item {index} of this {self.name}, which can be read only "
                     "once: pass an IterableDataset or a DataLoader"
                 )
-            self.passes.worker.log.info(f"shard: reading this {self.name} again, up to its item {index}")
+            self.passes.worker.log.info(f"reading this {self.name} again, up to its item {index}")
             self._restart()
         if not self.reach(index + 1):
             return False

@@ -34,7 +34,7 @@ def sized_pass(passes: Passes, source: DataSource, key: PassKey, plan: PassPlan)
     if weight < 1:
         passes.warn_once(
             "weight",
-            f"shard: a step has {own} examples at this worker and {reference} at the run's first, so it counts {weight:.3g} times "
+            f"a step has {own} examples at this worker and {reference} at the run's first, so it counts {weight:.3g} times "
             "as much: its gradient or its learning rate is scaled down",
         )
     if size == own:

@@ -156,7 +156,7 @@ class LoaderSource(DataSource):
         self.owners = [loader, *_nested_samplers(loader.sampler), *_nested_samplers(loader.batch_sampler)]
         if any(isinstance(owner, DistributedSampler) for owner in self.owners):
             raise ValueError(
-                "the loader has a DistributedSampler: remove it, because `shard` already splits the data, and pass "
+                "the loader has a DistributedSampler: remove it, because the run already splits the data, and pass "
                 f"shuffle=True in its place. {FROM_DDP if ranks.size == 1 else ''}".rstrip()
             )
         draws, self.most = _length(self.sampler), None

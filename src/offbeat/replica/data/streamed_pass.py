@@ -58,14 +58,14 @@ class StreamedPass:
         name = self.source.name
         passes.warn_once(
             name,
-            f"shard: this {name} cannot be divided by index, so worker i of n takes the items i, i + n, ...: a slow "
+            f"this {name} cannot be divided by index, so worker i of n takes the items i, i + n, ...: a slow "
             "worker gets as many as a fast one, and those of a worker that does not return are lost; a DataLoader "
             "whose data set has a length avoids that",
         )
         if (terms := passes.worker.terms).worker >= terms.workers:
             passes.warn_once(
                 "partitions",
-                f"shard: the run was launched with n = {terms.workers}, so worker {terms.worker} takes the same items "
+                f"the run was launched with n = {terms.workers}, so worker {terms.worker} takes the same items "
                 f"as worker {terms.worker % terms.workers}: give the data set a length, or start the server with "
                 "--workers for all",
             )

@@ -46,7 +46,7 @@ UNFINISHED = (
 )
 NO_EFFECT = (
     "--share-steps always has no effect. It needs the automatic mode or added-moves, and a Trainer that accumulates "
-    "gradients, or a loop over replica.shard(loader, accumulate=k) after replica.share_steps()"
+    "gradients, or a loop of your own that calls replica.share_steps(): see docs/guide/shared-steps.md"
 )
 
 
@@ -288,7 +288,12 @@ class SharedSteps:
         if self._micro_batches > 1:
             return {"micro_batches": float(self._micro_batches)}
         is_new, self._has_told_batch = self._worker is not None and not self._has_told_batch, True
-        return {"batch": float(self.batch)} if is_new and self.batch > 1 else {}
+        if not (is_new and self.batch > 1):
+            return {}
+        has_batch_norm = any(
+            isinstance(each, nn.modules.batchnorm._BatchNorm) for each in self._watchers.model.modules()
+        )
+        return {} if has_batch_norm else {"batch": float(self.batch)}  # from which the host advises to split it
 
 
 def _follow_step(worker: ClockedWorker, sync: ModelSync) -> None:

@@ -189,7 +189,10 @@ def test_workers_without_minibatches_do_not_wait_for_each_other() -> None:
     [
         (pass_(3, 8), "pass 3 has 8 minibatches at this worker and 4 at others: all workers need .* same batch_size"),
         (pass_(3, None), "pass 3 has None minibatches"),
-        (pass_(3, 4, "loader b"), "pass 3 begins with other minibatches at this worker .* Draw from those"),
+        (
+            pass_(3, 4, "loader b"),
+            "pass 3 begins with other minibatches at this worker .* set a seed .* may draw only from",
+        ),
         (pass_(3, 4, "sequence a"), "pass 3 is over a sequence at this worker and over a loader at others"),
     ],
 )

@@ -220,14 +220,14 @@ class Leases:
                 f"on {newest.length}: the machines have different data, or one read them while another wrote them. "
                 "Prepare data inside of `with ob.main_process_first():`"
             )
-            raise ValueError(f"shard: {self.other_lengths[-1]}")
+            raise ValueError(self.other_lengths[-1])
         if opening.number >= newest.number:
             self._newest[opening.series] = opening
 
     def _register(self, worker: int, opening: Opening) -> str:
         """Add a pass unless it is known or over, or nothing is left to lease. Returns and raises as `open`."""
         if min(opening.number, opening.length or 0) < 0:
-            raise ValueError(f"shard: a pass {str(opening)[:100]} is invalid: number and length must be at least 0")
+            raise ValueError(f"a pass {str(opening)[:100]} is invalid: number and length must be at least 0")
         warning = ""
         pass_ = self.passes.get(opening.key)
         if pass_ is None:
@@ -280,7 +280,7 @@ class Leases:
         pass_.order = opening.order
         pass_.streamed = {}
         return (
-            f"shard: pass {opening.number} has other examples or another order than before this worker restarted, so "
+            f"pass {opening.number} has other examples or another order than before this worker restarted, so "
             "some are used twice and others never: set a seed before the DataLoader is created, and give "
             "random_split a generator"
         )

@@ -13,6 +13,11 @@ from typing import Any, NamedTuple
 
 from .minibatches import MAIN, Opening, is_streamed
 
+SET_SEED = (
+    "If the program shuffles or splits its data while it prepares them, set a seed before that (in a file of settings, "
+    "often `seed: 42`), and delete its cache of prepared data on every machine"
+)
+
 
 class Numbered(NamedTuple):
     """The place of a run that has numbered the minibatches of all its passes in a row, as in snapshots of format 1."""
@@ -217,30 +222,28 @@ def mismatch(opening: Opening, pass_: Pass) -> str:
     kind = opening.order.partition(" ")[0]
     other = pass_.order.partition(" ")[0]
     if kind != other:
-        return f"shard: {name} is over a {kind} at this worker and over a {other} at others: start the same script"
+        return f"{name} is over a {kind} at this worker and over a {other} at others: start the same script"
     if opening.length != pass_.length:
         return (
-            f"shard: {name} has {opening.length} minibatches at this worker and {pass_.length} at others: all workers "
-            "need the same data set, the same batch_size (a slower worker gets fewer minibatches anyway) and the same "
-            "passes in the same order. With less memory, divide batch_size by a whole number n, without drop_last, and "
-            "loop over shard(loader, accumulate=n), or in a Trainer multiply gradient_accumulation_steps by n and join "
-            "with --may-differ. In a run with --invite, a plain DataLoader may have any batch_size"
+            f"{name} has {opening.length} minibatches at this worker and {pass_.length} at others: all workers need the "
+            "same data set, the same batch_size (a slower worker gets fewer minibatches anyway) and the same passes in "
+            "the same order. With less memory, divide batch_size by a whole number n, without drop_last, multiply the "
+            "accumulation by n (gradient_accumulation_steps in a Trainer, accumulate= in your own loop), and join with "
+            "--may-differ. In a run with --invite, a plain DataLoader may have any batch_size"
         )
-    own_data = "If each worker has its own data, iterate over them without shard"
     if kind in ("sequence", "stream"):
         return (
-            f"shard: {name} begins with another item at this worker than at others, so some items would be used twice "
-            "and others never: pass the DataLoader itself to shard, or items in the same order everywhere, such as "
-            f"those of torch.randperm(n, generator=torch.Generator().manual_seed(epoch)). {own_data}"
+            f"{name} begins with another item at this worker than at others, so some items would be used twice and "
+            "others never: pass the DataLoader itself, or items in the same order everywhere, such as those of "
+            f"torch.randperm(n, generator=torch.Generator().manual_seed(epoch)). {SET_SEED}"
         )
     if opening.order.split()[1:2] == pass_.order.split()[1:2]:
         return (
-            f"shard: {name} is over other examples at this worker than at others, so one would train on what another "
-            "one tests on: let random_split choose the same everywhere, with "
-            f"generator=torch.Generator().manual_seed(0). {own_data}"
+            f"{name} is over other examples at this worker than at others, so one would train on what another one tests "
+            f"on: let random_split choose the same everywhere, with generator=torch.Generator().manual_seed(0). {SET_SEED}"
         )
     return (
-        f"shard: {name} begins with other minibatches at this worker than at others. All workers must list the same "
-        "order: shard seeds the global generators of torch, Python and numpy, and those that loader and samplers have "
-        "as attributes. Draw from those only. The order must not depend on time, process, worker or earlier passes"
+        f"{name} begins with other minibatches at this worker than at others. {SET_SEED}. A sampler of your own may draw "
+        "only from the global generators of torch, Python and numpy, and from those that it has as attributes. Its order "
+        "must not depend on time, process, worker or earlier passes"
     )

@@ -306,9 +306,9 @@ class Records:
             if pair is not None and not self.config.shard[0]:
                 self.warn(
                     f"workers {pair[0]} and {pair[1]} compute the same gradients: {IN_A_ROW} steps in a row "
-                    "were equal, so the work is done twice; the script sets a seed after its Replica is made, or draws "
-                    "from a generator with one seed for all: set the seed before, add replica.id to it, or take "
-                    "minibatches from replica.shard(loader)"
+                    "were equal, so the work is done twice; the script sets a seed after it has joined the run, or "
+                    "draws from a generator with one seed for all: set the seed before, add the worker's number "
+                    "(replica.id) to it, or let the run divide a DataLoader: see docs/recipes/seeds.md"
                 )
 
     def add_divergence(self, session: Session, step: int, problem: str, leases: list[Lease]) -> str:

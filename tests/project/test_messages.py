@@ -1,0 +1,59 @@
+"""A program with a Trainer, with Lightning or with accelerate never calls ``shard``, so no message for it may name that."""
+
+from __future__ import annotations
+
+import ast
+import re
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+import offbeat
+
+pytestmark = pytest.mark.quick
+SOURCE = Path(offbeat.__file__).parent
+METHOD = re.compile(r"(?<![-\w])shard(?![-\w])")
+ONLY_FOR_OWN_LOOPS = {
+    "compat/guesses/script_epoch.py": {"_unclear": "libraries name their epochs"},
+    "replica/data/leased_pass.py": {"_lease": "libraries have one pass at a time"},
+    "replica/data/loader_state.py": {"of": "libraries have a plan", "begin": "libraries have a plan"},
+    "replica/data/passes.py": {
+        "ACCUMULATES": "libraries' passes are not watched",
+        "next_key": "libraries name their epochs",
+    },
+    "replica/data/reduction.py": {"reduce": "only a call of replica.reduce gets there"},
+    "replica/data/shard.py": {"__init__": "they check the arguments of shard"},
+    "replica/data/sources.py": {"__init__": "for ranks, and for a wrapped loader, which `Steps` refuses first"},
+    "runtime/protocol/accounts/lifecycle.py": {"miscounted": "libraries name their epochs"},
+    "shared_steps/script/micro_batches.py": {"__iter__": "libraries do not loop over it"},
+}
+"""By file and function or constant: why no library gets a message there."""
+ABOUT_MODELS = "cli/", "runtime/protocol/hosting/admission.py", "runtime/worker/entry.py", "simulator/"
+"""Here the word means a part of a model."""
+
+
+def texts_in(node: ast.AST, owner: str = "") -> Iterator[tuple[str, str]]:
+    """Each text that is no docstring, with the function or the constant that has it."""
+    for child in ast.iter_child_nodes(node):
+        if isinstance(child, ast.Expr) and isinstance(child.value, ast.Constant):
+            continue
+        if isinstance(child, ast.Constant) and isinstance(child.value, str):
+            yield owner, child.value
+        elif isinstance(child, ast.FunctionDef):
+            yield from texts_in(child, child.name)
+        elif isinstance(child, ast.Assign) and not owner:
+            yield from texts_in(child, ast.unparse(child.targets[0]))
+        else:
+            yield from texts_in(child, owner)
+
+
+def test_only_messages_for_a_scripts_own_loop_speak_of_shard() -> None:
+    found: dict[str, set[str]] = {}
+    for path in SOURCE.rglob("*.py"):
+        name, source = path.relative_to(SOURCE).as_posix(), path.read_text("utf-8")
+        if METHOD.search(source) and not name.startswith(ABOUT_MODELS):
+            for owner, text in texts_in(ast.parse(source)):
+                if " " in text and METHOD.search(text):
+                    found.setdefault(name, set()).add(owner)
+    assert found == {name: set(owners) for name, owners in ONLY_FOR_OWN_LOOPS.items()}
