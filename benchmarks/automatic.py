@@ -82,7 +82,7 @@ def figures(results: Sequence[Result], group: str, curve: Curve) -> list[Row]:
 
 
 def measure(seed: int, minibatches: int, workers: int = 0) -> Result:
-    """Train with so many ``minibatches`` in an epoch; without ``workers``, in the plain loop."""
+    """Train with this many ``minibatches`` in an epoch; without ``workers``, in the plain loop."""
     launch = ["-m", "offbeat", "launch", "--workers", str(workers), "--seed", str(seed), "--restarts", "0"]
     words = [str(SCRIPTS / SCRIPT), "worker" if workers else "alone", str(seed), str(minibatches)]
     command = [sys.executable, *([*launch, "--out", "run"] if workers else []), *words]

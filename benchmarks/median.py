@@ -76,7 +76,7 @@ class Result(NamedTuple):
 
     @classmethod
     def of(cls, results: Sequence[dict[str, Any]], steps: int) -> Result:
-        """From what the scripts of a run with so many ``steps`` have handed in."""
+        """From what the scripts of a run with this many ``steps`` have handed in."""
         first, timed = results[0], steps - WARM_UP
         took_all = len(first["ends"]) == steps
         ends = first["ends"] if took_all else sorted(end for each in results for end in each["ends"])

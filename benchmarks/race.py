@@ -146,7 +146,7 @@ UNNAMED = {"fleet": ["two", "four"], "case": ["lan"], "recipe": ["gpt", "muon", 
 
 
 def loss_alone(race: Race, steps: int, factor: float = 1.0) -> float:
-    """The loss after a whole schedule of so many ``steps`` on one machine, with a ``factor`` for the learning rates. It is
+    """The loss after a whole schedule of this many ``steps`` on one machine, with a ``factor`` for the learning rates. It is
     computed once for all fleets."""
     micro_batches = CASES[race.case].micro_batches
     if not (kept := recipes.cache() / f"{race.recipe}-{steps}-{micro_batches}-{factor:g}-{race.seed}.txt").exists():

@@ -102,7 +102,7 @@ class Contest:
         return 32e-6 * trained_parameters(self.job) / self.megabits / step
 
     def figures(self, result: Result, step: float) -> dict[str, float]:
-        """The figures of a run, if a ``step`` alone takes so many seconds."""
+        """The figures of a run, if a ``step`` alone takes a given number of seconds."""
         throughput = result.steps * step / result.seconds
         found = {"throughput": throughput, "time on gradients": 100 * result.computed / result.seconds}
         if result.reported is not None:

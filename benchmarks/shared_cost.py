@@ -214,7 +214,7 @@ class Settings:
     every: float = 20.0  # seconds between snapshots
 
     def train(self, size: int, keep: Path | None) -> Run:
-        """Run the script on so many machines."""
+        """Run the script on a given number of machines."""
         script = [str(SCRIPT), str(self.steps), str(self.seconds if size > 1 else LONE_SLEEP)]
         flags = "--share-steps", "always", "--method", f"added-moves(bits={self.bits:g})", "--every", str(self.every)
         meter, patience = Meter(), 300 + self.steps * (20 + ACCUMULATION * self.seconds)

@@ -57,7 +57,7 @@ M_TRIM_THRESHOLD, M_MMAP_MAX = -1, -4
 
 
 class JobProblem:
-    """The minibatches of a job as a `Problem`. Its ``workers`` have those of so many ``steps`` of one machine alone."""
+    """The minibatches of a job as a `Problem`. Its ``workers`` have those of this many ``steps`` of one machine alone."""
 
     def __init__(self, name: str, seed: int, workers: int, steps: int) -> None:
         self.job, self.seed, self.workers = JOBS[name], seed, workers
@@ -133,7 +133,7 @@ def kept(name: str, seed: int, steps: int, factor: float) -> Path:
 
 
 def loss_alone(name: str, seed: int, steps: int, factor: float = 1.0) -> float:
-    """The loss after a whole schedule of so many ``steps`` on one machine, with a ``factor`` for the learning rate. It is
+    """The loss after a whole schedule of this many ``steps`` on one machine, with a ``factor`` for the learning rate. It is
     computed once."""
     if not (file := kept(name, seed, steps, factor)).exists():
         print(f"{name}: {steps:,} steps alone at {factor:g} times the rate, to compare with", flush=True)
@@ -148,7 +148,7 @@ def loss_alone(name: str, seed: int, steps: int, factor: float = 1.0) -> float:
 
 
 def worth_of(name: str, seed: int, steps: int, loss: float) -> float:
-    """The worth of a run of a job that has ended with ``loss`` after so many ``steps``."""
+    """The worth of a run of a job that has ended with ``loss`` after this many ``steps``."""
     needed, note = needed_alone(steps, loss, partial(loss_alone, name, seed), JOBS[name].micro_batches > 1)
     if note:
         print(f"{name}, seed {seed}: the worth of {needed / steps:.2f} is {note}", flush=True)
@@ -186,7 +186,7 @@ class Trial(NamedTuple):
 
 
 def rows_of(trial: Trial, seeds: int, wishes: Sequence[str]) -> list[Row]:
-    """The figures of a ``trial`` with so many ``seeds``, and with each of these ``wishes`` to share steps."""
+    """The figures of a ``trial`` with this many ``seeds``, and with each of these ``wishes`` to share steps."""
     job = JOBS[trial.job]
     group = f"{job.about}, {trial.workers} workers, link {trial.link:g}"
     rows = list[Row]()

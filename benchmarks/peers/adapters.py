@@ -27,7 +27,7 @@ def adapter(inputs: int, outputs: int) -> nn.Module:
 
 
 class Block(nn.Module):
-    """The seven adapters of a transformer's block. Its forward and backward passes sleep for so many ``seconds``."""
+    """The seven adapters of a transformer's block. Its forward and backward passes sleep for this many ``seconds``."""
 
     def __init__(self, seconds: float) -> None:
         super().__init__()

@@ -16,9 +16,9 @@ from benchmarks.support.divided import share_of
 from benchmarks.support.median_job import ACCUMULATION, BATCH, CLIP, RATE, TEXTS, Example, SleepingModel, collate
 
 BUCKETS = 16
-"""About so many pieces has a gradient that DDP sends."""
+"""About a given number of pieces has a gradient that DDP sends."""
 HELD_OUT = 8
-"""The held-out texts are as many as those of so many steps."""
+"""The held-out texts are as many as those of a given number of steps."""
 
 
 class Tally:

@@ -44,7 +44,7 @@ def with_torch(model: nn.Module, optimizer: torch.optim.Optimizer, steps: int, p
 
 
 def spin(seconds: float) -> None:
-    """Run Python code for so many seconds of this thread. It takes longer if other threads hold the interpreter."""
+    """Run Python code for a given number of seconds of this thread. It takes longer if other threads hold the interpreter."""
     end = time.thread_time() + seconds
     while time.thread_time() < end:
         for _ in range(1000):

@@ -27,7 +27,7 @@ class Loop(NamedTuple):
 
 
 def with_ballast(recipe: Recipe, parameters: int) -> nn.Module:
-    """The recipe's model, and tensors without a gradient that bring it to so many trainable ``parameters``."""
+    """The recipe's model, and tensors without a gradient that bring it to a given number of trainable ``parameters``."""
     lacking = parameters - sum(p.numel() for p in recipe.model.parameters() if p.requires_grad)
     ballast = nn.ParameterList(1e-4 * torch.randn(lacking // TENSORS) for _ in range(TENSORS * (lacking >= TENSORS)))
     recipe.optimizers[-1].param_groups[-1]["params"].extend(ballast)

@@ -23,7 +23,7 @@ LR = 1e-5
 
 
 def shape(parameters: int) -> tuple[int, int]:
-    """The number of layers and their width, for a model of about so many parameters."""
+    """The number of layers and their width, for a model of about a given number of parameters."""
     width = min(1000, int((parameters / LAYERS) ** 0.5))
     return round(parameters / (width * (width + 1))), width
 

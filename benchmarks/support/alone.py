@@ -39,7 +39,7 @@ def seconds_alone(alone: Curve, loss: float) -> float:
 def needed_alone(
     steps: int, loss: float, loss_after: Callable[[int, float], float], is_capped: bool = False
 ) -> tuple[float, str]:
-    """The steps that one machine needs for the ``loss`` of a run of so many ``steps``, and a note if that is only a lower
+    """The steps that one machine needs for the ``loss`` of a run of this many ``steps``, and a note if that is only a lower
     bound. ``loss_after`` gives its loss after a whole schedule of some length, with a factor for the learning rate.
 
     If the result ``is_capped``, it is at most ``steps``. That suits a run that can beat the lone one only by chance."""

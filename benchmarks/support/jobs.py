@@ -53,12 +53,12 @@ class Job(NamedTuple):
         return self.make()
 
     def rows(self, examples: int, seed: int, number: int) -> list[int]:
-        """Which of so many ``examples`` are in the minibatch with this ``number``. All ways to train have this order."""
+        """Which of this many ``examples`` are in the minibatch with this ``number``. All ways to train have this order."""
         epoch, index = divmod(number, examples // self.batch)
         return _order(examples, 1000 * seed + epoch)[index * self.batch :][: self.batch].tolist()
 
     def rate_at(self, step: int, steps: int) -> float:
-        """The learning rate of a ``step``, counted from 0, of a training with so many ``steps``."""
+        """The learning rate of a ``step``, counted from 0, of a training with this many ``steps``."""
         warm = steps // WARM_SHARE
         return self.rate * (step / warm if step < warm else (steps - step) / (steps - warm))
 

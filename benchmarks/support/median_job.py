@@ -82,7 +82,7 @@ class Sleeper:
 
 
 class SleepingLayer(nn.Module):
-    """A residual layer with about so many ``parameters``.
+    """A residual layer with about this many ``parameters``.
 
     Its sleep hides only its own arithmetic. So a hook that computes or waits makes the pass longer, as it would on a GPU.
     """
@@ -94,7 +94,7 @@ class SleepingLayer(nn.Module):
         self._sleeper = Sleeper()
 
     def forward(self, x: Tensor, seconds: float) -> Tensor:
-        """The forward and the backward pass take so many ``seconds`` together."""
+        """The forward and the backward pass take this many ``seconds`` together."""
         began = time.thread_time()
         change = self.down(self.up(x).tanh())
         rest = FORWARD * seconds - (time.thread_time() - began)

@@ -21,7 +21,7 @@ LINE, TITLE, MARGIN = 0.27, 0.4, 0.85
 """Heights in inches: of a row, of the title of a group, and of the space around a panel."""
 WIDTH = 8.5
 LOGARITHMIC = 25.0
-"""A panel is logarithmic if its highest value is so many times the lowest."""
+"""A panel is logarithmic if its highest value is a given number of times the lowest."""
 
 
 def draw(record: Record) -> Figure:

@@ -54,7 +54,7 @@ class Recipe:
         return self.loss()
 
     def prepare(self, step: int, steps: int) -> None:
-        """Clip the gradients, and set the learning rates for a ``step`` of a run with so many ``steps``."""
+        """Clip the gradients, and set the learning rates for a ``step`` of a run with this many ``steps``."""
         groups = (group for each in self.optimizers for group in each.param_groups)
         for group, rate in zip(groups, self.rates, strict=True):
             group["lr"] = rate * self.schedule((step + 0.5) / steps)

@@ -85,7 +85,7 @@ class Cost:
 
 @cache
 def cost(system: System, parameters: int, rounds: int) -> Cost:
-    """Run a system with a stack of about so many ``parameters``, once for all rows that need it."""
+    """Run a system with a stack of about this many ``parameters``, once for all rows that need it."""
     print(f"{system.name}: {parameters:,} parameters, workers: {system.workers}", file=sys.stderr, flush=True)
     sizes = {"BENCH_PARAMETERS": str(parameters), "BENCH_ROUNDS": str(rounds)}
     with tempfile.TemporaryDirectory() as name:

@@ -29,7 +29,7 @@ def said(cluster, gradients=2000):
 
 
 def linked(seconds, *faults, speeds=(1.0,) * 2):
-    """Workers to which the model takes so many ``seconds``."""
+    """Workers to which the model takes this many ``seconds``."""
     return ob.Cluster(len(speeds), ob.Fixed(speeds), network=ob.Network(bandwidth=MODEL / seconds), faults=faults)
 
 
@@ -188,7 +188,7 @@ def test_a_run_that_diverges_at_every_gain_gives_up():
 
 @dataclass(frozen=True)
 class Switch(ob.Problem):
-    """A bowl whose centre jumps after so many steps of a worker, and whose loss then has a higher floor."""
+    """A bowl whose centre jumps after a given number of steps of a worker, and whose loss then has a higher floor."""
 
     centre: float
     at: int = 300

@@ -18,7 +18,7 @@ pytestmark = [pytest.mark.quick, pytest.mark.portable]
 
 
 def refuse_replacing(monkeypatch: pytest.MonkeyPatch, times: int, winerror: int | None) -> list[Path]:
-    """Let ``os.replace`` fail so many ``times``, as on Windows. Returns the list of its attempts."""
+    """Let ``os.replace`` fail this many ``times``, as on Windows. Returns the list of its attempts."""
     attempts, replace = [], os.replace
 
     def refusing(source: Path, target: Path) -> None:

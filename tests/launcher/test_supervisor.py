@@ -57,7 +57,7 @@ WORDS = {
 
 @dataclass
 class FakeRun:
-    """A run whose processes are simulated. Calling it passes an event to the launcher, after so many seconds."""
+    """A run whose processes are simulated. Calling it passes an event to the launcher, after a given number of seconds."""
 
     servers: int = 1
     workers: int = 2
@@ -106,7 +106,7 @@ class FakeRun:
         self(ServerStatus(self.now, *counts, is_busy=self.has_others, has_guests=self.has_others, **self.more))
 
     def join(self, i: int, steps: int = 0) -> None:
-        """Let worker ``i`` join and take so many steps."""
+        """Let worker ``i`` join and take a given number of steps."""
         self.incarnations[i] += 1
         self.send_status()
         self.steps[i] += steps

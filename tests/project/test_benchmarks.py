@@ -264,7 +264,7 @@ def test_the_median_job_has_a_speed_up_only_if_the_first_pc_takes_every_step() -
 
 def test_the_scripts_own_arithmetic_is_no_part_of_an_exchange() -> None:
     def run(seconds: dict[int, float], *counts: int) -> shared_cost.Run:
-        """Each process uses so many ``seconds`` in a step, and each worker computes so many micro-batches."""
+        """Each process uses this many ``seconds`` in a step, and each worker computes a given number of micro-batches."""
         meter = shared_cost.Meter()
         meter.machines = {pid: pid % 2 for pid in seconds}
         meter.samples = [(k, {pid: shared_cost.Use(k * s, 0, 0) for pid, s in seconds.items()}) for k in range(8)]

@@ -34,7 +34,7 @@ def small_buckets(monkeypatch):
 
 
 def on_link(steps, gradients=12, **options):
-    """A run of two workers whose dense model takes so many ``steps`` on the link."""
+    """A run of two workers whose dense model takes this many ``steps`` on the link."""
     cluster = ob.Cluster(2, ob.Fixed(1.0), network=ob.Network(bandwidth=280_000 / steps))
     return ob.simulate(ob.Automatic(ob.SGD(0.05)), ob.Accumulated(Wide(), 8), cluster, gradients=gradients, **options)
 

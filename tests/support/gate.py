@@ -37,7 +37,7 @@ class Gate(ob.Speed):
             yield 0.0
 
     def allow(self, steps: int, workers: Iterable[int]) -> None:
-        """Let each of the ``workers`` take so many ``steps`` from now on, in place of those that it has left."""
+        """Let each of the ``workers`` take this many ``steps`` from now on, in place of those that it has left."""
         for worker in workers:
             (file := self._file(f"allowed-{worker}")).touch()
             os.truncate(file, self._size(f"passed-{worker}") + steps)

@@ -390,7 +390,7 @@ class Run:
         return gradient_counts(self.folder / "trace.jsonl")
 
     def wait_for(self, text: str, times: int = 1) -> None:
-        """Wait until the output of the run has the ``text`` so many ``times``."""
+        """Wait until the output of the run has the ``text`` this many ``times``."""
 
         def found() -> bool:
             ended, output = self.process.poll() is not None, self.output()
@@ -400,7 +400,7 @@ class Run:
         wait_until(found, f"{times} times {text!r}")
 
     def advance(self, steps: int, until: int | None = None) -> None:
-        """Let each worker take so many ``steps``, once all have joined the run.
+        """Let each worker take this many ``steps``, once all have joined the run.
 
         Returns when they have begun ``until`` steps together. The default is ``steps``, which one can take alone.
         """
@@ -411,7 +411,7 @@ class Run:
         wait_until(lambda: self.gate.passed() >= goal, f"{goal} steps")
 
     def wait_for_gradients(self, gradients: int) -> None:
-        """Wait until the trace has so many ``gradients``."""
+        """Wait until the trace has this many ``gradients``."""
         wait_until(lambda: self.gradient_counts().total() >= gradients, f"{gradients} gradients")
 
     def kill_workers(self, kills: int) -> None:

@@ -16,7 +16,7 @@ HEADER = {
 
 
 def in_rounds(steps: Sequence[float], start: float = 5.0) -> ob.Trace:
-    """Ten rounds of workers whose ``steps`` take so many seconds. They compute for 0.9 s, and then wait for 0.3 s."""
+    """Ten rounds of workers whose ``steps`` take a given number of seconds. They compute for 0.9 s, and then wait for 0.3 s."""
     trace = ob.Trace(dict(HEADER))
     for worker in range(len(steps)):
         trace.note(ob.trace.Incident(0.0, worker, "joined"))

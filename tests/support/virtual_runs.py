@@ -178,7 +178,7 @@ class Clock:
         return Started(self._process.thread("a script", partial(script, *args)))
 
     def barrier(self, scripts: int) -> Callable[[], None]:
-        """A function that returns when so many ``scripts`` have called it. It can be used again."""
+        """A function that returns when this many ``scripts`` have called it. It can be used again."""
         calls = list[None]()
 
         def meet() -> None:
@@ -201,13 +201,13 @@ class Clock:
 
 
 def compute(replica: ob.Replica, seconds: float) -> None:
-    """Let so many virtual ``seconds`` pass in the script of ``replica``. One that trains alone has no such clock."""
+    """Let a given number of virtual ``seconds`` pass in the script of ``replica``. One that trains alone has no such clock."""
     if isinstance(process := replica._guard._system, Process):
         process.sleep(seconds)
 
 
 def train_task(worker: Driver, problem: ob.Problem, seconds: float = 0.001) -> None:
-    """Take gradients of ``problem`` until no minibatch is left, each in so many virtual ``seconds``. Then leave."""
+    """Take gradients of ``problem`` until no minibatch is left, each in a given number of virtual ``seconds``. Then leave."""
     while (lease := worker.draw()) is not None:
         worker.use(lease)
         g, loss = problem.grad(worker.x, worker.terms.worker, worker.node.gradient)

@@ -80,7 +80,7 @@ class World:
         heapq.heappush(self._heap, (max(time, self.now), next(self._serial), action, args))
 
     def after(self, events: int, action: Callable[[], None]) -> None:
-        """Call ``action()`` directly after so many events."""
+        """Call ``action()`` directly after a given number of events."""
         self._after.setdefault(events, []).append(action)
 
     def run(self, over: Callable[[], bool], until: float, max_events: int) -> bool:

@@ -48,7 +48,7 @@ class HalfSlope(Slope):
 
 
 def cluster(*speeds, model=0.0, **more):
-    """Workers with these seconds for a step, to which the dense ``model`` takes so many seconds."""
+    """Workers with these seconds for a step, to which the dense ``model`` takes a given number of seconds."""
     network = ob.Network(bandwidth=MODEL / model) if model else ob.Network()
     return ob.Cluster(len(speeds), ob.Fixed(tuple(map(float, speeds))), **{"network": network} | more)
 

@@ -77,7 +77,7 @@ def test_another_worker_trains_what_one_skips(how: str, clock: Clock) -> None:
 )
 @pytest.mark.parametrize("healthy", [0, 5])
 def test_a_worker_that_skips_everything_does_not_use_up_the_run(method: Any, healthy: int, clock: Clock) -> None:
-    """It fails after so many ``healthy`` steps, and the other worker joins only when it has left."""
+    """It fails after this many ``healthy`` steps, and the other worker joins only when it has left."""
     run, calls = clock.serve(run_config(None)), itertools.count()
 
     def train(worker: int, loop: Loop) -> list[int]:

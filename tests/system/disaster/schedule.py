@@ -81,7 +81,7 @@ WITH_AVERAGES = "averages", "blocks", "blocks of rounds", TIMED
 """Kinds in which all members of a group must get the same average."""
 read = cache(read_name)
 EVENTS = 15
-"""About so many events belong to each minibatch."""
+"""Roughly this many events belong to each minibatch."""
 HANDLER_ERROR = "this handler fails"
 TOKEN, HOST = "a token for all", "10.0.0.1"
 

@@ -125,7 +125,7 @@ def marks_of(w: torch.Tensor) -> frozenset[int]:
 
 
 class Script:
-    """One process of the script. With ``stop_after`` it ends after so many epochs."""
+    """One process of the script. With ``stop_after`` it ends after a given number of epochs."""
 
     def __init__(self, traits, diary, machine, method, rendezvous=None, stop_after=None):
         self.traits, self.diary, self.machine, self.stop_after = traits, diary, machine, stop_after

@@ -52,7 +52,7 @@ class AccountedRun(Run):
         return Books(self.plan, self.processes.folder).audit
 
     def take_steps(self, steps: int) -> None:
-        """Let each worker take so many ``steps``. Returns while they do, or if the run has ended."""
+        """Let each worker take this many ``steps``. Returns while they do, or if the run has ended."""
         goal = self.gate.passed() + self.rng.randint(steps // 2, steps)
         self.gate.allow(steps, range(self.plan.workers))
         wait_until(lambda: self.gate.passed() >= goal or self.process.poll() is not None, f"{goal} steps")

@@ -20,7 +20,7 @@ SIZE = 8 * LARGE
 
 
 def pauses(turns, rounds, guests, host, own, size=SIZE):
-    """The pauses of so many rounds, if a reply takes ``host`` seconds on the host's link and ``own`` on a guest's."""
+    """The pauses of a given number of rounds, if a reply takes ``host`` seconds on the host's link and ``own`` on a guest's."""
     found = []
     for _ in range(rounds):
         found.append(pause := turns.pause(guests, size))
