@@ -65,7 +65,7 @@ ALLOWED_IMPORTS: dict[str, tuple[set[str], set[str] | None]] = {
             "runtime",
             "shared_steps",
         },
-        {"filelock", "torch"},
+        {"filelock", "msgspec", "torch"},
     ),
     "experiment": (ALL_PARTS, ANY_PACKAGE),
     "reproduce": (ALL_PARTS, {"matplotlib", "torch"}),

@@ -4,7 +4,7 @@ import math
 
 import pytest
 
-from offbeat.shared_steps.audits import Verdict
+from offbeat.shared_steps.audits import AuditVerdict
 from offbeat.shared_steps.backoff import Backoff
 from offbeat.shared_steps.capacity import FIRST_BAN, LONGEST_BAN, Capacity
 from offbeat.shared_steps.helpers import Helper, HelperState
@@ -14,7 +14,7 @@ EVENTS = {
     "fault": Helper.note_fault,
     "grave": lambda helper: helper.note_fault(is_grave=True),
     "good": Helper.note_success,
-    **{verdict.name.lower(): lambda helper, verdict=verdict: helper.note_audit(verdict) for verdict in Verdict},
+    **{verdict.name.lower(): lambda helper, verdict=verdict: helper.note_audit(verdict) for verdict in AuditVerdict},
 }
 
 

@@ -158,7 +158,7 @@ def test_what_cannot_travel_is_named(make, words):
 )
 def test_the_reader_imports_nothing_and_makes_only_containers(kind):
     calls.clear()
-    for node in packing.Instance(kind, None, {}), packing.Member(kind, "a"):
+    for node in packing.Instance(kind, None, {}), packing.EnumMember(kind, "a"):
         with pytest.raises(CannotTravel):
             unpack(msgspec.msgpack.encode([node]))
     assert "this" not in sys.modules
@@ -196,11 +196,11 @@ LEAVES = st.one_of(
     st.none() | st.integers(-5, 5) | st.text(max_size=2),
     st.builds(packing.DenseTensor, DTYPES, DTYPES, SHAPES, DATA, st.booleans(), st.booleans()),
     st.builds(
-        packing.Array, st.sampled_from(["<f8", "|b1", "<U1", "<i3", "<M8[x]", "|S0"]), SHAPES, DATA, st.booleans()
+        packing.NumpyArray, st.sampled_from(["<f8", "|b1", "<U1", "<i3", "<M8[x]", "|S0"]), SHAPES, DATA, st.booleans()
     ),
     st.builds(packing.Image, st.sampled_from(["L", "P"]), st.tuples(st.integers(-2, 2), st.integers(-2, 2)), DATA),
-    st.builds(packing.Text, st.sampled_from(["int", "complex", "path", "encoding"]), st.text("1j{}\0", max_size=3)),
-    st.builds(packing.Member, NAMES, st.sampled_from(["TAG", "x"])),
+    st.builds(packing.Spelled, st.sampled_from(["int", "complex", "path", "encoding"]), st.text("1j{}\0", max_size=3)),
+    st.builds(packing.EnumMember, NAMES, st.sampled_from(["TAG", "x"])),
     st.builds(packing.Repeat, st.integers(-2, 2)),
 )
 

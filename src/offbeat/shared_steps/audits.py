@@ -39,7 +39,7 @@ PROOFS, COARSE_PARTS = 3, 0.05
 """The audits that a helper with parts must pass first, and their limit where it is not `FINE`."""
 
 
-class Verdict(Enum):
+class AuditVerdict(Enum):
     """What an audit says of a helper."""
 
     PASSED = auto()  # or the audit cannot tell, for a harmless cause
@@ -90,7 +90,7 @@ class AuditRecord:
 
 
 class Auditor:
-    """Orders the audits for a model whose trained tensors have these ``names``, and gives a `Verdict` once it has the
+    """Orders the audits for a model whose trained tensors have these ``names``, and gives a `AuditVerdict` once it has the
     results of both workers, in any order. What follows from that for a helper is up to its caller."""
 
     def __init__(self, names: Sequence[str]) -> None:
@@ -137,7 +137,7 @@ class Auditor:
             record.open = OpenAudit(Audit(micro_batch, step % (1 << 32), record.times, has_dropout))
         return None if record.open is None else record.open.audit
 
-    def add_own(self, audit: Audit, finding: AuditResult, bits: Bits) -> dict[int, Verdict]:
+    def add_own(self, audit: Audit, finding: AuditResult, bits: Bits) -> dict[int, AuditVerdict]:
         """Add the main worker's ``finding``. The helpers have had its weights with these ``bits``. Returns the verdicts
         for those that have reported."""
         self.is_random |= finding.is_random
@@ -149,14 +149,14 @@ class Auditor:
                     verdicts[worker] = verdict
         return verdicts
 
-    def add(self, worker: int, finding: AuditResult | None) -> Verdict | None:
+    def add(self, worker: int, finding: AuditResult | None) -> AuditVerdict | None:
         """Add that of a helper, which has completed its job. Returns the verdict, if there is one yet."""
         if (audit := self.records[worker].open) is None:
             return None
         audit.theirs = finding
         return self._conclude(worker)
 
-    def _conclude(self, worker: int) -> Verdict | None:
+    def _conclude(self, worker: int) -> AuditVerdict | None:
         record = self.records[worker]
         audit = record.open
         if audit is None or audit.own is None or audit.theirs is None:
@@ -180,22 +180,22 @@ class Auditor:
                 record.rounding = distance
             record.differs, record.obstacle = False, record.obstacle or obstacle
             _put_off(record)
-            return Verdict.PASSED
+            return AuditVerdict.PASSED
         record.times = 2
         if len(sketches) == 1 or audit.bits < Bits.EIGHT:
-            return Verdict.DOUBTFUL
+            return AuditVerdict.DOUBTFUL
         if not record.differs:
             record.differs, record.obstacle = True, ""
             self.warnings[worker] = self._difference(worker, right, sketches[0], distance)
-        return Verdict.DIFFERS
+        return AuditVerdict.DIFFERS
 
-    def _judge_parts(self, worker: int, distance: float, limit: float, bits: Bits, is_random: bool) -> Verdict:
+    def _judge_parts(self, worker: int, distance: float, limit: float, bits: Bits, is_random: bool) -> AuditVerdict:
         record = self.records[worker]
         if distance <= limit:
             _put_off(record)
-            return Verdict.PASSED
+            return AuditVerdict.PASSED
         if bits < Bits.EIGHT:
-            return Verdict.DOUBTFUL
+            return AuditVerdict.DOUBTFUL
         record.differs = True
         causes = "random numbers" if is_random else "batch norm, a contrastive loss or a mean over uneven texts"
         self.warnings[worker] = (
@@ -203,7 +203,7 @@ class Auditor:
             f"that of one of its own by {_percent(distance)}, as with {causes}. So that worker stands by. To use it, "
             "give all workers its batch size and accumulation"
         )
-        return Verdict.DIFFERS
+        return AuditVerdict.DIFFERS
 
     def _difference(self, worker: int, right: list[float], wrong: list[float], distance: float) -> str:
         each = len(right) // len(self._names)

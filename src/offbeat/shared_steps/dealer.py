@@ -14,7 +14,7 @@ from collections.abc import Callable, Iterable, Sequence
 from statistics import median_low
 from typing import Literal, NamedTuple
 
-from .audits import Audit, Auditor, AuditRecord, AuditResult, Verdict
+from .audits import Audit, Auditor, AuditRecord, AuditResult, AuditVerdict
 from .backoff import Backoff
 from .choice import Judge, StepChoice
 from .codecs import Bits
@@ -180,7 +180,7 @@ class Dealer:
         for worker, verdict in self.auditor.add_own(audit, finding, bits).items():
             self._note_verdict(worker, verdict)
 
-    def _note_verdict(self, worker: int, verdict: Verdict | None) -> None:
+    def _note_verdict(self, worker: int, verdict: AuditVerdict | None) -> None:
         if self.auditor is not None and (helper := self.helpers.get(worker)) is not None and verdict is not None:
             helper.note_audit(verdict)
             if not helper.counts:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from enum import Enum, auto
 
-from .audits import PROOFS, Verdict
+from .audits import PROOFS, AuditVerdict
 from .backoff import Backoff
 from .codings import Coding
 
@@ -94,10 +94,10 @@ class Helper:
         if self.state is HelperState.RESTING:
             self.state = HelperState.WORKING
 
-    def note_audit(self, verdict: Verdict) -> None:
-        if verdict is Verdict.DIFFERS:
+    def note_audit(self, verdict: AuditVerdict) -> None:
+        if verdict is AuditVerdict.DIFFERS:
             self.state = HelperState.SUSPENDED if self.parts == 1 else HelperState.UNFIT
-        elif verdict is Verdict.DOUBTFUL:
+        elif verdict is AuditVerdict.DOUBTFUL:
             if self.counts:
                 self.state = HelperState.DOUBTED
         elif not self.counts:

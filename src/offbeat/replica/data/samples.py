@@ -62,7 +62,7 @@ def sample_of(
     with suppress(Exception), GeneratorStates(0, owners_of(data))():  # the script's own loop shows any error
         indices = sorted({(2 * k + 1) * len(data) // (2 * EXAMPLES) for k in range(EXAMPLES)})
         digested = [] if now is None else [index for index in _spread(len(data)) for _ in range(2)]
-        reader = _Reader(data, 2 * len(indices))
+        reader = _SampleReader(data, 2 * len(indices))
         readings = iter(DataLoader(data, None, sampler=2 * indices + digested, collate_fn=reader, **options))
         rows, began = [next(readings)], clock()
         rows += islice(readings, 2 * len(indices) - 1)
@@ -72,7 +72,7 @@ def sample_of(
     return columns
 
 
-class _Reader:
+class _SampleReader:
     """The ``collate_fn`` of a sample. It sums up the first ``summed`` examples of the ``data``, and makes digests of all
     others. Before each of those it seeds the random generators, so that random masks are the same on all machines."""
 

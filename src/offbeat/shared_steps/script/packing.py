@@ -60,26 +60,26 @@ class Destination(NamedTuple):
     moves_all: bool = False  # whether tensors from main memory go to the device too
 
 
-class Node(msgspec.Struct, array_like=True, tag=True):
+class PackedNode(msgspec.Struct, array_like=True, tag=True):
     """The base of all values that MessagePack does not have itself."""
 
 
-class Scalars(Node):
+class Scalars(PackedNode):
     kind: Literal["list", "tuple"]
     items: list[bool | int | float | str | None]
 
 
-class Collection(Node):
+class Collection(PackedNode):
     kind: Literal["list", "tuple", "set", "frozenset", "Size"]
     items: list[Value]
 
 
-class Dictionary(Node):
+class Dictionary(PackedNode):
     keys: list[Value]
     values: list[Value]
 
 
-class Instance(Node):
+class Instance(PackedNode):
     """A named tuple, a dataclass, a ``SimpleNamespace``, or a subclass of ``dict`` or ``UserDict``."""
 
     kind: ClassName
@@ -87,25 +87,25 @@ class Instance(Node):
     attributes: dict[str, Value]
 
 
-class Member(Node):
+class EnumMember(PackedNode):
     """Of an ``Enum``."""
 
     kind: ClassName
     name: str
 
 
-class Text(Node):
+class Spelled(PackedNode):
     """A value that its text describes. An ``Encoding`` of a fast tokenizer has JSON."""
 
     kind: Literal["int", "complex", "path", "encoding"]
     text: str
 
 
-class Bytes(Node):
+class Bytes(PackedNode):
     data: bytes
 
 
-class DenseTensor(Node):
+class DenseTensor(PackedNode):
     dtype: str
     stored: str  # the dtype of the data
     shape: Shape
@@ -114,7 +114,7 @@ class DenseTensor(Node):
     requires_grad: bool
 
 
-class Array(Node):
+class NumpyArray(PackedNode):
     """Of NumPy, or one of its scalars."""
 
     dtype: Annotated[str, Meta(pattern=r"\A[<>|][biufcSUMm][0-9]{1,7}(\[\w{1,8}\])?\Z")]
@@ -123,7 +123,7 @@ class Array(Node):
     is_scalar: bool
 
 
-class Image(Node):
+class Image(PackedNode):
     """Of PIL."""
 
     mode: str
@@ -131,22 +131,22 @@ class Image(Node):
     data: bytes
 
 
-class Repeat(Node):
+class Repeat(PackedNode):
     """A tensor or an array that has come before, by its number. Labels may be the very tensor of the inputs."""
 
     number: int
 
 
 Value = (
-    Scalars | Collection | Dictionary | Instance | Member | Text | Bytes | DenseTensor | Array | Image | Repeat
+    Scalars | Collection | Dictionary | Instance | EnumMember | Spelled | Bytes | DenseTensor | NumpyArray | Image | Repeat
     | bool | int | float | str | None
 )  # fmt: skip
 _decoder = msgspec.msgpack.Decoder(list[Value])
 
 
 def pack(micro_batches: Sequence[Any]) -> bytes:
-    """Raises `CannotTravel` for an object of another kind than those of the `Node` classes, and beyond the limits."""
-    writer = _Writer()
+    """Raises `CannotTravel` for an object of another kind than those of the `PackedNode` classes, and beyond the limits."""
+    writer = _NodeWriter()
     try:
         data = msgspec.msgpack.encode(writer.nodes(micro_batches, 0))
     except UnicodeError:
@@ -160,7 +160,7 @@ def unpack(data: bytes, destination: Destination | None = None) -> list[Any]:
     if len(data) > MOST_PACKED:
         raise TooLarge(f"more than {MOST_PACKED >> 20} MiB in a step")
     try:
-        return _Reader(destination or Destination()).values(_decoder.decode(data), 0)
+        return _NodeReader(destination or Destination()).values(_decoder.decode(data), 0)
     except (CannotTravel, torch.OutOfMemoryError):
         raise
     except (msgspec.DecodeError, ValueError, TypeError, LookupError, OverflowError, RuntimeError) as error:
@@ -192,7 +192,7 @@ def _is_container(kind: type) -> bool:
     return is_plain or issubclass(kind, UserDict | SimpleNamespace)
 
 
-class _Writer:
+class _NodeWriter:
     """Makes the nodes of one step."""
 
     def __init__(self) -> None:
@@ -226,13 +226,13 @@ class _Writer:
             self.reserve(len(item))
             return Bytes(item)
         if kind is int:
-            return Text("int", hex(item))
+            return Spelled("int", hex(item))
         if kind is complex:
-            return Text("complex", repr(item))
+            return Spelled("complex", repr(item))
         if isinstance(item, PurePath):
-            return Text("path", item.as_posix())
+            return Spelled("path", item.as_posix())
         if isinstance(item, Enum) and kind.__members__.get(item.name) is item:
-            return Member(_name_of(kind), item.name)
+            return EnumMember(_name_of(kind), item.name)
         if _is_container(kind):
             return self._instance(item, depth)
         return self._foreign(item)
@@ -274,12 +274,12 @@ class _Writer:
         if is_array and item.dtype.kind in "biufcSUMm" and item.dtype.itemsize and item.ndim <= 16:
             self.reserve(item.nbytes)
             self._numbers[id(item)] = len(self._numbers)
-            return Array(item.dtype.str, list(item.shape), item.tobytes(), kind is not numpy.ndarray)  # type: ignore[union-attr]
+            return NumpyArray(item.dtype.str, list(item.shape), item.tobytes(), kind is not numpy.ndarray)  # type: ignore[union-attr]
         if isinstance(item, _loaded("PIL.Image", "Image") or ()) and item.mode in IMAGE_MODES:
             self.reserve(math.prod(item.size) * IMAGE_MODES[item.mode])
             return Image(item.mode, item.size, item.tobytes())
         if kind is _loaded("tokenizers", "Encoding"):
-            return Text("encoding", item.__getstate__().decode())
+            return Spelled("encoding", item.__getstate__().decode())
         raise CannotTravel(f"an object of the class {kind.__qualname__}")
 
 
@@ -301,7 +301,7 @@ def _narrowed(tensor: Tensor) -> Tensor:
     return tensor.to(next(fitting, tensor.dtype))
 
 
-class _Reader:
+class _NodeReader:
     """Makes the values of one step's nodes. Another machine may have written anything into them."""
 
     def __init__(self, destination: Destination) -> None:
@@ -322,15 +322,15 @@ class _Reader:
                 return dict(zip(self.values(keys, depth), self.values(values, depth), strict=True))
             case Instance():
                 return self._instance(node, depth)
-            case Member(kind, name):
+            case EnumMember(kind, name):
                 if not issubclass(enumeration := _class_of(kind), Enum):
                     raise ValueError(f"{kind} is no enumeration")
                 return enumeration[name]
-            case Text():
+            case Spelled():
                 return _parsed(node)
             case Bytes(data):
                 return data
-            case DenseTensor() | Array():
+            case DenseTensor() | NumpyArray():
                 self._repeatable.append(self._tensor(node) if isinstance(node, DenseTensor) else _array(node))
                 return self._repeatable[-1]
             case Image(mode, size, data):
@@ -389,13 +389,13 @@ def _class_of(name: str) -> Any:
     return kind
 
 
-def _array(node: Array) -> Any:
+def _array(node: NumpyArray) -> Any:
     numpy = _module("numpy")
     array = numpy.frombuffer(bytearray(node.data), node.dtype).reshape(node.shape)
     return array[()] if node.is_scalar else array
 
 
-def _parsed(node: Text) -> Any:
+def _parsed(node: Spelled) -> Any:
     if node.kind == "int":
         return int(node.text, 16)
     if node.kind == "complex":
