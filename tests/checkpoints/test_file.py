@@ -10,10 +10,10 @@ import torch
 from offbeat._base import formats
 from offbeat.checkpoints import file
 from offbeat.checkpoints.file import HEAD, OF_RUN, Checkpoint, Draft, Torn, names_in, path_of, prune
+from offbeat.checkpoints.line import name_of
 from offbeat.checkpoints.store import CheckpointStore
 from offbeat.runtime.host import trace_writer
 from offbeat.runtime.host.snapshot import Damaged
-from offbeat.runtime.protocol.accounts.checkpoint_line import name_of
 from offbeat.runtime.protocol.hosting.outlines import encode_changes, entries_of
 from tests.base.test_formats import fields
 from tests.support.runs import make_logger

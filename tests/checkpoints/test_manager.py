@@ -231,6 +231,45 @@ def test_the_shares_of_the_work_last_through_a_restart_of_the_host(clock):
     assert RunStatus(run.run.server.status()).shares[1] == pytest.approx(0.45, abs=0.1)
 
 
+@pytest.mark.parametrize("latecomer", ["a helper", "the restarted main worker"])
+def test_a_change_at_the_top_of_an_epoch_counts_once_at_a_latecomer(clock, latecomer):
+    def script(rendezvous, paced=lambda model: model):
+        torch.manual_seed(0)
+        model, state = paced(nn.Linear(20, 20)), {"weight": 1.0, "steps": 0, "in the epoch": 0}
+        replica = ob.Replica(model, optimizer=torch.optim.SGD(model.parameters(), 0.1), rendezvous=rendezvous)
+        replica.share_steps()
+        if not replica.main:
+            run.processes[1].sleep(10.0)
+        replica.register_for_checkpointing(state)
+        for _ in replica.epochs(2):
+            state["weight"] *= 0.5
+            state["in the epoch"] = 0
+            for own, micro_batches in enumerate(replica.shard(DATA, accumulate=4)):
+                assert state["in the epoch"] == own  # a sum for `reduce` has only the steps of this process
+                for x in micro_batches:
+                    (state["weight"] * model(x).square().mean()).backward()
+                replica.step()
+                state.update({"steps": state["steps"] + 1, "in the epoch": own + 1})
+        replica.finish()
+        return dict(model.state_dict()), state["weight"], state["steps"]
+
+    run = Restarts(clock, guests=int(latecomer == "a helper"))
+    run.events = {} if run.guests else {66: run.kill}
+    torch.testing.assert_close(run.train(script), script(None), atol=1e-6, rtol=0)
+    assert not run.guests or run.computed[1] > 30
+
+
+def test_helpers_wait_for_forced_sharing_as_long_after_a_restart_of_the_host(clock):
+    def stay_away():
+        if run.starts == 2:
+            clock.sleep(700.0)
+
+    run = Restarts(clock, timeout=300.0, beat=100.0)
+    run.events, run.before_start = {20: run.crash_host}, stay_away
+    assert_as_alone(run, Script())
+    assert not run.said("has been away")
+
+
 # bad input
 
 

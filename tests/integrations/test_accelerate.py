@@ -525,6 +525,7 @@ def test_each_shuffled_loader_is_shared_and_a_look_at_a_minibatch_costs_none(ser
     assert len(next(iter(first))) == 2
     for x in (x for loader in (first, second, first, second) for x in loader):
         step(x)
+    accelerator.end_training()
     run.join()
     assert accelerator.global_step == run.machine.leases.used == 32
     assert len(list(valid)) == 22

@@ -32,6 +32,8 @@ from tests.support.optimizers import watch_steps
 from tests.support.runs import ServerThread
 
 transformers = pytest.importorskip("transformers")
+import tokenizers  # noqa: E402
+
 from offbeat.integrations.huggingface import distribute  # noqa: E402
 
 Serve = Callable[..., ServerThread]
@@ -254,6 +256,24 @@ def test_a_late_worker_continues_where_the_run_is(serve: Serve, tmp_path: Path) 
     assert len(set(rates)) > 48
     assert not second.state.is_world_process_zero
     assert not [line for line in second.state.log_history if "loss" in line], "a worker other than 0 has logged a loss"
+
+
+def test_a_guest_keeps_its_tokenizer_for_the_result_and_says_that_it_saves_nothing_itself(
+    serve: Serve, tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    run = serve(RunConfig(method=ob.methods.AsyncAdam(), workers=2, beat=0.05, timeout=2.0))
+    distribute(first := trainer(tmp_path / "first", weight_decay=0.0), rendezvous=run.rendezvous(0))
+    guest = trainer(tmp_path / "out", weight_decay=0.0)
+    words = tokenizers.Tokenizer(tokenizers.models.WordLevel({"a": 0, "b": 1}, "a"))
+    guest.processing_class = transformers.PreTrainedTokenizerFast(tokenizer_object=words, chat_template="{{ 1 }}")
+    distribute(guest, rendezvous=replace(run.rendezvous(1), worker_folder=str(tmp_path / "join/workers/0")))
+    with ThreadPoolExecutor() as pool:
+        list(pool.map(lambda each: each.train(), (first, guest)))
+    with caplog.at_level("INFO", "offbeat.worker"):
+        guest.save_model()
+    assert f"saves nothing to {tmp_path / 'out'}" in caplog.text
+    saved = transformers.AutoTokenizer.from_pretrained(tmp_path / "join/workers/0/tokenizer")
+    assert (saved.encode("b"), saved.chat_template) == ([1], "{{ 1 }}")
 
 
 def test_early_stopping_ends_the_run(serve: Serve, tmp_path: Path) -> None:

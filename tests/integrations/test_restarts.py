@@ -187,3 +187,30 @@ def test_lightning_ends_as_an_undisturbed_trainer_with_its_last_write(clock, tmp
     run = disturbed(clock, event, at, every)
     found = run.train(lambda place, paced: fit(tmp_path / "out", place, paced))
     assert_as_alone(run, found, fit(tmp_path / "alone", None))
+
+
+@pytest.mark.parametrize("micro_batches", [1, 4], ids=["whole steps", "shared steps"])
+@pytest.mark.parametrize("ending", ["end_training", "exit"])
+def test_the_result_has_what_a_script_for_accelerate_sets_after_its_loop(clock, micro_batches, ending):
+    def script(rendezvous, paced):
+        accelerator = Accelerator(cpu=True, gradient_accumulation_steps=micro_batches, rendezvous=rendezvous)
+        net = paced(Net())
+        model, optimizer, loader = accelerator.prepare(
+            net, torch.optim.SGD(net.parameters(), 0.01), DataLoader(data, 2)
+        )
+        accelerator.max_steps = 3
+        for batch in loader:
+            with accelerator.accumulate(model):
+                accelerator.backward(model(**batch)["loss"])
+                optimizer.step()
+                optimizer.zero_grad()
+            if accelerator.global_step >= 3:
+                break
+        accelerator.wait_for_everyone()
+        net.out.weight.data.fill_(0.5)
+        if ending == "end_training":
+            accelerator.end_training()
+
+    run, data = Restarts(clock, guests=0), examples()
+    run.train(script)
+    assert (run.model["out.weight"] == 0.5).all()

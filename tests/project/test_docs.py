@@ -28,12 +28,11 @@ from markdown_it import MarkdownIt
 
 import offbeat as ob
 from offbeat._base.log import LAUNCH, SERVER, TREE, WORKER
-from offbeat.checkpoints import transport
+from offbeat.checkpoints import manager, transport
 from offbeat.cli import COMMANDS
 from offbeat.cli.flags import parse
 from offbeat.core.loops import Request
 from offbeat.launcher import guest, supervisor
-from offbeat.replica import checkpoints
 from offbeat.replica.data import leased_pass
 from offbeat.runtime import io, protocol, rendezvous, shutdown
 from offbeat.runtime.host import reception
@@ -343,7 +342,7 @@ def test_the_protocol_page_has_every_state() -> None:
 
 def test_names_and_numbers_on_the_protocol_page_are_those_of_the_code() -> None:
     modules = {
-        "checkpoints": checkpoints,
+        "manager": manager,
         "transport": transport,
         "driver": driver,
         "joining": joining,

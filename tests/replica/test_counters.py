@@ -112,6 +112,21 @@ def test_a_minibatch_that_comes_back_after_the_last_one_adds_no_step(clock, meth
     assert not [text for text in run.notices() if "missed" in text]
 
 
+@pytest.mark.parametrize("is_launched", [False, True])
+def test_the_step_stays_where_the_script_has_stopped_the_run(clock, is_launched):
+    replica = join(clock.serve(RunConfig(METHODS["automatic"])) if is_launched else None)
+    for _ in replica.epochs(3):
+        for _ in replica.shard(DATA):
+            step(replica)
+            if replica.global_step == 25:
+                replica.stop()
+                last = 25
+            elif replica.global_step > 25:  # of minibatches that the worker had already
+                last = replica.global_step
+    assert replica.global_step == last < 40
+    replica.leave()
+
+
 def test_a_script_that_continues_from_its_checkpoint_gets_no_earlier_interval():
     replica, seen = join(), []
     for _ in replica.epochs(2, 3):

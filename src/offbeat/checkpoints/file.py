@@ -32,10 +32,10 @@ from ..kernels.devices import beside_script
 from ..kernels.home import views
 from ..kernels.vector import Vector, is_large
 from ..runtime.host.snapshot import LONGEST_LINE, Damaged, begin_file
-from ..runtime.protocol.accounts.checkpoint_line import place_of
 from ..runtime.protocol.hosting.outlines import decode_changes, outline_of
 from ..runtime.protocol.tensors.description import STATE_DTYPES
 from ..runtime.protocol.tensors.tensor_bytes import view
+from .line import place_of
 
 CHECKPOINTS = "checkpoints"
 """The folder of the files, in that of the main worker."""

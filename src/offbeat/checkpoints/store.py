@@ -13,11 +13,11 @@ import torch
 from torch import Tensor
 
 from ..runtime.host.snapshot import Damaged
-from ..runtime.protocol.accounts.checkpoint_line import CheckpointLine
 from ..runtime.protocol.accounts.note_table import TABLE
 from ..runtime.protocol.accounts.notes import Lifetime
 from ..runtime.protocol.config import GoBack
 from .file import OF_RUN, Checkpoint, names_in, path_of
+from .line import CheckpointLine
 from .restore_point import RestorePoint, choose_restore_point, saved_state
 from .schedule import download_interval
 

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
+from ..checkpoints.manager import CheckpointManager
 from ..runtime.protocol.tensors.values import Values
-from .checkpoints import Checkpoints
 from .data.passes import Passes
 from .exit import Duties
 from .intervals import Intervals
@@ -26,7 +26,7 @@ class Departure(Duties):
     kept: KeptObjects
     intervals: Intervals
     files: WorkerFiles | None
-    checkpoints: Checkpoints
+    checkpoints: CheckpointManager
 
     def may_hand_in(self, done: bool) -> bool:
         return self.sync.may_hand_in(done)

@@ -267,11 +267,11 @@ class Harness:
         return self.replica._checkpoints.is_exact
 
     def keep_counters(self, name: str, get: Callable[[], Any]) -> Any:
-        """See `Checkpoints.keep_counters`."""
+        """See `CheckpointManager.keep_counters`."""
         return self.replica._checkpoints.keep_counters(name, get)
 
     def keep_object(self, name: str, kept: Any) -> None:
-        """See `Checkpoints.keep_object`."""
+        """See `CheckpointManager.keep_object`."""
         self.replica._checkpoints.keep_object(name, kept)
 
     def keep_scheduler(self, scheduler: Any) -> None:

@@ -1,12 +1,16 @@
 """Small objects of a script that are kept with the run, as its notes: `Replica.register_for_checkpointing`.
 
 Only the main worker writes them, so that they are those of one script. Each worker reads them once, when it registers them.
+
+A worker that begins in the middle of an epoch gets states that have the changes at the top of that epoch, such as a halved
+loss weight. Its script then makes these again. So the main worker notes their outcome, and the latecomer undoes what differs.
 """
 
 from __future__ import annotations
 
 import base64
 import copy
+import hashlib
 import io
 import pickle
 from collections.abc import Mapping, MutableMapping
@@ -14,9 +18,10 @@ from contextlib import suppress
 from typing import Any
 
 import torch
-from torch.utils._pytree import tree_leaves_with_path, tree_map, tree_map_with_path
+from torch.utils._pytree import keystr, tree_leaves_with_path, tree_map, tree_map_with_path
 
-from ..runtime.protocol.accounts.note_table import OBJECT
+from ..runtime.protocol.accounts.note_table import EPOCH_EDITS, OBJECT
+from ..runtime.protocol.accounts.note_values import EpochEdits
 from ..runtime.protocol.accounts.notes import MAX_NOTE, Note
 from .data.passes import Passes
 from .excerpt import excerpt
@@ -36,7 +41,9 @@ class KeptObjects:
         self._texts: dict[Note[str], str] = {}  # as the run has them
         self._registered = 0
         self._due = 0.0
-        passes.before_pass.append(lambda number: self.save())
+        self._at_epoch_start: dict[str, str] | None = None  # the `_digests`, until the first pass of the epoch
+        self._has_begun = False  # whether a pass has
+        passes.before_pass.append(self._before_pass)
 
     def register(self, kept: Any) -> None:
         """Keep an object of the script."""
@@ -59,10 +66,56 @@ class KeptObjects:
         if self.passes.alone or self.passes.worker.left:
             return
         if saved := self.passes.notes.read(note):
-            state = _placed_like(_state_in(text := saved), _state_of(kept))
-            kept.load_state_dict(state) if hasattr(kept, "load_state_dict") else kept.update(state)
+            _load(kept, _state_in(saved))
+            text = saved
         self._objects[note] = kept
         self._texts[note] = text
+
+    def begin_epoch(self) -> None:
+        """Call this before the script's code for an epoch of `Replica.epochs`."""
+        if self._is_writing or not self._has_begun:
+            self._at_epoch_start = self._digests()
+
+    def _before_pass(self, number: int) -> None:
+        before, self._at_epoch_start = self._at_epoch_start, None
+        if before and self.passes.has_host:
+            noted = None if self._has_begun else self.passes.notes.read(EPOCH_EDITS)
+            if noted is not None and noted.epoch == number:
+                self._undo_repeated(noted.digests)
+            else:
+                edits = {name: digest for name, digest in self._digests().items() if before.get(name) != digest}
+                if self.passes.ranks.any(bool(edits)):
+                    self.passes.notes.write(EPOCH_EDITS, EpochEdits(number, edits))
+        self._has_begun = True
+        self.save()
+
+    def _undo_repeated(self, edits: Mapping[str, str]) -> None:
+        """Take the run's values where this script's ``edits`` of the epoch had another outcome than the first time. A
+        counter that it has only reset stays so."""
+        own = self._digests()
+        for note, kept in self._own_objects():
+            saved = self.passes.notes.read(note)
+            repeated = {}
+            for key, value in (_state_in(saved) if saved else {}).items():
+                name = _name_of(note, key)
+                if name in edits and edits[name] != own.get(name):
+                    repeated[key] = value
+            if repeated:
+                _load(kept, {**_state_of(kept), **repeated})
+
+    def _own_objects(self) -> list[tuple[Note[str], Any]]:
+        """Those that the script has registered, if their states are dictionaries."""
+        notes = [OBJECT.of(number + 1) for number in range(self._registered)]
+        objects = [(note, self._objects[note]) for note in notes if note in self._objects]
+        return [(note, kept) for note, kept in objects if isinstance(_state_of(kept), Mapping)]
+
+    def _digests(self) -> dict[str, str]:
+        """A digest of each entry in the states of the script's objects."""
+        return {
+            _name_of(note, key): _digest_of(value)
+            for note, kept in self._own_objects()
+            for key, value in _state_of(kept).items()
+        }
 
     def hurry(self) -> None:
         """Let the next step `save`."""
@@ -103,6 +156,27 @@ class KeptObjects:
 
 def _state_of(kept: Any) -> Any:
     return kept.state_dict() if hasattr(kept, "state_dict") else dict(kept)
+
+
+def _load(kept: Any, state: Any) -> None:
+    state = _placed_like(state, _state_of(kept))
+    if hasattr(kept, "load_state_dict"):
+        kept.load_state_dict(state)
+    else:
+        kept.update(state)
+
+
+def _name_of(note: Note[str], key: object) -> str:
+    return f"{note.key}: {key!r}"
+
+
+def _digest_of(value: Any) -> str:
+    """A digest of a value in a state, which is the same on all devices."""
+    leaves = [
+        (keystr(path), leaf.tolist() if isinstance(leaf, torch.Tensor) else _plain(leaf))
+        for path, leaf in tree_leaves_with_path(value)
+    ]
+    return hashlib.sha256(repr(leaves).encode(errors="replace")).hexdigest()[:16]
 
 
 def _placed_like(state: Any, present: Any) -> Any:

@@ -17,6 +17,7 @@ from torch.optim import Optimizer
 from torch.optim.swa_utils import AveragedModel
 
 from .._base.log import WORKER
+from ..checkpoints.manager import CheckpointManager
 from ..compat.guesses import checks_script
 from ..compat.guesses.bystanders import MetricWatch, report_plain_fabric
 from ..compat.guesses.skips import Skips
@@ -36,7 +37,6 @@ from ..runtime.worker.ranks import RankGroup
 from ..shared_steps.script.steps import SharedSteps
 from .average import RunDecay
 from .buffers import RULES, BufferPolicy, Policy
-from .checkpoints import Checkpoints
 from .data.data_state import data_state, load_data_state
 from .data.drawn import require_same
 from .data.passes import Passes
@@ -228,7 +228,7 @@ class Replica(Optimizer):
         self._kept = KeptObjects(passes)
         self._intervals = Intervals(passes, self._kept)
         schedule = ScheduleState(self._rates, self._schedulers)
-        self._checkpoints = checkpoints = Checkpoints(passes, module, self._files, self._kept, schedule)
+        self._checkpoints = checkpoints = CheckpointManager(passes, module, self._files, self._kept, schedule)
         passes.before_shared_step.append(checkpoints.begin_step)
         self._restored = restored = None if checkpoints.restores else self._restore_optimizers()
         if restored is not None:
@@ -679,7 +679,15 @@ class Replica(Optimizer):
         ``scheduler`` that is stepped once per epoch, it is advanced to that epoch too. Raises ``ValueError`` for
         ``ReduceLROnPlateau``, whose steps depend on a metric.
         """
-        return self.passes.epochs(range(*bounds), None if scheduler is None else self._schedulers.by_epochs(scheduler))
+        advance = None if scheduler is None else self._schedulers.by_epochs(scheduler)
+        kept = self._kept
+
+        def begin(epoch: int) -> None:
+            if advance is not None:
+                advance(epoch)
+            kept.begin_epoch()
+
+        return self.passes.epochs(range(*bounds), begin)
 
     def steps(self, count: int, stop: int | None = None, *, data: Any = None) -> Shard[int]:
         """Split the numbers 0, ..., ``count`` - 1 among all workers, so that they take ``count`` steps in total. As

@@ -31,6 +31,7 @@ class Result:
         self.sync, self.model, self.rendezvous = sync, model, rendezvous
         self.worker = sync.worker.terms.worker
         self.ending: Ending | None = None
+        self._follows_writes = False  # see `follow_writes`
 
     def fetch(self, leave: Callable[[], None]) -> None:
         """Call ``leave``, wait until no worker trains, and write the result into the model. Call `close` afterwards."""
@@ -73,15 +74,24 @@ class Result:
                 self.ending.set_result(x, self._fragments(len(x)))
                 self._watch()
 
+    def follow_writes(self) -> None:
+        """At worker 0, make `share_last_writes` act after whole steps too. Call it right after `fetch`."""
+        self._follows_writes = self.worker == 0
+        self._watch()
+
+    @property
+    def _has_last_word(self) -> bool:
+        return self._follows_writes or self.sync.worker.role is Role.LEADS
+
     def share_last_writes(self) -> None:
         """After shared steps, give the run's result what the main worker's script has written since `fetch`."""
-        if self.ending is not None and self.sync.worker.role is Role.LEADS:
+        if self.ending is not None and self._has_last_word:
             with contextlib.suppress(RuntimeError):  # the script has moved or cast its model
                 if self.sync.flat.touched():
                     self.share_model()
 
     def _watch(self) -> None:
-        if self.sync.worker.role is Role.LEADS and isinstance(flat := self.sync.flat, BlockParameters):
+        if self._has_last_word and isinstance(flat := self.sync.flat, BlockParameters):
             flat.watch()
 
     def share(self, name: str, text: str) -> str:

@@ -3,7 +3,7 @@
 An optimizer's state and a moving average are several times as large as a message, and each worker has its own. So they
 never travel. The optimizer's state is written when the worker leaves before it is done. After a crash, a warm-up does
 nearly as well. Nothing can replace an average, so that is also written from time to time. With shared steps, the main
-worker's `Checkpoints` have both.
+worker's checkpoints have both.
 """
 
 from __future__ import annotations

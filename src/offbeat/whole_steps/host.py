@@ -17,13 +17,13 @@ from typing import Any, cast
 from torch import Tensor
 
 from ..auto.outlook import why_standing_by
+from ..checkpoints.line import name_of
 from ..core.clocked import ClockedMethod, Costs, Extent
 from ..core.method import Message, ServerMethod
 from ..core.server import NotFinite
 from ..core.tree import leaves
 from ..core.units import Minibatches
 from ..kernels.vector import is_large
-from ..runtime.protocol.accounts.checkpoint_line import name_of
 from ..runtime.protocol.accounts.jobs import Role
 from ..runtime.protocol.accounts.requests import AskCheckpoint, AskStandby, CheckpointTerms
 from ..runtime.protocol.config import RunConfig

@@ -32,7 +32,7 @@ from transformers import core_model_loading as loading
 import offbeat as ob
 from offbeat.names import read
 from offbeat.runtime.host import safetensors_files, spool
-from offbeat.runtime.host.export import loading_calls
+from offbeat.runtime.host.export import export, loading_calls
 from offbeat.runtime.host.model_file import unite_files, write_model
 from offbeat.runtime.host.weights import Weights
 from offbeat.runtime.protocol.config import RunConfig
@@ -573,3 +573,14 @@ def test_a_launched_run_has_both_files(processes: Processes, shards: str) -> Non
     assert processes.wait(process) == 0, processes.output(process)
     run = processes.folder / "run"
     assert_equal(load_file(run / "model.safetensors"), torch.load(run / "model.pt", weights_only=True))
+
+
+def test_the_result_gets_the_tokenizer_of_this_machines_worker_and_no_file_is_replaced(tmp_path: Path) -> None:
+    (source := tmp_path / "workers/0/tokenizer/additional_chat_templates").mkdir(parents=True)
+    for path in source / "tools.jinja", source.parent / "tokenizer.json", source.parent / "config.json":
+        path.write_text("of the tokenizer")
+    model = LlamaForCausalLM(LlamaConfig(**SIZES))
+    export(tmp_path, model.state_dict(), describe(model), make_logger())
+    for name in "tokenizer.json", "additional_chat_templates/tools.jinja":
+        assert (tmp_path / name).read_text() == "of the tokenizer"
+    assert LlamaConfig.from_pretrained(tmp_path).vocab_size == 32

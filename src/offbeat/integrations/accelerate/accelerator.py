@@ -325,7 +325,7 @@ class _Worker(AcceleratorBase):
         super().wait_for_everyone()
 
     def end_training(self) -> None:
-        self._offbeat.end()
+        self._offbeat.close_result()
         super().end_training()
 
 

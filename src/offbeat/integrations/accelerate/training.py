@@ -22,6 +22,7 @@ from torch.utils.data import RandomSampler, SequentialSampler, SubsetRandomSampl
 
 from ..._base.log import WORKER
 from ...replica.data.passes import PassPlan
+from ...replica.exit import failed
 from ...replica.harness import Harness
 from ...replica.process import process_of
 from ...replica.replica import Replica
@@ -161,6 +162,7 @@ class AccelerateTraining(StepCount):
         self._is_filled = False  # whether the last loop has got one
         self._has_filler = False  # whether the script still works on it
         self._is_last = self._is_broken = self._is_over = False
+        self._ending = contextlib.ExitStack()  # keeps the run's result open
 
     @property
     def replica(self) -> Replica | None:
@@ -727,7 +729,7 @@ class AccelerateTraining(StepCount):
             self.end()
 
     def end(self) -> None:
-        """Wait for the other workers, and put the result of the run into the models."""
+        """Wait for the other workers, and put the result of the run into the models. It stays open for `close_result`."""
         if self._is_over or (self.replica is None and self._loaded is None):
             return
         replica = self._join().replica
@@ -740,7 +742,22 @@ class AccelerateTraining(StepCount):
         self._is_over, self._loaded, self._unloaded = True, None, []
         if self._steps is not None:
             self._steps.close()
-        replica.finish()
+        if not replica.main or self.harness.is_alone:
+            replica.finish()
+            return
+        self._ending.enter_context(replica.finishing()).follow_writes()
+        self.options["rendezvous"].system.at_exit(self._close_at_exit)
+
+    def close_result(self) -> None:
+        """`end`, and make the weights that the main worker's script has set since then the run's result."""
+        self.end()
+        self._ending.close()
+
+    def _close_at_exit(self) -> None:
+        """For a script without ``end_training``. After an error its model may hold anything, so the result stays."""
+        if failed():
+            self._ending.__exit__(RuntimeError, RuntimeError("the script has failed"), None)
+        self._ending.close()
 
 
 def _length(loader: Any) -> int | None:

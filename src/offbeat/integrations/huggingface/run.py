@@ -6,6 +6,7 @@ The trainer has it in one attribute, because a subclass may use any other name f
 from __future__ import annotations
 
 import contextlib
+import shutil
 from collections.abc import Iterator
 from functools import partial
 from pathlib import Path
@@ -15,12 +16,14 @@ import torch
 from torch import Tensor
 from transformers.trainer_callback import ExportableState
 
+from ..._base.log import WORKER
 from ...compat.mixins import extend
 from ...replica.data.passes import PassPlan
 from ...replica.harness import Harness
 from ...replica.process import process_of
 from ...replica.replica import Replica
 from ...replica.result import Result
+from ...runtime.host.export import TOKENIZER
 from ...runtime.protocol.accounts.note_values import TrainerStart
 from ..accelerate.state import present_process
 from ..trainers import join
@@ -156,8 +159,34 @@ class TrainerRun:
             self.harness.warn_host("resume", "it ignores resume_from_checkpoint, and continues where the run is")
         if folder := self.options["rendezvous"].worker_folder:
             remember_run(Path(folder), checkpoints.identity, self.start)
+            self._save_tokenizer(Path(folder, TOKENIZER))
             if self.trainer.args.load_best_model_at_end:
                 self.copies = EvaluatedCopies(Path(folder), checkpoints.identity, self.harness)
+
+    def _save_tokenizer(self, folder: Path) -> None:
+        """Save what the trainer would save beside its model, for the run's result on this machine."""
+        tokenizer = self.trainer.processing_class
+        if tokenizer is None:
+            tokenizer = getattr(self.trainer.data_collator, "tokenizer", None)
+        if not hasattr(tokenizer, "save_pretrained"):
+            return
+        part = folder.with_suffix(".part")
+        try:
+            shutil.rmtree(part, ignore_errors=True)
+            tokenizer.save_pretrained(str(part))
+            shutil.rmtree(folder, ignore_errors=True)
+            part.rename(folder)
+        except Exception as error:  # of any tokenizer's own code: the training does not depend on it
+            text = f"its tokenizer cannot be saved with the run's result ({error}): load that by its original name"
+            self.harness.warn_host("tokenizer", text)
+
+    def note_unsaved(self, folder: str) -> None:
+        """Say that this worker has left out a save to ``folder``. Its program may claim that the model is there."""
+        if self.replica is not None and self.harness.has_left:
+            WORKER.info(
+                f"worker {self.replica.id} saves nothing to {folder}: only the main worker does, on its own machine. "
+                "This machine gets the model in the run's folder"
+            )
 
     def continue_progress(self, checkpoints: RunCheckpoints) -> None:
         """Give the trainer's state what the run knows, whichever checkpoints this machine has."""

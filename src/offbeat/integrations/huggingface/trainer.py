@@ -514,6 +514,8 @@ class _Distributed(TrainerBase):
                     super().save_model(*args, **kwargs)
             finally:
                 self.args.save_total_limit = hidden
+        else:
+            run.note_unsaved((args[0] if args else kwargs.get("output_dir")) or self.args.output_dir)
 
 
 def _set_epoch(loader: Any, epoch: int) -> None:

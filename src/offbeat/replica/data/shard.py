@@ -218,7 +218,9 @@ class Shard(Generic[T]):
         share.whole = current.end - current.first - skip
         if key.has_positions:
             goes_on = is_training and not (plan.is_whole_run or current.end == plan.stop)
-            passes.cursor.end_pass(current.end, key.following if goes_on else None)
+            is_cut_short = passes.position < current.end and passes.stopped()  # nobody takes the remaining steps
+            end = passes.position if is_cut_short else current.end
+            passes.cursor.end_pass(end, key.following if goes_on else None)
         if state is not None:
             state.end()
         passes.show_end(has_trained=guard.steps > steps)

@@ -34,6 +34,8 @@ CONVENTIONS = {
 GENERATION_CONFIG = "generation_config.json"
 FILES = ("*.safetensors", "*.safetensors.index.json", "config.json", "adapter_config.json", GENERATION_CONFIG, "*.py")
 """Patterns for all files that `export` may write."""
+TOKENIZER = "tokenizer"
+"""The folder, in that of a worker, into which it saves the tokenizer or processor of its model."""
 INSTEAD = "load model.pt into the model that the script begins with, by load_state_dict(..., strict=False)"
 
 
@@ -79,10 +81,23 @@ def export(folder: Path, model: Mapping[str, Tensor], description: ModelDescript
     for name, text in texts.items():
         with whole_file(folder / name) as config:
             config.write(text.encode())
+    if description.library != "torch":
+        _copy_tokenizer(folder)
     call = _call(convention, folder, file)
     if description.library == "torch" and file.suffix == ".json":
         call = "safetensors.torch.load_file, for each file that it names"
     log.info(f"{', '.join([file.name, *texts])} written beside model.pt: load with {call}")
+
+
+def _copy_tokenizer(folder: Path) -> None:
+    """Put what this machine's first worker has saved as `TOKENIZER` beside the model. No file is replaced."""
+    source = folder / "workers" / "0" / TOKENIZER
+    for path in source.rglob("*"):
+        target = folder / path.relative_to(source)
+        if path.is_file() and not target.exists():
+            target.parent.mkdir(parents=True, exist_ok=True)
+            with whole_file(target) as file:
+                file.write(path.read_bytes())
 
 
 def loading_calls(folder: Path) -> list[str]:

@@ -54,7 +54,7 @@ from ..protocol.hosting.sessions import State
 from ..protocol.server import ServerMachine
 from ..protocol.tensors.description import STATE_DTYPES
 from ..protocol.wire.events import Effect, Event, Link, Received, Record, Save, Transmit
-from ..protocol.wire.frames import AskHost, Frame, Guest, Hello, Jobs, Model, MovePiece, PartTaken, Push
+from ..protocol.wire.frames import AskHost, Frame, Guest, Hello, Jobs, Model, PartTaken, Push
 from ..shutdown import SAME_SIGNAL, SIGNAL_SKEW
 from . import snapshot
 from .archive import Archive
@@ -505,15 +505,14 @@ class Host(Actor[ServerMachine | CoordinatorMachine]):
         return machine.x(), machine.gradients
 
     def _handle_payload(self, event: Received) -> None:
-        """Handle a frame, and count its payload unless it has become a part of a gradient's event."""
+        """Handle a frame, and count its payload."""
         steps, worker, size = self.machine.records.steps, self._worker_at(event.link), carried(event.payload)
         before, self._last_payload = steps.get(worker), event.payload.numel()
         self.computations.finish(event.link, event.payload)
         self.computations.collect()
         self.machine.computed = self.computations.seconds + self.network.computing.seconds
         super().handle(event)
-        if steps.get(worker) == before or isinstance(event.frame, MovePiece):  # no event has the bytes of a move
-            self.traffic.received(worker, event.frame, size)
+        self.traffic.received(worker, event.frame, size, has_added_steps=steps.get(worker) != before)
 
     def perform(self, effects: Iterable[Effect]) -> None:
         effects = list(effects)

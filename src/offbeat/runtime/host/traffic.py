@@ -10,6 +10,9 @@ from ...trace import Traffic
 from ..protocol.tensors.parcel import Chunk, Parcel, Payload
 from ..protocol.wire import frames as f
 
+MESSAGES = "messages"
+"""`Traffic.what` for the messages of a method."""
+
 
 class TrafficCounter:
     """The bytes since the last `take`. All methods are called under the network's lock."""
@@ -17,9 +20,12 @@ class TrafficCounter:
     def __init__(self) -> None:
         self._up, self._down = Counter[tuple[int, str]](), Counter[tuple[int, str]]()
 
-    def received(self, worker: int, frame: f.Frame, size: int) -> None:
-        """Count a payload of ``size`` bytes from ``worker``."""
-        self._up[worker, _subject(frame)] += size
+    def received(self, worker: int, frame: f.Frame, size: int, has_added_steps: bool = False) -> None:
+        """Count a payload of ``size`` bytes from ``worker``. A message that ``has_added_steps`` to the run is counted in
+        their events instead."""
+        subject = _subject(frame)
+        if not (has_added_steps and subject == MESSAGES):
+            self._up[worker, subject] += size
 
     def sending(self, worker: int, frame: f.Frame, payload: Payload) -> None:
         """Count a payload that is about to be sent to ``worker``. Chunks count when they are sent."""
@@ -57,4 +63,4 @@ def _subject(frame: f.Frame) -> str:
             return "frozen and buffers"
         case f.CheckpointPart():
             return "checkpoints"
-    return "messages"
+    return MESSAGES

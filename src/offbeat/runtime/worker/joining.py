@@ -15,12 +15,12 @@ from torch import Tensor
 
 from ..._base.cpus import memory, memory_in_use
 from ..._base.log import WORKER
+from ...checkpoints.line import Standing
 from ...checkpoints.run_copy import RunCopy
 from ...core.method import Method
 from ...core.rates import local_rule
 from ...errors import LinkLost, NumberTaken
 from ..io.network import ProcessNetwork
-from ..protocol.accounts.checkpoint_line import Standing
 from ..protocol.hosting.admission import OtherKind, Parse
 from ..protocol.hosting.needs import PROCESS, training_copies, worker_shortage
 from ..protocol.wire import frames as f

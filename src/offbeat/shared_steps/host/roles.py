@@ -17,7 +17,7 @@ from torch import Tensor
 
 from ...runtime.protocol.accounts.jobs import HelperJob, Role
 from ...runtime.protocol.accounts.minibatches import PassKey
-from ...runtime.protocol.accounts.note_table import SHARING
+from ...runtime.protocol.accounts.note_table import FORCED_SHARING, SHARING
 from ...runtime.protocol.accounts.note_values import Unshared
 from ...runtime.protocol.accounts.requests import AskJob, ShareSteps
 from ...runtime.protocol.hosting.records import Records
@@ -70,7 +70,6 @@ class Sharing:
         self._now = now
         self._leases = records.leases
         self._notes = records.dispatcher.notes
-        self._is_forced = False
         self._is_led = False  # whether the main worker has said since it joined that it shares its steps
         self._may_return = False  # see `ShareSteps`
         self._away_since = math.inf  # of the main worker
@@ -84,6 +83,10 @@ class Sharing:
         micro_batches = self._notes.value(SHARING)
         return isinstance(micro_batches, int) and not self._is_suspended
 
+    @property
+    def _is_forced(self) -> bool:
+        return bool(self._notes.value(FORCED_SHARING))
+
     def role(self, worker: int) -> Role:
         if worker in self.helpers:
             return Role.HELPS
@@ -93,7 +96,7 @@ class Sharing:
 
     def lead(self, request: ShareSteps, is_automatic: bool) -> None:
         """Follow the main worker's choice."""
-        self._is_forced = request.is_forced
+        self._notes.set(FORCED_SHARING, request.is_forced)
         if not (request.is_forced or is_automatic):
             return
         self._is_led, self._may_return = bool(request.micro_batches), request.may_return

@@ -12,6 +12,7 @@ pytestmark = pytest.mark.quick
 
 STORED = {
     "sharing of steps": ["8", "whole"],
+    "forced sharing of steps": ["true", "false"],
     "steps of the run": ["60"],
     "epochs of the run": ["[0, 3]"],
     "epoch of worker 0": ["0"],
@@ -30,6 +31,7 @@ STORED = {
     "scheduler {}": ["4", "pass", "call"],
     "passes of scheduler {}": ["-1 2"],
     "object {}": ["UEsD"],
+    "edits of objects in an epoch": ['[2, {"object 1: 0": "ab"}]'],
     "intervals": ["UEsD"],
     "start of the trainer": ['{"step": 10, "epoch": 0, "skipped": 10, "data": null, "digest": "a"}'],
     "checkpoints of the trainer": [
@@ -71,4 +73,10 @@ def test_a_new_launch_may_have_other_settings_and_keeps_the_progress():
     notes.texts = dict.fromkeys(STORED, "a")
     notes.end_launch()
     dropped = STORED.keys() - notes.texts.keys()
-    assert dropped == {"sharing of steps", "steps of the run", "epochs of the run", "settings at the start"}
+    assert dropped == {
+        "sharing of steps",
+        "forced sharing of steps",
+        "steps of the run",
+        "epochs of the run",
+        "settings at the start",
+    }

@@ -6,9 +6,9 @@ from collections.abc import Callable
 from dataclasses import astuple
 from typing import Any, assert_never, cast
 
+from ....checkpoints.line import CheckpointLine
 from ....whole_steps.lead_limit import LeadLimit
 from . import requests as r
-from .checkpoint_line import CheckpointLine
 from .done import Tallies
 from .epoch_sums import EpochSums
 from .jobs import Role

@@ -16,6 +16,8 @@ SHARING: Note[int | v.Unshared] = Note(
     "sharing of steps", int | v.Unshared, Writer.HOST, Lifetime.LAUNCH, Spelling.PLAIN
 )
 """The micro-batches in a step that the workers share."""
+FORCED_SHARING = Note("forced sharing of steps", bool, Writer.HOST, Lifetime.LAUNCH)
+"""Whether the user has asked for that, by ``--share-steps always``."""
 MAX_STEPS = Note("steps of the run", int, Writer.MAIN, Lifetime.LAUNCH)
 """The step at which the main worker's script ends the training."""
 EPOCH_RANGE = Note("epochs of the run", v.EpochRange, Writer.MAIN, Lifetime.LAUNCH)
@@ -52,6 +54,8 @@ SCHEDULER_PASSES = Note("passes of scheduler {}", v.PassLine, Writer.ANY, spelli
 
 OBJECT = Note("object {}", str, Writer.MAIN, spelling=Spelling.PLAIN)
 """By their order: see `Replica.register_for_checkpointing`."""
+EPOCH_EDITS = Note("edits of objects in an epoch", v.EpochEdits, Writer.MAIN)
+"""What the script has changed in them between the start of the present epoch and its first pass."""
 INTERVALS = Note("intervals", str, Writer.MAIN, spelling=Spelling.PLAIN)
 """How far `Replica.every` has come."""
 

@@ -30,6 +30,11 @@ class EpochRange(NamedTuple):
     stop: int
 
 
+class EpochEdits(NamedTuple):
+    epoch: int
+    digests: dict[str, str]  # of the new values, by their object and their key in its state
+
+
 class EpochLine(NamedTuple):
     """The first pass of the script's epoch e has the number ``origin + e * stride``."""
 

@@ -13,8 +13,8 @@ from typing import Annotated, Generic, Literal, NamedTuple, Self, TypeVar, get_a
 import msgspec
 
 from ...._base.log import printable
+from ....checkpoints.line import CheckpointName
 from ..fields import Count, Short
-from .checkpoint_line import CheckpointName
 from .done import Done, Tally
 from .epoch_sums import Part, Whole
 from .jobs import HelperJob, Role

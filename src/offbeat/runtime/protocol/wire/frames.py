@@ -25,12 +25,12 @@ from msgspec import Meta
 
 from ...._base.hash_seed import DEFAULT_SEED, SEED_PATTERN
 from ...._base.log import printable
+from ....checkpoints.line import CheckpointName, Standing
 from ....model.layout import ParameterEntry
 from ....shared_steps.audits import AuditResult
 from ....shared_steps.codecs import Bits
 from ....shared_steps.times import Seconds, Timing, Transit
 from ....trace import Load
-from ..accounts.checkpoint_line import CheckpointName, Standing
 from ..accounts.jobs import HelperJob, InputProblem, Packed
 from ..accounts.minibatches import Lease, Opening
 from ..accounts.requests import AnyRequest, AnyResponse, Grant, HostRequest, LeaseRequest, Response

@@ -1,4 +1,4 @@
-"""`Checkpoints`: with shared steps, the main worker saves its state at the start of a step, and goes back to it.
+"""`CheckpointManager`: with shared steps, the main worker saves its state at the start of a step, and goes back to it.
 
 At that moment the script has done all that follows a step, and nothing of the next. The host adds the accounts, and
 `file` has the format. The file is written while the step is computed, and the optimizer waits for the rest.
@@ -23,20 +23,20 @@ from typing import Any, NamedTuple, NoReturn, cast
 from torch import nn
 
 from .._base.formats import OtherVersion
-from ..checkpoints.file import CHECKPOINTS, Checkpoint, Draft, Torn, names_in, path_of, prune
-from ..checkpoints.restore_point import FEW
-from ..checkpoints.run_copy import changes_of
-from ..checkpoints.schedule import CHECKPOINT_COST, COPY_RATE, SaveSchedule
+from ..replica.data.passes import Passes
+from ..replica.kept import KeptObjects
+from ..replica.script_state import ScheduleState, generator_states, load_buffers, load_generator_states, small_buffers
+from ..replica.worker_files import WorkerFiles
 from ..runtime.host.snapshot import Damaged
-from ..runtime.protocol.accounts.checkpoint_line import place_of
 from ..runtime.protocol.accounts.jobs import Role
 from ..runtime.protocol.accounts.requests import CheckpointTerms
 from ..runtime.worker.lease_book import Stage, Ticket
 from ..whole_steps.worker import ClockedWorker
-from .data.passes import Passes
-from .kept import KeptObjects
-from .script_state import ScheduleState, generator_states, load_buffers, load_generator_states, small_buffers
-from .worker_files import WorkerFiles
+from .file import CHECKPOINTS, Checkpoint, Draft, Torn, names_in, path_of, prune
+from .line import place_of
+from .restore_point import FEW
+from .run_copy import changes_of
+from .schedule import CHECKPOINT_COST, COPY_RATE, SaveSchedule
 
 LONG_STEP = 1.0
 """Seconds of a step from which the next one keeps the `ScriptMoment` of its start, since a stop may not wait for its end."""
@@ -64,14 +64,14 @@ class ScriptMoment(NamedTuple):
     is_between: bool  # whether the script may have more to do for that step
 
 
-class Kept(NamedTuple):
+class StatePart(NamedTuple):
     """A part of the script's state."""
 
     get: Callable[[], Any]
     put: Callable[[Any], object]
 
 
-class Writing:
+class CheckpointWrite:
     """A ``draft`` on its way to ``path``, after the step at ``position``. `run` is for a thread of its own."""
 
     thread: threading.Thread | None = None
@@ -101,9 +101,13 @@ class Writing:
         self.has_read.set()
 
 
-class Checkpoints:
-    """Those of the replica with this ``model``. Without ``files`` it has no folder, and keeps none. A worker that does not
-    lead shared steps does nothing here."""
+class CheckpointManager:
+    """Writes and restores the checkpoints of the replica with this ``model``.
+
+    The replica calls `begin_step`, `before_step` and `after_step` around each step. The weights and the optimizer's state
+    must not change between the first two, since another thread reads them then. Without ``files`` it has no folder, and
+    keeps no checkpoints. At a worker that does not lead shared steps, it does nothing.
+    """
 
     def __init__(
         self, passes: Passes, model: nn.Module, files: WorkerFiles | None, objects: KeptObjects, schedule: ScheduleState
@@ -118,14 +122,16 @@ class Checkpoints:
         self._folder = files.folder / CHECKPOINTS if files is not None and self._is_main else None
         self._devices = devices = {p.device for p in passes.model.flat.tensors}
         self._parts = {
-            "generators": Kept(partial(generator_states, devices), partial(load_generator_states, devices=devices)),
-            "buffers": Kept(partial(small_buffers, model), partial(load_buffers, model=model)),
+            "generators": StatePart(
+                partial(generator_states, devices), partial(load_generator_states, devices=devices)
+            ),
+            "buffers": StatePart(partial(small_buffers, model), partial(load_buffers, model=model)),
         }
         self._large: dict[str, Any] = {}  # see `keep_object`
         self._phase = StepPhase.ELSEWHERE
         self._moment: ScriptMoment | None = None  # of the present step, or of a worker that leaves
         self._terms: CheckpointTerms | None = None  # for the checkpoint of a worker that leaves
-        self._writing: Writing | None = None
+        self._writing: CheckpointWrite | None = None
         self._waits_at_once = False  # whether the script changes its tensors while it computes a step
         self._spent: list[Ticket] = []  # see `ClockedWorker.ask_checkpoint`
         self._joins: int | None = None  # the worker's `joins` at its first shared step
@@ -156,7 +162,7 @@ class Checkpoints:
     def keep_counters(self, name: str, get: Callable[[], Any]) -> Any:
         """Let checkpoints have the small state that ``get`` returns, as a copy. Returns that of the checkpoint from which
         this process continues, or None."""
-        self._parts[name] = Kept(get, lambda state: None)
+        self._parts[name] = StatePart(get, lambda state: None)
         pending = self._pending if self._is_exact else None
         return pending.state(name) if pending is not None and pending.has(name) else None
 
@@ -339,10 +345,10 @@ class Checkpoints:
 
     # writing
 
-    def _begin_writing(self, terms: CheckpointTerms, moment: ScriptMoment) -> Writing:
+    def _begin_writing(self, terms: CheckpointTerms, moment: ScriptMoment) -> CheckpointWrite:
         assert self._folder is not None
         path = path_of(self._folder, terms.name)
-        self._writing = Writing(self._draft(moment, terms), path, terms, moment.position, self._worker)
+        self._writing = CheckpointWrite(self._draft(moment, terms), path, terms, moment.position, self._worker)
         return self._writing
 
     def _await_reading(self) -> None:
@@ -369,7 +375,7 @@ class Checkpoints:
             self._waits_at_once = True
             self._saves.hurry()
 
-    def _warn_of(self, writing: Writing, cause: str) -> None:
+    def _warn_of(self, writing: CheckpointWrite, cause: str) -> None:
         fallback = f"lack {LACKING}"
         if self._newest:
             fallback = (

@@ -32,7 +32,7 @@ def place_of(name: str) -> tuple[int, int]:
 
 @dataclass
 class CheckpointLine:
-    """Snapshots have the fields."""
+    """The line that a run is on. The run may go back only to a checkpoint with its `number`. Snapshots have the fields."""
 
     number: int = 0
     """Of the present line, which no other line or run has; 0: there is none."""
