@@ -23,7 +23,7 @@ class Job(NamedTuple):
     tokens: str  # a file with the pieces of the text
     minibatches: int  # of all learners
     is_alone: bool = False  # whether it is a plain loop
-    slowdown: float = 1.0  # it sleeps so that a step takes so many times as long
+    slowdown: float = 1.0  # it sleeps so that a step takes this many times as long
 
 
 def load(folder: str) -> nn.Module:

@@ -40,7 +40,7 @@ ALLOWED_IMPORTS: dict[str, tuple[set[str], set[str] | None]] = {
     ),
     "ray": ({"_base", "core", "errors", "launcher", "names", "replica", "runtime", "trace"}, {"ray", "torch"}),
     "tracking": ({"_base", "tracking"}, {"mlflow", "torch", "wandb"}),
-    "kernels": ({"core", "kernels"}, {"llvmlite", "numba", "numpy", "torch"}),
+    "kernels": ({"_base", "core", "kernels"}, {"llvmlite", "numba", "numpy", "torch"}),
     "simulator": (
         {"_base", "auto", "core", "errors", "kernels", "methods", "model", "shared_steps", "simulator", "trace"},
         {"torch"},

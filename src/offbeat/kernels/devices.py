@@ -9,7 +9,6 @@ can be pinned, ordinary memory takes its place, and the copies block.
 from __future__ import annotations
 
 import logging
-import os
 import platform
 import sys
 import threading
@@ -22,6 +21,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from .._base.switches import is_on
 from . import blocks as b
 from .blocks import Block
 
@@ -57,12 +57,9 @@ class _Pinning:
     """Whether this process pins memory. Raises ``ValueError`` unless ``OFFBEAT_PIN_MEMORY`` is 0, 1 or not set."""
 
     def __init__(self) -> None:
-        text = os.environ.get(PIN, "")
-        if text not in ("", "0", "1"):
-            raise ValueError(f"{PIN} = {text!r}: must be 0 or 1")
         # WSL pins only a few hundred MB, which the script's loader may need
         is_wsl = sys.platform == "linux" and "microsoft" in platform.release().lower()
-        self.is_on = text == "1" if text else not is_wsl
+        self.is_on = is_on(PIN, default=not is_wsl)
 
 
 _pinning = cache(_Pinning)

@@ -11,7 +11,7 @@ from offbeat.methods.added_moves.gain import LATE, RAMP, STRAINED_RATE, WARM_UP,
 pytestmark = pytest.mark.quick
 
 TWO, EIGHT = (2.0, 2.0), (8.0, 8.0)
-"""So many equal workers."""
+"""A given number of equal workers."""
 
 
 def after(rounds, agreement, persistence=0.5, feedback=None):

@@ -21,7 +21,7 @@ def new_lifecycle(joined=(), has_launcher=True):
 
 
 def train(lifecycle, worker, minibatches):
-    """Let a worker use a given number of of the two minibatches of the run, and leave."""
+    """Let a worker use a given number of the two minibatches of the run, and leave."""
     lifecycle.leases.join(worker)
     lifecycle.leases.open(worker, Opening(0, 0, 2, "order"))
     lifecycle.leases.use(worker, lifecycle.leases.take(worker, minibatches).leases)
