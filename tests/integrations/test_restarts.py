@@ -50,8 +50,16 @@ def assert_as_alone(run, found, due, prefix=""):
     torch.testing.assert_close(run.model, dict(found.state_dict()), rtol=0, atol=0)
 
 
+class Counting(transformers.Trainer):
+    seen = 0
+
+    def compute_loss(self, model, inputs, *args, **kwargs):
+        self.seen += len(inputs["labels"])
+        return super().compute_loss(model, inputs, *args, **kwargs)
+
+
 def train(folder, rendezvous, paced=lambda model: model, overflows=False):
-    own = {"data": examples(102), "save_strategy": "steps", "save_steps": 7, "eval_strategy": "no"}
+    own = {"kind": Counting, "data": examples(102), "save_strategy": "steps", "save_steps": 7, "eval_strategy": "no"}
     plain = trainer(folder, model=paced(Net(0.2)), gradient_accumulation_steps=4, optim="adamw_torch", **own)
     if overflows:
         plain.accelerator.scaler = torch.amp.GradScaler("cpu", 2.0**22)
@@ -68,6 +76,7 @@ def test_a_trainer_ends_with_the_weights_logs_and_checkpoints_of_an_undisturbed_
     found = run.train(lambda place, paced: train(tmp_path / "out", place, paced, overflows))
     due = train(tmp_path / "alone", None, overflows=overflows)
     assert_as_alone(run, found.model, due.model)
+    assert found.seen == due.seen == 2 * 102
     assert figures(found) == [pytest.approx(line, rel=1e-4, nan_ok=True) for line in figures(due)]
     for path in (tmp_path / "alone").glob("checkpoint-*"):
         ours, theirs = (torch.load(folder / path.name / "optimizer.pt") for folder in (tmp_path / "out", path.parent))

@@ -22,6 +22,22 @@ DATA_STATE = "offbeat_data_state.json"
 """The file with the `Replica.data_state` in the folder of a library's checkpoint."""
 
 
+class LibraryWorker:
+    """The worker of another library's loop. It exists before it joins its run, and then sets ``_harness``."""
+
+    _harness: Harness | None = None
+
+    @property
+    def replica(self) -> Replica | None:
+        """None until the worker has joined."""
+        return None if self._harness is None else self._harness.replica
+
+    @property
+    def harness(self) -> Harness:
+        assert self._harness is not None, "the worker has not joined"
+        return self._harness
+
+
 def join(
     model: nn.Module, optimizers: Sequence[Optimizer], options: dict[str, Any], later: Sequence[nn.Parameter] = ()
 ) -> Harness:

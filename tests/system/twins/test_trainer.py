@@ -90,6 +90,66 @@ class CountsTokens(transformers.Trainer):
         return super().compute_loss(model, *args, **kwargs)
 
 
+class Meter:
+    def __init__(self) -> None:
+        self.total, self.count = 0.0, 0
+
+    def update(self, values) -> None:
+        self.total += float(values.sum())
+        self.count += len(values)
+
+
+class KeepsFigures(transformers.Trainer):
+    """Has each way to collect a figure for the log, and values that are no sums."""
+
+    def __init__(self, *args, **kwargs):
+        super().__init__(*args, **kwargs)
+        self.examples, self.positive, self.meters = 0, torch.zeros(()), {"train": {"size": Meter()}}
+        self.figures = {"sizes": [], "penalty": 0.0, "last": 0.0}
+
+    def compute_loss(self, model, inputs, *args, **kwargs):
+        if model.training:
+            sizes = inputs["x"].norm(dim=1)
+            self.examples += len(sizes)
+            self.positive += (inputs["x"] > 0).sum()
+            self.meters["train"]["size"].update(sizes)
+            self.figures["sizes"].append(sizes.mean())
+            self.figures["penalty"] -= float(sizes.sum())
+            self.figures["last"] = float(sizes[0])
+        return super().compute_loss(model, inputs, *args, **kwargs)
+
+    def log(self, logs, *args, **kwargs):
+        if "train_loss" in logs:
+            figures = self.figures | {"sizes": float(torch.stack(self.figures["sizes"]).sum())}
+            logs |= (
+                figures
+                | vars(self.meters["train"]["size"])
+                | {"examples": self.examples, "positive": float(self.positive)}
+            )
+        super().log(logs, *args, **kwargs)
+
+
+class CountsForCallback(transformers.Trainer):
+    """Its micro-batches only add to the count, from which a callback sets the weight of a penalty."""
+
+    calls, weight = 0, 0.0
+
+    def __init__(self, *args, **kwargs):
+        super().__init__(*args, **kwargs)
+        after_steps(self, lambda: setattr(self, "weight", self.calls / 60))
+
+    def compute_loss(self, model, inputs, return_outputs=False, **kwargs):
+        loss, outputs = super().compute_loss(model, inputs, True, **kwargs)
+        self.calls += model.training
+        loss = loss + self.weight * outputs["logits"].square().mean()
+        return (loss, outputs) if return_outputs else loss
+
+
+def never_evaluates_at_guest(plain, seat):
+    if seat.is_guest:
+        plain.evaluation_loop = None
+
+
 class Annealing(transformers.Trainer):
     calls = 0
 
@@ -207,6 +267,15 @@ UNCLIPPED = {"optim": "adamw_torch", "max_grad_norm": 0}
     Row("short of memory", classifier, {"change": short_of_memory}, helped=0.05),
     Row("a guest with a wrong loss", classifier, {"change": with_wrong_loss}, says="worker 1 differs", helped=0),
     Row("axolotl's counts", classifier, {"kind": CountsTokens, "save_strategy": "no"}),
+    Row("figures for the log", classifier, {"kind": KeepsFigures}),
+    Row(
+        "a callback reads a counter",
+        classifier,
+        {"kind": CountsForCallback},
+        withdraws="changes trainer.calls",
+        helped=0,
+    ),
+    Row("eval_on_start", classifier, {"eval_on_start": True, "change": never_evaluates_at_guest}),
     Row("a counter anneals the loss", classifier, {"kind": Annealing}, withdraws="changes trainer.calls"),
     Row("a teacher", classifier, {"change": with_teacher}),
     Row(

@@ -29,7 +29,7 @@ from ...replica.replica import Replica
 from ...runtime.protocol.accounts.epoch_sums import MAX_NUMBERS
 from ...runtime.protocol.accounts.note_table import PLACE, RHYTHM
 from ...runtime.protocol.accounts.note_values import Rhythm
-from ..trainers import DATA_STATE, Steps, harness_of, run_identity
+from ..trainers import DATA_STATE, LibraryWorker, Steps, harness_of, run_identity
 from .count import StepCount
 from .sharing import OWN_LOSS, STATE_CURE, StepFeed
 
@@ -117,7 +117,7 @@ class SharedLoader:
         return getattr(self.__dict__["prepared"], name)
 
 
-class AccelerateTraining(StepCount):
+class AccelerateTraining(StepCount, LibraryWorker):
     """One worker's part in the training of an ``accelerator``."""
 
     def __init__(self, accelerator: Any, options: dict[str, Any]) -> None:
@@ -125,7 +125,6 @@ class AccelerateTraining(StepCount):
         super().__init__(accelerator)
         self.options = options
         self.process = process_of(options["rendezvous"])
-        self._harness: Harness | None = None
         self.is_counted = False
         """Whether the script takes its step count from the run."""
         self.is_behind = False
@@ -163,16 +162,6 @@ class AccelerateTraining(StepCount):
         self._has_filler = False  # whether the script still works on it
         self._is_last = self._is_broken = self._is_over = False
         self._ending = contextlib.ExitStack()  # keeps the run's result open
-
-    @property
-    def replica(self) -> Replica | None:
-        """None until the worker has joined."""
-        return None if self._harness is None else self._harness.replica
-
-    @property
-    def harness(self) -> Harness:
-        assert self._harness is not None, "the worker has not joined"
-        return self._harness
 
     # who is main
 

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import contextlib
 import shutil
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -19,14 +19,13 @@ from transformers.trainer_callback import ExportableState
 from ..._base.log import WORKER
 from ...compat.mixins import extend
 from ...replica.data.passes import PassPlan
-from ...replica.harness import Harness
 from ...replica.process import process_of
 from ...replica.replica import Replica
 from ...replica.result import Result
 from ...runtime.host.export import TOKENIZER
 from ...runtime.protocol.accounts.note_values import TrainerStart
 from ..accelerate.state import present_process
-from ..trainers import join
+from ..trainers import LibraryWorker, join
 from .checkpoints import (
     EvaluatedCopies,
     RunCheckpoints,
@@ -40,11 +39,12 @@ from .checkpoints import (
 from .flow import RunFlow
 from .logs import RunLogs
 from .sharing import SharedStep
+from .sums import TrainerSums
 
 USE_EVALUATION = "measure it in an evaluation. The logged loss covers all workers"
 
 
-class TrainerRun:
+class TrainerRun(LibraryWorker):
     """The run of a ``trainer``. ``options`` are arguments of `Replica`."""
 
     def __init__(self, trainer: Any, options: dict[str, Any]) -> None:
@@ -61,6 +61,7 @@ class TrainerRun:
         self.copies: EvaluatedCopies | None = None  # None unless the best model is needed, and the worker has a folder
         self.plan = PassPlan()
         self.shared_step: SharedStep | None = None  # the present step, if the workers share it
+        self.sums: TrainerSums | None = None  # None unless the run has several workers
         self.is_computing = False  # inside of `computing`
         self.step_length = 0  # the minibatches of the present step
         self.losses: list[Tensor] = []  # its parts of that step's loss
@@ -71,18 +72,7 @@ class TrainerRun:
         self.data_state: dict[str, Any] | None = None  # inside of `saving`, if the run has several workers
         self.settled = 0  # the last step for which the trainer has logged, evaluated and saved all that was due
         self._unlogged: tuple[Tensor, int] | None = None  # see `restore_loss`
-        self._harness: Harness | None = None
         self._logs: RunLogs | None = None
-
-    @property
-    def replica(self) -> Replica | None:
-        """None until the worker has joined."""
-        return None if self._harness is None else self._harness.replica
-
-    @property
-    def harness(self) -> Harness:
-        assert self._harness is not None, "the worker has not joined"
-        return self._harness
 
     @property
     def is_in_run(self) -> bool:
@@ -111,6 +101,16 @@ class TrainerRun:
                 yield
         finally:
             self.is_computing = False
+
+    def compute(self, compute: Callable[[Any], Tensor], inputs: Any) -> Tensor:
+        """The loss of the trainer's next call of ``training_step``, which is ``compute`` for one micro-batch."""
+        if self.sums is None:
+            return compute(inputs)
+        self.sums.begin(self.harness.position, self.harness.is_helper)
+        if self.shared_step is not None:
+            return self.shared_step.training_step(compute, self.sums)
+        with self.sums.micro_batch():
+            return compute(inputs)
 
     @property
     def logs(self) -> RunLogs:
@@ -215,6 +215,8 @@ class TrainerRun:
         if (saved := self.harness.keep_counters("trainer", self._counters)) is not None:
             state.global_step, state.epoch, state.log_history = saved["step"], saved["epoch"], saved["logs"]
             self.flow.overflows, self._unlogged = saved["overflows"], (saved["loss"], saved["unlogged"])
+            if self.sums is not None:
+                self.sums.load(saved.get("sums", {}))  # earlier releases have not kept them
         self.settled = state.global_step
 
     def _counters(self) -> dict[str, Any]:
@@ -224,6 +226,7 @@ class TrainerRun:
             "epoch": state.epoch,
             "logs": list(state.log_history),
             "overflows": self.flow.overflows,
+            "sums": {} if self.sums is None else self.sums.state(),
             "loss": own["_tr_loss"].clone(),
             "unlogged": state.global_step - own["_globalstep_last_logged"],
         }
@@ -250,6 +253,7 @@ class TrainerRun:
             self._harness.expect_waits(in_any_step=True)  # callbacks see each step at each worker
             self._harness.advise_on_metrics(USE_EVALUATION)
             self.losses = []
+            self.sums = TrainerSums(self.trainer, self._harness.note_advancing) if self._harness.has_several else None
             replica.register_step_pre_hook(partial(_add_loss, self.losses))
             if not replica.main:
                 extend(self.trainer.args, _NotSaving)

@@ -14,11 +14,10 @@ import torch
 from torch import Tensor
 
 from ...shared_steps.script.micro_batches import MicroBatches
+from .sums import TrainerSums
 
-LOSS, TOKENS, METRIC, COUNT = "loss", "tokens", "metric ", "count "
-"""The names of the records of a micro-batch. The last two are prefixes."""
-CARRIED = "_metrics", "_total_train_tokens"
-"""The attributes of a trainer to which a `SharedStep` adds the helpers' micro-batches."""
+LOSS, METRIC = "loss", "metric "
+"""The name of a micro-batch's record of its loss, and the prefix of those of TRL's metrics."""
 STATE_CURE = "A callback sees each step and each micro-batch, and trainer.state.global_step counts the steps"
 
 
@@ -40,7 +39,7 @@ class SharedStep:
         self._inputs = inputs
         self._calls = 0
 
-    def training_step(self, compute: Callable[[Any], Tensor]) -> Tensor:
+    def training_step(self, compute: Callable[[Any], Tensor], sums: TrainerSums) -> Tensor:
         """The result of the trainer's next call of ``training_step``, which is ``compute`` for one micro-batch."""
         self._calls += 1
         is_last, part = self._calls == len(self._inputs), self._step.part
@@ -48,7 +47,7 @@ class SharedStep:
         while (index := part.peek()) is not None and (is_last or index < self._calls):
             part.next()
             try:
-                loss = loss + self._recorded(compute, self._inputs[index])
+                loss = loss + self._recorded(compute, self._inputs[index], sums)
             except torch.OutOfMemoryError:
                 if not part.give_up():
                     raise
@@ -57,6 +56,7 @@ class SharedStep:
                 return loss
         if not is_last:
             return loss
+        sums.add(part.received)
         self._add_metrics(part.received)
         return loss + sum(part.received[LOSS])
 
@@ -66,34 +66,21 @@ class SharedStep:
         metrics = getattr(self._trainer, "_metrics", None)
         return metrics.get("train", {}) if isinstance(metrics, dict) else {}
 
-    @property
-    def _token_counts(self) -> dict[str, Any]:
-        """The sums to which a trainer of axolotl adds the tokens of each micro-batch."""
-        counts = getattr(self._trainer.state, "tokens", None)
-        return counts if isinstance(counts, dict) else {}
-
-    def _recorded(self, compute: Callable[[Any], Tensor], inputs: Any) -> Tensor:
+    def _recorded(self, compute: Callable[[Any], Tensor], inputs: Any, sums: TrainerSums) -> Tensor:
         counts = {name: len(values) for name, values in self._metrics.items()}
-        tokens = getattr(self._trainer, "_total_train_tokens", 0)
-        before = self._counted()
-        loss = compute(inputs)
-        self._step.record(**{COUNT + name: count - before.get(name, 0) for name, count in self._counted().items()})
-        self._step.record(**{LOSS: loss, TOKENS: getattr(self._trainer, "_total_train_tokens", 0) - tokens})
+        with sums.micro_batch() as records:
+            loss = compute(inputs)
         for name, values in self._metrics.items():
-            for value in values[counts.get(name, 0) :]:
-                self._step.record(**{METRIC + name: value})
+            records += [(METRIC + name, value) for value in values[counts.get(name, 0) :]]
+        self._step.record(**{LOSS: loss})
+        for name, number in records:
+            self._step.record(**{name: number})
         return loss
-
-    def _counted(self) -> dict[str, float]:
-        return {name: float(count) for name, count in self._token_counts.items() if name in ("total", "trainable")}
 
     def _add_metrics(self, received: dict[str, list[float]]) -> None:
         metrics = self._metrics
         for name, values in received.items():
             if name.startswith(METRIC):
                 metrics.setdefault(name.removeprefix(METRIC), []).extend(values)
-        for name in self._counted():
-            self._token_counts[name] += round(sum(received[COUNT + name]))
-        if tokens := round(sum(received[TOKENS])):
-            self._trainer._total_train_tokens += tokens
+        if "num_tokens" in metrics and hasattr(self._trainer, "_total_train_tokens"):
             metrics["num_tokens"] = [self._trainer._total_train_tokens]

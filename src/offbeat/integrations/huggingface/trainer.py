@@ -46,7 +46,7 @@ from .checkpoints import (
     start_at,
 )
 from .flow import RunHandler
-from .sharing import CARRIED, STATE_CURE, SharedStep, obstacle
+from .sharing import STATE_CURE, SharedStep, obstacle
 
 try:
     import transformers
@@ -186,10 +186,7 @@ def _training_step(
         return compute(model, inputs, *args, **kwargs)
     run.trainer.current_gradient_accumulation_steps = run.step_length
     with run.computing():
-        if run.shared_step is None:
-            loss = compute(model, inputs, *args, **kwargs)
-        else:
-            loss = run.shared_step.training_step(lambda own: compute(model, own, *args, **kwargs))
+        loss = run.compute(lambda own: compute(model, own, *args, **kwargs), inputs)
     run.losses.append(loss.detach())
     return loss
 
@@ -205,6 +202,16 @@ class _Distributed(TrainerBase):
     lr_scheduler: Any
     callback_handler: Any
     _offbeat: TrainerRun
+
+    if not TYPE_CHECKING:
+
+        def __getattribute__(self, name: str) -> Any:
+            """Let the run's `TrainerSums` see which attributes the program reads."""
+            value = super().__getattribute__(name)
+            run = object.__getattribute__(self, "__dict__").get("_offbeat")
+            if run is not None and run.sums is not None:
+                run.sums.note_read(name, value)
+            return value
 
     @property
     def replica(self) -> Replica | None:
@@ -285,7 +292,8 @@ class _Distributed(TrainerBase):
             _refuse_repeats(self.args)
         run.harness.replica.share_steps(self.accelerator.scaler)
         run.harness.advise_on_state(STATE_CURE)
-        run.harness.watch_state("trainer", self, CARRIED)
+        if run.sums is not None:
+            run.harness.watch_state("trainer", self, run.sums.carried)
         if reason := obstacle(self):
             run.harness.keep_whole_steps(reason)
         prepared = super()._prepare_for_training(max_steps, loader, run.resumed)
@@ -495,6 +503,15 @@ class _Distributed(TrainerBase):
 
     def is_local_process_zero(self) -> bool:
         return self.is_world_process_zero()
+
+    def _evaluate(self, *args: Any, **kwargs: Any) -> Any:
+        """Only worker 0 evaluates for ``eval_on_start``, and not again when it continues from the run's checkpoint."""
+        run = self._offbeat
+        is_start = kwargs.get("skip_scheduler") and run.is_in_run
+        is_repeated = is_start and run.harness.has_checkpoint and self.state.global_step > run.start.step
+        if is_start and (is_repeated or not run.harness.replica.main):
+            return {}
+        return super()._evaluate(*args, **kwargs)
 
     def evaluate(self, *args: Any, **kwargs: Any) -> Any:
         with self._offbeat.shipped(), self._offbeat.process.complete():

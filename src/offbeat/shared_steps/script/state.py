@@ -45,7 +45,8 @@ class StateWatch:
         self._count = 0
 
     def add(self, name: str, thing: object, carried: Collection[str] = ()) -> None:
-        """Also watch a ``thing``, except for the attributes that an integration has ``carried`` over from the helpers."""
+        """Also watch a ``thing``, except for what an integration has ``carried`` over from the helpers: attributes, or entries
+        such as ``counts['tokens']``. That collection may grow."""
         self._objects[name] = thing, carried
 
     def note(self, name: str) -> None:
@@ -81,7 +82,8 @@ class StateWatch:
     def _read(self) -> dict[str, float]:
         found = dict(self._of_model())
         for name, (thing, carried) in self._objects.items():
-            found.update(_numbers(name, {k: v for k, v in vars(thing).items() if k not in carried}, DEPTH, ".{}"))
+            numbers = _numbers(name, {k: v for k, v in vars(thing).items() if k not in carried}, DEPTH, ".{}")
+            found.update((path, number) for path, number in numbers if path.removeprefix(f"{name}.") not in carried)
         tensors = {name: each for name, each in found.items() if isinstance(each, Tensor)}
         for device in {each.device for each in tensors.values()}:
             names = [name for name, each in tensors.items() if each.device == device]
