@@ -338,6 +338,27 @@ def test_a_worker_0_that_was_away_is_not_the_main_process_for_steps_long_past(
     assert [seen[step] for step in (3, 10, 20, 40, 50, 60)] == [True, False, False, True, True, True]
 
 
+def test_a_callback_that_evaluates_after_an_epoch_hides_no_evaluation_of_the_others_steps(serve: Serve, tmp_path: Path):
+    run = serve(RunConfig(method=ob.methods.AsyncLocalSGD(period=1), workers=2, beat=0.05, timeout=20.0))
+    args = {"num_train_epochs": 1, "eval_strategy": "steps", "eval_steps": 13}
+
+    class Evaluates(transformers.TrainerCallback):
+        def on_epoch_end(self, args, state, control, **_):
+            control.should_evaluate = False  # as the handler's on_evaluate does
+
+    def overtake() -> None:
+        let_overtake(run)
+        guest = distribute(trainer(tmp_path, callbacks=[At(13, interrupt)], **args), rendezvous=run.rendezvous(1))
+        with pytest.raises(KeyboardInterrupt):
+            guest.train()
+        guest.replica.leave()
+
+    main = trainer(tmp_path, callbacks=[Evaluates(), At(3, overtake)], **args)
+    distribute(main, rendezvous=run.rendezvous(0)).train()
+    assert main.replica.passes.minibatches < 25
+    assert [line["step"] for line in figures(main) if "eval_loss" in line] == [13]
+
+
 def test_a_programs_own_flow_stays(tmp_path: Path) -> None:
     class OneEpoch(transformers.DefaultFlowCallback):
         def on_epoch_end(self, args, state, control, **more):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import importlib
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -122,6 +123,23 @@ def test_it_trains_as_without_offbeat_alone_and_takes_the_same_steps_in_a_run(na
     ours, theirs = ([(line["step"], line.get("learning_rate")) for line in figures(one)] for one in (worker, plain))
     assert ours == theirs
     assert checkpoints(worker).keys() >= checkpoints(plain).keys()
+
+
+@pytest.mark.parametrize(("worker", "is_guest", "evaluates"), [(0, False, True), (1, False, False), (1, True, True)])
+def test_one_worker_in_each_folder_runs_the_evaluator_of_fit(
+    worker, is_guest, evaluates, models, clock: Clock, tmp_path
+):
+    ours = trainer_of("sentence-transformers", models, tmp_path)
+    from sentence_transformers.sentence_transformer.fit_mixin import EvaluatorCallback
+
+    ours.add_callback(callback := EvaluatorCallback(None))
+    run = clock.serve(RunConfig(workers=2))
+    rendezvous = replace(run.rendezvous(worker), copy_to=str(tmp_path / "copy") if is_guest else "")
+    if worker:
+        main = distribute(trainer_of("sentence-transformers", models, tmp_path), rendezvous=run.rendezvous(0))
+        main._offbeat.join()
+    distribute(ours, rendezvous=rendezvous)._offbeat.join()
+    assert (callback in ours.callback_handler.callbacks) == evaluates
 
 
 def test_a_trainer_that_wraps_its_loader_is_refused_with_advice_for_a_trainer(models, tmp_path) -> None:

@@ -153,7 +153,8 @@ class RunFlow:
                 self.harness.warn_once("empty", text)
         if self.trainer.args.save_strategy == "epoch":
             self._make_room(self.trainer.state.global_step)
-        return tell("on_epoch_end", control)
+        # a callback that evaluates here takes back what the others' last steps have asked for
+        return self._asking(tell("on_epoch_end", control))
 
     def _go_to(self, step: int, control: Any, tell: Tell, lacking: int = 0) -> Any:
         """End all steps up to ``step``. That one has ``lacking`` fewer minibatches than a full step."""

@@ -257,6 +257,9 @@ class TrainerRun(LibraryWorker):
             replica.register_step_pre_hook(partial(_add_loss, self.losses))
             if not replica.main:
                 extend(self.trainer.args, _NotSaving)
+                if not self.options["rendezvous"].copy_to:  # it is in the folder of worker 0
+                    handler = self.trainer.callback_handler
+                    handler.callbacks = [one for one in handler.callbacks if not _is_evaluator(one)]
         return self.harness.replica
 
     def _after_step(self) -> None:
@@ -369,6 +372,12 @@ def _add_loss(losses: list[Tensor], replica: Any, args: Any, kwargs: Any) -> Any
     which the trainer has scaled so that they add up."""
     has_closure = any(argument is not None for argument in (*args[1:], *kwargs.values()))
     return None if has_closure or not losses else ((replica, torch.stack(losses).sum()), {})
+
+
+def _is_evaluator(callback: Any) -> bool:
+    """Whether it is the one with which ``fit`` of sentence-transformers evaluates and saves, in any process."""
+    kind = type(callback)
+    return kind.__name__ == "EvaluatorCallback" and kind.__module__.startswith("sentence_transformers.")
 
 
 def _restore_callbacks(callbacks: list[Any], states: dict[str, Any]) -> None:
