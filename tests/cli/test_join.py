@@ -113,6 +113,15 @@ def test_a_guest_trains_and_gets_the_model_and_no_output_has_the_invitation(
     assert (files, files[0].stat().st_mode & 0o777) == ([home.folder / "run/invitation"], 0o600)
 
 
+@pytest.mark.parametrize("is_local", [False, True])
+def test_the_invitation_says_whether_guests_get_the_data(home: Home, is_local: bool) -> None:
+    (home.folder / "train.py").write_text(SCRIPT + "print('local:', os.environ.get('OFFBEAT_LOCAL_DATA') == '1')")
+    home.gate.open()
+    host = home.host("launch", *["--local-data"] * is_local, "train.py")
+    home.ends(host, 0, f"local: {is_local}")
+    assert ("can read your training data" in home.processes.output(host)) != is_local
+
+
 def test_a_notice_names_the_machine_at_all_terminals_and_in_the_trace(home: Home) -> None:
     (settings := home.folder / "settings.json").write_text('{"alpha": 16, "r": 8}')
     host = home.host("launch", "train.py", "--warn", str(settings))
@@ -261,6 +270,7 @@ def test_a_guest_without_a_host_says_what_it_has_tried(home: Home) -> None:
         ("launch --invite", "--invite: give a script"),
         ("launch --invite --shards 2 train.py", "is not supported with --invite"),
         ("launch --port 7000 train.py", "needs --invite"),
+        ("launch --data-may-differ train.py", "needs --resume"),
         ("launch --invite --advertise 127.0.0.1:80 train.py", "give addresses or names without a port"),
         ("launch --invite --advertise 127.0.0.1 --port 70000 train.py", "--port 70000: must be from 1"),
         ("launch --invite --advertise 127.0.0.1 --name a/b train.py", "--name 'a/b': use up to 64 letters"),

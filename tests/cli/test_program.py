@@ -3,12 +3,16 @@
 from __future__ import annotations
 
 import os
+import random
 import subprocess
 import sys
 from pathlib import Path
 
+import numpy
 import pytest
+import torch
 
+from offbeat._base import start_seed
 from offbeat.cli import main
 from offbeat.cli.flags import parse
 from offbeat.cli.join import JoinCommand
@@ -70,6 +74,30 @@ def test_the_hook_imports_nothing_and_runs_the_users_own_sitecustomize(tmp_path:
     variables = os.environ | trainer_variables({"PYTHONPATH": str(tmp_path)})
     output = subprocess.run([sys.executable, "-c", code], env=variables, capture_output=True, text=True, timeout=120)
     assert output.stdout.split() == ["own", "TrainerFinder", "set()"]
+
+
+DRAWS = """
+import multiprocessing, random, numpy, torch
+
+def draw():
+    print(random.random(), numpy.random.rand(), float(torch.rand(1)), flush=True)
+
+if __name__ == "__main__":
+    draw()
+    (child := multiprocessing.get_context("spawn").Process(target=draw)).start(), child.join()
+"""
+
+
+def test_a_program_begins_with_the_seed_of_its_run_and_its_pool_does_not(tmp_path: Path) -> None:
+    (script := tmp_path / "draws.py").write_text(DRAWS)
+    seed = start_seed.settle(tmp_path)
+    variables = os.environ | trainer_variables({}) | {start_seed.VARIABLE: str(seed)}
+    output = subprocess.run([sys.executable, script], env=variables, capture_output=True, text=True, timeout=120)
+    main, child = ([float(word) for word in line.split()] for line in output.stdout.splitlines())
+    of_torch = float(torch.rand(1, generator=torch.Generator().manual_seed(seed)))
+    assert main == [random.Random(seed).random(), numpy.random.RandomState(seed).rand(), of_torch]
+    assert not set(main) & set(child)
+    assert start_seed.settle(tmp_path) == seed  # for a resume
 
 
 FINISHED = """

@@ -9,6 +9,7 @@ from torch import nn
 from torch.utils.data import DataLoader, Dataset, IterableDataset
 
 import offbeat as ob
+from offbeat.launcher import copies
 from offbeat.runtime.protocol.accounts.note_table import SENDS_DATA
 from offbeat.runtime.protocol.config import RunConfig
 from offbeat.shared_steps import measures
@@ -148,6 +149,20 @@ def test_a_guest_with_another_stream_helps(clock, theirs):
     torch.testing.assert_close(pair.train(Stream(ROWS), Stream(theirs)), pair.script(None, Stream(ROWS)))
     assert pair.share > 0.45
     assert pair.times_said(OTHER_DATA) == 1
+
+
+def test_such_a_guest_takes_over_only_if_its_user_says_so(clock, tmp_path):
+    pair = Pair(clock)
+    copies.mark(tmp_path, "token")
+    guest = clock.start(lambda: pair.script(1, ROWS[::-1], copy_to=str(tmp_path)))
+    pair.script(0)
+    guest.result()
+    with pytest.raises(ValueError, match="add --data-may-differ"):
+        copies.take_over(tmp_path)
+    assert copies.is_copy_of("token", tmp_path)
+    copies.take_over(tmp_path, data_may_differ=True)
+    assert not copies.is_copy_of("token", tmp_path)
+    copies.take_over(tmp_path)  # a later resume
 
 
 def test_such_a_guest_leaves_evaluations_to_the_others(clock):
