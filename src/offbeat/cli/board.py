@@ -155,8 +155,8 @@ class Board:
 
     @property
     def terminal(self) -> os.terminal_size | None:
-        """The room that a script has for its bars; None without a live display."""
-        if self._live is None:
+        """The room that a script has for its bars; None if they cannot be redrawn."""
+        if self._live is None or err.is_dumb_terminal:
             return None
         columns, lines = err.size
         return os.terminal_size((max(1, columns - len(script_text(self._first, "", self._show))), lines))
@@ -198,7 +198,7 @@ class Board:
         if not is_shown(worker, self._show, self._first):
             return
         bars = [script_text(worker, row, self._show) for row in rows]
-        if self._live is None:
+        if self._live is None or err.is_dumb_terminal:
             self._print_bars(worker, bars)
             return
         for bar in bars:
