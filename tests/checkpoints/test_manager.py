@@ -13,9 +13,11 @@ import torch
 from torch import nn
 
 import offbeat as ob
-from offbeat.checkpoints import file
+from offbeat.checkpoints import copy_writer, file
 from offbeat.checkpoints.file import OF_RUN, Checkpoint, names_in
 from offbeat.checkpoints.restore_point import FEW
+from offbeat.checkpoints.transport import CheckpointTransport
+from offbeat.launcher import copies
 from offbeat.watch.status import RunStatus
 from tests.support.restarts import Restarts
 from tests.system.disaster.schedule import small_blocks
@@ -457,6 +459,28 @@ def test_a_guest_keeps_the_newest_checkpoint(clock):
     run.events[35] = compare
     run.train(Script())
     assert not run.events
+
+
+@pytest.mark.parametrize(
+    ("is_old", "words"), [(False, "the checkpoint of step"), (True, "the newest weights, of step")]
+)
+def test_a_takeover_continues_where_the_guest_has_said(clock, monkeypatch, is_old, words):
+    def withhold():
+        if is_old:
+            monkeypatch.setattr(CheckpointTransport, "due", lambda *args: [])
+
+    def copy_folder():
+        shutil.copytree(clock.folder / "guest 1", clock.folder / "heir")
+
+    monkeypatch.setattr(copy_writer, "COPY_INTERVAL", 1.0)
+    run = Restarts(clock)
+    run.events = {10: withhold, 66: copy_folder}
+    run.train(Script(epochs=3))
+    announced = copies.summary(clock.folder / "heir").partition("A takeover continues from ")[2]
+    assert announced.startswith(words)
+    heir = clock.serve(run.config, "heir", resume=True, port=2, restarted=True)
+    assert [line for line in heir.log_lines if announced in line]
+    assert heir.machine.gradients >= 24  # of about 32
 
 
 def test_a_guest_with_a_full_disk_goes_on_helping(clock, monkeypatch):
