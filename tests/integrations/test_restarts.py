@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import shutil
+from functools import partial
 
 import pytest
 import torch
@@ -81,6 +82,32 @@ def test_a_trainer_ends_with_the_weights_logs_and_checkpoints_of_an_undisturbed_
     for path in (tmp_path / "alone").glob("checkpoint-*"):
         ours, theirs = (torch.load(folder / path.name / "optimizer.pt") for folder in (tmp_path / "out", path.parent))
         torch.testing.assert_close(ours["state"], theirs["state"], rtol=0, atol=1e-6)
+
+
+def test_a_trainer_repeats_an_evaluation_that_a_stop_interrupts(clock, tmp_path):
+    class Stopping(transformers.TrainerCallback):
+        def on_prediction_step(self, args, state, control, **_):
+            if run.starts == 1:
+                (guard,) = run.processes[0]._guards()
+                run.stop()
+                guard.leave(done=False, is_interrupted=True)  # as the thread does that enforces a stop
+                raise SystemExit
+
+    def evaluating(folder, rendezvous=None, paced=lambda model: model):
+        own = {
+            "eval_strategy": "steps",
+            "eval_steps": 7,
+            "lr_scheduler_type": "reduce_lr_on_plateau",
+            "warmup_steps": 0,
+        }
+        plain = trainer(folder, model=paced(Net()), callbacks=[Stopping()], gradient_accumulation_steps=4, **own)
+        (plain if rendezvous is None else distribute(plain, rendezvous=rendezvous)).train()
+        return plain
+
+    run = Restarts(clock, guests=0)
+    found, due = run.train(partial(evaluating, tmp_path / "out")), evaluating(tmp_path / "alone")
+    assert_as_alone(run, found.model, due.model)
+    assert figures(found) == [pytest.approx(line, rel=1e-4) for line in figures(due)]
 
 
 def test_a_trainer_does_not_continue_later_weights_with_the_optimizer_of_its_checkpoint(clock, tmp_path):

@@ -43,6 +43,10 @@ class Setbacks:
             self.all.append(Setback(before, steps, lost, interval))
             self._history = [*(each for each in self._history if each[0] <= steps), (steps, 0.0)]
 
+    def excuse_after(self, steps: int) -> None:
+        """Let the training after these ``steps`` cost nothing, because the next host cannot know of it."""
+        self._history = [(reached, seconds if reached <= steps else 0.0) for reached, seconds in self._history]
+
     def excessive(self) -> list[str]:
         """A sentence for each setback beyond the bound."""
         return [

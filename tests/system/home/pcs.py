@@ -17,7 +17,7 @@ from offbeat.runtime.host.snapshot import list_snapshots
 from offbeat.runtime.protocol.config import RunConfig
 from offbeat.runtime.rendezvous import Rendezvous
 from tests.support.runs import TOKEN
-from tests.support.setbacks import Setbacks
+from tests.support.setbacks import LONGEST_STEP, Setbacks
 from tests.support.virtual_runs import HOST, VirtualHost
 from tests.support.world import Process, World
 
@@ -42,6 +42,8 @@ class PC:
         self.machine = Machine(self.name, self.folder, self._compute)
         self.process: Process | None = None
         self.is_paused = self.is_gone = False
+        self.absent_at = 0.0  # when it was last seen outside of the run
+        self.followed = 0  # the steps of the run until which it has been there for long enough to have a copy
         self.loading = 0.0  # seconds for which its script loads, beside a random time
 
     @property
@@ -247,6 +249,15 @@ class Home:
     @property
     def guests(self) -> list[PC]:
         return [pc for pc in self.pcs if pc is not self.launcher.pc and not pc.is_gone]
+
+    def note_presence(self) -> None:
+        """Update `PC.followed`."""
+        host, now = self.host, self.world.now
+        for pc in self.guests:
+            if host is None or (pc.number or len(self.pcs)) not in host.machine.sessions:
+                pc.absent_at = now
+            elif now > pc.absent_at + LONGEST_STEP:
+                pc.followed = host.machine.gradients
 
     def progress(self) -> int:
         """The steps in the run's model; -1 without a host."""

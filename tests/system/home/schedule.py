@@ -134,6 +134,7 @@ class Play:
     def _look(self) -> None:
         """The owner looks at the run, several times a second."""
         home = self.home
+        home.note_presence()
         while self._due and not self._is_busy and self._due[0][0] <= len(home.diary.gradients) - self._before:
             _, kind, number = self._due.pop(0)
             home.note(f"== {kind} (pc {number})")
@@ -241,6 +242,7 @@ class Play:
         home.launcher.kill()
         home.launcher.pc.is_gone = True
         home.setbacks.intervals = 2  # the newest checkpoint may be on its way
+        home.setbacks.excuse_after(pc.followed)
         for guest in home.guests:
             guest.is_paused = True
             self._later(3.0, guest.ask_to_stop)

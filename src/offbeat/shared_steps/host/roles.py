@@ -85,7 +85,7 @@ class Sharing:
 
     @property
     def _is_forced(self) -> bool:
-        return bool(self._notes.value(FORCED_SHARING))
+        return self._notes.value(FORCED_SHARING) is True
 
     def role(self, worker: int) -> Role:
         if worker in self.helpers:
