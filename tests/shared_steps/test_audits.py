@@ -11,8 +11,8 @@ from torch import nn
 import offbeat as ob
 from offbeat.shared_steps.audits import Auditor, AuditRecord, AuditResult
 from offbeat.shared_steps.codecs import Bits
+from offbeat.shared_steps.worker.helping import Helping
 from offbeat.watch.status import RunStatus
-from offbeat.whole_steps.worker import ClockedWorker
 from tests.shared_steps.test_script import DATA, Team
 from tests.support.virtual_runs import compute
 from tests.support.world import World
@@ -303,7 +303,7 @@ def test_a_helpers_code_after_a_step_sees_the_weights_after_it(clock, hook, in_b
 
 def test_a_helper_whose_code_reads_no_weight_after_a_step_does_not_wait_for_it(clock, monkeypatch):
     waits = []
-    monkeypatch.setattr(ClockedWorker, "follow_step", lambda *_: waits.append(1))
+    monkeypatch.setattr(Helping, "follow_step", lambda *_: waits.append(1))
     team = Team(clock)
     clock.map(lambda worker: train(team, worker, after_step=lambda model, _: model.zero_grad()), range(2))
     assert share_of_guest(team) > 0.4

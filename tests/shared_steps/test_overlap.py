@@ -184,11 +184,11 @@ class Pair:
         for micro_batches in replica.shard(DATA, accumulate=4):
             model.step = replica.global_step
             if worker == 0 and not self.counts["helped"]:
-                wait_until(lambda: replica.worker.host.news or replica._sharing._dealer.helpers, "the helper")
+                wait_until(lambda: replica.worker.remote.host.news or replica._sharing._dealer.helpers, "the helper")
             for x in micro_batches:
                 if worker == 0:
                     time.sleep(0.02)
-                    wait_until(lambda host=replica.worker.host: host.jobs_done == host.jobs_given, "the job")
+                    wait_until(lambda host=replica.worker.remote.host: host.jobs_done == host.jobs_given, "the job")
                 self.counts["helped" if worker else "own"] += worker is not None
                 model.train_on(x.to(device, dtype))
             replica.step()

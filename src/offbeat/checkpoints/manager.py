@@ -30,8 +30,8 @@ from ..replica.worker_files import WorkerFiles
 from ..runtime.host.snapshot import Damaged
 from ..runtime.protocol.accounts.jobs import Role
 from ..runtime.protocol.accounts.requests import CheckpointTerms
+from ..runtime.worker.clocked import ClockedWorker
 from ..runtime.worker.lease_book import Stage, Ticket
-from ..whole_steps.worker import ClockedWorker
 from .file import CHECKPOINTS, Checkpoint, Draft, Torn, names_in, path_of, prune
 from .line import place_of
 from .restore_point import FEW

@@ -18,7 +18,6 @@ from ..runtime.protocol.accounts.minibatches import EPOCHS, PassKey
 from ..runtime.protocol.accounts.requests import AskTally, ContinueFrom
 from ..shared_steps.dealer import First
 from ..shared_steps.script.micro_batches import MicroBatches
-from ..whole_steps.worker import ClockedWorker
 from .data.dummy_steps import Rehearsals
 from .data.passes import PassPlan
 from .data.reduction import may_wait
@@ -218,8 +217,8 @@ class Harness:
 
     def expect_waits(self, in_any_step: bool = False) -> None:
         """The script may wait for all workers in its first step of a pass, or ``in_any_step``: see `Rehearsals`."""
-        if isinstance(self._worker, ClockedWorker):
-            self._worker.choose_job = Rehearsals(in_any_step).job
+        if (participant := self._passes.participant) is not None:
+            participant.choose_job = Rehearsals(in_any_step).job
 
     def act_as_plain_optimizer(self) -> None:
         """Let the library unscale, clip, skip and clear gradients as it does for its own optimizer."""

@@ -12,9 +12,9 @@ def test_a_note_that_keeps_an_earlier_text_gets_that_text_during_an_exchange(ser
     worker = connect_worker(run.rendezvous(0), problem)
     worker.ask(WriteNote("data", "the first"))
     worker.step(*problem.grad(worker.x, 0, 0))
-    assert worker._unanswered is not None
+    assert worker.unanswered is not None
     assert worker.ask(WriteNote("best", "so far")).text == "so far"
-    assert worker._unanswered is not None  # that one needs no answer
+    assert worker.unanswered is not None  # that one needs no answer
     assert worker.ask(WriteNote("data", "the second", keeps_earlier=True)).text == "the first"
     assert worker.ask(ReadNote("best")).text == "so far"
     worker.leave(True)

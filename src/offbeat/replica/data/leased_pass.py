@@ -10,6 +10,7 @@ import math
 import sys
 from collections import deque
 from collections.abc import Generator, Iterator
+from functools import partial
 from typing import Any, NamedTuple
 
 from ...core.method import only_sends_gradients
@@ -19,7 +20,7 @@ from ...runtime.protocol.accounts.requests import AskMainPass, AskPlace, EndPass
 from ...runtime.worker.lease_book import Share, Stage, Ticket
 from ...shared_steps.script.helped_pass import HelpedPass, JobSource
 from ...shared_steps.script.packing import Destination
-from ...whole_steps.worker import ClockedWorker
+from ...shared_steps.worker.participant import Participant
 from .dummy_steps import rehearsal
 from .orders import preserved
 from .pass_order import PassOrder
@@ -206,12 +207,12 @@ class LeasedPass:
         """The steps of the worker's jobs, until the pass is over or it is to take whole steps."""
         self._give_back()
         self._joins = None
-        worker = self.worker
-        assert isinstance(worker, ClockedWorker)
-        jobs = JobSource(self._ask_job, worker.decline, worker.now)
+        participant = self.passes.participant
+        assert participant is not None
+        jobs = JobSource(partial(self._ask_job, participant), participant.decline, self.worker.now)
         for job, micro_batches in HelpedPass(self.source, self._own_indices, jobs, self._destination):
             if self._agree_again() and not job.packed:  # the step was loaded in the old order
-                worker.decline(job)
+                participant.decline(job)
                 break
             self.job = job
             self._served = True
@@ -221,14 +222,12 @@ class LeasedPass:
         self.job = None
         self._exhausted = None
 
-    def _ask_job(self) -> HelperJob | None:
-        worker = self.worker
-        if worker.left:
+    def _ask_job(self, participant: Participant) -> HelperJob | None:
+        if self.worker.left:
             return None
-        assert isinstance(worker, ClockedWorker)
         self.passes.remind_host()
         self.passes.comparison.tell_of_other_data()
-        job = self.passes.model.follow(lambda: worker.ask_job(self.opening, self._micro_batches or 0))
+        job = self.passes.model.follow(lambda: participant.ask_job(self.opening, self._micro_batches or 0))
         if job is None and self._is_to_help and self._rehearses and not self._served:
             self._rehearses = False
             if not self.passes.stopped() and self.opening.limit != 0:

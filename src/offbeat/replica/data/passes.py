@@ -17,9 +17,11 @@ from ...runtime.protocol.accounts.minibatches import COUNTED, Lease, Opening, Pa
 from ...runtime.protocol.accounts.note_table import MAIN_EPOCH
 from ...runtime.protocol.accounts.requests import A, AskEpoch, HostRequest, KeepLast, Tell
 from ...runtime.rendezvous import Rendezvous
+from ...runtime.worker.clocked import ClockedWorker
 from ...runtime.worker.driver import Driver, raise_refusal
 from ...runtime.worker.lease_book import Share
 from ...runtime.worker.ranks import RankGroup
+from ...shared_steps.worker.participant import Participant
 from ..exit import ExitGuard
 from ..model_sync import ModelSync
 from .attendance import Attendance
@@ -84,6 +86,8 @@ class Passes:
     ) -> None:
         """``alone``: the run has no host, and ends with this process."""
         self.worker = worker
+        self.participant = Participant(worker) if isinstance(worker, ClockedWorker) and worker.can_share else None
+        """None unless the worker could share steps."""
         self.ranks = ranks
         self.guard = guard
         self.model = model

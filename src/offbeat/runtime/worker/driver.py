@@ -313,7 +313,7 @@ class Driver(ABC):
         self._skip_gradient(problem, self.node.gradient)
         return torch.zeros_like(g)
 
-    def _take_report(self) -> Progress:
+    def take_report(self) -> Progress:
         """The report for a message, with the minibatches of its steps."""
         report, self.report = self.report, Progress()
         report.used = self.book.advance(Stage.STEPPED, Stage.SENT)
@@ -403,7 +403,7 @@ class Driver(ABC):
             report.shared[len(report.losses) - 1] = shared
         self._waited, self._phase_start = 0.0, now
 
-    def _begin_gradient(self) -> None:
+    def begin_gradient(self) -> None:
         """Record that the exchange is over and the next gradient begins."""
         self.conduct.after_step(self)
         self.meter.end_exchange()
@@ -486,7 +486,7 @@ class Driver(ABC):
     def start_again(self, reason: str) -> None:
         """Continue from the run's model, because an exception has left the loop or the state in doubt."""
         self._rejoin(LinkLost(reason))
-        self._begin_gradient()
+        self.begin_gradient()
 
     def leave(
         self,

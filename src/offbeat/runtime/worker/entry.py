@@ -21,9 +21,10 @@ from ...core.periodic import PeriodicMethod
 from ...core.server_optimizer import served_with
 from ...core.shards import for_share, sends_shares
 from ...kernels.home import Home
-from ...whole_steps.worker import ClockedWorker
+from ...whole_steps.worker import Rounds
 from ..protocol.hosting.admission import OtherKind, Parse
 from ..rendezvous import Rendezvous
+from .clocked import ClockedWorker
 from .describe import Introduction
 from .driver import PLAIN, Conduct, Driver
 from .exchange import Exchange, RankExchange, RemoteServer
@@ -158,7 +159,9 @@ def join_server(
 ) -> Worker:
     """Join a run with a server. Returns a worker of the class that its method needs. See `enter` for the rest."""
     terms = exchange.join()
-    return (ClockedWorker if terms.is_clocked else Worker)(exchange, terms, log, adapt, conduct)
+    if terms.is_clocked:
+        return ClockedWorker(exchange, terms, log, adapt, conduct, Rounds)
+    return Worker(exchange, terms, log, adapt, conduct)
 
 
 def _copying(driver: Driver, copy: RunCopy | None) -> Driver:

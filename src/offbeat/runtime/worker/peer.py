@@ -259,7 +259,7 @@ class Peer(Driver):
         finally:
             if machine.lockstep is not None:
                 machine.lockstep.end_step()
-        self._begin_gradient()
+        self.begin_gradient()
 
     def _send_requested_model(self) -> None:
         """Send all of a requested model before a step changes the parameters, so that they need not be copied."""
@@ -271,7 +271,7 @@ class Peer(Driver):
     def _submit_report(self, farewell: Farewell | None = None) -> None:
         """Give the machine the next report, and a request for as many leases as this span of rounds has used."""
         self.book.advance(Stage.SENT, Stage.COMMITTED)  # no reply says so
-        report = self._take_report() if farewell is None else self._add_rest(self._take_report(), farewell)
+        report = self.take_report() if farewell is None else self._add_rest(self.take_report(), farewell)
         report.load = self.meter.read(self.node.gradient)
         if self.ranks.rank:
             report.used, report.failed = [], []  # the first rank reports the worker's minibatches

@@ -38,7 +38,7 @@ class Worker(Driver):
         """``exchange`` has joined on these ``terms``. ``adapt`` puts this worker's own optimizer into the run's method."""
         super().__init__(log, conduct)
         self.exchange, self.adapt = exchange, adapt
-        self._unanswered: int | None = None  # gradients in the message whose reply has not arrived yet
+        self.unanswered: int | None = None  # gradients in the message whose reply has not arrived yet
         self._notes: list[WriteNote] = []  # that were set during an exchange, in which none can be sent
         self._early_reply: Message = None  # a reply that has arrived before the loop asked for it
         try:
@@ -57,7 +57,7 @@ class Worker(Driver):
         self.method = method
         self._start_loop(terms.reply)
         self._begin_anew()
-        self._unanswered = self._early_reply = None
+        self.unanswered = self._early_reply = None
 
     @property
     def may_pause(self) -> bool:
@@ -95,26 +95,26 @@ class Worker(Driver):
         return reply is not None
 
     def ask(self, request: HostRequest[A]) -> A:
-        if isinstance(request, WriteNote) and not request.keeps_earlier and self._unanswered is not None:
+        if isinstance(request, WriteNote) and not request.keeps_earlier and self.unanswered is not None:
             self._notes.append(request)  # the worker is to compute during the exchange, and needs no answer
             return cast(A, NoteText(request.text))
-        return self._after_reply(lambda: self._ask_now(request))
+        return self.after_reply(lambda: self.ask_now(request))
 
     def _lease(self, request: LeaseRequest) -> Grant:
-        return self._after_reply(lambda: Grant() if self.book.undrawn else self._fetch_leases(request))
+        return self.after_reply(lambda: Grant() if self.book.undrawn else self._fetch_leases(request))
 
     def _fetch_leases(self, request: LeaseRequest) -> Grant:
         """`_lease`, once it is certain that none is on its way."""
-        return self._ask_now(request)
+        return self.ask_now(request)
 
-    def _ask_now(self, request: HostRequest[A]) -> A:
+    def ask_now(self, request: HostRequest[A]) -> A:
         return self.exchange.ask(request.carrying(self.book.take_handback()))
 
-    def _after_reply(self, call: Callable[[], T]) -> T:
+    def after_reply(self, call: Callable[[], T]) -> T:
         """The result of ``call``, once no reply is awaited. See `_retry`."""
 
         def attempt() -> T:
-            self._await_reply()
+            self.await_reply()
             return call()
 
         with self.waiting():
@@ -123,9 +123,9 @@ class Worker(Driver):
     def exclusive(self) -> AbstractContextManager[None]:
         return self.exchange.exclusive()
 
-    def _await_reply(self) -> None:
+    def await_reply(self) -> None:
         """Wait for the reply to the last message, if the worker has continued without it. Then send its notes."""
-        if self._unanswered is not None:
+        if self.unanswered is not None:
             self._early_reply = self._take_reply()
         while self._notes:
             if warning := self.exchange.ask(self._notes[0]).bulletin.warning:
@@ -135,12 +135,12 @@ class Worker(Driver):
     def _take_reply(self) -> Message:
         """The reply to the last message. Its leases are stored."""
         reply, grant = self.exchange.reply()
-        self._commit(grant)
+        self.commit(grant)
         return reply
 
-    def _commit(self, grant: Grant) -> None:
+    def commit(self, grant: Grant) -> None:
         """Record that the host has the last message, and has answered it with this ``grant``."""
-        self._unanswered, self.failures = None, 0
+        self.unanswered, self.failures = None, 0
         self.book.advance(Stage.SENT, Stage.COMMITTED)
         if isinstance(self.method, GradientServer):
             self.nonfinite = 0
@@ -152,7 +152,7 @@ class Worker(Driver):
         self.exchange.note_step()
         self.book.step()
         self._use_gradient(g, is_finite)
-        self._begin_gradient()
+        self.begin_gradient()
 
     def _use_gradient(self, g: Tensor, is_finite: bool) -> None:
         """Give the loop the gradient ``g`` [d], and run it up to the next one."""
@@ -182,10 +182,10 @@ class Worker(Driver):
     def _answer(self, request: Request) -> Message:
         """The answer to a request of the loop other than `Gradient`."""
         if isinstance(request, Collect):
-            if not request.wait and self._unanswered is not None and self.exchange.would_wait():
+            if not request.wait and self.unanswered is not None and self.exchange.would_wait():
                 self.report.overdue.append(len(self.report.losses) - 1)
                 return None
-            self._await_reply()
+            self.await_reply()
             reply, self._early_reply, self.exchanges = self._early_reply, None, self.exchanges + 1
             return reply
         assert isinstance(request, Ask | Post)
@@ -195,9 +195,9 @@ class Worker(Driver):
 
     def _push(self, msg: Message, request: LeaseRequest) -> None:
         """Send a message, with the report on its gradients and a ``request`` for the next leases."""
-        report = self._take_report()
+        report = self.take_report()
         report.load = self.meter.read(self.node.step)
-        self._unanswered = len(report.losses)
+        self.unanswered = len(report.losses)
         self.exchange.push(msg, report, request.carrying(Handback(self.book.take(Stage.VOID))))
 
     def _next_leases(self) -> LeaseRequest:
@@ -224,7 +224,7 @@ class Worker(Driver):
 
     def master(self) -> Tensor:
         def call() -> Tensor:
-            self._await_reply()
+            self.await_reply()
             self.exchange.hold(self.held())
             return self.exchange.master()
 
@@ -239,18 +239,18 @@ class Worker(Driver):
         """Leave cleanly. If the connection is lost before the server knows that this worker is done, join again
         to report it."""
         done, sends = farewell.done, farewell.sends
-        acknowledged = self.node.step - len(self.report.losses) - (self._unanswered or 0)  # gradients at the server
+        acknowledged = self.node.step - len(self.report.losses) - (self.unanswered or 0)  # gradients at the server
         while True:
             try:
                 if sends:  # else an exception may have ended the wait for it
-                    self._await_reply()
+                    self.await_reply()
                 # a skipped step is complete; one that has raised `Diverged`, or that a server has refused, is not
                 allowed = 0 if isinstance(self.method, GradientServer) else self.conduct.max_nonfinite
                 if sends and self.nonfinite <= allowed:
                     self._hand_in()
                     farewell.after_hand_in()
                 last = Progress(warnings=self.report.warnings)
-                last.used = self._take_report().used if done and sends else []
+                last.used = self.take_report().used if done and sends else []
                 self.exchange.leave(done, self._add_rest(last, farewell._replace(done=done)), farewell.values)
                 return
             except LinkLost as lost:
@@ -276,7 +276,7 @@ class Worker(Driver):
         else:
             messages = () if self.free else (method.push(node.state),)
         for msg in messages:
-            report = self._take_report()
+            report = self.take_report()
             report.handed_in = hands_in
             self.sending = "its last steps" if report.losses else "the rest of its updates"
             self._push_last(msg, report)
@@ -290,7 +290,7 @@ class Worker(Driver):
 
     def _rejoin(self, lost: LinkLost) -> None:
         """Join again, as a new incarnation that starts from the server's model."""
-        count, self._unanswered = len(self.report.losses) + (self._unanswered or 0), None
+        count, self.unanswered = len(self.report.losses) + (self.unanswered or 0), None
         try:
             cost = f" (this worker loses {count} step{'s' * (count > 1)})" if count else ""
             self._prepare_rejoin(lost, f"reconnecting{cost}")

@@ -12,7 +12,6 @@ from ...core.seeds import derive
 from ...replica.model_sync import ModelSync
 from ...runtime.protocol.accounts.jobs import HelperJob
 from ...runtime.protocol.wire.frames import JobDone
-from ...whole_steps.worker import ClockedWorker
 from ..times import INSTANT, Timing
 from ..worker.helping import Helping
 from .after_step import AfterStep
@@ -55,7 +54,7 @@ class HelperPart(StepPart):
         job: HelperJob,
         micro_batches: Sequence[Any],
         scale: float,
-        worker: ClockedWorker,
+        engine: Helping,
         sync: ModelSync,
         watchers: Watchers,
         habits: ScriptHabits,
@@ -73,10 +72,9 @@ class HelperPart(StepPart):
         self._factor = (job.scale or 1.0) / scale  # for its gradient
         self._present: int | None = None  # the micro-batch that the script has
         self._failed: list[int] = []
-        assert isinstance(worker.engine, Helping)
         self._job = job
-        self._worker = worker
-        self._engine = engine = worker.engine
+        self._worker = sync.worker
+        self._engine = engine
         self._sync = sync
         self._seconds: dict[int, float] = {}  # of each micro-batch so far
         self._skipped: dict[int, dict[str, range]] = {}  # those without a backward pass: where their records are
@@ -210,5 +208,5 @@ class HelperPart(StepPart):
             self._backward.end()
             self._arrivals.end()
             with self._worker.lock:
-                self._worker.end_job(self._engine, done)
+                self._engine.end(done)
                 self._sync.end_job()

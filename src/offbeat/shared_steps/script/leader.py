@@ -9,21 +9,21 @@ from functools import cache
 from ...replica.data.passes import Passes
 from ...runtime.protocol.accounts.jobs import HelperJob
 from ...runtime.protocol.wire import frames as f
-from ...whole_steps.worker import ClockedWorker
 from ..audits import Audit
 from ..codecs import Bits
 from ..dealer import Add, Compute, Deal, Dealer, Wait
 from ..helpers import FAULTS
 from ..worker.leading import Leading
+from ..worker.participant import Participant
 from .inputs import JobInputs
 from .micro_batches import StepPart
 from .probe import Probe
 from .watchers import Watchers
 
 
-def take_news(worker: ClockedWorker, dealer: Dealer, inputs: JobInputs) -> dict[int, f.JobDone]:
+def take_news(participant: Participant, dealer: Dealer, inputs: JobInputs) -> dict[int, f.JobDone]:
     """Tell the ``dealer`` what has arrived about the other workers. Returns the jobs that it needs, by helper."""
-    host, done = worker.host, {}
+    host, done = participant.host, {}
     while host.whole_steps:
         _, times = host.whole_steps.popitem()
         dealer.measures.add_whole_step(dealer.step, times.worker, times.seconds, times.transit, times.latency)
@@ -37,8 +37,8 @@ def take_news(worker: ClockedWorker, dealer: Dealer, inputs: JobInputs) -> dict[
             case f.JobDropped(helper, step):
                 dealer.report(helper, step, None, arrival)
             case f.JobDone(step, timing):
-                if isinstance(worker.engine, Leading):
-                    timing = timing._replace(main_in=worker.engine.transit(frame.worker))
+                if (engine := participant.leading) is not None:
+                    timing = timing._replace(main_in=engine.transit(frame.worker))
                 if frame.is_reader and frame.worker in dealer.helpers:
                     dealer.helpers[frame.worker].is_reader = True
                 if dealer.report(frame.worker, step, timing, arrival, frame.finding):
@@ -48,11 +48,12 @@ def take_news(worker: ClockedWorker, dealer: Dealer, inputs: JobInputs) -> dict[
     return done
 
 
-def publish(worker: ClockedWorker, dealer: Dealer, passes: Passes, audience: Sequence[int]) -> None:
+def publish(engine: Leading, dealer: Dealer, passes: Passes, audience: Sequence[int]) -> None:
     """Send the move to the weights that the script's model has."""
+    worker = passes.worker
     sync, joins, began = passes.model, worker.joins, worker.now()
     with sync.exchanging():
-        worker.publish(dealer.move_bits(len(worker.report.losses)), audience, sync.flat.tensors)
+        engine.publish(dealer.move_bits(len(worker.report.losses)), audience, sync.flat.tensors)
     if joins == worker.joins:
         dealer.note_move(audience, began, worker.now())
 
@@ -83,19 +84,21 @@ class LeaderPart(StepPart):
         scale: float | None,
         dealer: Dealer,
         inputs: JobInputs,
-        worker: ClockedWorker,
+        participant: Participant,
         passes: Passes,
         watchers: Watchers,
     ) -> None:
         super().__init__(0)
         self._count = count
         self._inputs = inputs
+        worker = participant.worker
         ticket = worker.book.last_begun
         assert ticket is not None
         self._lease = ticket.lease
         self._scale = scale
         self._dealer = dealer
         self._worker = worker
+        self._participant = participant
         self._passes = passes
         self._flat = passes.model.flat
         self._model, self._statistics, self._state = watchers
@@ -152,7 +155,7 @@ class LeaderPart(StepPart):
     def _run_dealer(self) -> int | None:
         worker = self._worker
         while True:
-            self._arrived |= take_news(worker, self._dealer, self._inputs)
+            self._arrived |= take_news(self._participant, self._dealer, self._inputs)
             match self._dealer.next(worker.now()):
                 case Compute(index):
                     return index
@@ -160,7 +163,7 @@ class LeaderPart(StepPart):
                     self._deal(jobs, audits)
                 case Wait(until):
                     with worker.waiting():
-                        worker.await_news(until)
+                        self._participant.await_news(until)
                 case Add(helper):
                     with worker.waiting():
                         self._add(helper)
@@ -189,13 +192,13 @@ class LeaderPart(StepPart):
 
     def _lead(self, helpers: Sequence[int]) -> None:
         """Make sure that the last move leads to the model as it is, with any edits of the script."""
-        worker, sync = self._worker, self._passes.model
+        participant, sync = self._participant, self._passes.model
         sync.settle()
-        if worker.engine is None:
-            sync.change_engine(worker.lead)
-        if isinstance(engine := worker.engine, Leading):
+        if participant.leading is None:
+            sync.change_engine(participant.lead)
+        if (engine := participant.leading) is not None:
             if not engine.has_published(self._flat.tensors):
-                publish(worker, self._dealer, self._passes, [*{*helpers, *self._dealer.audience()}])
+                publish(engine, self._dealer, self._passes, [*{*helpers, *self._dealer.audience()}])
             self._engine = engine
             self._statistics.begin()
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import contextmanager
 from functools import partial
-from typing import Any, TypeVar, cast
+from typing import Any, TypeVar
 
 from torch import nn
 
@@ -15,13 +15,11 @@ from ...runtime.protocol.accounts.jobs import HelperJob, Role
 from ...runtime.protocol.accounts.note_table import SENDS_DATA
 from ...runtime.protocol.accounts.requests import ShareSteps
 from ...runtime.worker.lease_book import Share, Stage
-from ...whole_steps.worker import ClockedWorker
 from ..audits import Auditor
 from ..choice import Wish, whole_steps
 from ..dealer import Dealer, First
 from ..plan import MAIN
-from ..worker.helping import Helping
-from ..worker.leading import Leading
+from ..worker.participant import Participant
 from .after_step import AfterStep
 from .arrivals import Arrivals
 from .backward import BackwardWatch
@@ -65,9 +63,8 @@ class SharedSteps:
         self._passes = passes
         self._wish = wish
         self._local_data = local_data
-        worker = passes.worker
-        may_share = isinstance(worker, ClockedWorker) and worker.can_share and worker.terms.has_several
-        self._worker = cast(ClockedWorker, worker) if may_share else None
+        self._worker = worker = passes.worker
+        self._participant = passes.participant if worker.terms.has_several else None
         self._is_main = worker.terms.worker == MAIN
         self._watchers = Watchers(model, Statistics(model), self.state)
         self._showings = 0  # `ModelSync.showings` at the last step
@@ -112,28 +109,29 @@ class SharedSteps:
 
     def may_share(self, micro_batches: int) -> bool:
         """Whether steps with this many ``micro_batches`` may be shared. All workers give the same answer."""
-        return self.is_enabled and self._worker is not None and micro_batches > 1
+        return self.is_enabled and self._participant is not None and micro_batches > 1
 
     def begin_pass(self, micro_batches: int) -> int:
         """Begin a pass for training, whose steps have ``micro_batches`` parts. Returns `AskJob.micro_batches`."""
-        if self._worker is not None and self._is_main and not self._micro_batches:
-            self._agree_on_data(self._worker)
-        if self._worker is not None and micro_batches > 1 and not self._obstacle:
+        participant = self._participant
+        if participant is not None and self._is_main and not self._micro_batches:
+            self._agree_on_data()
+        if participant is not None and micro_batches > 1 and not self._obstacle:
             with self._worker.waiting():  # else the first job would count the compiler's time
-                self._worker.packers.moves.kernels(self._worker.devices[0])
+                participant.packers.moves.kernels(participant.devices[0])
         if micro_batches != self._micro_batches:
             self._micro_batches = micro_batches
             self._declare()
-        if self._worker is not None and not self._is_main and micro_batches > 1:
+        if participant is not None and not self._is_main and micro_batches > 1:
             self._passes.run_epoch()  # waits for the main worker's choice, and brings this one's role
         return 0 if self._obstacle else micro_batches
 
-    def _agree_on_data(self, worker: ClockedWorker) -> None:
+    def _agree_on_data(self) -> None:
         """A run that has kept its data local goes on doing so. Its user may not want guests to read them."""
         notes = self._passes.notes
         if self._local_data:
             notes.write(SENDS_DATA, False)
-        self._local_data = not notes.agree(SENDS_DATA, worker.terms.step == 0)
+        self._local_data = not notes.agree(SENDS_DATA, self._worker.terms.step == 0)
 
     @property
     def _is_shareable(self) -> bool:
@@ -141,17 +139,17 @@ class SharedSteps:
 
     def _declare(self, text: str = "") -> None:
         """At the main worker, tell the host whether steps are shared."""
-        worker = self._worker
+        worker, participant = self._worker, self._participant
         has_parts = self._micro_batches > 1
-        if worker is None or worker.left or not self._is_main or not (has_parts or self._declared):
+        if participant is None or worker.left or not self._is_main or not (has_parts or self._declared):
             return
         is_forced = self._wish == "always"
         if self._dealer is None and not self._obstacle:
-            self._dealer = Dealer(worker.codings, is_forced, Auditor(self._passes.model.flat.names))
+            self._dealer = Dealer(participant.codings, is_forced, Auditor(self._passes.model.flat.names))
             self._inputs = JobInputs(self._dealer, self._passes, may_send=not self._local_data)
         shares = self._is_shareable and self._dealer is not None and self._dealer.judge.shares
-        if not shares and worker.engine is not None:
-            self._passes.model.change_engine(worker.resign)
+        if not shares and participant.leading is not None:
+            self._passes.model.change_engine(participant.resign)
         text = text if self._is_shareable else whole_steps(self._obstacle or "a step now has only one micro-batch")
         self._passes.request(
             ShareSteps(self._micro_batches * shares, is_forced, text, self._is_shareable and not shares)
@@ -189,14 +187,14 @@ class SharedSteps:
                 share.audited += min(part.taken, part.audited) / len(micro_batches)
 
     def _leader_part(self, micro_batches: list[Any], loading: float, reload: Reload) -> StepPart:
-        worker, dealer, inputs = self._worker, self._dealer, self._inputs
+        worker, participant, dealer, inputs = self._worker, self._participant, self._dealer, self._inputs
         if self._habits is not None:
             self._habits.backward.close()
-        if worker is None or dealer is None or inputs is None or worker.left:
+        if participant is None or dealer is None or inputs is None or worker.left:
             return StepPart(len(micro_batches))
         if self._declared != (worker.joins, dealer.judge.shares and self._is_shareable):
             self._declare()
-        take_news(worker, dealer, inputs)
+        take_news(participant, dealer, inputs)
         assert dealer.auditor is not None
         caveats = self.state.advancing, self._passes.lapse
         if (
@@ -215,56 +213,51 @@ class SharedSteps:
         if self._showings != self._passes.model.showings:
             self._showings = self._passes.model.showings
             dealer.auditor.note_evaluation(dealer.step)
-        return LeaderPart(len(micro_batches), self._scale(), dealer, inputs, worker, self._passes, self._watchers)
+        return LeaderPart(len(micro_batches), self._scale(), dealer, inputs, participant, self._passes, self._watchers)
 
     def _scale(self) -> float | None:
         return None if self._scaler is None else float(self._scaler.get_scale())
 
     def after_step(self) -> None:
         """Publish the move of the step that this worker has just taken, if it leads. A helper expects that move."""
-        worker, dealer = self._worker, self._dealer
+        worker, participant, dealer = self._worker, self._participant, self._dealer
         if isinstance(self._part, HelperPart) and self._part.has_ended and self._habits is not None:
             self._habits.after_step.begin()
-        if (
-            worker is None
-            or dealer is None
-            or not isinstance(engine := worker.engine, Leading)
-            or not worker.report.losses
-        ):
+        if participant is None or dealer is None or (engine := participant.leading) is None or not worker.report.losses:
             return
         assert self._inputs is not None
-        take_news(worker, dealer, self._inputs)
+        take_news(participant, dealer, self._inputs)
         tell_of_helpers(dealer, self._passes)
         if self.state.advancing:
             self._passes.warn_host("shared state", self.state.warning)
         audience = dealer.audience(self._passes.model.expects_edit)
         if audience or dealer.is_move_due(worker.now() - engine.published_at):
-            publish(worker, dealer, self._passes, audience)
+            publish(engine, dealer, self._passes, audience)
 
     def _helper_part(self, micro_batches: list[Any], job: HelperJob) -> StepPart:
-        assert self._worker is not None
-        sync = self._passes.model
+        participant, sync = self._participant, self._passes.model
+        assert participant is not None
         sync.flat.zero_grad(set_to_none=not sync.flat.keeps_gradients)
         if job.scale is not None and self._scaler is not None:
             self._scaler.load_state_dict(self._scaler.state_dict() | {"scale": job.scale})
-        if not job.number or not isinstance(self._worker.engine, Helping):  # a job is lost with its connection
+        if not job.number or (engine := participant.helping) is None:  # a job is lost with its connection
             return Rehearsal(job)
         if self._habits is None:
-            weights, buckets, now = sync.flat.tensors, self._worker.packers.buckets, self._worker.now
+            weights, buckets, now = sync.flat.tensors, engine.buckets, self._worker.now
             tell = partial(self._passes.warn_host, "no state")
             self._habits = ScriptHabits(
                 Arrivals(weights, buckets.last_of, now),
                 BackwardWatch(weights, buckets, now),
-                AfterStep(weights, sync.binding.all_given, partial(_follow_step, self._worker, sync), tell),
+                AfterStep(weights, sync.binding.all_given, partial(_follow_step, participant, sync), tell),
             )
-        return HelperPart(job, micro_batches, self._scale() or 1.0, self._worker, sync, self._watchers, self._habits)
+        return HelperPart(job, micro_batches, self._scale() or 1.0, engine, sync, self._watchers, self._habits)
 
     def takes_step(self, scaler: Any = None, has_closure: bool = False) -> bool:
         """Whether this worker is to take the step that its script asks for, with this ``scaler``. A helper is not.
 
         Raises ``RuntimeError`` if the script would get a wrong gradient.
         """
-        part, worker = self._part, self._worker
+        part, worker, participant = self._part, self._worker, self._participant
         if part is not None and scaler is not None and self._scaler is None:
             raise RuntimeError(NO_SCALER)
         if part is not None and part.is_shared and not (part.has_ended or has_closure):
@@ -273,11 +266,11 @@ class SharedSteps:
             self.rule_out("the script does not loop over the micro-batches that it is given")
         if self._wish == "always" and self._is_main and self._dealer is None and not self._obstacle:
             self._passes.warn_host("share steps", NO_EFFECT)
-        if worker is None or not worker.is_to_help:
+        if participant is None or not worker.is_to_help:
             return not isinstance(part, Rehearsal)
         if part is None and (opening := worker.book.current_pass) is not None:  # its step cannot be shared
             worker.book.advance(Stage.BEGUN, Stage.VOID)
-            self._passes.model.follow(lambda: worker.ask_job(opening, 0))
+            self._passes.model.follow(lambda: participant.ask_job(opening, 0))
             return False
         return worker.role is Role.CALLED and not isinstance(part, Rehearsal)
 
@@ -287,7 +280,7 @@ class SharedSteps:
             return self._dealer.figures()
         if self._micro_batches > 1:
             return {"micro_batches": float(self._micro_batches)}
-        is_new, self._has_told_batch = self._worker is not None and not self._has_told_batch, True
+        is_new, self._has_told_batch = self._participant is not None and not self._has_told_batch, True
         if not (is_new and self.batch > 1):
             return {}
         has_batch_norm = any(
@@ -296,6 +289,7 @@ class SharedSteps:
         return {} if has_batch_norm else {"batch": float(self.batch)}  # from which the host advises to split it
 
 
-def _follow_step(worker: ClockedWorker, sync: ModelSync) -> None:
-    worker.follow_step(sync.flat.tensors)
+def _follow_step(participant: Participant, sync: ModelSync) -> None:
+    if (engine := participant.helping) is not None:
+        engine.follow_step(sync.flat.tensors)
     sync.end_job()

@@ -8,28 +8,32 @@ that job's step, because the script may read the weights as they are then.
 from __future__ import annotations
 
 import math
-import threading
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
 
+import torch
 from torch import Tensor
 
 from ...errors import LinkLost
 from ...kernels.devices import Fence
 from ...runtime.protocol.accounts.jobs import HelperJob
+from ...runtime.protocol.accounts.requests import AskMove
 from ...runtime.protocol.wire import frames as f
+from ...runtime.worker.clocked import ClockedWorker
 from ...runtime.worker.exchange import own_copy
-from ...runtime.worker.host_link import HostLink
 from ..codecs import Bits
 from ..codings import Packers
-from ..messages import BucketPiece, Mirror, Remainder
+from ..messages import BucketPiece, Remainder
 from ..pieces import Tensors
 from ..times import TransitMeter
-from .coder import Coder
+from .engine import MirrorEngine
 
 TICK = 0.2
 """Seconds between two looks at the connection, while the script waits for its weights."""
+STEP_PATIENCE = 120.0
+"""Seconds for which a helper's script may wait for the weights after a step."""
 MOST_MOVES = 64
 """A host has at most two moves under way that a helper cannot take yet. With more than these, it does not follow the protocol."""
 
@@ -44,38 +48,35 @@ class JobState:
     is_void: bool = False  # whether they cannot become those of its version
 
 
-class Helping:
-    """Begins at the ``mirror``, which is this ``version`` of the model of the ``host``, or with None none of them."""
+class Helping(MirrorEngine):
+    """Begins at ``x`` [d], which is this ``version`` of the host's model, or with None none of them. It writes the script's
+    weights from `begin` to `end` of a job, and in `follow_step`. It holds nothing that the run needs."""
 
     def __init__(
-        self,
-        host: HostLink,
-        packers: Packers,
-        mirror: Mirror,
-        version: int | None,
-        coder: Coder,
-        event: threading.Event,
+        self, worker: ClockedWorker, packers: Packers, devices: Sequence[torch.device], x: Tensor, version: int | None
     ) -> None:
+        super().__init__(worker, packers, devices, x)
         self.buckets = packers.buckets
-        self.mirror = mirror
         self.version = version
         self.downloaded = 0.0
         """Seconds for which whole models have been arriving since the last job."""
-        self._host = host
-        self._packers = packers
-        self._coder = coder
-        self._progress = event  # is set whenever a bucket was written, or a move taken
-        self._remainder = Remainder(packers.gradients, mirror.devices)
+        self._progress = worker.conduct.system.event()  # is set whenever a bucket was written, or a move taken
+        self._remainder = Remainder(packers.gradients, devices)
         self._moves: dict[int, list[BucketPiece]] = {}  # by version, as far as they have arrived
         self._taking, self._taken = -1, 0  # a version, and how many buckets of its move the mirror has
         self._state: JobState | None = None
         self._last_version = math.inf  # that the mirror may take
         self._meter = TransitMeter()
-        host.pieces = self
+        self._host.pieces = self
+
+    def update(self) -> None:
+        self.await_weights(len(self.buckets))
+
+    def hand_in(self) -> None:
+        return
 
     def close(self) -> None:
-        self._host.pieces = None
-        self._coder.close()
+        super().close()
         self._remainder = Remainder(self._packers.gradients, self.mirror.devices)
         if self._state is not None:
             self._state.is_void = True
@@ -164,13 +165,13 @@ class Helping:
         self._coder.drain()
         return None if self.version is None or self._taken else (self.version, self.mirror.vector())
 
-    def copy_of(self, version: int) -> Tensor | None:
+    def copy_of(self, version: int | None) -> Tensor | None:
         """The model [d] in main memory, if the mirror has this ``version``."""
 
         def work() -> Tensor | None:
             return own_copy(self.mirror.vector()) if self.version == version and not self._taken else None
 
-        return self._coder.call(work) if self.version == version else None
+        return self._coder.call(work) if version is not None and self.version == version else None
 
     # a job
 
@@ -231,10 +232,33 @@ class Helping:
         done.timing = done.timing._replace(down=self._meter.take(), waited=done.timing.waited + self.downloaded)
         self.downloaded = 0.0
         self._host.send(done)
+        if self.worker.engine is self:
+            self.worker.conduct.after_step(self.worker)
 
     # after a job
 
-    def has_stepped(self, seconds: float) -> bool:
+    def follow_step(self, weights: Tensors) -> None:
+        """Give the script's ``weights`` the numbers that the main worker has after its step, unless these do not come. A
+        lost connection shows with the next request."""
+        worker, until = self.worker, self.worker.now() + STEP_PATIENCE
+        if worker.left or self._host.lost is not None:
+            return
+        with worker.lock, worker.waiting(), suppress(LinkLost):
+            is_over = False
+            while not self._await_step(0.0 if is_over else TICK):
+                if is_over:
+                    return
+                is_over = worker.conduct.is_stopped() or worker.ask_now(AskMove()).is_over
+                if worker.now() > until:
+                    worker.log.warning(
+                        f"worker {worker.terms.worker} reads its weights after a step, and has waited {STEP_PATIENCE:g} s "
+                        "for worker 0 to take that step: it goes on with those from before"
+                    )
+                    return
+            for index in range(len(self.buckets)):
+                self._coder.call(partial(self.mirror.write, index, weights))
+
+    def _await_step(self, seconds: float) -> bool:
         """Wait up to these ``seconds`` for the move of the last job's step. Returns whether the mirror has it."""
         self._progress.clear()
         return self._coder.call(self._has_stepped) or (
@@ -247,11 +271,6 @@ class Helping:
             self._last_version = min(complete, default=self._last_version)
             self._advance()
         return (self.version or 0) >= self._last_version and not self._taken
-
-    def write(self, weights: Tensors) -> None:
-        """Give the script's ``weights`` the mirror's numbers."""
-        for index in range(len(self.buckets)):
-            self._coder.call(partial(self.mirror.write, index, weights))
 
     def go_on(self) -> None:
         """Let the mirror follow all moves again."""

@@ -2,70 +2,129 @@
 
 from __future__ import annotations
 
+import math
 from collections import defaultdict
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Mapping, Sequence
 from functools import partial
 
+import torch
 from torch import Tensor
 
+from ...core.method import Message
 from ...runtime.protocol.accounts.jobs import HelperJob
+from ...runtime.protocol.accounts.requests import Handback, LeaseRequest
 from ...runtime.protocol.wire import frames as f
-from ...runtime.worker.host_link import HostLink
+from ...runtime.worker.clocked import ClockedWorker
+from ...runtime.worker.lease_book import Stage
 from ..codecs import Bits
 from ..codings import Packers
-from ..messages import BucketPiece, GradientSum, Mirror
+from ..messages import BucketPiece, GradientSum
 from ..pieces import Tensors
 from ..times import Transit, TransitMeter
-from .coder import Coder
+from .engine import MirrorEngine
+
+RESERVE = 3
+"""The steps for which a worker that leads has minibatches. So it need not wait for the answer to its last move."""
 
 
-class Leading:
-    """Begins at the ``mirror``, which is this ``version`` of the model of the ``host``."""
+class Leading(MirrorEngine):
+    """Begins at ``x`` [d], which is this ``version`` of the host's model. The worker's steps reach the run only with
+    `publish`, and a helper's gradient counts only with `end_step`."""
 
-    def __init__(self, host: HostLink, packers: Packers, mirror: Mirror, version: int, coder: Coder) -> None:
-        self.mirror = mirror
+    owns_model = True
+
+    def __init__(
+        self, worker: ClockedWorker, packers: Packers, devices: Sequence[torch.device], x: Tensor, version: int
+    ) -> None:
+        super().__init__(worker, packers, devices, x)
         self.version = version
         self.bits: Bits | None = None
         """Of the last move; None before the first one."""
-        self.published_at = host.network.now()
-        self.is_edited = False
-        """Whether the script is known to have changed its weights since the last move."""
-        self.is_confirmed = True
-        """Whether the host is known to have the last move."""
-        self._host = host
-        self._packers = packers
-        self._coder = coder
-        self._sum = GradientSum(packers.gradients, mirror.devices)
+        self.published_at = worker.now()
+        self._is_edited = False  # whether the script is known to have changed its weights since the last move
+        self._is_confirmed = True  # whether the host is known to have the last move
+        self._sum = GradientSum(packers.gradients, devices)
         self._number = 0  # of the jobs whose pieces are added to it
         self._meters = defaultdict[int, TransitMeter](TransitMeter)
-        host.pieces = self
+        self._host.pieces = self
+
+    def take_reply(self) -> Message:
+        self.worker.commit(self.worker.remote.grant())
+        self._is_confirmed = True
+        return None
+
+    def update(self) -> None:
+        worker = self.worker
+        if worker.report.losses or self._is_edited:
+            self.publish(self.bits or self._packers.codings(worker.method.most_bits)[0].move)
+        worker.after_reply(lambda: None)
+
+    def note_edit(self) -> None:
+        self._is_edited = True
+
+    def held(self) -> tuple[int, Tensor] | None:
+        return (self.version, self.mirror.vector()) if self._is_confirmed else None
+
+    def copy_of(self, version: int | None) -> None:
+        return None
+
+    def hand_in(self) -> None:
+        """Give the host the exact weights. The last steps go first with a short move, in case the worker is cut off."""
+        worker = self.worker
+        if worker.report.losses and self.bits not in (None, Bits.DENSE):
+            worker.sending = "its last steps"
+            self._publish(self.bits)
+            worker.await_reply()
+        weights = self._packers.buckets.tensors(worker.x)
+        if worker.report.losses or self.bits is not Bits.DENSE or not self.has_published(weights):
+            worker.sending = "the rest of its updates"
+            self._publish(Bits.DENSE, (), weights)
+            worker.await_reply()
+        worker.sending = ""
 
     def close(self) -> None:
-        self._host.pieces = None
-        self._coder.close()
+        super().close()
         self._sum = GradientSum(self._packers.gradients, self.mirror.devices)
 
     # moves
 
-    def publish(self, frame: f.Publish, report: f.Progress, weights: Tensors, is_last: bool) -> None:
-        """Send the move to these ``weights``, each piece as soon as it is made. If it ``is_last``, there is no hurry, and
-        each waits for the one before, since together they would be a further copy of the model."""
+    def publish(self, bits: Bits, audience: Sequence[int] = (), weights: Tensors | None = None) -> None:
+        """Send the move since the last one, and wait for no answer. The script's ``weights`` spare a look at the worker's
+        vector. Nothing is sent if the worker has to join again."""
+        worker = self.worker
+        worker.after_reply(lambda: self._publish(bits, audience, weights) if worker.engine is self else None)
+
+    def _publish(self, bits: Bits, audience: Sequence[int] = (), weights: Tensors | None = None) -> None:
+        worker, book = self.worker, self.worker.book
+        wanted = math.ceil(worker.minibatches_in(RESERVE)) - book.undrawn if book.wants_reserve else 0
+        leases = LeaseRequest(minibatches=max(0, wanted), this_pass_only=True, ahead=True)
+        report = worker.take_report()
+        report.load = worker.meter.read(worker.node.step)
+        worker.unanswered = count = len(report.losses)
+        leases = leases.carrying(Handback(book.take(Stage.VOID)))
+        frame = f.Publish(worker.node.step - count, count, bits, list(audience), leases)
+        self._send_move(frame, report, self._packers.buckets.tensors(worker.x) if weights is None else weights)
+        worker.stand_at(worker.node.state)
+
+    def _send_move(self, frame: f.Publish, report: f.Progress, weights: Tensors) -> None:
+        """Send each piece as soon as it is made. A worker that leaves is in no hurry, and each of its pieces waits for the
+        one before, since together they would be a further copy of the model."""
         host, packer = self._host, self._packers.moves
-        self.version, self.bits, self.is_edited = self.version + 1, frame.bits, False
-        self.is_confirmed = False
+        self.version, self.bits = self.version + 1, frame.bits
+        self._is_edited = self._is_confirmed = False
         with host.network.locked():
             host.send(report)
             host.send(frame)
         for index in range(len(packer.buckets)):
             data, _, is_finite = self.mirror.publish(index, frame.bits, weights)
             host.send(f.MovePiece(self.version, index, frame.bits, host.network.now(), is_finite), data)
-            if is_last:
+            if self.worker.left:
                 host.flush()
         self.published_at = host.network.now()
 
     def has_published(self, weights: Tensors) -> bool:
         """Whether the last move was made of these ``weights``."""
-        return not self.is_edited and self.mirror.has_published(weights)
+        return not self._is_edited and self.mirror.has_published(weights)
 
     # gradients
 

@@ -1,0 +1,171 @@
+"""`Participant`: gives a worker the engine of its role in shared steps, and takes it away again."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import cached_property
+
+import torch
+
+from ...core.loops import loop
+from ...kernels import pages
+from ...runtime.protocol.accounts.jobs import HelperJob, InputProblem, Role
+from ...runtime.protocol.accounts.minibatches import Opening
+from ...runtime.protocol.accounts.requests import AskJob, Assignment, Lead
+from ...runtime.protocol.wire import frames as f
+from ...runtime.worker.clocked import ClockedWorker
+from ...runtime.worker.driver import raise_refusal
+from ...runtime.worker.host_link import HostLink
+from ...runtime.worker.lease_book import Stage
+from ..codings import Coding, Packers
+from ..host.handler import packers_for
+from ..messages import devices_of
+from ..times import Timing
+from .engine import model_in
+from .helping import Helping
+from .leading import Leading
+
+
+class Participant:
+    """A ``worker`` whose host is another process, as shared steps see it.
+
+    Any request may find the connection lost. The worker then joins again and has its first engine, so a caller must read
+    `leading` or `helping` anew after each.
+    """
+
+    def __init__(self, worker: ClockedWorker) -> None:
+        self.worker = worker
+        self.choose_job: Callable[[Opening, Assignment, float], HelperJob | None] | None = None
+        """Returns what a helper computes after an answer at some time, if that may be more than the answer's job."""
+
+    @property
+    def leading(self) -> Leading | None:
+        return engine if isinstance(engine := self.worker.engine, Leading) else None
+
+    @property
+    def helping(self) -> Helping | None:
+        return engine if isinstance(engine := self.worker.engine, Helping) else None
+
+    @property
+    def host(self) -> HostLink:
+        return self.worker.remote.host
+
+    @cached_property
+    def packers(self) -> Packers:
+        introduction = self.worker.remote.applicant.introduction
+        return packers_for(introduction["layout"], introduction["description"].dtypes, self.worker.x.dtype)
+
+    @property
+    def codings(self) -> list[Coding]:
+        return self.packers.codings(self.worker.method.most_bits)
+
+    @property
+    def devices(self) -> list[torch.device]:
+        """Where each bucket is coded."""
+        return devices_of(self.packers.moves, self.packers.buckets.tensors(self.worker.remote.model.read()))
+
+    # the main worker
+
+    def lead(self) -> None:
+        """Take the engine `Leading`, if the host grants that. The steps of the present round go into its first move."""
+        worker = self.worker
+
+        def ask() -> None:
+            worker.use_early_reply()
+            if (held := worker.held()) is None or not worker.ask_now(Lead(True, held[0])).has_model:
+                worker.run_loop(loop(worker.method, worker.node))
+                return
+            reply = worker.remote.receive_model()(held[1])
+            version, x = model_in(worker, reply)
+            if version != held[0]:  # others have handed in their last steps
+                worker.node.state = worker.method.arrived(worker.node.state, reply)
+            worker.engine = Leading(worker, self.packers, self.devices, x, version)
+
+        worker.after_reply(ask)
+        pages.trim()
+
+    def resign(self) -> None:
+        """Give up the engine `Leading`. What its moves have dropped goes into the next round."""
+        worker = self.worker
+
+        def ask() -> None:
+            if (engine := self.leading) is not None and worker.ask_now(Lead(False, engine.version)).has_model:
+                completed, x = worker.remote.receive_model(), worker.x
+                state = worker.method.following(worker.node.state, completed(engine.step_down()))
+                worker.node.state = worker.method.moved(state, x, True)
+                worker.run_loop(loop(worker.method, worker.node))
+
+        worker.master()
+        worker.after_reply(ask)
+
+    def await_news(self, until: float) -> None:
+        """Wait until there is news about a helper, or for the time ``until``."""
+        host = self.host
+        host.network.wait(lambda: bool(host.news), until)
+
+    # a helper
+
+    def ask_job(self, opening: Opening, micro_batches: int) -> HelperJob | None:
+        """Wait for a job in a pass. None: the pass is over, or the worker's role has changed, and it has the run's model.
+
+        Raises ``ValueError`` if the host refuses this worker, and `LinkLost` if that is asked to stop.
+        """
+        worker = self.worker
+        worker.book.open_pass(None)
+        answer = worker.patiently(lambda: worker.after_reply(lambda: self._ask_job(opening, micro_batches)))
+        raise_refusal(answer.bulletin.refused)
+        return answer.job
+
+    def _ask_job(self, opening: Opening, micro_batches: int) -> Assignment:
+        worker = self.worker
+        worker.engine.hand_in()
+        worker.book.advance(Stage.SENT, Stage.COMMITTED)
+        evaluated = worker.book.advance(Stage.BEGUN, Stage.COMMITTED)
+        report, worker.report = worker.report, f.Progress()
+        if evaluated or report.warnings:
+            self.host.send(f.Progress(used=evaluated, warnings=report.warnings))
+        engine = self.helping or self._become_helper()
+        engine.go_on()
+        while True:
+            answer = worker.ask_now(AskJob(opening, micro_batches, engine.version, worker.has_other_data))
+            worker.has_other_data |= answer.job is not None and answer.job.has_other_data
+            worker.failures = 0
+            worker.learn(answer.bulletin)
+            self._follow(engine, answer)
+            if self.choose_job is not None:
+                answer.job = self.choose_job(opening, answer, worker.now())
+            has_nothing = answer.job is None and not (answer.is_over or answer.bulletin.refused)
+            is_idle = worker.role is Role.HELPS and has_nothing
+            answer.bulletin.waits |= is_idle and worker.conduct.is_stopped()
+            if answer.bulletin.waits or not is_idle:
+                return answer
+
+    def _become_helper(self) -> Helping:
+        worker = self.worker
+        version, x = worker.held() or (None, worker.x)
+        worker.engine = engine = Helping(worker, self.packers, self.devices, x, version)
+        del x
+        worker.stand_at(worker.method.moved(worker.node.state, engine.mirror.vector(), True))
+        pages.trim()
+        return engine
+
+    def _follow(self, engine: Helping, answer: Assignment) -> None:
+        """Take the model that comes with an ``answer``. A helper that is released takes whole steps from there."""
+        worker = self.worker
+        if answer.has_model and worker.role is not Role.HELPS:
+            worker.begin_loop(worker.remote.receive_model()(engine.step_down()))
+        else:
+            worker.terms = worker.terms._replace(step=worker.node.step)
+            if answer.has_model:
+                began, completed = worker.now(), worker.remote.receive_model()
+                engine.load(lambda x: model_in(worker, completed(x)))
+                engine.downloaded += worker.now() - began
+            elif answer.job is None:
+                engine.held()
+            worker.stand_at(worker.method.moved(worker.node.state, engine.mirror.vector(), True))
+        worker.begin_gradient()
+
+    def decline(self, job: HelperJob, problem: InputProblem | None = None) -> None:
+        """Give a job back before it has begun."""
+        with self.worker.lock:
+            self.host.send(f.JobDone(job.number, Timing({}), problem=problem))
