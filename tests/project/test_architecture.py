@@ -221,6 +221,15 @@ def test_the_folders_of_the_protocol_import_in_one_direction() -> None:
     }
 
 
+@pytest.mark.parametrize(("folder", "other"), [("shared_steps", "whole_steps"), ("whole_steps", "shared_steps")])
+def test_the_two_kinds_of_step_do_not_import_each_other(folder: str, other: str) -> None:
+    paths = list((ROOT / folder).rglob("*.py"))
+    assert len(paths) > 3
+    for path in paths:
+        modules = imports(parsed(path), path.parent.relative_to(ROOT.parent).parts)
+        assert [module for module in modules if module[:2] == (ROOT.name, other)] == [], path.name
+
+
 def test_every_form_of_import_is_found() -> None:
     text = "import a.b\ndef f():\n    from ..tasks import x\n    from . import y\n    from .. import z\nfrom offbeat.cli import w"
     assert set(imports(ast.parse(text), ("offbeat", "core"))) == {

@@ -1,6 +1,6 @@
-"""The automatic mode's worker and host. Each worker takes whole steps by its own clock, and the host adds their updates.
+"""Whole steps of the automatic mode. Each worker takes them by its own clock, and the host adds their updates.
 
-    worker.py      ends its rounds, stands by, and takes an engine of `shared_steps` when the run shares its steps
+    worker.py      the engine that ends a worker's rounds, and lets it stand by
     host.py        the server's state machine for such workers
     lead_limit.py  keeps the others near a main worker that saves
 

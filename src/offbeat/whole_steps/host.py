@@ -3,9 +3,6 @@
 Beyond what any server does, it tells the method what each exchange has cost, records the plan of each round, hurries a
 long round for a newcomer, tells workers whether to stand by, sends replies in `Turns`, and outlines the run for guests at
 the end of a round. Its method can also measure a compressed update for the `Screen`.
-
-With shared steps, the method's server has no workers. The main worker owns the model, and the server's is a copy that
-takes each complete move. `SharedHost` handles the frames of such a run.
 """
 
 from __future__ import annotations
@@ -17,28 +14,21 @@ from typing import Any, cast
 from torch import Tensor
 
 from ..auto.outlook import why_standing_by
-from ..checkpoints.line import name_of
 from ..core.clocked import ClockedMethod, Costs, Extent
 from ..core.method import Message, ServerMethod
 from ..core.server import NotFinite
 from ..core.tree import leaves
 from ..core.units import Minibatches
 from ..kernels.vector import is_large
-from ..runtime.protocol.accounts.jobs import Role
-from ..runtime.protocol.accounts.requests import AskCheckpoint, AskStandby, CheckpointTerms
+from ..runtime.protocol.accounts.requests import AskStandby
 from ..runtime.protocol.config import RunConfig
-from ..runtime.protocol.host import OUTLINE_INTERVAL
 from ..runtime.protocol.hosting.admission import Parse, Refusal
-from ..runtime.protocol.hosting.outlines import OLD_COPY, Entries, encode_changes, entries_of
-from ..runtime.protocol.hosting.sessions import State
+from ..runtime.protocol.hosting.outlines import OLD_COPY, Entries, entries_of
+from ..runtime.protocol.hosting.sessions import State, is_near
 from ..runtime.protocol.hosting.turns import Turns
 from ..runtime.protocol.server import ServerMachine, Visit, WorkerSession
-from ..runtime.protocol.tensors.parcel import Payload
 from ..runtime.protocol.wire import frames as f
-from ..runtime.protocol.wire.events import INFO, Save
-from ..shared_steps.codecs import Bits
-from ..shared_steps.host.handler import ArrivedMove, MethodServer, SharedHost, is_near
-from ..shared_steps.times import Transit
+from ..runtime.protocol.wire.events import INFO
 from ..trace import Decision, Notice, Operations
 
 JUST_NOW = 0.5
@@ -62,19 +52,9 @@ class ClockedServerMachine(ServerMachine):
         self._round_version = -1  # the `ParameterServer.version` at the end of that round
         self._outlined = -math.inf  # when the last outline was taken
         self._turns = Turns()
-        self.checkpoints = 0  # that the main worker has begun
         self._queued: dict[WorkerSession, tuple[float, Message]] = {}  # replies, each with the time of its turn
         self._recorded = 0  # the last round whose plan is in the trace
         self._benched: set[int] = set()  # the workers of which the log has last said that they stand by
-        server = MethodServer(
-            lambda: self.started,
-            self._join_server,
-            self._leave_server,
-            self._send_reply,
-            self._adopt,
-            self._outline_now,
-        )
-        self.shared = SharedHost(self.records, self.sessions, self.admission, server, self._emit, lambda: self.now)
 
     @property
     def method(self) -> ClockedMethod:
@@ -97,8 +77,6 @@ class ClockedServerMachine(ServerMachine):
         return is_near(session, self.config)
 
     def _first_reply(self, session: WorkerSession, version: int | None) -> Message:
-        if self.shared.admits_as_helper(session):
-            return self.started.model_since(version)
         return self._join_server(session, version)
 
     def _join_server(self, session: WorkerSession, version: int | None) -> Message:
@@ -112,7 +90,6 @@ class ClockedServerMachine(ServerMachine):
         return reply
 
     def _on_leave(self, session: WorkerSession, orderly: bool) -> None:
-        self.shared.remove(session)
         self._leave_server(session, keeps_rest=False)
 
     def _leave_server(self, session: WorkerSession, keeps_rest: bool) -> None:
@@ -132,45 +109,6 @@ class ClockedServerMachine(ServerMachine):
         self._benched.discard(session.worker)
         super()._on_leave(session, True)
 
-    # shared steps
-
-    def _payload_size(self, session: WorkerSession, frame: f.Frame) -> int:
-        is_member = session.worker in self.started.own
-        session.require(is_member or not isinstance(frame, f.Push), "sends Push in a run with shared steps")
-        return self.shared.payload_size(session, frame) or super()._payload_size(session, frame)
-
-    def _on_worker_frame(self, session: WorkerSession, frame: f.Frame, payload: Payload) -> None:
-        if not self.shared.handles(session, frame, payload):
-            super()._on_worker_frame(session, frame, payload)
-
-    @property
-    def _collects(self) -> bool:
-        return self.shared.is_leading or super()._collects
-
-    def _adopt(self, session: WorkerSession, move: ArrivedMove) -> None:
-        """Let the server's model follow the main worker's ``move``, and record its steps. Raises `Refusal`."""
-        server, publish, report = self.started, move.publish, move.report
-        if move.x is None:
-            visit = Visit(f.Push(publish.step, publish.gradients), None, report, move.bytes)
-            raise self._not_finite(session, visit, NotFinite("the model would no longer be finite"))
-        server.state = self.method.adopted(server.state, move.x, publish.gradients)
-        server.version += 1
-        self._kept = 0.0 if publish.bits is Bits.DENSE else self._kept + move.bytes  # a dense one replaces all before
-        self._recorded = self.method.round(server.state)
-        self._round_outline, self._round_version = None, server.version
-        session.visits, session.last_length, session.lag = session.visits + 1, publish.gradients, 0
-        if publish.gradients:
-            self.records.add_gradients(session, publish.step, publish.gradients, report, {})
-        else:
-            self.records.add_leases(session, report)
-
-    def _outline_now(self, session: WorkerSession) -> None:
-        """Send a helper the outline for the present model, if it keeps a copy of the run and one is due. It has to copy
-        its model for each."""
-        interval = OUTLINE_INTERVAL if is_large(self.admission.parameters) else SHORT_ROUND
-        if session.keeps_copy and self.now >= session.outlined_at + interval and self.started.due == math.inf:
-            self._send_outline(session, entries_of(self.outline()), self.method.round(self.started.state))
-
     # standing by
 
     def _note_standby(self) -> None:
@@ -182,8 +120,6 @@ class ClockedServerMachine(ServerMachine):
 
     def _respond(self, session: WorkerSession, frame: f.AskHost) -> f.HostAnswer:
         reply = super()._respond(session, frame)
-        if isinstance(frame.request, AskCheckpoint) and self.dispatcher.role_of(session.worker) is Role.LEADS:
-            return f.HostAnswer(self._checkpoint_terms(session, frame.request))
         if isinstance(frame.request, AskStandby):
             reply.answer.bulletin.waits = self._is_spare(session)
         return reply
@@ -264,10 +200,7 @@ class ClockedServerMachine(ServerMachine):
             return {}
         size = session.reply_bytes + visit.bytes
         wire = report.wire + session.wire
-        if not self._is_near(session):
-            self._turns.observe(session.reply_bytes, report.wire)
-        latency = max(0.0, session.reported_at - session.replied_at - report.since_reply - report.wire)
-        self.shared.sharing.note_round(session.worker, report, Transit(size, min(max(0.0, wire), 1e9)), latency)
+        self._note_exchange(session, report, size, wire)
         crowding = 0.0 if report.load is None else report.load.crowding
         usage = self.records.usage_with(session.worker, report, visit.push.gradients)
         costs = Costs(
@@ -282,6 +215,11 @@ class ClockedServerMachine(ServerMachine):
         )
         self.started.inform(session.worker, costs)
         return costs.figures()
+
+    def _note_exchange(self, session: WorkerSession, report: f.Progress, size: int, wire: float) -> None:
+        """A worker's last exchange has had ``size`` bytes, which have been on its link for ``wire`` seconds."""
+        if not self._is_near(session):
+            self._turns.observe(session.reply_bytes, report.wire)
 
     def _not_finite(self, session: WorkerSession, visit: Visit, error: NotFinite) -> Refusal:
         # no gradient is to blame, because the workers skip those that are not finite
@@ -320,11 +258,9 @@ class ClockedServerMachine(ServerMachine):
 
     @property
     def deadline(self) -> float:
-        return min([super().deadline, self.shared.deadline, *(turn for turn, _ in self._queued.values())])
+        return min([super().deadline, *(turn for turn, _ in self._queued.values())])
 
     def _after_event(self) -> None:
-        if self.server is not None:
-            self.shared.after_event()
         for session, (turn, reply) in list(self._queued.items()):
             if turn <= self.now:
                 del self._queued[session]
@@ -360,22 +296,6 @@ class ClockedServerMachine(ServerMachine):
             self._send_outline(session, self._round_outline, held[0])
 
     # snapshots
-
-    def _checkpoint_terms(self, session: WorkerSession, request: AskCheckpoint) -> CheckpointTerms:
-        """Begin a checkpoint of the run as it is now, and with it a line if there is none."""
-        line, records = self.dispatcher.line, self.records
-        records.add_leases(session, f.Progress(used=list(request.spent)))
-        if not line.number:
-            line.number = self.incarnation = self.incarnation + 1
-            self._emit(Save())  # a host that resumes looks only for the checkpoints of its snapshot's line
-        name = name_of(line.number, records.steps.get(session.worker, 0))
-        own = {"inherited": dict(records.inherited), "helped": dict(records.helped)}
-        outline = encode_changes({}, entries_of(self.outline() | own | {"changed": list(self.model_state.changed)}))
-        line.stands_at = name if request.is_last else ""
-        self.checkpoints += 1
-        terms = CheckpointTerms(name, outline, records.interval, self.config.every is not None)
-        self.dispatcher.complete(terms.bulletin, session.worker)
-        return terms
 
     def _saved(self, state: Any) -> dict[str, Any]:
         return self.method.saved(state)

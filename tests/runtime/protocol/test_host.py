@@ -10,11 +10,11 @@ import torch
 import offbeat as ob
 from offbeat.runtime.protocol.accounts.minibatches import COUNTED, Lease, Opening
 from offbeat.runtime.protocol.accounts.requests import LeaseRequest
+from offbeat.runtime.protocol.automatic import AutomaticServerMachine
 from offbeat.runtime.protocol.server import ServerMachine
 from offbeat.runtime.protocol.wire import frames as f
 from offbeat.runtime.protocol.wire.framing import DTYPES
 from offbeat.trace import Notice, Operations
-from offbeat.whole_steps.host import ClockedServerMachine
 from tests.support.host_machine import HostHarness
 
 pytestmark = pytest.mark.quick
@@ -149,7 +149,7 @@ def test_a_clocked_method_that_the_first_worker_names_gets_its_machine_on_the_sa
     host.connect("early")
     assert host.join("first", torch.ones(4), method=repr(named)).first
     host.expect("first", f.Reply)
-    assert type(host.machine) is ClockedServerMachine
+    assert type(host.machine) is AutomaticServerMachine
     host.send("early", f.Hello("early", 4, DTYPES.index(torch.float32)))
     host.expect("early", f.Welcome)
     assert host.incidents == [(0, "joined"), (1, "joined")]
@@ -160,7 +160,7 @@ def test_the_method_is_open_again_if_the_worker_that_named_a_clocked_one_sends_n
     for link, method in ("lost", ob.AddedMoves()), ("next", ob.methods.ASGD()):
         host.connect(link)
         host.send(link, f.Hello(link, 4, DTYPES.index(torch.float32), method=repr(method)))
-    assert type(host.machine) is ClockedServerMachine
+    assert type(host.machine) is AutomaticServerMachine
     host.disconnect("lost")
     welcome, _ = host.expect("next", f.Welcome)
     assert (welcome.first, welcome.method, type(host.machine)) == (True, repr(ob.methods.ASGD()), ServerMachine)

@@ -1,7 +1,6 @@
 """A helper's mirror follows the moves as the host sends them."""
 
-import threading
-from unittest.mock import Mock
+from unittest.mock import MagicMock, Mock
 
 import pytest
 import torch
@@ -12,7 +11,7 @@ from offbeat.runtime.protocol.wire.frames import MovePiece
 from offbeat.shared_steps import buckets
 from offbeat.shared_steps.codecs import Bits
 from offbeat.shared_steps.codings import Packers
-from offbeat.shared_steps.messages import Mirror
+from offbeat.shared_steps.worker import engine
 from offbeat.shared_steps.worker.helping import Helping
 
 pytestmark = pytest.mark.quick
@@ -22,9 +21,10 @@ pytestmark = pytest.mark.quick
 def test_a_dense_move_replaces_one_that_the_host_has_left_incomplete(monkeypatch, job_comes_after):
     monkeypatch.setattr(buckets, "SMALLEST", 4)
     packers, weights = Packers.of(buckets.Buckets([(4,)] * 3, [torch.float32] * 3)), list(torch.zeros(3, 4))
-    mirror, coder = Mirror(packers.moves, torch.zeros(12), [torch.device("cpu")] * 3), Mock()
+    coder, worker = Mock(), MagicMock()
     coder.later = lambda work, after=None: work()
-    helping = Helping(Mock(), packers, mirror, 0, coder, threading.Event())
+    monkeypatch.setattr(engine, "Coder", lambda system, devices: coder)
+    helping = Helping(worker, packers, [torch.device("cpu")] * 3, torch.zeros(12), 0)
     for k, (version, bucket) in enumerate([(1, 0), (1, 1), (2, 0), (2, 1), (2, 2)]):
         if k == job_comes_after:
             helping.begin(HelperJob(1, Lease(0, 0, 0), 1, [0], version=2), weights)

@@ -39,13 +39,13 @@ from ...kernels import pages
 from ...kernels.vector import dense
 from ...trace import Evaluation, Incident, Notice, Traffic, count
 from ...trace import Event as Gradient
-from ...whole_steps.host import ClockedServerMachine
 from ..io.actor import Actor
 from ..io.system import SYSTEM, System
 from ..protocol.accounts.lifecycle import End
 from ..protocol.accounts.minibatches import MAIN
 from ..protocol.accounts.note_table import OUTPUT
 from ..protocol.accounts.requests import Lead
+from ..protocol.automatic import AutomaticServerMachine
 from ..protocol.config import RunConfig
 from ..protocol.coordinator import CoordinatorMachine
 from ..protocol.hosting.admission import Parse
@@ -353,7 +353,7 @@ class Host(Actor[ServerMachine | CoordinatorMachine]):
             present = machine.snapshot() if machine.awaits_checkpoint else None
         if present is not None:
             self._restore(*self.checkpoints.choose(present, self.config.go_back), "the run goes back to")
-        elif line and isinstance(machine, ClockedServerMachine):
+        elif line and isinstance(machine, AutomaticServerMachine):
             name, size = self.checkpoints.latest(line)
             if name and name != self._newest_checkpoint:
                 self._newest_checkpoint, self._saved_at = name, self.now()
@@ -1027,7 +1027,7 @@ def machine_kind(method: Method | None) -> type[CoordinatorMachine | ServerMachi
     """The class of the machine that hosts a run with ``method``; a server's for None, if the first worker is to name
     it."""
     if isinstance(method, ClockedMethod | Automatic):
-        return ClockedServerMachine
+        return AutomaticServerMachine
     return CoordinatorMachine if isinstance(method, GossipMethod | PeriodicMethod) else ServerMachine
 
 

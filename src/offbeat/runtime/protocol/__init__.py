@@ -8,7 +8,7 @@ This folder has the machines, and the `config` and `fields` that all share. Thei
 `accounts` and `tensors` import no other one, `wire` builds on both, and `hosting` and `peers` build on `wire` in turn.
 
 `host.HostMachine` handles what all runs share: admission, records, leases and the transfer of frozen tensors.
-`server.ServerMachine` adds the model and serves visits, and `clocked_server` adds what timed rounds need.
+`server.ServerMachine` adds the model and serves visits, and `automatic` adds whole and shared steps.
 `coordinator.CoordinatorMachine` instead decides which peers take part in each round. `peer.PeerMachine` runs the
 method's loop and talks to the coordinator, while its `mailbox`, `reduce` and `delivery` parts talk to other peers.
 

@@ -20,11 +20,10 @@ from ...core.method import Message
 from ...core.server import ParameterServer
 from ...runtime.protocol.accounts.jobs import Role
 from ...runtime.protocol.accounts.requests import AddPart, AskJob, AskMove, Assignment, Lead, ShareSteps
-from ...runtime.protocol.config import RunConfig
 from ...runtime.protocol.hosting.admission import Admission
 from ...runtime.protocol.hosting.outlines import OLD_COPY
 from ...runtime.protocol.hosting.records import Records
-from ...runtime.protocol.hosting.sessions import Session, State
+from ...runtime.protocol.hosting.sessions import Session, State, is_near
 from ...runtime.protocol.tensors.description import STATE_DTYPES
 from ...runtime.protocol.tensors.parcel import Payload
 from ...runtime.protocol.wire import frames as f
@@ -76,11 +75,6 @@ class ArrivingMove:
     report: f.Progress
     move: RelayedMove
     meter: TransitMeter = field(default_factory=TransitMeter)
-
-
-def is_near(session: Session, config: RunConfig) -> bool:
-    """Whether a worker shares memory with its host."""
-    return session.is_local and config.transport != "tcp"
 
 
 def packers_for(layout: Any, dtypes: Any, dtype: torch.dtype) -> Packers:

@@ -241,7 +241,7 @@ class Assignment(Response):
 
 
 class AskJob(PassRequest[Assignment]):
-    """Requests a job. A worker that is `Role.CALLED` becomes a helper by it. Only a `ClockedServerMachine` has any."""
+    """Requests a job. A worker that is `Role.CALLED` becomes a helper by it. Only an automatic run has any."""
 
     micro_batches: Count
     """In a step of this worker; 0: it cannot share its steps."""

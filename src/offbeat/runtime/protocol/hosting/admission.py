@@ -92,7 +92,7 @@ class Admission:
 
     @property
     def is_clocked(self) -> bool:
-        """Whether the run needs a `ClockedServerMachine`."""
+        """Whether the run needs an `AutomaticServerMachine`."""
         return isinstance(self.method, ClockedMethod)
 
     def optimizer_header(self) -> dict[str, str]:

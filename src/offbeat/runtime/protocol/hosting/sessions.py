@@ -10,6 +10,7 @@ from typing import Any, TypeVar
 
 from torch import Tensor
 
+from ..config import RunConfig
 from ..tensors.description import TensorChange
 from ..tensors.digests import Digest
 from ..wire import frames as f
@@ -166,3 +167,8 @@ class Session:
 
 
 S = TypeVar("S", bound=Session)
+
+
+def is_near(session: Session, config: RunConfig) -> bool:
+    """Whether a worker shares memory with its host."""
+    return session.is_local and config.transport != "tcp"
