@@ -1,7 +1,7 @@
 """What is a step of the default method worth on real models, in the simulator?
 
     python -m benchmarks.worth [--job NAME ...] [--workers N ...] [--seeds N] [--link STEPS ...] [--length FACTOR]
-                               [--share-steps auto|always|never ...]
+                               [--share-steps auto|always|never ...] [--ahead auto|always|never]
 
 A run's *worth* is the share of its steps with which one machine alone reaches its loss on held-out data. That machine
 trains for several lengths, each with its whole schedule, and these losses are cached. A shorter run gets the better of
@@ -164,6 +164,7 @@ class Trial(NamedTuple):
     link: float = LINK
     length: float = 1.0  # as a multiple of the job's steps
     share_steps: str = "auto"
+    ahead: str | None = None
 
     @property
     def steps(self) -> int:
@@ -174,7 +175,8 @@ class Trial(NamedTuple):
         cluster = Case(AUTO, EQUAL, self.workers, self.link).cluster(len(problem.x0()))
         rule = rule_of(self.job, self.steps)
         method = ob.Automatic(rule) if problem.micro_batches > 1 else ob.AddedMoves(rule)
-        return ob.simulate(method, problem, cluster, gradients=self.steps, seed=self.seed, share_steps=self.share_steps)
+        wishes = {"share_steps": self.share_steps, "ahead": self.ahead}
+        return ob.simulate(method, problem, cluster, gradients=self.steps, seed=self.seed, **wishes)
 
     def figures(self) -> tuple[float, float]:
         """Run it. Returns its worth and its speed-up."""
@@ -213,13 +215,14 @@ def measure(
     links: Sequence[float] = (),
     length: float = 1.0,
     wishes: Sequence[str] = ("auto",),
+    ahead: str | None = None,
 ) -> list[Row]:
     torch.set_num_threads(1)  # for the same bits on each machine
     keep_freed_memory()
     rows = []
     for name, workers in product(names, sizes):
         for link in links or [LINK if JOBS[name].micro_batches == 1 else ACCUMULATED_LINK]:
-            rows += rows_of(Trial(name, workers, link=link, length=length), seeds, wishes)
+            rows += rows_of(Trial(name, workers, link=link, length=length, ahead=ahead), seeds, wishes)
     return rows
 
 
@@ -237,6 +240,7 @@ def main(argv: Sequence[str] | None = None) -> None:
     usual = f"{LINK:g}, or {ACCUMULATED_LINK} with accumulation"
     parser.add_argument("--link", nargs="+", type=float, default=[], help=f"steps to send the model; default: {usual}")
     parser.add_argument("--share-steps", nargs="+", choices=WISHES, default=["auto"], help="default: auto")
+    parser.add_argument("--ahead", choices=WISHES, help="default: as offbeat launch")
     parser.add_argument("--length", type=float, default=1.0, help="as a multiple of each job's steps; default: 1")
     args = parser.parse_args(argv)
     for name, least in ("workers", 2), ("seeds", 1), ("link", 1e-3), ("length", 0.125):
@@ -244,7 +248,7 @@ def main(argv: Sequence[str] | None = None) -> None:
         value = min(given, default=least) if isinstance(given, list) else given
         if not value >= least:
             parser.error(f"--{name} {value}: must be at least {least}")
-    rows = partial(measure, args.job, args.workers, args.seeds, args.link, args.length, args.share_steps)
+    rows = partial(measure, args.job, args.workers, args.seeds, args.link, args.length, args.share_steps, args.ahead)
     report("worth", __doc__, rows, args == parser.parse_args([]))
 
 

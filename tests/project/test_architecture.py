@@ -25,7 +25,7 @@ ALLOWED_IMPORTS: dict[str, tuple[set[str], set[str] | None]] = {
     # part of the package: (parts it may import, third-party packages it may import)
     "core": ({"core"}, {"torch"}),
     "auto": ({"auto", "core", "methods", "shared_steps", "trace"}, {"torch"}),
-    "shared_steps": ({"core", "kernels", "model", "shared_steps"}, {"msgspec", "torch"}),
+    "shared_steps": ({"core", "kernels", "methods", "model", "shared_steps"}, {"msgspec", "torch"}),
     "methods": ({"core", "methods"}, {"torch"}),
     "_base": ({"_base", "__version__"}, {"psutil", "torch", *PYWIN32}),
     "compat": ({"_base", "compat"}, set()),

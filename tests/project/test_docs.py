@@ -41,7 +41,7 @@ from offbeat.runtime.protocol.hosting.sessions import DUE, State
 from offbeat.runtime.protocol.peer import PeerState
 from offbeat.runtime.protocol.wire.frames import KINDS
 from offbeat.runtime.worker import driver, host_link, joining, routes
-from offbeat.shared_steps.host import relay
+from offbeat.shared_steps.host import relay, roles
 from tests import ROOT
 
 DOCS = ROOT / "docs"
@@ -359,6 +359,7 @@ def test_names_and_numbers_on_the_protocol_page_are_those_of_the_code() -> None:
         for module in pkgutil.walk_packages(package.__path__, f"{package.__name__}."):
             modules[module.name.rpartition(".")[2]] = import_module(module.name)
     modules["relay"] = relay  # that of moves, and not that of io
+    modules["roles"] = roles
     classes = {
         name: value for module in modules.values() for name, value in vars(module).items() if inspect.isclass(value)
     }

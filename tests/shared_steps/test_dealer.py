@@ -10,6 +10,7 @@ import torch
 from offbeat.shared_steps.buckets import Buckets
 from offbeat.shared_steps.codings import Packers
 from offbeat.shared_steps.dealer import Add, Compute, Deal, Dealer, Wait
+from offbeat.shared_steps.open_step import Ends
 from offbeat.shared_steps.plan import WorkerSpeed, split, timed
 from offbeat.shared_steps.times import ComputeTimes, Timing, Transit, TransitMeter
 
@@ -116,7 +117,7 @@ def test_a_helper_with_slow_first_jobs_is_tried_again_although_the_main_worker_h
 )
 def test_the_main_worker_keeps_the_end_of_a_step(helpers, first, own):
     dealer = with_helpers(helpers)
-    dealer.begin([2.0, 3.0, 1.0, 2.0], 0.0, first=first)
+    dealer.begin([2.0, 3.0, 1.0, 2.0], 0.0, ends=Ends(first))
     dealt = [index for indices in dealer.next(0.0).jobs.values() for index in indices]
     assert sorted({0, 1, 2, 3}.difference(dealt)) == own
 

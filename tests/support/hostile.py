@@ -12,6 +12,8 @@ from typing import Any
 import msgspec
 from torch import Tensor
 
+from offbeat.runtime.protocol.accounts.jobs import HelperJob
+from offbeat.runtime.protocol.accounts.minibatches import Lease
 from offbeat.runtime.protocol.accounts.requests import Grant, LeaseRequest
 from offbeat.runtime.protocol.accounts.seats import Program, options_of
 from offbeat.runtime.protocol.wire import frames as f
@@ -40,6 +42,7 @@ EXAMPLES = (
     f.HelperJoined(1, False), f.HelperLeft(1), f.Jobs({}), f.JobDone(1, Timing({0: 0.1})), f.JobDropped(1, 1),
     f.Publish(0, 1, Bits.FOUR, [1]), f.MovePiece(1, 0, Bits.FOUR, 1.0), f.PieceTaken(), f.GradientPiece(1, 0, Bits.FOUR, 1.0),
     f.WholeSteps(1, 0.5, Transit()), f.CheckpointPart("1-000000000001", 0, 9), f.PartTaken(),
+    f.EarlyJob(HelperJob(1, Lease(0, 0, 0), 1, [0], is_early=True)),
 )  # fmt: skip
 """One valid frame of each kind."""
 assert [type(frame) for frame in EXAMPLES] == list(f.KINDS)

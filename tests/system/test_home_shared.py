@@ -5,7 +5,7 @@ import torch
 
 from tests.support.cases import matrix_except_every
 from tests.system.home.schedule import Schedule
-from tests.system.home.shared import SharedTraits, drawn, play
+from tests.system.home.shared import SharedTraits, drawn, drawn_ahead, play
 
 TWO, FOUR = {"paces": (1.0, 1.0), "loading": 10.0}, {"paces": (1.0,) * 4, "joins": (0, 0, 0), "loading": 10.0}
 MEETINGS = {
@@ -52,3 +52,8 @@ def test_where_sharing_meets_another_feature_the_run_is_as_alone(name):
 @pytest.mark.parametrize("seed", matrix_except_every(8, range(64)))
 def test_drawn_schedules_with_shared_steps_are_as_alone(seed):
     assert not play(drawn(seed))
+
+
+@pytest.mark.parametrize("seed", matrix_except_every(8, range(64)))
+def test_drawn_schedules_with_helpers_that_work_ahead_count_each_example_once(seed):
+    assert not play(drawn_ahead(seed))

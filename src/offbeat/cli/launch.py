@@ -89,6 +89,10 @@ class LaunchCommand(Command):
     share_steps: Wish = "auto"
     """Whether the workers share the micro-batches of each step, in a program that accumulates gradients. That gives the
     model of one machine. With auto, they take whole steps and add their updates if the links are too slow."""
+    ahead: Annotated[Wish | None, arg(default_help="(default: never)")] = None
+    """Whether the helpers of shared steps begin the next step at an estimate of its weights, instead of waiting. That is
+    faster with many PCs or slow links, and changes the model a little. With auto, they do so while it clearly pays and
+    their gradients stay close to the true ones."""
     local_data: bool = False
     """Do not send micro-batches to other workers. Each then loads its own, and needs the same data. A run keeps this
     setting when it is resumed."""
@@ -241,6 +245,7 @@ class LaunchCommand(Command):
                 "show",
                 "memory",
                 "share_steps",
+                "ahead",
                 "go_back",
                 "local_data",
                 "data_may_differ",
@@ -441,6 +446,7 @@ class LaunchCommand(Command):
         variables = {} if "OMP_NUM_THREADS" in os.environ else {"OMP_NUM_THREADS": "1"}
         variables |= {"OFFBEAT_IMPORT": " ".join(self.imports)} if self.imports else {}
         variables |= {} if self.share_steps == "auto" else {"OFFBEAT_SHARE_STEPS": self.share_steps}
+        variables |= {"OFFBEAT_AHEAD": self.ahead} if self.ahead else {}
         variables |= {"OFFBEAT_LOCAL_DATA": "1"} if self.local_data else {}
         variables |= {"OFFBEAT_DATA_MAY_DIFFER": "1"} if self.data_may_differ else {}
         if self.imports and self.script and self.script[0] != "-m":  # the server finds modules beside the script, too
@@ -458,7 +464,7 @@ class LaunchCommand(Command):
         else:
             require(self, "ranks", self.ranks == 1, "only the workers of a script can have more than one")
             require(self, "share_steps", self.share_steps != "always", "only the steps of a script can be shared")
-            for name in "local_data", "data_may_differ":
+            for name in "ahead", "local_data", "data_may_differ":
                 require(self, name, not getattr(self, name), "is only for a script")
             task = replace(self.data, seed=self.seed)
             task.x0()  # raises errors about its data before any process starts

@@ -16,7 +16,7 @@ from ..runtime.protocol.accounts.done import Done, Tally
 from ..runtime.protocol.accounts.jobs import Role
 from ..runtime.protocol.accounts.minibatches import EPOCHS, PassKey
 from ..runtime.protocol.accounts.requests import AskTally, ContinueFrom
-from ..shared_steps.dealer import First
+from ..shared_steps.open_step import First
 from ..shared_steps.script.micro_batches import MicroBatches
 from .data.dummy_steps import Rehearsals
 from .data.passes import PassPlan
@@ -192,6 +192,10 @@ class Harness:
     def keep_first(self, first: First) -> None:
         """Say whether the main worker is to compute the first micro-batch of the next steps."""
         self._sharing.first = first
+
+    def spare_last(self) -> None:
+        """Say that the script cannot tell which worker computes the last micro-batch of a step."""
+        self._sharing.spare_last()
 
     def note_advancing(self, name: str) -> None:
         """See `StateWatch.note`."""

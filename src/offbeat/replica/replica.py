@@ -233,7 +233,7 @@ class Replica(Optimizer):
         self._restored = restored = None if checkpoints.restores else self._restore_optimizers()
         if restored is not None:
             worker.log.info(f"worker {worker.terms.worker} continues with its optimizer's state")
-        self._sharing = SharedSteps(passes, module, rendezvous.share_steps, rendezvous.local_data)
+        self._sharing = SharedSteps(passes, module, rendezvous)
         self._stepper = Stepper(passes, self._sync, self._rates, watchdog, restored, self._sharing.figures)
         guard.take_on(
             Departure(self._sync, passes, self._stepper, self._kept, self._intervals, self._files, checkpoints)

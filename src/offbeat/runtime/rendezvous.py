@@ -78,6 +78,9 @@ class Rendezvous:
     """At worker 0, whether it keeps its micro-batches to itself, so that each helper loads its own."""
     data_may_differ: bool = False
     """At worker 0, whether it continues a run although it has prepared other training data than the run has had."""
+    ahead: Wish | None = None
+    """At worker 0, whether the helpers of shared steps work one step ahead: "auto", "always" or "never"; None if the user
+    has not said."""
 
     @contextlib.contextmanager
     def current(self) -> Iterator[None]:
@@ -91,6 +94,7 @@ class Rendezvous:
 
     def __post_init__(self) -> None:
         checked_wish("OFFBEAT_SHARE_STEPS", self.share_steps)
+        checked_wish("OFFBEAT_AHEAD", "auto" if self.ahead is None else self.ahead)
         if self.backend not in ("", "nccl", "gloo"):
             raise ValueError(f"OFFBEAT_BACKEND = {self.backend!r}: must be nccl or gloo, or not set")
         if self.backend:
@@ -104,8 +108,8 @@ class Rendezvous:
     def read(cls, environment: Mapping[str, str] = os.environ, launchers: bool = True) -> Rendezvous:
         """Read ``OFFBEAT_SERVER``, ``OFFBEAT_TOKEN``, ``OFFBEAT_WORKER``, ``OFFBEAT_METHOD``, ``OFFBEAT_PATIENCE``,
         ``OFFBEAT_HOST``, ``OFFBEAT_BACKEND``, ``OFFBEAT_MEMORY``, ``OFFBEAT_IMPORT``, ``OFFBEAT_COPY_TO``,
-        ``OFFBEAT_WORKER_FOLDER``, ``OFFBEAT_USE_ALL``, ``OFFBEAT_SHARE_STEPS``, ``OFFBEAT_LOCAL_DATA`` and
-        ``OFFBEAT_DATA_MAY_DIFFER``.
+        ``OFFBEAT_WORKER_FOLDER``, ``OFFBEAT_USE_ALL``, ``OFFBEAT_SHARE_STEPS``, ``OFFBEAT_AHEAD``,
+        ``OFFBEAT_LOCAL_DATA`` and ``OFFBEAT_DATA_MAY_DIFFER``.
 
         ``OFFBEAT_SERVER=file:PATH`` names the file with address and token of ``offbeat server --address-file PATH``.
         This method waits until the file exists. The address is read again each time the server is dialled.
@@ -146,6 +150,7 @@ class Rendezvous:
             worker_folder=environment.get("OFFBEAT_WORKER_FOLDER", ""),
             use_all=environment.get("OFFBEAT_USE_ALL", "") not in ("", "0"),
             share_steps=cast(Wish, environment.get("OFFBEAT_SHARE_STEPS") or "auto"),
+            ahead=cast(Wish | None, environment.get("OFFBEAT_AHEAD") or None),
             local_data=environment.get("OFFBEAT_LOCAL_DATA", "") not in ("", "0"),
             data_may_differ=environment.get("OFFBEAT_DATA_MAY_DIFFER", "") not in ("", "0"),
         )

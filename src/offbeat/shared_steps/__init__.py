@@ -3,6 +3,7 @@
 The main worker owns the model. After each step it *publishes* its move, which the host passes on to the other workers.
 These are *helpers*. They get *jobs*: some micro-batches of the main worker's present step, with their data, for which
 they return one gradient. A helper holds nothing that the run could lose. Both messages travel in pieces, while the workers compute.
+A helper may also get an *early* job for the next step, which it computes at an estimate of that step's weights.
 
 The decisions:
 
@@ -10,6 +11,9 @@ The decisions:
     times.py     what the main worker has measured of workers and links
     measures.py  what follows from that for the next steps
     dealer.py    the main worker's decisions during a step
+    open_step.py where each micro-batch of a step is
+    lag.py       whether helpers work one step ahead
+    gaps.py      whether their early gradients are close enough
     helpers.py   the state that decides which work a helper gets
     backoff.py   how long to wait before another try
     capacity.py  how large a micro-batch a helper can compute

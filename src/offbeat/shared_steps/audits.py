@@ -121,6 +121,10 @@ class Auditor:
         record = self.records[worker]
         record.due, record.gap = 0, FIRST_GAP
 
+    def is_due(self, worker: int, step: int) -> bool:
+        """Whether a helper's job of this ``step`` would have an audit."""
+        return step >= self.records[worker].due
+
     def needs_fine_move(self, worker: int, step: int) -> bool:
         """Whether a helper has an audit in this ``step`` or in the next one."""
         record = self.records[worker]
@@ -131,7 +135,7 @@ class Auditor:
         """The audit that comes with a helper's job, if one is due. The main worker computes this ``micro_batch`` next."""
         record = self.records[worker]
         record.open = None
-        if step >= record.due:
+        if self.is_due(worker, step):
             has_dropout = all(each.parts == 1 or each.differs for each in self.records.values())
             record.due = step + FIRST_GAP  # in case that the helper does not get through it
             record.open = OpenAudit(Audit(micro_batch, step % (1 << 32), record.times, has_dropout))

@@ -8,7 +8,7 @@ from typing import Literal, NamedTuple, get_args
 
 from .codecs import Bits
 from .codings import Coding
-from .plan import MAIN, WorkerSpeed, split
+from .plan import MAIN, WorkerSpeed, seconds_ahead, split
 from .times import total_computing
 
 Wish = Literal["auto", "always", "never"]
@@ -64,6 +64,8 @@ class Prospect(NamedTuple):
     loading: float = 0.0  # which each worker does for all micro-batches
     serial: float = 0.0  # for the optimizer, and the rest of the script
     coding: float = 0.0  # by the main worker, while it does not compute
+    is_ahead: bool = False  # whether helpers work one step ahead
+    keeps_last: bool = True  # see `Ends`
 
     def alone(self, worker: int) -> float:
         """Of a step that this ``worker`` takes alone."""
@@ -76,8 +78,11 @@ class Prospect(NamedTuple):
     @property
     def seconds(self) -> float:
         """Of a shared step. The main worker does not deal if it is faster alone."""
+        between = self.coding + self.loading + self.serial
+        if self.is_ahead:
+            return min(seconds_ahead(self.steps, self.speeds, between, self.keeps_last), self.alone(MAIN))
         dealt = sum(split(dict(enumerate(sizes)), self.speeds).seconds for sizes in self.steps) / len(self.steps)
-        return min(dealt + self.coding + self.loading + self.serial, self.alone(MAIN))
+        return min(dealt + between, self.alone(MAIN))
 
     @property
     def shared(self) -> float:
@@ -149,6 +154,8 @@ class Evidence(NamedTuple):
     obstacle: str = ""  # why an audit cannot tell whether the workers compute the same function
     is_random: bool = False  # whether micro-batches draw random numbers, which differ from worker to worker
     lapse: str = ""  # what a restart has lost
+    gap: float | None = None  # the last one that was measured, if working ahead would pay
+    was_ahead: bool = False  # whether any gradient so far was early
 
     @property
     def apart(self) -> list[str]:
@@ -164,12 +171,25 @@ class Evidence(NamedTuple):
             return f"The result may differ from that of the script alone, because of {self.advancing}. It trains"
         if self.lapse:
             return f"The result will differ from that of the script alone, since {self.lapse}. It trains"
+        if self.prospect.is_ahead:
+            gap = "" if self.gap is None else f" That changes a gradient by about {_percent(self.gap)}, so"
+            return (
+                f"Helpers work one step ahead, at an estimate of the weights.{gap or ' So'} the result differs a little from "
+                "that of the script alone (see --ahead). It trains"
+            )
+        if self.was_ahead:
+            cause = "" if self.gap is None else f", since that would change a gradient by {_percent(self.gap)}"
+            return f"Helpers no longer work ahead{cause}. The script trains"
         if self.obstacle:
             return (
                 f"An audit cannot tell whether they compute the same function, since {self.obstacle}. The script trains"
             )
         apart = " and ".join(self.apart)
         return f"The script trains as it would alone,{apart and f' apart from {apart},'}"
+
+
+def _percent(share: float) -> str:
+    return f"{100 * share:.0f} %" if share >= 0.01 else "1 % or less"
 
 
 class Judge:
@@ -218,7 +238,8 @@ class Judge:
         workers, speedup = len(evidence.prospect.speeds), evidence.prospect.shared
         has_changed = max(speedup, self._told[1]) > NOTABLE**2 * min(speedup, self._told[1])
         self._changed = (self._changed or step) if has_changed else None
-        caveat = evidence.advancing or evidence.lapse or evidence.obstacle
+        lag = f"ahead: {evidence.prospect.is_ahead}" if evidence.prospect.is_ahead or evidence.was_ahead else ""
+        caveat = evidence.advancing or evidence.lapse or lag or evidence.obstacle
         is_told = workers <= self._told[0] and caveat == self._told[2] and self._apart.issuperset(evidence.apart)
         if is_told and step < (self._changed or step) + STEADY:
             return None
@@ -235,10 +256,9 @@ def _for_sharing(evidence: Evidence) -> str:
         speed = f"up to {prospect.shared:.1f} times as fast as on the fastest one"
         if prospect.alone(MAIN) < NO_GAIN * prospect.seconds:
             speed = "hardly faster than on worker 0 alone, so the others get few jobs or none"
-        text = (
-            f"{len(prospect.speeds)} workers share the {len(prospect.steps[-1])} micro-batches of each step, with "
-            f"{evidence.coding}. {evidence.promise} {speed}"
-        )
+        count = len(prospect.steps[-1])
+        way = f"share the {count} micro-batches of each step" if count > 1 else "take turns to compute the steps"
+        text = f"{len(prospect.speeds)} workers {way}, with {evidence.coding}. {evidence.promise} {speed}"
     return text if limit is None else f"{text}. The limit is that {limit.cause}: to gain more, {limit.cure}"
 
 

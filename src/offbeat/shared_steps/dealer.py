@@ -1,27 +1,33 @@
 """`Dealer`: the main worker's decisions during a shared step.
 
-An engine calls `Dealer.begin`, and carries out what `Dealer.next` returns until that is None. Each micro-batch is in
-one place at any time: in the main worker's queue, in a job that is awaited, or in the gradient. A job that is overdue,
-lost or bad goes back to the queue, and whatever arrives for it later is only timed. After the optimizer's step, the
+An engine calls `Dealer.begin`, and carries out what `Dealer.next` returns until that is None. A job that is overdue, lost or
+bad goes back to the main worker's queue, and whatever arrives for it later is only timed. After the optimizer's step, the
 engine publishes the move for the `Dealer.audience`.
+
+If the engine names the following step's micro-batches too, the dealer gives those out as *early* jobs. A helper begins such
+a job when it is done with its present one, at an estimate of the weights unless the true ones have come. Lockstep is the same
+without a following step.
 """
 
 from __future__ import annotations
 
 import math
-from collections import Counter, deque
+from collections import deque
 from collections.abc import Callable, Iterable, Sequence
+from functools import partial
 from statistics import median_low
-from typing import Literal, NamedTuple
+from typing import NamedTuple
 
 from .audits import Audit, Auditor, AuditRecord, AuditResult, AuditVerdict
 from .backoff import Backoff
-from .choice import Judge, StepChoice
+from .choice import Judge, StepChoice, Wish
 from .codecs import Bits
 from .codings import Coding
 from .helpers import Helper, HelperState, OpenJob
+from .lag import Lag
 from .measures import EVIDENCE, Measures
-from .plan import MAIN, split
+from .open_step import Ends, OpenStep
+from .plan import MAIN, Shares, WorkerSpeed, split, split_ahead
 from .times import INSTANT, KEPT, HelperTimes, Timing, total_computing
 
 LEAST_PATIENCE = 0.05
@@ -38,8 +44,8 @@ UNHEARD, UNHEARD_SHARE = 2.0, 0.02
 """Moves that no helper needs are at least `UNHEARD` seconds apart, and take at most this share of the time."""
 REVIEWED = 4
 """Once all helpers are known, the coding and the way of the run are chosen again after this many steps."""
-First = Literal["free", "wanted", "needed"]
-"""Whether the main worker keeps a step's first micro-batch: never, if there are two for each worker, or always."""
+LAG_REVIEWED = 4
+"""In one of this many such reviews, the dealer also works out whether helpers should work ahead."""
 
 
 class Deal(NamedTuple):
@@ -47,6 +53,15 @@ class Deal(NamedTuple):
 
     jobs: dict[int, list[int]]
     audits: dict[int, Audit]  # of some of those helpers, all on the main worker's next micro-batch
+
+
+class DealAhead(NamedTuple):
+    """Give out jobs of the following step, for the model that was published last."""
+
+    jobs: dict[int, list[int]]
+    measurer: (
+        int | None
+    )  # the helper that measures the gap on its first micro-batch, and then waits for the true weights
 
 
 class Compute(NamedTuple):
@@ -67,18 +82,20 @@ class Wait(NamedTuple):
     until: float
 
 
-Action = Deal | Compute | Add | Wait
+Action = Deal | DealAhead | Compute | Add | Wait
 
 
 class Dealer:
     """Shares the steps of one main worker, with one of these ``codings``. ``is_forced``: even if whole steps are faster.
 
-    Helpers are audited if there is an ``auditor``. The main worker computes each step's last micro-batch, since scripts
-    take that for the end of the step.
+    Helpers are audited if there is an ``auditor``. They work ``ahead`` as the user wishes: see `Lag`.
     """
 
-    def __init__(self, codings: Sequence[Coding], is_forced: bool, auditor: Auditor | None = None) -> None:
+    def __init__(
+        self, codings: Sequence[Coding], is_forced: bool, auditor: Auditor | None = None, ahead: Wish = "never"
+    ) -> None:
         self.auditor = auditor
+        self.lag = Lag(ahead)
         self.too_small: list[int] = []
         """The helpers that have just got a `Capacity.limit`. The engine removes those of which it has told the user."""
         self.may_deal = True
@@ -86,8 +103,6 @@ class Dealer:
         self.helpers: dict[int, Helper] = {}
         self.measures = Measures(codings)
         self.judge = Judge(is_forced)
-        self.step = 0
-        """The number of the present step, from 1 on."""
         self.coding = codings[0]
         """That of the last move, and of the jobs that follow it."""
         self._codings = codings
@@ -98,20 +113,27 @@ class Dealer:
         self._followers: set[int] = set()  # of the last move
         self._published = self._ended = math.nan  # when the last move and the last gradient were complete
         self._coded = 0.0  # seconds since then
-        self._reset((), 0.0)
+        self._moves: list[int] = []  # the steps in each move since the last step
+        self._lacks_length = ahead != "never"  # whether the next step of the main worker alone is to add to the lengths
+        self._was_ahead = False  # whether an early gradient has counted
+        self._present = OpenStep(0, (), Ends())
+        self._following: OpenStep | None = None
+        self._reset(0.0)
 
-    def _reset(self, sizes: Sequence[float], now: float, first: First = "free") -> None:
-        self._sizes = sizes
-        self._first = first
+    def _reset(self, now: float) -> None:
         self._began = now
-        self._queue = list(range(len(sizes)))
-        self._awaited: dict[int, OpenJob] = {}
-        self._considered: set[int] = set()  # helpers that a deal of this step has taken into account
-        self._counted: Counter[int] = Counter()  # the micro-batches in the gradient, by worker
         self._own_seconds = 0.0
-        self._has_dealt = self._has_planned = False  # any job, and one that is no trial
+        self._has_dealt = self._has_dealt_ahead = False
         self._free = math.inf  # since when the main worker has done its own share
         self._last: tuple[Action | None, float] = None, 0.0  # with its time
+
+    @property
+    def step(self) -> int:
+        """The number of the present step, from 1 on."""
+        return self._present.number
+
+    def _open_step(self, number: int) -> OpenStep | None:
+        return next((each for each in (self._present, self._following) if each and each.number == number), None)
 
     # events
 
@@ -129,8 +151,9 @@ class Dealer:
     def leave(self, worker: int, stays_in_run: bool = False) -> None:
         """Remove a helper. A gradient that it has completed still counts. One that ``stays_in_run`` takes whole steps,
         and its times still count for the choice."""
-        if worker in self._awaited and not self._awaited[worker].has_arrived:
-            self._take_back(worker)
+        for step in filter(None, (self._present, self._following)):
+            if worker in step.awaited and not step.awaited[worker].has_arrived:
+                step.take_back(worker)
         self.helpers.pop(worker, None)
         if not stays_in_run:
             self.measures.helpers.pop(worker, None)
@@ -141,37 +164,47 @@ class Dealer:
         """Record that a helper's gradient for a ``step`` is complete ``now``, or with None that it will not be. Returns
         whether that gradient is needed. Micro-batches that it lacks go back to the queue."""
         helper = self.helpers.get(worker)
-        if helper is None or helper.job is None or helper.last_step != step:
+        if helper is None or (job := helper.jobs.pop(step, None)) is None:
             return False
-        job, helper.job = helper.job, None
+        owner = self._open_step(step)
+        if (later := helper.jobs.get(step + 1)) is not None:
+            later.expected = max(later.expected if later.audits else 0.0, now + later.computing)
         if timing is not None:
             self._note_sizes(worker, job, timing)
-        if self.auditor is not None:
+        if self.auditor is not None and not job.is_early:
             self._note_verdict(worker, self.auditor.add(worker, finding))
         if timing is None or not timing.computed or not timing.computed.keys() <= job.sizes.keys():
             helper.note_fault()
-            self._take_back(worker)
+            if owner is not None:
+                owner.take_back(worker)
             return False
+        self._note_times(worker, step, job, timing, now)
+        if owner is None or worker not in owner.awaited:
+            helper.note_success()  # it was only late, which its times show
+            return False
+        owner.requeue(index for index in job.sizes if index not in timing.computed)
+        job.sizes, job.has_arrived = {index: job.sizes[index] for index in timing.computed}, True
+        job.is_early = timing.is_early
+        return True
+
+    def _note_times(self, worker: int, step: int, job: OpenJob, timing: Timing, now: float) -> None:
         times, link = self.measures.helpers[worker], self.measures.link
-        if helper.rest.has_grown:
+        if job.helper.rest.has_grown:
             times.forget()
         for index, seconds in timing.computed.items():
             times.compute.add(job.sizes[index], seconds)
-        times.add(step, timing, now - job.began, job.coding, job.followers, job.senders)
+        times.add(step, timing, None if job.is_early else now - job.began, job.coding, job.followers, job.senders)
         link.out.add(step, job.coding.move_bytes, timing.main_out, 1)
         link.back.add(step, job.coding.gradient_bytes, timing.main_in, job.senders)
-        if worker in self._awaited:
-            self._requeue(index for index in job.sizes if index not in timing.computed)
-            job.sizes, job.has_arrived = {index: job.sizes[index] for index in timing.computed}, True
-        else:
-            helper.note_success()  # it was only late, which its times show
-        return job.has_arrived
+        if job.is_early and timing.gap is not None:
+            self.lag.guard.add(step, timing.gap)
+            self._present.gap = timing.gap
 
     def _note_sizes(self, worker: int, job: OpenJob, timing: Timing) -> None:
         capacity, sizes = self.measures.capacities[worker], job.sizes | job.audited
         capacity.add(sizes[index] for index in timing.computed if index in sizes)
         failed = min((sizes[index] for index in timing.failed if index in sizes), default=None)
-        if failed is not None and capacity.fail(failed, self.step, min(self._sizes), timing.is_broken_off):
+        if failed is not None and capacity.fail(failed, self.step, min(self._present.sizes), timing.is_broken_off):
             self.too_small.append(worker)
 
     def add_own_audit(self, audit: Audit, finding: AuditResult, bits: Bits) -> None:
@@ -192,19 +225,26 @@ class Dealer:
         self.auditor.demand(worker)
         self.helpers[worker].rest.recover()
 
+    def take_back(self, worker: int) -> None:
+        """After `Add`, drop a gradient that the engine has lost."""
+        self._present.take_back(worker)
+
     def distrust(self, worker: int) -> None:
         """After `Add`, drop the gradient of a helper that computes another function. It then gets only trials."""
-        self._take_back(worker)
+        self._present.take_back(worker)
         if worker in self.helpers:
             self.helpers[worker].note_fault(is_grave=True)
 
     def accepts(self, worker: int, length: float, own_length: Callable[[], float]) -> bool:
         """After `Add`, whether a gradient of this ``length`` counts. Otherwise the main worker computes it again, so a
         false alarm only costs time. ``own_length`` returns that of its own gradient so far, and is rarely called."""
-        job = self._awaited[worker]
+        step = self._present
+        job = step.awaited[worker]
         helper, count = job.helper, len(job.sizes)
         is_own_finite = True
-        if self.step % KEPT == 0 or not self._is_plausible(length / count):
+        if not step.counted[MAIN]:
+            self._lacks_length |= self.step % KEPT < 2 or not self._is_plausible(length / count)
+        elif self.step % KEPT == 0 or not self._is_plausible(length / count):
             is_own_finite = math.isfinite(own := own_length())
             if is_own_finite:
                 self._lengths.append(own)
@@ -214,10 +254,13 @@ class Dealer:
         elif is_own_finite:  # else the step is to blame, or a scaler
             helper.note_fault()
         if not (is_plausible and helper.counts):
-            self._take_back(worker)
+            step.take_back(worker)
             return False
-        self._counted[worker] += count
-        del self._awaited[worker]
+        step.counted[worker] += count
+        if job.is_early:
+            step.early += count
+            self._was_ahead = True
+        del step.awaited[worker]
         return True
 
     def _is_plausible(self, length: float) -> bool:
@@ -225,9 +268,47 @@ class Dealer:
 
     # a step
 
-    def begin(self, sizes: Sequence[float], now: float, loading: float = 0.0, first: First = "free") -> None:
-        """Begin a step whose micro-batches have these ``sizes``, each above 0. They have taken ``loading`` seconds."""
-        self.step += 1
+    def wants_following(self) -> bool:
+        """Before `begin`, whether to name the micro-batches of the step after that one too."""
+        number = self.step + 2
+        is_wanted = self.lag.allows(number) or self.lag.measures(number)
+        return is_wanted and self.lag.is_possible and bool(self.helpers) and not self._break.is_paused(self.step)
+
+    @property
+    def early_helpers(self) -> list[int]:
+        """After `begin`, those whose early jobs for the step may count."""
+        return list(self._present.awaited)
+
+    @property
+    def has_following(self) -> bool:
+        """Whether `begin` has named the following step's micro-batches."""
+        return self._following is not None
+
+    def drop_early(self) -> None:
+        """Give up the early jobs, because something has changed that they have relied on. Call it before the step's first
+        action."""
+        for step in filter(None, (self._present, self._following)):
+            for worker in list(step.awaited):
+                step.take_back(worker)
+            step.has_planned = False
+
+    def begin(
+        self,
+        sizes: Sequence[float],
+        now: float,
+        loading: float = 0.0,
+        ends: Ends = Ends(),  # noqa: B008
+        following: Sequence[float] | None = None,
+    ) -> None:
+        """Begin a step whose micro-batches have these ``sizes``, each above 0. They have taken ``loading`` seconds. They
+        must be those that the last call has named as ``following``, unless `drop_early` was called since."""
+        number, prepared = self.step + 1, self._following
+        self._present = OpenStep(number, sizes, ends)
+        if prepared is not None and prepared.awaited and prepared.ends == ends:
+            self._present = prepared
+        elif prepared is not None:
+            self._present.served = prepared.served
+        self._following = None if following is None else OpenStep(number + 1, following, ends)
         measures = self.measures
         measures.add_step(sizes)
         for capacity in measures.capacities.values():
@@ -238,38 +319,39 @@ class Dealer:
         if self._published <= now:
             measures.head_start.append(now - self._published + self._coded / 2)
         self._published = self._ended = math.nan
-        self._reset(sizes, now, first)
+        self._reset(now)
 
     @property
     def has_queued(self) -> bool:
         """Whether the main worker is sure to compute another micro-batch of this step."""
-        return bool(self._queue)
+        return bool(self._present.queue)
 
     def next(self, now: float) -> Action | None:
         """What the main worker does ``now`` that its last action is done; None: the gradient is complete."""
         match self._last:
             case Compute(index), began:
-                self.measures.own.add(self._sizes[index], now - began)
+                self.measures.own.add(self._present.sizes[index], now - began)
                 self._own_seconds += max(now - began, INSTANT)
-                self._counted[MAIN] += 1
-            case Deal() | Add(), began:
+                self._present.counted[MAIN] += 1
+            case Deal() | DealAhead() | Add(), began:
                 self._coded += now - began
-        action = self._deal(now) or self._proceed(now)
+        action = self._deal(now) or self._deal_ahead(now) or self._deal_shadows(now) or self._proceed(now)
         self._last = action, now
         return action
 
     def _proceed(self, now: float) -> Action | None:
-        while not self._queue:
-            if not self._awaited:
+        step = self._present
+        while not step.queue:
+            if not step.awaited:
                 return None
             self._free = min(self._free, now)
-            if arrived := [worker for worker, job in self._awaited.items() if job.has_arrived]:
+            if arrived := [worker for worker, job in step.awaited.items() if job.has_arrived]:
                 return Add(arrived[0])
-            until, worker = min((self._deadline(job), worker) for worker, job in self._awaited.items())
+            until, worker = min((self._deadline(job), worker) for worker, job in step.awaited.items())
             if now < until:
                 return Wait(until)
-            self._take_back(worker)
-        return Compute(self._queue.pop(0))
+            step.take_back(worker)
+        return Compute(step.queue.pop(0))
 
     def _deadline(self, job: OpenJob) -> float:
         """A job may be late for as long as the main worker would need for it. That at most doubles what it costs."""
@@ -279,20 +361,19 @@ class Dealer:
     def _own_time(self, sizes: Iterable[float]) -> float:
         return total_computing(self.measures.speeds((), self.coding)[MAIN], [list(sizes)])
 
-    def _take_back(self, worker: int) -> None:
-        if (job := self._awaited.pop(worker, None)) is not None:
-            self._requeue(job.sizes)
-
-    def _requeue(self, indices: Iterable[int]) -> None:
-        self._queue = sorted([*self._queue, *indices])
-
-    def end(self, now: float) -> None:
-        """Record that the main worker has the step's whole gradient ``now``."""
+    def end(self, now: float, length: Callable[[], float] | None = None) -> None:
+        """Record that the main worker has the step's whole gradient ``now``. Workers that take turns need its ``length``
+        from time to time."""
+        if length is not None and self._lacks_length and self._present.counted.keys() == {MAIN}:
+            self._lacks_length = False
+            if math.isfinite(own := length()):
+                self._lengths.append(own)
         coded, self._coded, self._ended = self._coded + now - self._last[1], 0.0, now
-        if not self._has_planned:
+        self._moves.clear()
+        if not self._present.has_planned:
             return
         self.measures.coding.append(coded)
-        self._gains.append(self._own_time(self._sizes) - (self._last[1] - self._began) - coded)
+        self._gains.append(self._own_time(self._present.sizes) - (self._last[1] - self._began) - coded)
         if len(self._gains) < LOSING:
             return
         if sorted(self._gains)[LOSING // 2] < 0:
@@ -303,84 +384,201 @@ class Dealer:
 
     # dealing
 
+    @property
+    def _is_dealing(self) -> bool:
+        return self.may_deal and self._free == math.inf and not self._break.is_paused(self.step - 1)
+
     def _deal(self, now: float) -> Deal | None:
         """Share the queue with the helpers that are idle. One that joins or reports during a step gets a part of its
         rest."""
-        if len(self._queue) < 2 or self._free < math.inf or self._break.is_paused(self.step - 1) or not self.may_deal:
+        step = self._present
+        if len(step.queue) < 2 or not self._is_dealing:
             return None
-        idle = [worker for worker, each in self.helpers.items() if each.job is None and worker not in self._considered]
+        idle = [
+            worker
+            for worker, each in self.helpers.items()
+            if not each.jobs and worker not in step.considered | step.served
+        ]
         if not idle:
             return None
-        self._considered.update(idle)
+        step.considered.update(idle)
         if not self._has_dealt:
             self._choose_coding()
-        jobs = self._jobs(idle, now)
+        idle = [worker for worker in idle if self.helpers[worker].state is not HelperState.UNFIT]
+        speeds = self.measures.speeds([worker for worker in idle if self.helpers[worker].is_planned], self.coding)
+        planned = split(step.queued, speeds, self._kept(step)).shares
+        step.queue = planned.pop(MAIN)
+        trials = self._trials([worker for worker in idle if worker not in planned], planned.values())
+        jobs = planned | trials
+        for worker, indices in jobs.items():
+            is_timed = worker in planned and self.measures.helpers[worker].jobs
+            step.awaited[worker] = self._open_job(
+                step, worker, indices, speeds[worker] if is_timed else None, jobs, now
+            )
         self._has_dealt |= bool(jobs)
         return Deal(jobs, self._audits(jobs)) if jobs else None
 
+    def _open_job(
+        self, step: OpenStep, worker: int, indices: list[int], speed: WorkerSpeed | None, jobs: Shares, began: float
+    ) -> OpenJob:
+        """Record one of the ``jobs`` of a ``step``. Its helper's ``speed`` counts from ``began`` on; None for a trial."""
+        helper, sizes = self.helpers[worker], {index: step.sizes[index] for index in indices}
+        job = OpenJob(helper, sizes, self.coding, len(self._followers | jobs.keys()), len(jobs), began, began)
+        if speed is not None:
+            job.expected += speed.seconds(list(sizes.values()), len(jobs))
+            job.computing = total_computing(speed, [list(sizes.values())])
+            job.sending = speed.sending(sizes[indices[-1]], len(jobs))
+            helper.rest.recover()
+            helper.rest.pause(step.number)  # in case that the next plans leave it out
+            step.has_planned = True
+        step.served.add(worker)
+        helper.jobs[step.number], helper.last_step = job, step.number
+        return job
+
     def _audits(self, workers: Iterable[int]) -> dict[int, Audit]:
-        audits, index = dict[int, Audit](), self._queue[0]
+        audits, index = dict[int, Audit](), self._present.queue[0]
         if self.auditor is None:
             return audits
+        size = self._present.sizes[index]
         for worker in workers:
-            job = self._awaited[worker]
+            job = self.helpers[worker].jobs[self.step]
             if not job.helper.counts:
                 self.auditor.demand(worker)
-            fits = self._sizes[index] < self.measures.capacities[worker].limit
-            if fits and (audit := self.auditor.order(worker, self.step, index)):
-                audits[worker], job.audited, job.audits = audit, {index: self._sizes[index]}, audit.times
+            if size < self.measures.capacities[worker].limit and (
+                audit := self.auditor.order(worker, self.step, index)
+            ):
+                audits[worker], job.audited, job.audits = audit, {index: size}, audit.times
         return audits
 
-    @property
-    def _kept(self) -> set[int]:
-        """The micro-batches in the queue that no helper may get."""
-        count = len(self._sizes)
-        keeps_first = self._first == "needed" or (self._first == "wanted" and count >= 2 * (len(self.helpers) + 1))
-        return {count - 1, 0 if keeps_first else count - 1}.intersection(self._queue)
+    def _kept(self, step: OpenStep) -> set[int]:
+        return step.kept(len(self.helpers) + 1)
 
-    def _jobs(self, idle: Sequence[int], now: float) -> dict[int, list[int]]:
-        idle = [worker for worker in idle if self.helpers[worker].state is not HelperState.UNFIT]
-        trusted = [worker for worker in idle if self.helpers[worker].is_planned]
-        speeds = self.measures.speeds(trusted, self.coding)
-        planned = split({index: self._sizes[index] for index in self._queue}, speeds, self._kept).shares
-        self._queue = planned.pop(MAIN)
-        jobs = planned | self._trials([worker for worker in idle if worker not in planned], planned.values())
-        followers = len(self._followers | jobs.keys())
-        for worker, indices in jobs.items():
-            helper, sizes, expected = self.helpers[worker], {index: self._sizes[index] for index in indices}, now
-            if worker in planned and self.measures.helpers[worker].jobs:
-                expected += speeds[worker].seconds(list(sizes.values()), len(jobs))
-                helper.rest.recover()
-                helper.rest.pause(self.step)  # in case that the next plans leave it out
-                self._has_planned = True
-            job = OpenJob(helper, sizes, self.coding, followers, len(jobs), now, expected)
-            helper.job = self._awaited[worker] = job
-            helper.last_step = self.step
-        return jobs
+    def _is_known(self, worker: int) -> bool:
+        return self.measures.helpers[worker].jobs + self.helpers[worker].faults >= EVIDENCE
 
-    def _trials(self, unused: Iterable[int], planned: Iterable[list[int]]) -> dict[int, list[int]]:
-        """The smallest micro-batch for each of the ``unused`` helpers that may be faster than it seems. It is taken
-        from the queue, or else from one of the ``planned`` shares."""
-        trials, shares = {}, [self._queue, *planned]
-        for worker in unused:
-            helper = self.helpers[worker]
-            is_known = self.measures.helpers[worker].jobs + helper.faults >= EVIDENCE
-            is_resting = is_known and helper.rest.is_paused(self.step) and not helper.may_retry
+    def _wants_trial(self, worker: int) -> bool:
+        """Whether a helper that the plan leaves out may be faster than it seems."""
+        helper = self.helpers[worker]
+        return not (self._is_known(worker) and helper.rest.is_paused(self.step)) or helper.may_retry
+
+    def _note_trial(self, worker: int) -> None:
+        helper, is_known = self.helpers[worker], self._is_known(worker)
+        if not is_known:
+            helper.rest.recover()
+        if not (is_known and helper.may_retry):
+            helper.rest.pause(self.step)
+
+    def _trials(self, unused: Iterable[int], planned: Iterable[list[int]]) -> Shares:
+        """The smallest micro-batch for each of the ``unused`` helpers that is due for a trial. It is taken from the queue,
+        or else from one of the ``planned`` shares."""
+        step = self._present
+        trials, shares, kept = {}, [step.queue, *planned], self._kept(step)
+        for worker in filter(self._wants_trial, unused):
             limit = self.measures.capacities[worker].limit
             spare = (
-                (share is not self._queue, self._sizes[index], -index, share)
+                (share is not step.queue, step.sizes[index], -index, share)
                 for share in shares
                 for index in share
-                if len(share) > 1 and index not in self._kept and self._sizes[index] < limit
+                if len(share) > 1 and index not in kept and step.sizes[index] < limit
             )
-            if not is_resting and (best := min(spare, default=None)) is not None:
+            if (best := min(spare, default=None)) is not None:
                 trials[worker] = [-best[2]]
                 best[3].remove(-best[2])
-                if not is_known:
-                    helper.rest.recover()
-                if not (is_known and helper.may_retry):
-                    helper.rest.pause(self.step)
+                self._note_trial(worker)
         return trials
+
+    def _deal_shadows(self, now: float) -> Deal | None:
+        """Trials for which no micro-batch is to spare, as is usual if helpers work ahead. Each repeats the main worker's
+        next one, so its gradient is not awaited. A helper also gets one for an audit that keeps it from working ahead."""
+        step, jobs = self._present, {}
+        takes_turns = len(step.sizes) == 1 and not step.ends.keeps_last
+        if (
+            not (((self.lag.pays and self.lag.is_possible) or takes_turns) and step.queue and self._is_dealing)
+            or step.counted
+        ):
+            return None
+        for worker, helper in self.helpers.items():
+            is_held = helper.is_planned and self._awaits_audit(worker, self.step)
+            fits = step.sizes[step.queue[0]] < self.measures.capacities[worker].limit
+            is_idle = not helper.jobs and helper.state is not HelperState.UNFIT and worker not in step.served
+            if is_idle and fits and (is_held or self._wants_trial(worker)):
+                jobs[worker] = step.queue[:1]
+                if not is_held:
+                    self._note_trial(worker)
+        for worker, indices in jobs.items():
+            self._open_job(step, worker, indices, None, jobs, now)
+        return Deal(jobs, self._audits(jobs)) if jobs else None
+
+    def _awaits_audit(self, worker: int, step: int) -> bool:
+        return self.auditor is not None and self.auditor.is_due(worker, step)
+
+    # dealing ahead
+
+    def _deal_ahead(self, now: float) -> DealAhead | None:
+        """Share the following step, once the present one is dealt. An estimate needs the move of exactly one step."""
+        step = self._following
+        if step is None or self._has_dealt_ahead or not self._is_dealing or self._moves != [1]:
+            return None
+        self._has_dealt_ahead = True
+        self._choose_coding()
+        ready = [worker for worker in self.helpers if self._is_ready(worker, step.number)]
+        speeds, begin = self.measures.speeds(ready, self.coding), self._next_begin(now)
+        is_allowed, measurer = self.lag.allows(step.number), None
+        if ready and self.lag.measures(step.number):
+            measurer = min(ready, key=lambda worker: self._start_of(worker, speeds[worker], now))
+        for worker in ready:
+            if is_allowed and worker != measurer:
+                speeds[worker] = speeds[worker].starting_at(self._start_of(worker, speeds[worker], now) - begin)
+        shares = split_ahead(step.queued, speeds, self._kept(step)).shares
+        if measurer is not None and measurer not in shares and not self._spare_one(step, shares, measurer):
+            measurer = None
+        jobs = {w: share for w, share in shares.items() if share and w != MAIN and (is_allowed or w == measurer)}
+        for worker, indices in jobs.items():
+            job = step.awaited[worker] = self._open_job(step, worker, indices, speeds[worker], jobs, begin)
+            job.is_early = True
+            if worker == measurer:
+                job.audited, job.audits = {indices[0]: step.sizes[indices[0]]}, 1
+                self.lag.guard.order(step.number)
+            step.queue = [index for index in step.queue if index not in indices]
+        return DealAhead(jobs, measurer) if jobs else None
+
+    def _is_ready(self, worker: int, number: int) -> bool:
+        """Whether a helper can have an early job for the step with this ``number``. An audit needs the true weights."""
+        helper = self.helpers[worker]
+        is_able = helper.state is HelperState.WORKING and worker in self._followers
+        is_behind = any(step < self.step for step in helper.jobs)
+        return (
+            is_able and self.measures.helpers[worker].jobs > 0 and not (is_behind or self._awaits_audit(worker, number))
+        )
+
+    def _next_begin(self, now: float) -> float:
+        """When the main worker is expected to begin the following step."""
+        step, measures = self._present, self.measures
+        awaited = (job.expected for job in step.awaited.values() if not job.has_arrived)
+        end = max(now + self._own_time(step.queued.values()), *awaited, now)
+        return end + measures.serial.usual() + measures.loading.usual() + measures.coding.usual()
+
+    def _start_of(self, worker: int, speed: WorkerSpeed, now: float) -> float:
+        """When a helper can begin an early job: after its present one, and with most of the last move."""
+        job = self.helpers[worker].jobs.get(self.step)
+        return max(now + max(0.0, len(self._followers) * speed.down - speed.head_start), job.computed if job else now)
+
+    def _spare_one(self, step: OpenStep, shares: Shares, worker: int) -> bool:
+        """Give a helper the smallest micro-batch that the ``shares`` can spare. Returns False if there is none."""
+        kept, limit = self._kept(step), self.measures.capacities[worker].limit
+        spare = (
+            (step.sizes[index], index, share)
+            for owner, share in shares.items()
+            for index in share
+            if index not in kept
+            and step.sizes[index] < limit
+            and (owner != MAIN or len(share) > 1 or len(step.sizes) == 1)
+        )
+        if (best := min(spare, default=None)) is None:
+            return False
+        best[2].remove(best[1])
+        shares[worker] = [best[1]]
+        return True
 
     def _choose_coding(self) -> None:
         is_settled = all(times.jobs > EVIDENCE for times in self.measures.helpers.values())
@@ -397,9 +595,19 @@ class Dealer:
         ``expects_edit`` of its weights, the move waits for that, unless a helper's script waits for the move.
         """
         has_reader = any(helper.is_reader for helper in self.helpers.values())
-        if self._break.is_paused(self.step) or (expects_edit and not has_reader):
+        if expects_edit and not has_reader:
             return []
-        return [w for w, each in self.helpers.items() if each.job is None and self.step < each.last_step + FOLLOWS]
+        if self._break.is_paused(self.step):
+            return [worker for worker, each in self.helpers.items() if self.step + 1 in each.jobs]
+        oldest = self.step + (not self.lag.pays)
+        current = (w for w, each in self.helpers.items() if all(step >= oldest for step in each.jobs))
+        return [w for w in current if self.step < self.helpers[w].last_step + FOLLOWS or self._is_expected(w)]
+
+    def _is_expected(self, worker: int) -> bool:
+        """Whether a helper without recent jobs is likely to get an early one."""
+        number = self.step + 2
+        is_wanted = self.lag.allows(number) or self.lag.measures(number)
+        return is_wanted and self.helpers[worker].is_planned and not self.helpers[worker].rest.has_grown
 
     def is_move_due(self, seconds: float) -> bool:
         """Whether to publish a move that only the host's snapshots need. The last one was ``seconds`` ago."""
@@ -416,21 +624,28 @@ class Dealer:
             return Bits.FOUR if self.coding.move is Bits.TERNARY else Bits.EIGHT
         return self.coding.move
 
-    def note_move(self, audience: Iterable[int], began: float, now: float) -> None:
-        """Record that the main worker has published a move between two steps."""
+    def note_move(self, audience: Iterable[int], began: float, now: float, steps: int = 1) -> None:
+        """Record that the main worker has published the move of this many ``steps``, between two steps."""
+        self._moves.append(steps)
         self._followers, self._published, self._coded = set(audience), now, self._coded + now - began
 
     def figures(self) -> dict[str, float]:
         """The step, for a trace. ``spared`` are the seconds by which the fastest worker alone would have computed
-        longer than the main one has, and ``share_N`` is the fraction that worker N has contributed. The others
-        describe a helper's usual link."""
-        figures = {"micro_batches": float(len(self._sizes))}
-        if not (self.helpers or len(self._counted) > 1):
+        longer than the main one has, and ``share_N`` is the fraction that worker N has contributed. ``early`` is the
+        fraction with a lag of one step, and ``early_gap`` a measurement of the gap. The others describe a helper's usual
+        link."""
+        step = self._present
+        figures = {"micro_batches": float(len(step.sizes))}
+        if not (self.helpers or step.counted.keys() - {MAIN}):
             return figures
         speeds = self.measures.speeds(self.measures.timed, self.coding)
-        fastest = min(total_computing(speed, [self._sizes]) for speed in speeds.values())
+        fastest = min(total_computing(speed, [step.sizes]) for speed in speeds.values())
         figures["spared"] = fastest - self._own_seconds
-        figures |= {f"share_{worker}": n / len(self._sizes) for worker, n in self._counted.items() if worker != MAIN}
+        figures |= {f"share_{worker}": n / len(step.sizes) for worker, n in step.counted.items() if worker != MAIN}
+        if step.early:
+            figures["early"] = step.early / len(step.sizes)
+        if step.gap is not None:
+            figures["early_gap"] = step.gap
         if links := [speed for worker, speed in speeds.items() if worker != MAIN]:
             figures["latency"] = median_low(speed.delay for speed in links) / 2
             figures["byte_seconds"] = median_low(speed.down + speed.up for speed in links) / self.coding.bytes
@@ -446,6 +661,14 @@ class Dealer:
         if any(helper.has_other_data for helper in self.helpers.values()):
             left = 0  # it could take no whole step
         evidence = self.measures.evidence(self.coding, [w for w, each in self.helpers.items() if not each.is_planned])
+        if evidence is not None:
+            prospect = evidence.prospect._replace(keeps_last=self._present.ends.keeps_last)
+            if not is_settled or self.step % (REVIEWED * LAG_REVIEWED) == 0:
+                self.lag.review(prospect)
+            prospect = prospect._replace(is_ahead=self.lag.is_on)
+            gap = self.lag.guard.gap if self.lag.pays and self.lag.is_possible else None
+            limit = partial(self.measures.limit_of, prospect)
+            evidence = evidence._replace(prospect=prospect, limit=limit, gap=gap, was_ahead=self._was_ahead)
         if evidence is not None and (auditor := self.auditor) is not None:
             evidence = evidence._replace(advancing=advancing, obstacle=auditor.obstacle(self.helpers))
             evidence = evidence._replace(is_random=auditor.is_random, lapse=lapse)

@@ -40,6 +40,14 @@ class OpenJob:
     has_arrived: bool = False
     audited: dict[int, float] = field(default_factory=dict)  # the size of its `Audit.micro_batch`
     audits: int = 0  # how often it computes that
+    is_early: bool = False  # whether it was given out during the step before its own
+    computing: float = 0.0  # the seconds that the helper is expected to need for its micro-batches
+    sending: float = 0.0  # and after them, until its gradient is there
+
+    @property
+    def computed(self) -> float:
+        """When the helper is expected to be free for another job."""
+        return self.expected - self.sending
 
 
 class Helper:
@@ -53,8 +61,8 @@ class Helper:
         self.is_near = is_near
         self.parts = parts
         self.state = HelperState.WORKING if parts == 1 else HelperState.DOUBTED
-        self.job: OpenJob | None = None
-        """Until it reports, even if that is no longer awaited."""
+        self.jobs: dict[int, OpenJob] = {}
+        """By their steps: at most two, each until it reports, even if that is no longer awaited."""
         self.last_step = step
         """In which it has got a job."""
         self.faults = 0

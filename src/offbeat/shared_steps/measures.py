@@ -123,9 +123,10 @@ class Measures:
         times = self.loading.usual(), self.serial.usual(), self.coding.usual()
         prospect = Prospect(list(self._steps), self.speeds(helpers, self._codings[-1]), *times)
         is_known = all(self.helpers[worker].jobs >= EVIDENCE for worker in helpers)
-        return Evidence(prospect, coding, is_known, partial(self._limit, prospect))
+        return Evidence(prospect, coding, is_known, partial(self.limit_of, prospect))
 
-    def _limit(self, prospect: Prospect) -> Limit | None:
+    def limit_of(self, prospect: Prospect) -> Limit | None:
+        """What holds back a run with this ``prospect``."""
         shortest, helpers = self._codings[-1], prospect.speeds.keys() - {MAIN}
 
         def sooner(part: Callable[[HelperTimes], float]) -> Prospect:

@@ -18,6 +18,7 @@ from torch import Tensor
 from ..kernels.blocks import CPU
 from ..kernels.home import Home
 from ..kernels.vector import dense
+from ..methods.look_ahead import look_ahead
 from .codecs import Bits
 from .pieces import PackedPiece, Packer, Tensors, coding_device, scatter
 
@@ -50,10 +51,12 @@ class Mirror:
         rows = zip(packer.buckets, devices, strict=True)
         self._parts = [torch.empty(bucket.size, dtype=packer.buckets.dtype, device=at) for bucket, at in rows]
         self._published: dict[int, Tensor] = {}  # the fingerprints of the weights, by bucket
+        self._moves: dict[int, BucketPiece | Tensor] = {}  # the last one, or the numbers before it if it is dense
         self.load(x)
 
     def load(self, x: Tensor) -> None:
         """Continue from the model ``x`` [d], which may have been computed from `vector`."""
+        self._moves.clear()
         for bucket, part in zip(self.packer.buckets, self._parts, strict=True):
             part.copy_(dense(x[bucket.start : bucket.start + bucket.size]))
 
@@ -71,16 +74,33 @@ class Mirror:
         """Whether the last move was made of these ``weights``. It reads them all, since a script may edit ``.data``."""
         return len(self._published) == len(self._parts) and not _changed(self.packer, self._published, weights)
 
-    def follow(self, index: int, piece: BucketPiece) -> None:
+    def follow(self, index: int, piece: BucketPiece, keeps_move: bool = False) -> None:
+        """Take a piece of a move. If the mirror ``keeps_move``, it can `estimate` the next weights."""
+        self._moves.pop(index, None)
+        if keeps_move:
+            self._moves[index] = self._parts[index].clone() if piece.bits is Bits.DENSE else piece
         self.packer.unpack(index, *piece, self._parts[index], adds=piece.bits is not Bits.DENSE)
 
-    def write(self, index: int, weights: Tensors) -> None:
-        """Copy a bucket into a helper's ``weights``. Their versions stay, so a pass that is under way cannot fail."""
+    def has_move(self, buckets: int) -> bool:
+        """Whether it has kept the last move of the first ``buckets``."""
+        return all(index in self._moves for index in range(buckets))
+
+    def estimate(self, index: int) -> Tensor:
+        """A bucket's numbers [size] after one more step, by `look_ahead`."""
+        part, kept = self._parts[index], self._moves[index]
+        if isinstance(kept, Tensor):
+            return look_ahead(part, part - kept)
+        self.packer.unpack(index, *kept, move := torch.empty_like(part), adds=False)
+        return look_ahead(part, move)
+
+    def write(self, index: int, weights: Tensors, is_early: bool = False) -> None:
+        """Copy a bucket into a helper's ``weights``, or its `estimate` for a job that ``is_early``. Their versions stay, so
+        a pass that is under way cannot fail."""
         bucket, targets = self.packer.buckets[index], list(weights)
         with torch._C.DisableTorchFunctionSubclass():  # by which the script waits for them
             for k in bucket.tensors:
                 targets[k] = None if (weight := weights[k]) is None else weight.data
-        scatter(bucket, self._parts[index], targets)
+        scatter(bucket, self.estimate(index) if is_early else self._parts[index], targets)
 
 
 class Remainder:

@@ -12,6 +12,9 @@ SEARCHED, STARTS = 12, 2
 """Up to `SEARCHED` micro-batches, the best `STARTS` splits are improved by trying changes. With more, there is little to gain."""
 FORWARD, BACKWARD = 1 / 3, 2 / 3
 """The usual shares of a micro-batch's two passes."""
+IDLE_COST = 0.25
+"""In a plan for a step ahead, what a second for which the main worker waits counts beside one by which the step is longer. The
+time that it spares a helper goes into the step after."""
 Shares = dict[int, list[int]]
 """The indices of each worker's micro-batches."""
 
@@ -36,15 +39,24 @@ class WorkerSpeed(NamedTuple):
     def exchange(self, first: float, last: float, helpers: int) -> float:
         """The time that its ``first`` and its ``last`` micro-batch, by their sizes, do not hide, if this number of
         ``helpers`` use the host's link."""
-        down, up = helpers * self.down, helpers * self.up
+        down = helpers * self.down
         waits = max(down / self.pieces, down - self.forward * self.computing(first)) - self.head_start
-        return self.delay + max(0.0, waits) + max(up / self.pieces, up - self.backward * self.computing(last))
+        return self.delay + max(0.0, waits) + self.sending(last, helpers)
+
+    def sending(self, last: float, helpers: int) -> float:
+        """The part of that for its gradient."""
+        up = helpers * self.up
+        return max(up / self.pieces, up - self.backward * self.computing(last))
 
     def seconds(self, sizes: Sequence[float], helpers: int) -> float:
         """Until the main worker has its gradient for micro-batches of these ``sizes``, in this order."""
         if not sizes or max(sizes) >= self.limit:
             return math.inf if sizes else 0.0
         return sum(map(self.computing, sizes)) + self.exchange(sizes[0], sizes[-1], helpers)
+
+    def starting_at(self, start: float) -> WorkerSpeed:
+        """For a helper that has its weights, and begins this many seconds after the main worker; usually before it."""
+        return self._replace(delay=self.delay + start, head_start=math.inf)
 
 
 class Split(NamedTuple):
@@ -70,6 +82,53 @@ def split(sizes: Mapping[int, float], speeds: Mapping[int, WorkerSpeed], kept: S
     return min((_improved(idle | each.shares, sizes, speeds, kept) for each in best[:STARTS]), key=_rank)
 
 
+def split_ahead(sizes: Mapping[int, float], speeds: Mapping[int, WorkerSpeed], kept: Set[int] = frozenset()) -> Split:
+    """`split` for helpers that are `WorkerSpeed.starting_at` their own times. The only micro-batch of a step may go to one
+    of them, unless it is ``kept``."""
+
+    def cost(shares: Shares) -> tuple[float, list[float]]:
+        ends = _ends(shares, sizes, speeds)
+        own = next(end for end, worker in ends if worker == MAIN)
+        return ends[0][0] + IDLE_COST * (ends[0][0] - own), [end for end, _ in ends]
+
+    idle: Shares = {worker: [] for worker in speeds}
+    if len(sizes) == 1:
+        shares = min((idle | {worker: list(sizes)} for worker in ([MAIN] if kept else speeds)), key=cost)
+        return Split(
+            {w: share for w, share in shares.items() if share or w == MAIN}, _ends(shares, sizes, speeds)[0][0]
+        )
+    shares = idle | _longest_first(sizes, speeds, kept)
+    while len(sizes) <= SEARCHED:
+        givers = (worker for worker, share in shares.items() if share)
+        changes = (each for giver in givers for each in _changes(shares, giver, sizes) if kept <= set(each[MAIN]))
+        best = min((each for each in changes if each[MAIN]), key=cost, default=shares)
+        if cost(best) >= cost(shares):
+            break
+        shares = best
+    return timed(shares, sizes, speeds)
+
+
+def seconds_ahead(
+    steps: Sequence[Sequence[float]], speeds: Mapping[int, WorkerSpeed], between: float, keeps_last: bool
+) -> float:
+    """The mean time of a step if helpers work ahead, and the ``steps`` repeat. Each has the sizes of its micro-batches, and
+    the main worker needs the seconds ``between`` two of them."""
+    helpers = {worker: speed for worker, speed in speeds.items() if worker != MAIN}
+    free, begins = dict.fromkeys(helpers, 0.0), [0.0, 0.0]
+    rounds = [*steps[-2:], *steps] if len(steps) > 2 else [*steps[-1:]] * 6
+    for sizes in rounds:
+        starts = {w: max(free[w], begins[-2] + len(helpers) * speed.down) for w, speed in helpers.items()}
+        early = {worker: speed.starting_at(starts[worker] - begins[-1]) for worker, speed in helpers.items()}
+        plan = split_ahead(dict(enumerate(sizes)), {**speeds, **early}, {len(sizes) - 1} if keeps_last else set())
+        links = [0.0]
+        for worker in plan.shares.keys() - {MAIN}:
+            speed = helpers[worker]
+            free[worker] = starts[worker] + sum(speed.computing(sizes[index]) for index in plan.shares[worker])
+            links.append(max(len(helpers) * speed.down, (len(plan.shares) - 1) * speed.up))
+        begins.append(begins[-1] + max(plan.seconds + between, *links))
+    return (begins[-1] - begins[3]) / (len(rounds) - 2)
+
+
 def timed(shares: Shares, sizes: Mapping[int, float], speeds: Mapping[int, WorkerSpeed]) -> Split:
     """The split with these ``shares``."""
     ordered = {worker: _ordered(worker, share, sizes) for worker, share in shares.items() if share}
@@ -90,7 +149,7 @@ def _ordered(worker: int, share: Sequence[int], sizes: Mapping[int, float]) -> l
 
 def _ends(shares: Shares, sizes: Mapping[int, float], speeds: Mapping[int, WorkerSpeed]) -> list[tuple[float, int]]:
     """When each worker is done, with its number, the last one first."""
-    helpers = sum(map(bool, shares.values())) - 1
+    helpers = sum(bool(share) for worker, share in shares.items() if worker != MAIN)
     ends = ((speeds[w].seconds([sizes[index] for index in share], helpers), w) for w, share in shares.items())
     return sorted(ends, reverse=True)
 

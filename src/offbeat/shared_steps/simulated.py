@@ -2,11 +2,13 @@
 
 Worker 0 is on the server's machine, so its own messages take no time. Pieces cross the network one by one. A helper
 needs those of a move evenly during its first forward pass, and sends those of its gradient evenly during its last
-backward pass.
+backward pass. It begins an early job when it is done with the one before.
 """
 
 from __future__ import annotations
 
+import math
+from collections import deque
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, field
 from functools import partial
@@ -21,8 +23,10 @@ from ..core.clocked import ClockedMethod
 from ..core.loops import SERVER
 from ..core.method import Method
 from ..core.problem import Problem, shapes_of
+from ..core.schedule import Schedule
 from ..core.server import ParameterServer
 from ..kernels.vector import dense
+from ..methods.look_ahead import look_ahead
 from ..simulator.recorder import Recorder
 from ..simulator.transport import Transport
 from ..simulator.workers import Computed, SimulatedWorker
@@ -31,15 +35,18 @@ from .buckets import Buckets
 from .choice import StepChoice, Wish
 from .codecs import Bits
 from .codings import Packers
-from .dealer import Add, Compute, Deal, Dealer, Wait
+from .dealer import Add, Compute, Deal, DealAhead, Dealer, Wait
+from .lag import lag_wish
 from .messages import BucketPiece, GradientSum, Mirror, Remainder, devices_of
+from .open_step import Ends
 from .plan import BACKWARD, FORWARD, MAIN
 from .times import Timing, Transit, TransitMeter
 
 
-def shareable(method: Method, problem: Problem, wish: Wish) -> Accumulated | None:
+def shareable(method: Method, problem: Problem, wish: Wish, ahead: Wish | None = None) -> Accumulated | None:
     """``problem``, if the run begins with shared steps. Raises ``ValueError`` if a user's ``wish`` cannot be met."""
-    accumulated = problem if isinstance(problem, Accumulated) and problem.micro_batches > 1 else None
+    least = 2 if lag_wish(ahead, is_pinned=wish == "always") == "never" else 1  # helpers can take turns
+    accumulated = problem if isinstance(problem, Accumulated) and problem.micro_batches >= least else None
     if wish != "always":
         return accumulated if wish == "auto" and isinstance(method, Automatic) else None
     if accumulated is None or not isinstance(method, Automatic | ClockedMethod):
@@ -66,19 +73,24 @@ class JobStage(NamedTuple):
 class SimulatedChoice:
     """The `Dealer` of a run at the model ``x`` [d]. It also watches whole steps, to find when to share again."""
 
-    def __init__(self, stage: JobStage, x: Tensor, bits: float | None, is_forced: bool) -> None:
+    def __init__(self, stage: JobStage, x: Tensor, bits: float | None, is_forced: bool, ahead: Wish | None) -> None:
         shapes = list(shapes_of(stage.problem).values()) or [x.shape]
         self.packers = Packers.of(Buckets(shapes, [x.dtype] * len(shapes)))
-        self.dealer = Dealer(self.packers.codings(bits), is_forced)
+        self.dealer = Dealer(
+            self.packers.codings(bits), is_forced, ahead=lag_wish(ahead, is_forced or bits is not None)
+        )
         self._stage = stage
 
-    def begin_step(self) -> StepChoice | None:
-        """Begin a step of worker 0. Returns the way of the run if there is news of it, which the trace gets too."""
+    def begin_step(self, rate: float = 0.0) -> StepChoice | None:
+        """Begin a step of worker 0, with this learning ``rate``. Returns the way of the run if there is news of it, which the trace gets too."""
         stage = self._stage
         trace, now = stage.recorder.trace, stage.transport.clock.now
         if (verdict := self.dealer.verdict(now, stage.steps - len(trace))) is not None and verdict.text:
             trace.note(Notice(now, len(trace), "choice", verdict.text))
-        self.dealer.begin([1.0] * stage.problem.micro_batches, now)
+        dealer, sizes = self.dealer, [1.0] * stage.problem.micro_batches
+        dealer.lag.guard.note_rates([rate])
+        following = sizes if dealer.wants_following() and len(trace) + 1 < stage.steps else None
+        dealer.begin(sizes, now, ends=Ends(keeps_last=dealer.lag.wish == "never"), following=following)
         return verdict
 
     def favours_sharing(self, worker: int, computed: Computed) -> bool:
@@ -98,10 +110,31 @@ class SimulatedHelper:
 
     remainder: Remainder
     missed: int = 0  # bytes of the moves that were not sent to it
-    lacks: int = 0  # pieces that have not arrived
+    version: int = 0  # that it has once all pieces have arrived
+    arriving: deque[int] = field(default_factory=deque)  # the version of each piece that has not
+    jobs: deque[Iterator[float | SimulatedHelper]] = field(default_factory=deque)  # it works on the first
     resume: Callable[[], None] | None = None  # its job, which waits for one
     down: TransitMeter = field(default_factory=TransitMeter)
     up: TransitMeter = field(default_factory=TransitMeter)
+
+    def lacks(self, version: int) -> float:
+        """How many pieces of the moves up to a ``version``."""
+        return math.inf if self.version < version else sum(each <= version for each in self.arriving)
+
+
+class SimulatedJob(NamedTuple):
+    """Some micro-batches of a step."""
+
+    indices: list[int]
+    number: int  # the dealer's step
+    step: int  # the problem's
+    bits: Bits
+    version: int  # of the model that was published last
+    points: list[
+        Tensor
+    ]  # its weights [d], or for an early job their estimate. The true ones are appended when they are known.
+    is_early: bool = False
+    measures: bool = False  # the gap
 
 
 class SharedStepsEngine:
@@ -130,7 +163,11 @@ class SharedStepsEngine:
         self._mirror = Mirror(packers.moves, x, self._devices)
         self._sum = GradientSum(packers.gradients, self._devices)
         self._unpublished = 0  # steps
-        self._losses: dict[int, float] = {}  # of the helpers that have reported
+        self._version = 0  # of the mirror
+        self._before: Tensor | None = None  # its weights [d] before the last move, if helpers may work ahead
+        self._points: list[Tensor] | None = None  # of the last early jobs, until the next move
+        self._early: list[tuple[int, int, BucketPiece]] = []  # the pieces of the following step, with helper and bucket
+        self._losses: dict[tuple[int, int], float] = {}  # by the step and the helper of a job that has reported
         self._accepted: list[int] = []
         self._waits_until: float | None = None
         self._is_over = False
@@ -143,7 +180,9 @@ class SharedStepsEngine:
     def join(self, worker: int) -> None:
         is_behind = len(self._stage.recorder.trace) > 0 and self._began > 0
         missed = self._packers.moves.bytes(Bits.DENSE) * is_behind
-        self.helpers[worker] = SimulatedHelper(Remainder(self._packers.gradients, self._devices), missed)
+        self.helpers[worker] = SimulatedHelper(
+            Remainder(self._packers.gradients, self._devices), missed, self._version - is_behind
+        )
         self._dealer.join(worker, is_near=False)
 
     def leave(self, worker: int) -> None:
@@ -154,6 +193,7 @@ class SharedStepsEngine:
     def close(self) -> None:
         """Take no further step."""
         self._is_over = True
+        self._dealer.drop_early()
         for worker in self.helpers:
             self._dealer.leave(worker, stays_in_run=True)
 
@@ -163,7 +203,7 @@ class SharedStepsEngine:
         if self._is_over or len(self._stage.recorder.trace) >= self._stage.steps:
             self._is_over = True
             return
-        if (verdict := self._choice.begin_step()) is not None and not verdict.shares:
+        if (verdict := self._choice.begin_step(self._rate())) is not None and not verdict.shares:
             self._stage.give_up()
             return
         self._x = self._method.params(self.main.node.state)
@@ -171,17 +211,26 @@ class SharedStepsEngine:
         self._loss = self._computed = 0.0
         self._began, self._accepted = self._clock.now, []
         self._sum.clear()
+        self._losses = {key: loss for key, loss in self._losses.items() if key[0] >= self._dealer.step}
+        while self._early:
+            self._sum.add(*self._early.pop(0))
         self._proceed()
+
+    def _rate(self) -> float:
+        schedule = getattr(getattr(self._method, "rule", None), "lr", 0.0)
+        return float(schedule(self.main.steps)) if isinstance(schedule, Schedule) else 0.0
 
     def _proceed(self) -> None:
         while not self._is_over:
             match self._dealer.next(self._clock.now):
                 case Deal(jobs):
                     self._deal(jobs)
+                case DealAhead(jobs, measurer):
+                    self._deal_ahead(jobs, measurer)
                 case Add(worker):
                     if self._dealer.accepts(worker, self._sum.length(worker), lambda: float(self._own.norm())):
                         self._accepted.append(worker)
-                        self._loss += self._losses[worker]
+                        self._loss += self._losses[self._dealer.step, worker]
                 case Compute(index):
                     g, loss, seconds = self._gradient(MAIN, self._x, self.main.steps, [index])
                     self._own += g
@@ -208,7 +257,7 @@ class SharedStepsEngine:
     def _step(self) -> None:
         main, node, server = self.main, self.main.node, self._server
         self._sum.add_to(torch.split(self._own, self._packers.buckets.sizes), self._accepted)
-        self._dealer.end(self._clock.now)
+        self._dealer.end(self._clock.now, lambda: float(self._own.norm()))
         g = self._stage.problem.clipped(self._own)
         waited = max(0.0, self._clock.now - self._began - self._computed)
         computed = Computed(main.steps, self._x, self._loss, self._computed, waited, shared=self._dealer.figures())
@@ -224,30 +273,43 @@ class SharedStepsEngine:
 
     def _publish(self, audience: list[int]) -> None:
         bits, weights = self._dealer.move_bits(self._unpublished), self._method.params(self.main.node.state)
-        tensors, self._unpublished = self._packers.buckets.tensors(weights), 0
+        tensors, steps, self._unpublished = self._packers.buckets.tensors(weights), self._unpublished, 0
+        self._before = self._point() if self._dealer.lag.pays else None
         for index in range(len(self._devices)):
             self._mirror.publish(index, bits, tensors)
+        self._version += 1
+        if self._points is not None:
+            self._points.append(self._point())
+            self._points = None
         for helper in self.helpers.values():
             helper.missed = (bits is not Bits.DENSE) * helper.missed + self._packers.moves.bytes(bits)
         self._send_moves(audience)
-        self._dealer.note_move(audience, self._clock.now, self._clock.now)
+        self._dealer.note_move(audience, self._clock.now, self._clock.now, steps)
+
+    def _point(self) -> Tensor:
+        """The mirror's weights [d], which do not change with it."""
+        return dense(self._mirror.vector(), self._own.device)
 
     def _deal(self, jobs: dict[int, list[int]]) -> None:
         if self._unpublished:
             self._publish([*{*jobs, *self._dealer.audience()}])
         self._send_moves(list(jobs))
-        x = dense(self._mirror.vector(), self._own.device)
-        for worker, indices in jobs.items():
-            job = self._job(
-                worker,
-                self.helpers[worker],
-                x,
-                indices,
-                self._dealer.step,
-                self.main.steps,
-                self._dealer.coding.gradient,
-            )
-            self._clock.at(self._clock.now + self._stage.transport.traffic.latency(SERVER, worker), 2, self._run, job)
+        dealer = self._dealer
+        job = SimulatedJob([], dealer.step, self.main.steps, dealer.coding.gradient, self._version, [self._point()])
+        self._give_out({worker: job._replace(indices=indices) for worker, indices in jobs.items()})
+
+    def _deal_ahead(self, jobs: dict[int, list[int]], measurer: int | None) -> None:
+        dealer, x = self._dealer, self._point()
+        self._points = [x if self._before is None else look_ahead(x, x - self._before)]
+        job = SimulatedJob(
+            [], dealer.step + 1, self.main.steps + 1, dealer.coding.gradient, self._version, self._points
+        )
+        self._give_out({w: job._replace(indices=own, is_early=True, measures=w == measurer) for w, own in jobs.items()})
+
+    def _give_out(self, jobs: dict[int, SimulatedJob]) -> None:
+        for worker, job in jobs.items():
+            arrival = self._clock.now + self._stage.transport.traffic.latency(SERVER, worker)
+            self._clock.at(arrival, 2, self._on_job, self.helpers[worker], self._job(worker, self.helpers[worker], job))
 
     # the helpers
 
@@ -257,10 +319,10 @@ class SharedStepsEngine:
         for index in range(len(self._devices)):
             for worker, helper in helpers.items():
                 size = round(moves.bytes(Bits.DENSE, index) * min(1.0, helper.missed / moves.bytes(Bits.DENSE)))
-                helper.lacks += 1
+                helper.arriving.append(self._version)
                 self._transfer(SERVER, worker, size, helper.down, partial(self._on_move_piece, helper))
         for helper in helpers.values():
-            helper.missed = 0
+            helper.missed, helper.version = 0, self._version
 
     def _transfer(self, source: int, to: int, size: int, meter: TransitMeter, then: Callable[[], None]) -> None:
         transport, sent = self._stage.transport, self._clock.now
@@ -273,55 +335,73 @@ class SharedStepsEngine:
         transport.send(source, to, torch.empty(size, dtype=torch.uint8, device="meta"), arrive)
 
     def _on_move_piece(self, helper: SimulatedHelper) -> None:
-        helper.lacks -= 1
+        helper.arriving.popleft()
         if (resume := helper.resume) is not None:
             helper.resume = None
             resume()
 
-    def _run(self, job: Iterator[float | SimulatedHelper]) -> None:
-        """Continue a `_job`."""
-        if isinstance(wait := next(job, None), SimulatedHelper):
-            wait.resume = partial(self._run, job)
-        elif wait is not None:
-            self._clock.at(wait, 2, self._run, job)
+    def _on_job(self, helper: SimulatedHelper, job: Iterator[float | SimulatedHelper]) -> None:
+        helper.jobs.append(job)
+        if len(helper.jobs) == 1:
+            self._run(helper)
 
-    def _job(
-        self, worker: int, helper: SimulatedHelper, x: Tensor, indices: list[int], number: int, step: int, bits: Bits
-    ) -> Iterator[float | SimulatedHelper]:
-        """A job of the dealer's step ``number``. It yields a time to wait for, or its helper to wait for a piece."""
+    def _run(self, helper: SimulatedHelper) -> None:
+        """Continue the first `_job` of a helper."""
+        while helper.jobs and (wait := next(helper.jobs[0], None)) is None:
+            helper.jobs.popleft()
+        if not helper.jobs:
+            return
+        if isinstance(wait, SimulatedHelper):
+            helper.resume = partial(self._run, helper)
+        elif wait is not None:
+            self._clock.at(wait, 2, self._run, helper)
+
+    def _job(self, worker: int, helper: SimulatedHelper, job: SimulatedJob) -> Iterator[float | SimulatedHelper]:
+        """Yields a time to wait for, or the helper to wait for a piece."""
         clock, count = self._clock, len(self._devices)
+        indices, number, version = job.indices, job.number, job.version
 
         def is_present() -> bool:
             return self.helpers.get(worker) is helper and not self._is_over
 
         if not is_present():
             return
-        g, loss, seconds = self._gradient(worker, x, step, indices)
-        if self._stage.crashes(worker, step, total := sum(seconds.values())):
+        gap, is_early = None, job.is_early and (job.measures or helper.lacks(version + 1) > 0)
+        if job.measures:
+            early, _, seconds = self._gradient(worker, job.points[0], job.step, indices[:1])
+            yield clock.now + seconds[indices[0]]
+            while len(job.points) == 1 or helper.lacks(version + 1) >= count:
+                yield helper
+            true = self._gradient(worker, job.points[1], job.step, indices[:1])[0]
+            gap, is_early = float((early - true).norm() / true.norm().clamp(min=1e-30)), False
+        if job.is_early and not is_early:
+            version += 1
+        g, loss, seconds = self._gradient(worker, job.points[version - job.version], job.step, indices)
+        if self._stage.crashes(worker, job.step, total := sum(seconds.values())):
             return
         began, waited, gradients = clock.now, 0.0, self._packers.buckets.tensors(g)
         for index in range(count):
             yield (due := began + waited + FORWARD * seconds[indices[0]] * index / count)
-            while helper.lacks >= count - index:
+            while helper.lacks(version) >= count - index:
                 yield helper
             waited += clock.now - due
-        timing = Timing(seconds, waited, FORWARD, BACKWARD, down=helper.down.take())
+        timing = Timing(seconds, waited, FORWARD, BACKWARD, down=helper.down.take(), is_early=is_early, gap=gap)
 
         def arrive(index: int, piece: BucketPiece) -> None:
-            if is_present() and number == self._dealer.step:
+            if not is_present():
+                return
+            if number == self._dealer.step:
                 self._sum.add(worker, index, piece)
-            if (
-                is_present()
-                and not index
-                and self._dealer.report(worker, number, timing._replace(up=helper.up.take()), clock.now)
-            ):
-                self._losses[worker] = loss
+            elif number > self._dealer.step:
+                self._early.append((worker, index, piece))
+            if not index and self._dealer.report(worker, number, timing._replace(up=helper.up.take()), clock.now):
+                self._losses[number, worker] = loss
                 self._wake()
 
         for index in reversed(range(count)):
             yield began + waited + total - BACKWARD * seconds[indices[-1]] * index / count
             if is_present():
-                piece = helper.remainder.pack(index, bits, gradients)
+                piece = helper.remainder.pack(index, job.bits, gradients)
                 self.main.sent += self._stage.transport.size(piece.data)
                 self._transfer(worker, SERVER, len(piece.data), helper.up, partial(arrive, index, piece))
 

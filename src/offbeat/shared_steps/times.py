@@ -76,6 +76,8 @@ class Timing(NamedTuple):
     main_in: Transit = Transit()  # of the gradient, from the host to the main worker
     failed: tuple[int, ...] = ()  # the micro-batches that the helper's script has skipped, or has left half-way
     is_broken_off: bool = False  # whether its script has left the loop there, which need not be for an error
+    is_early: bool = False  # whether its gradient is of an estimate of the weights
+    gap: Annotated[float, Meta(ge=0, le=1e9)] | None = None  # if the job has measured it: see `gaps`
 
 
 class Recent(deque[float]):
@@ -159,13 +161,17 @@ class HelperTimes:
         self.latency, self.coding, self.late = Recent(), Recent(), Recent()
         self._hidden = FORWARD, BACKWARD
 
-    def add(self, step: int, timing: Timing, seconds: float, coding: Coding, followers: int, senders: int) -> None:
-        """Add a job that has taken these ``seconds``, apart from its `compute` times. Its move went to ``followers``
-        helpers, and ``senders`` of them had jobs."""
+    def add(
+        self, step: int, timing: Timing, seconds: float | None, coding: Coding, followers: int, senders: int
+    ) -> None:
+        """Add a job that has taken these ``seconds``, apart from its `compute` times; None: it has waited behind another.
+        Its move went to ``followers`` helpers, and ``senders`` of them had jobs."""
         self.jobs += 1
         self.down.add(step, coding.move_bytes, timing.down, followers)
         self.up.add(step, coding.gradient_bytes, timing.up, senders)
         self.coding.append(timing.coding)
+        if seconds is None:
+            return
         self.late.append(timing.late)
         known = sum(timing.computed.values()) + timing.waited + timing.coding + timing.late
         self.latency.append(max(0.0, seconds - known - timing.up.lag - timing.main_in.lag - timing.main_out.lag))

@@ -43,7 +43,7 @@ class Recorder:
     def gradient(self, worker: SimulatedWorker, computed: Computed, push: Message | None) -> Event:
         """Record a gradient just before its effect (``push`` at the server) changes the model."""
         population, transits = self.population, worker.transits
-        lag = 0 if computed.shared else population.lag(worker.node) + worker.visits
+        lag = int("early" in computed.shared) if computed.shared else population.lag(worker.node) + worker.visits
         transit = sum(transits) / len(transits) if transits else 0.0
         gap, normalised, extra = 0.0, 0.0, {}
         if not population.is_measured:

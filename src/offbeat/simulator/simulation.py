@@ -89,6 +89,7 @@ def simulate(
     scheduler: LRScheduler | None = None,
     speedup: bool | Alone = False,
     share_steps: Wish = "auto",
+    ahead: Wish | None = None,
 ) -> Run:
     """Train ``problem`` with ``method`` on a simulated ``cluster``.
 
@@ -119,6 +120,8 @@ def simulate(
             several lengths: usually 2 to 4 times ``gradients`` in total. An `Alone` keeps these runs for later calls.
         share_steps: Whether the workers share the micro-batches of an `Accumulated` problem's steps: "always", "never",
             or with "auto" if the method is `Automatic` and finds that it pays.
+        ahead: Whether the helpers of shared steps work one step ahead: "always", "never", or with "auto" while that pays
+            and their gradients stay close to the true ones. None: as ``offbeat launch`` without ``--ahead``.
 
     Raises:
         ValueError: If an argument is invalid.
@@ -138,7 +141,7 @@ def simulate(
         )
     method = with_optimizer(method, optimizer, scheduler, problem, gradients, cluster.workers)
     simulation = Simulation(
-        method, problem, cluster, gradients, seed, evaluate_every, batched, threaded, watch, share_steps
+        method, problem, cluster, gradients, seed, evaluate_every, batched, threaded, watch, share_steps, ahead
     )
     measure = None
     if speedup:
@@ -200,6 +203,7 @@ class Simulation:
         threaded: int = 1,
         watch: Callable[[Event], None] | None = None,
         share_steps: Wish = "auto",
+        ahead: Wish | None = None,
     ) -> None:
         if not isinstance(gradients, int) or gradients < 1:
             raise ValueError(f"gradients = {gradients!r}: must be a whole number, at least 1")
@@ -216,7 +220,8 @@ class Simulation:
             field = "events" if cluster.events else "faults"
             refuse(cluster, field, changes, f"{method.name!r} sends no messages, so no worker can join or leave")
         self.is_sharing_forced = checked_wish("share_steps", share_steps) == "always"
-        self.accumulated = shareable(method, problem, share_steps) if changes or cluster.workers > 1 else None
+        self.ahead = None if ahead is None else checked_wish("ahead", ahead)
+        self.accumulated = shareable(method, problem, share_steps, ahead) if changes or cluster.workers > 1 else None
         self.shared: SharedStepsEngine | None = None  # while the workers share their steps
         self.choice: SimulatedChoice | None = None  # from then on
         self.called: dict[int, Node] = {}  # the workers that hand in their whole steps, to share again
@@ -425,7 +430,9 @@ class Simulation:
             self._record_shared,
             self._take_whole_steps,
         )
-        self.choice = self.choice or SimulatedChoice(stage, server.x(), self.method.most_bits, self.is_sharing_forced)
+        self.choice = self.choice or SimulatedChoice(
+            stage, server.x(), self.method.most_bits, self.is_sharing_forced, self.ahead
+        )
         self.shared = SharedStepsEngine(stage, self.choice, server, self._new_worker(main), helpers)
 
     def _call_back(self) -> None:

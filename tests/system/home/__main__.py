@@ -1,6 +1,6 @@
 """``python -m tests.system.home SEED`` plays one schedule and prints what happens. ``python -m tests.system.home FIRST
 LAST`` plays those from ``FIRST`` to ``LAST`` - 1 on all cores, and prints how they differ from the script alone. With
-``shared`` as a last word, the schedules are those with shared steps."""
+``shared`` as a last word, the schedules are those with shared steps, and with ``ahead`` their helpers work ahead."""
 
 from __future__ import annotations
 
@@ -12,7 +12,8 @@ from tests.system.seeds import play_all
 
 from . import schedule, shared
 
-drawn, play = (shared.drawn, shared.play) if "shared" in sys.argv else (schedule.Schedule.drawn, schedule.play)
+KINDS = {"shared": (shared.drawn, shared.play), "ahead": (shared.drawn_ahead, shared.play)}
+drawn, play = KINDS.get(sys.argv[-1], (schedule.Schedule.drawn, schedule.play))
 
 
 def differences(seed: int) -> list[str]:
@@ -31,4 +32,4 @@ def main(argv: list[str]) -> int:
 
 
 if __name__ == "__main__":
-    sys.exit(main([word for word in sys.argv[1:] if word != "shared"]))
+    sys.exit(main([word for word in sys.argv[1:] if word not in KINDS]))

@@ -67,7 +67,7 @@ class PC:
             return
         rendezvous = Rendezvous((f"{HOST}:1",), TOKEN, worker, patience=math.inf, timeout=TIMEOUT, system=process)
         files = {"worker_folder": str(folder / "workers" / "0"), "copy_to": str(folder) if worker else ""}
-        rendezvous = replace(rendezvous, share_steps=home.share_steps)
+        rendezvous = replace(rendezvous, share_steps=home.share_steps, ahead=home.ahead)
         self.script = home.script(
             home.traits, home.diary, self.machine, home.config.method, replace(rendezvous, **files)
         )
@@ -207,7 +207,7 @@ class Launcher:
 class Home:
     """PCs with these ``paces`` that train a script with ``traits``. The first one launches the run."""
 
-    script, share_steps = Script, "auto"
+    script, share_steps, ahead = Script, "auto", None
 
     def __init__(
         self, world: World, seed: int, folder: Path, traits: Traits, config: RunConfig, paces, log=None

@@ -1,11 +1,14 @@
 """Schedules with shared steps, whose oracle is sharp. Whatever happens to any PC or to the host, the weights, buffers and
 logs equal those of the script alone, to rounding. Only a takeover may lack a checkpoint.
-The terminal must then say so, and each example must still be in the model exactly as often as alone."""
+The terminal must then say so, and each example must still be in the model exactly as often as alone.
+
+If helpers work ahead, the weights differ. Each example still counts once, at the weights of its step or at their estimate."""
 
 from __future__ import annotations
 
+import math
 import tempfile
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import cache
 from pathlib import Path
 from random import Random
@@ -37,6 +40,13 @@ class SharedTraits:
     evaluates: bool = False  # in a pass of its own after each epoch
     momentum: float | None = 0.1  # of batch norm
     dtype: torch.dtype = torch.float64
+    is_ahead: bool = False
+
+    def used(self, steps: int) -> int:
+        """The examples in the first ``steps``."""
+        size = 4 * self.accumulate
+        epochs, rest = divmod(max(0, steps), math.ceil(self.examples / size))
+        return epochs * self.examples + rest * size
 
     @classmethod
     def drawn(cls, rng: Random) -> SharedTraits:
@@ -53,6 +63,9 @@ class SharedDiary(Diary):
     logs: dict[int, tuple[float, ...]] = field(default_factory=dict)  # by step: the main worker's loss, norm and rate
     finals: dict[int, dict] = field(default_factory=dict)  # the model with which each worker has ended
     states: dict[int, int] = field(default_factory=dict)  # the parameters with a state in each one's optimizer then
+    lags: dict[int, tuple[int, int]] = field(
+        default_factory=dict
+    )  # by step: its micro-batches with a lag, and stray ones
 
 
 class Net(nn.Module):
@@ -120,18 +133,27 @@ class SharedScript:
             factor = 1.0 if replica.main else {"garbage": 1e9, "nan": torch.nan}.get(fault, 1.0)
             loss = factor * model(examples) / count
             self.scaler.scale(loss - model.uses[examples].sum()).backward()
-            micro_batches.record(loss=loss)
+            micro_batches.record(loss=loss, used=model.uses.detach().sum())
             seen += int(examples.sum())
         self.scaler.unscale_(replica)
         norm, rate = nn.utils.clip_grad_norm_(model.learning(), 0.5), self.optimizer.param_groups[0]["lr"]
         if replica.main:
             self.diary.logs[replica.passes.position] = micro_batches.total("loss"), float(norm), rate
+            self.diary.lags[replica.passes.position] = self._lags(micro_batches.part.received["used"])
         self.scaler.step(replica, micro_batches.total("loss"))
         self.scaler.update()
         self.scheduler.step()
         if self.traits.clamps:
             model.body[0].weight.data.clamp_(-0.4, 0.4)
         return seen
+
+    def _lags(self, counts: list[float]) -> tuple[int, int]:
+        """How many of the helpers' micro-batches were early, and how many at stray weights. These have ``counts`` of
+        examples."""
+        true, last, before = (self.traits.used(self.replica.passes.position - k) for k in (1, 2, 3))
+        others = [count for count in counts if count != true]
+        early = sum(math.isclose(count, last + 0.9 * (last - before), abs_tol=1e-2) for count in others)
+        return early, len(others) - early
 
 
 def drawn(seed: int) -> Schedule:
@@ -149,6 +171,12 @@ def drawn(seed: int) -> Schedule:
         in_blocks=rng.random() < 0.15,
         seed=seed,
     )
+
+
+def drawn_ahead(seed: int) -> Schedule:
+    """`drawn`, with helpers that work ahead wherever the script lets them."""
+    schedule = drawn(seed)
+    return replace(schedule, traits=replace(schedule.traits, is_ahead=True, clamps=seed % 8 == 7))
 
 
 @cache
@@ -170,6 +198,7 @@ def play(schedule: Schedule, log=None) -> list[str]:
     with playing(schedule, log) as played, mock.patch.object(World, "suspend", _with_own_generator):
         home = played.home
         home.script, home.diary, home.share_steps = SharedScript, SharedDiary(), "always"
+        home.ahead = "always" if schedule.traits.is_ahead else None
         if not played.run():
             return [f"the run has not ended after {played.world.now:.0f} s: {home.lines[-2:]}"]
         if not (path := home.launcher.pc.folder / "run/model.pt").exists():
@@ -185,10 +214,15 @@ def play(schedule: Schedule, log=None) -> list[str]:
 def _differences(schedule: Schedule, diary: SharedDiary, model: dict, is_exact: bool, has_audited_sums: bool):
     right = alone(schedule.traits)
     tolerance = {torch.float64: 1e-9, torch.float32: 1e-4, torch.bfloat16: 0.03}[schedule.traits.dtype]
-    for name in model if is_exact else ["uses"]:
+    is_ahead = schedule.traits.is_ahead and any(early for early, _ in diary.lags.values())
+    if schedule.traits.is_ahead and (strays := [step for step, (_, stray) in diary.lags.items() if stray]):
+        yield f"the steps {strays} have gradients of other weights than theirs or their estimate"
+    if schedule.traits.is_ahead and not (is_ahead or schedule.traits.clamps or schedule.events):
+        yield "no helper has worked ahead"
+    for name in model if is_exact and not is_ahead else ["uses"]:
         if not (distance := float((model[name] - right.finals[0][name]).abs().max())) <= tolerance:
             yield f"{name} of model.pt is off by {distance:.2g}"
-    for step, figures in right.logs.items() if is_exact else ():
+    for step, figures in right.logs.items() if is_exact and not is_ahead else ():
         if not torch.allclose(
             torch.tensor(diary.logs.get(step, torch.nan)), torch.tensor(figures), 1e-6, 10 * tolerance
         ):

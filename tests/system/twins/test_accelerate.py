@@ -71,7 +71,7 @@ def script(
 def _uneven(monkeypatch):
     """The micro-batches seem to have different sizes, so that a worker gets any of them, in any order."""
     rng = Random(0)
-    monkeypatch.setattr("offbeat.shared_steps.script.steps.size_of", lambda _: rng.randrange(90, 110))
+    monkeypatch.setattr("offbeat.shared_steps.script.micro_batches.size_of", lambda _: rng.randrange(90, 110))
 
 
 @table(

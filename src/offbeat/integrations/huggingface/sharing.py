@@ -18,6 +18,8 @@ from .sums import TrainerSums
 
 LOSS, METRIC = "loss", "metric "
 """The name of a micro-batch's record of its loss, and the prefix of those of TRL's metrics."""
+KNOWN = "transformers", "trl", "offbeat"
+"""The packages whose trainers treat all micro-batches of a step alike."""
 STATE_CURE = "A callback sees each step and each micro-batch, and trainer.state.global_step counts the steps"
 
 
@@ -28,6 +30,12 @@ def obstacle(trainer: Any) -> str:
     if "lomo" in str(trainer.args.optim).lower():
         return "the optimizer steps during the backward pass"
     return ""
+
+
+def can_tell_last(trainer: Any) -> bool:
+    """Whether code of the program's own computes the micro-batches of ``trainer``. It may do more in a step's last one."""
+    own = (kind for kind in type(trainer).__mro__ if kind.__module__.partition(".")[0] not in KNOWN)
+    return any(vars(each).keys() & {"training_step", "compute_loss"} for each in (trainer, *own))
 
 
 class SharedStep:

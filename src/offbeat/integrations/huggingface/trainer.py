@@ -46,7 +46,7 @@ from .checkpoints import (
     start_at,
 )
 from .flow import RunHandler
-from .sharing import STATE_CURE, SharedStep, obstacle
+from .sharing import STATE_CURE, SharedStep, can_tell_last, obstacle
 
 try:
     import transformers
@@ -294,6 +294,8 @@ class _Distributed(TrainerBase):
         run.harness.advise_on_state(STATE_CURE)
         if run.sums is not None:
             run.harness.watch_state("trainer", self, run.sums.carried)
+        if not can_tell_last(self):
+            run.harness.spare_last()
         if reason := obstacle(self):
             run.harness.keep_whole_steps(reason)
         prepared = super()._prepare_for_training(max_steps, loader, run.resumed)

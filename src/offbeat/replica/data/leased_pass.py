@@ -10,6 +10,7 @@ import math
 import sys
 from collections import deque
 from collections.abc import Generator, Iterator
+from contextlib import closing
 from functools import partial
 from typing import Any, NamedTuple
 
@@ -20,11 +21,12 @@ from ...runtime.protocol.accounts.requests import AskMainPass, AskPlace, EndPass
 from ...runtime.worker.lease_book import Share, Stage, Ticket
 from ...shared_steps.script.helped_pass import HelpedPass, JobSource
 from ...shared_steps.script.packing import Destination
-from ...shared_steps.worker.participant import Participant
+from ...shared_steps.worker.participant import StepParticipant
 from .dummy_steps import rehearsal
 from .orders import preserved
 from .pass_order import PassOrder
 from .passes import Passes, PassPlan
+from .read_ahead import ReadAhead
 from .sources import DataSource
 
 MAX_WAIT = 60.0
@@ -85,6 +87,7 @@ class LeasedPass:
         self._destination = Destination()
         self.loading: deque[Loading] = deque()
         self._ahead: deque[list[Any]] = deque()  # indices that `has_more` has leased, and the loader has not drawn
+        self._loaded: ReadAhead[Any] | None = None  # the loader, while the worker leases
         self._other: tuple[PassKey, PassOrder | None] | None = None  # the last other pass of which it had a lease
         self._joins = self.worker.joins if passes.is_main else None  # see `_agree_again`
         self._served = False  # whether this loop has had a minibatch
@@ -189,8 +192,12 @@ class LeasedPass:
 
     def _leased(self) -> Iterator[Any]:
         """The minibatches that the worker leases, until its loader ends or it is to help."""
+        with closing(ReadAhead(self._load())) as self._loaded:
+            yield from self._begun(self._loaded)
+
+    def _begun(self, minibatches: Iterator[Any]) -> Iterator[Any]:
         passes = self.passes
-        for minibatch in self._load():
+        for minibatch in minibatches:
             if self.worker.wants_sample and not self._has_answered and passes.running == 1:
                 self._has_answered = True
                 passes.comparison.send(self.source, self.opening)
@@ -202,6 +209,16 @@ class LeasedPass:
                 yield minibatch
         while len(self.loading) > len(self._ahead):  # a loader that filters drew them, but did not yield them
             self._begin()
+
+    def peek(self) -> tuple[Any, Lease] | None:
+        """Load the minibatch that follows the present one, and return it with its lease. None if the pass has no further
+        one, or if the loader fails: the loop then gets that error in its turn."""
+        if self._loaded is None or self.done in (self.opening.length, self.opening.limit):
+            return None
+        if not (item := self._loaded.peek()) or not self.loading:
+            return None
+        place, is_void = self.loading[0].place, self.loading[0].is_void
+        return None if is_void or place.key != self.opening.key else (item[0], place)
 
     def _helped(self) -> Iterator[Any]:
         """The steps of the worker's jobs, until the pass is over or it is to take whole steps."""
@@ -222,7 +239,7 @@ class LeasedPass:
         self.job = None
         self._exhausted = None
 
-    def _ask_job(self, participant: Participant) -> HelperJob | None:
+    def _ask_job(self, participant: StepParticipant) -> HelperJob | None:
         if self.worker.left:
             return None
         self.passes.remind_host()

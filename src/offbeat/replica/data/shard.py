@@ -253,7 +253,7 @@ class Shard(Generic[T]):
                 for prepare in self._passes.before_shared_step:
                     prepare()
                 reload = partial(current.source.reload, current.indices)
-                with sharing.step(item, current.job, share, loading, reload) as step:
+                with sharing.step(item, current.job, share, loading, reload, current.peek) as step:
                     yield step
                 began = now()
 

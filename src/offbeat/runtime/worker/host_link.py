@@ -21,6 +21,7 @@ from ...kernels import background
 from ..io.network import ProcessNetwork
 from ..io.reactor import Owner
 from ..io.system import SYSTEM, System
+from ..protocol.accounts.jobs import HelperJob
 from ..protocol.accounts.requests import A, HostRequest, Response
 from ..protocol.tensors.description import StateAccount
 from ..protocol.tensors.parcel import Payload
@@ -93,6 +94,8 @@ class HostLink:
         self.news: deque[HelperNews] = deque()
         self.whole_steps: dict[int, f.WholeSteps] = {}  # the last about each worker, until it is taken
         self.pieces: PieceTaker | None = None  # without one, pieces are dropped
+        self.early_job: HelperJob | None = None  # of the last `EarlyJob`, until it is taken
+        self.last_job = 0  # see `AskJob.last_job`
         self.jobs_given = self.jobs_done = 0
         self.lengths: list[int] = []  # `Reply.lengths` of the last reply that has begun to arrive
         self.wire = 0.0  # `Received.wire` of the last reply
@@ -137,6 +140,8 @@ class HostLink:
                         self.take_part(frame, payload)
                 elif isinstance(frame, AboutHelper):
                     self.news.append(HelperNews(frame, now))
+                elif isinstance(frame, f.EarlyJob):
+                    self.early_job = frame.job
                 elif isinstance(frame, f.WholeSteps):
                     self.whole_steps[frame.worker % MAX_NEWS] = frame
                 elif isinstance(frame, f.MovePiece | f.GradientPiece):

@@ -218,7 +218,7 @@ class SharedHost:
         session.require(is_due and publish.step == self._records.steps.get(MAIN, 0), "sends Publish")
         self._arriving = ArrivingMove(publish, session.take_report(), RelayedMove(self._version + 1, publish.bits))
         self._moves.begin(self._arriving.move, len(self._packers.buckets), publish.audience)
-        self.sharing.drop_offers()
+        self.sharing.drop_offers(self._arriving.move.version)
         session.state = State.PUBLISHING
 
     def _on_move_piece(self, session: Session, frame: f.MovePiece, piece: Tensor) -> None:
@@ -269,6 +269,7 @@ class SharedHost:
         self._records.leases.shares_steps = self.sharing.is_on and MAIN not in self._records.lifecycle.finished
         for session, asking in list(self._asking.items()):
             self._answer_if_due(session, asking)
+        self.sharing.push_early()
 
     def _answer_if_due(self, session: Session, asking: Asking) -> None:
         sharing, worker = self.sharing, session.worker

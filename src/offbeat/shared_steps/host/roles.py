@@ -34,6 +34,8 @@ AWAY, FORCED_AWAY = 600.0, 86400.0
 and if the user has asked for shared steps or a helper has other data."""
 NOTICEABLE = 5.0
 """Seconds after which the terminal says that they wait."""
+UNASKED = 20.0
+"""Seconds for which a helper gets early jobs without asking. Then it asks once, to get the run's news and its outline."""
 
 
 @dataclass
@@ -43,10 +45,11 @@ class HostedHelper:
     is_introduced: bool = False  # whether the main worker knows it
     parts: int = 1  # see `HelperJoined`
     has_other_data: bool = False  # likewise
-    offered: HelperJob | None = None  # until it asks
+    offered: list[HelperJob] = field(default_factory=list)  # until it asks; a second one is early
     offered_at: float = 0.0
-    taken: HelperJob | None = None  # until it reports
+    taken: list[HelperJob] = field(default_factory=list)  # until it reports
     late: float = 0.0  # seconds between the two
+    asked_at: float = 0.0  # when it has last asked
     meter: TransitMeter = field(default_factory=TransitMeter)  # of its gradient
 
 
@@ -74,6 +77,7 @@ class Sharing:
         self._may_return = False  # see `ShareSteps`
         self._away_since = math.inf  # of the main worker
         self._is_suspended = False  # because that has lasted too long
+        self._serial = 0  # of the last job
         self._summed: PassKey | None = None  # the last pass after which the main worker has asked for a sum
 
     # roles
@@ -178,7 +182,7 @@ class Sharing:
         helper = self.helpers[worker]
         is_known = helper.is_introduced and (helper.parts, helper.has_other_data) == (parts, has_other_data)
         if self.is_ready and not is_known:
-            self._drop_offer(worker)
+            self._drop_offers(worker, list(helper.offered))
             helper.is_introduced, helper.parts, helper.has_other_data = True, parts, has_other_data
             self._tell_main(f.HelperJoined(worker, is_near, parts, has_other_data))
 
@@ -186,13 +190,26 @@ class Sharing:
         """Keep the main worker's jobs until their helpers ask."""
         for worker, job in frame.jobs.items():
             if (helper := self.helpers.get(worker)) and helper.is_introduced:  # else a `HelperLeft` is on its way
-                helper.offered = job._replace(packed=b"" if job.checksums else frame.packed)
+                self._drop_offers(worker, helper.offered[:-1])
+                self._serial += 1
+                helper.offered.append(job._replace(packed=b"" if job.checksums else frame.packed, serial=self._serial))
                 helper.offered_at = self._now()
 
-    def drop_offers(self) -> None:
-        """Drop the jobs that nobody has taken, because a move makes them out of date."""
-        for worker in self.helpers:
-            self._drop_offer(worker)
+    def drop_offers(self, version: int) -> None:
+        """Drop the jobs that nobody has taken, and that the move to this ``version`` makes out of date."""
+        for worker, helper in self.helpers.items():
+            self._drop_offers(worker, [job for job in helper.offered if job.version + job.is_early < version])
+
+    def push_early(self) -> None:
+        """Give each helper that computes its early job, and the moves that this needs."""
+        for worker, helper in self.helpers.items():
+            if len(helper.taken) != 1 or not helper.offered or self._now() > helper.asked_at + UNASKED:
+                continue
+            job = helper.offered[0]
+            if job.is_early and job.lease.key == helper.taken[0].lease.key and self.moves.will_update(worker):
+                helper.taken.append(helper.offered.pop(0))
+                self._emit(Transmit(self._sessions[worker].link, f.EarlyJob(job)))
+                self.moves.flush(worker)
 
     def note_sum(self, key: PassKey) -> None:
         """Record that the main worker waits for a sum over a pass, which it may have left early."""
@@ -201,29 +218,31 @@ class Sharing:
     def take_job(self, worker: int, request: AskJob) -> HelperJob | None:
         """The job for a helper that asks now. One of a later pass waits until the helper has come there."""
         helper = self.helpers[worker]
-        if helper.taken is not None:  # its script has left the step
-            self._tell_main(f.JobDropped(worker, helper.taken.number))
-            helper.taken = None
-        if helper.offered is None:
-            return None
-        if helper.offered.lease.key == request.opening.key:
-            helper.taken, helper.offered = helper.offered, None
-            helper.late, helper.meter = self._now() - helper.offered_at, TransitMeter()
-        elif not self.is_over(request.opening.key):
-            self._drop_offer(worker)
-        return helper.taken
+        key = request.opening.key
+        for job in [job for job in helper.taken if job.serial <= request.last_job or job.lease.key != key]:
+            self._tell_main(f.JobDropped(worker, job.number))  # its script has left the step
+            helper.taken.remove(job)
+        if not helper.taken and helper.offered:
+            if helper.offered[0].lease.key == key:
+                helper.taken.append(helper.offered.pop(0))
+                helper.late, helper.meter = self._now() - helper.offered_at, TransitMeter()
+            elif not self.is_over(key):
+                self._drop_offers(worker, list(helper.offered))
+        helper.asked_at = self._now()
+        return next(iter(helper.taken), None)
 
     def pass_on(self, session: Session, frame: f.GradientPiece | f.JobDone, piece: Tensor) -> None:
         """Send a part of a helper's answer to the main worker, unless that has left since it gave the job."""
         helper, worker = self.helpers.get(session.worker), session.worker
-        if helper is None or helper.taken is None or helper.taken.number != frame.number:
+        if helper is None or not any(job.number == frame.number for job in helper.taken):
             return
         if isinstance(frame, f.GradientPiece):
             helper.meter.add(frame.sent, self._now(), session.wire, len(piece))
             self._tell_main(replace(frame, worker=worker, sent=self._now()), piece)
         else:
-            helper.taken = None
+            helper.taken = [job for job in helper.taken if job.number != frame.number]
             timing = frame.timing._replace(late=helper.late, up=helper.meter.take(), main_out=self.main_out)
+            helper.late, session.last_active = 0.0, self._records.seconds
             self._tell_main(replace(frame, worker=worker, timing=timing))
 
     def is_led_in(self, key: PassKey) -> bool:
@@ -241,11 +260,10 @@ class Sharing:
             return True
         return leases.roster.stay(MAIN).reached.get(key.series, -1) > key.number and not pass_.leased
 
-    def _drop_offer(self, worker: int) -> None:
-        helper = self.helpers[worker]
-        if helper.offered is not None:
-            self._tell_main(f.JobDropped(worker, helper.offered.number))
-            helper.offered = None
+    def _drop_offers(self, worker: int, jobs: list[HelperJob]) -> None:
+        for job in jobs:
+            self._tell_main(f.JobDropped(worker, job.number))
+            self.helpers[worker].offered.remove(job)
 
     def _tell_main(self, frame: f.Frame, payload: Tensor | None = None) -> None:
         self._emit(Transmit(self._sessions[MAIN].link, frame, payload))

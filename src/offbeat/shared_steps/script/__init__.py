@@ -7,6 +7,7 @@ has sent its part. `Replica.step` then does nothing at a helper.
     micro_batches.py  what a script sees
     steps.py          a worker's role, from pass to pass
     leader.py         a step at the main worker
+    early.py          its jobs for the step after that
     helper.py         a step at a helper
     inputs.py         how the main worker's micro-batches reach it
     packing.py        their bytes

@@ -12,6 +12,8 @@ from ...core.seeds import derive
 from ...replica.model_sync import ModelSync
 from ...runtime.protocol.accounts.jobs import HelperJob
 from ...runtime.protocol.wire.frames import JobDone
+from ..audits import Audit
+from ..gaps import gap_between
 from ..times import INSTANT, Timing
 from ..worker.helping import Helping
 from .after_step import AfterStep
@@ -68,6 +70,10 @@ class HelperPart(StepPart):
             self._probe = Probe(audit, self._model, sync.flat, scale)
             self.audited = audit.times * parts
             indices[:0] = [audit.micro_batch] * audit.times
+        elif job.measures:
+            self._probe = Probe(Audit(indices[0], job.seed % (1 << 32), 1, True), self._model, sync.flat, scale)
+            self.audited = 1  # at the estimate. The same micro-batch then counts, at the true weights.
+            indices.insert(0, indices[0])
         self._queue = [index * parts + part for index in indices for part in range(parts)]
         self._factor = (job.scale or 1.0) / scale  # for its gradient
         self._present: int | None = None  # the micro-batch that the script has
@@ -79,7 +85,7 @@ class HelperPart(StepPart):
         self._seconds: dict[int, float] = {}  # of each micro-batch so far
         self._skipped: dict[int, dict[str, range]] = {}  # those without a backward pass: where their records are
         self._recorded: dict[str, int] = {}  # the lengths of the records before the present one
-        self._timing = Timing({})
+        self._timing = Timing({}, is_early=job.is_early and not job.measures)
         self._began = self._waited = 0.0  # of the present micro-batch, and `Arrivals.waited` then
         self._is_sound = True
         self._is_closed = False
@@ -106,7 +112,7 @@ class HelperPart(StepPart):
             self._state.before()
         self._backward.begin(self._send_early if not self._queue and self._factor == 1 else None)
         self._recorded = {name: len(numbers) for name, numbers in self.records.items()}
-        if self._probe is not None and self.taken < self.audited and index % self._job.parts == 0:
+        if self._probe is not None and self.taken < self.audited + self._job.measures and index % self._job.parts == 0:
             self._probe.begin()
         self._began, self._waited = self._worker.now(), self._arrivals.waited
         self._present = index // self._job.parts
@@ -133,8 +139,16 @@ class HelperPart(StepPart):
         if self.is_audit:
             if self.taken % parts == 0:
                 self._end_audit(has_backward)
+            if self._job.measures:
+                self._is_sound &= self._engine.follow_step(self._sync.flat.tensors)
             self._timing = self._timing._replace(waited=self._timing.waited + seconds + self._worker.now() - now)
             return
+        if self._job.measures and self._probe is not None:
+            self._probe.end()
+            self._timing = self._timing._replace(
+                gap=gap_between(*self._probe.finding().sketches) if has_backward else None
+            )
+            self._probe = None
         self._is_sound &= has_backward is not None
         self._seconds[index] = self._seconds.get(index, 0.0) + seconds
         if self.taken % parts == 0:

@@ -71,24 +71,36 @@ class JobInputs:
         """Prepare for the dealer's next step. An audit may replace its ``micro_batches`` by ones with other random
         numbers."""
         number = self._dealer.step + 1
-        step = StepInputs(derive(torch.initial_seed(), self._passes.position), reload)
+        step = StepInputs(self.seed_at(self._passes.position), reload)
         for earlier in self._steps.values():
             earlier.packed = b""
         self._steps = {k: each for k, each in self._steps.items() if k > number - KEPT_STEPS} | {number: step}
         if self._wants_seed and (seeded := reload(step.seed)) is not None:
             micro_batches[:] = seeded
             step.is_seeded = True
+            self._dealer.drop_early()
         self._wants_seed = False
         helpers = self._dealer.helpers
         is_wanted = not helpers or any(map(self._would_carry, helpers))
         if self._may_send and (is_wanted or number >= self._packed_at + REMEASURED):
             self._packed_at = number
-            step.packed = self._pack(micro_batches)
+            step.packed = self.pack(micro_batches)
             self._can_travel = bool(step.packed)
         if not (step.packed and all(map(self._would_carry, helpers))):
             step.checksums = checksums_of(micro_batches)
 
-    def _pack(self, micro_batches: list[Any]) -> bytes:
+    def seed_at(self, position: int) -> int:
+        """That of the step at this ``position`` in the run."""
+        return derive(torch.initial_seed(), position)
+
+    @property
+    def all_are_carried(self) -> bool:
+        """Whether the jobs of all helpers carry their micro-batches at present."""
+        is_sending = self._may_send and self._can_travel
+        return is_sending and all(map(self._would_carry, self._dealer.helpers))
+
+    def pack(self, micro_batches: list[Any]) -> bytes:
+        """The bytes of a step's ``micro_batches``; none if they cannot travel."""
         try:
             packed = pack(micro_batches)
         except TooLarge:

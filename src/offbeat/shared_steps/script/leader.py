@@ -11,19 +11,20 @@ from ...runtime.protocol.accounts.jobs import HelperJob
 from ...runtime.protocol.wire import frames as f
 from ..audits import Audit
 from ..codecs import Bits
-from ..dealer import Add, Compute, Deal, Dealer, Wait
+from ..dealer import Add, Compute, Deal, DealAhead, Dealer, Wait
 from ..helpers import FAULTS
 from ..worker.leading import Leading
-from ..worker.participant import Participant
+from ..worker.participant import StepParticipant
+from .early import EarlyJobs
 from .inputs import JobInputs
 from .micro_batches import StepPart
 from .probe import Probe
 from .watchers import Watchers
 
 
-def take_news(participant: Participant, dealer: Dealer, inputs: JobInputs) -> dict[int, f.JobDone]:
-    """Tell the ``dealer`` what has arrived about the other workers. Returns the jobs that it needs, by helper."""
-    host, done = participant.host, {}
+def take_news(participant: StepParticipant, dealer: Dealer, inputs: JobInputs) -> None:
+    """Tell the ``dealer`` what has arrived about the other workers. The engine keeps the answers that it needs."""
+    host = participant.host
     while host.whole_steps:
         _, times = host.whole_steps.popitem()
         dealer.measures.add_whole_step(dealer.step, times.worker, times.seconds, times.transit, times.latency)
@@ -41,21 +42,20 @@ def take_news(participant: Participant, dealer: Dealer, inputs: JobInputs) -> di
                     timing = timing._replace(main_in=engine.transit(frame.worker))
                 if frame.is_reader and frame.worker in dealer.helpers:
                     dealer.helpers[frame.worker].is_reader = True
-                if dealer.report(frame.worker, step, timing, arrival, frame.finding):
-                    done[frame.worker] = frame
+                if dealer.report(frame.worker, step, timing, arrival, frame.finding) and engine is not None:
+                    engine.answers[step, frame.worker] = frame
                 if frame.problem is not None:
                     inputs.examine(frame.worker, step, frame.problem)
-    return done
 
 
 def publish(engine: Leading, dealer: Dealer, passes: Passes, audience: Sequence[int]) -> None:
     """Send the move to the weights that the script's model has."""
     worker = passes.worker
-    sync, joins, began = passes.model, worker.joins, worker.now()
+    sync, joins, began, steps = passes.model, worker.joins, worker.now(), len(worker.report.losses)
     with sync.exchanging():
-        engine.publish(dealer.move_bits(len(worker.report.losses)), audience, sync.flat.tensors)
+        engine.publish(dealer.move_bits(steps), audience, sync.flat.tensors)
     if joins == worker.joins:
-        dealer.note_move(audience, began, worker.now())
+        dealer.note_move(audience, began, worker.now(), steps)
 
 
 def tell_of_helpers(dealer: Dealer, passes: Passes) -> None:
@@ -84,13 +84,16 @@ class LeaderPart(StepPart):
         scale: float | None,
         dealer: Dealer,
         inputs: JobInputs,
-        participant: Participant,
+        early: EarlyJobs,
+        participant: StepParticipant,
         passes: Passes,
         watchers: Watchers,
     ) -> None:
         super().__init__(0)
         self._count = count
         self._inputs = inputs
+        self._early = early
+        self._is_checked = False  # whether the step's early jobs are
         worker = participant.worker
         ticket = worker.book.last_begun
         assert ticket is not None
@@ -105,8 +108,7 @@ class LeaderPart(StepPart):
         self._audit: Audit | None = None  # of the present micro-batch, or of the next one
         self._probe: Probe | None = None
         self._engine: Leading | None = None  # from the first deal on
-        self._arrived: dict[int, f.JobDone] = {}  # by helper
-        self._accepted: dict[int, f.JobDone] = {}
+        self._accepted: dict[int, f.JobDone] = {}  # by helper
         self._own_length = cache(self._flat.gradient_length)
         self._present: int | None = None  # the micro-batch that the script has
 
@@ -154,13 +156,17 @@ class LeaderPart(StepPart):
 
     def _run_dealer(self) -> int | None:
         worker = self._worker
+        if not self._is_checked:
+            self._check_early()
         while True:
-            self._arrived |= take_news(self._participant, self._dealer, self._inputs)
+            take_news(self._participant, self._dealer, self._inputs)
             match self._dealer.next(worker.now()):
                 case Compute(index):
                     return index
                 case Deal(jobs, audits):
                     self._deal(jobs, audits)
+                case DealAhead() as deal:
+                    self._deal_ahead(deal)
                 case Wait(until):
                     with worker.waiting():
                         self._participant.await_news(until)
@@ -170,19 +176,41 @@ class LeaderPart(StepPart):
                 case None:
                     return None
 
-    def _deal(self, shares: Mapping[int, list[int]], audits: Mapping[int, Audit]) -> None:
-        worker, dealer = self._worker, self._dealer
-        with worker.waiting():
+    def _check_early(self) -> None:
+        """Look for edits of the weights, before an early job counts or is given out."""
+        self._is_checked, dealer = True, self._dealer
+        if dealer.early_helpers or dealer.has_following:
+            self._early.check(self._engine_for(dealer.early_helpers), self._scale)
+
+    def _engine_for(self, helpers: Sequence[int]) -> Leading | None:
+        """The engine, once these ``helpers`` can have the present model. None: the worker does not lead."""
+        with self._worker.waiting():
             if self._engine is None:
-                self._lead(list(shares))
-        if (engine := self._engine) is None or engine is not worker.engine:
-            for helper in shares:
-                dealer.report(helper, dealer.step, None, worker.now())
-            return
+                self._lead(helpers)
+        return self._engine if self._engine is self._worker.engine else None
+
+    def _job(self, engine: Leading) -> HelperJob:
+        """What all jobs of the step have in common."""
+        dealer = self._dealer
         job = HelperJob(
             dealer.step, self._lease, self._passes.position, [], engine.version, dealer.coding.gradient, self._scale
         )
-        job = job._replace(micro_batches=self._count, is_from_cpu=all(p.is_cpu for p in self._flat.tensors))
+        return job._replace(micro_batches=self._count, is_from_cpu=all(p.is_cpu for p in self._flat.tensors))
+
+    def _deal_ahead(self, deal: DealAhead) -> None:
+        if (engine := self._engine_for(list(deal.jobs))) is not None:
+            self._early.give_out(deal, self._job(engine), engine)
+            return
+        for helper in deal.jobs:
+            self._dealer.report(helper, self._dealer.step + 1, None, self._worker.now())
+
+    def _deal(self, shares: Mapping[int, list[int]], audits: Mapping[int, Audit]) -> None:
+        dealer = self._dealer
+        if (engine := self._engine_for(list(shares))) is None:
+            for helper in shares:
+                dealer.report(helper, dealer.step, None, self._worker.now())
+            return
+        job = self._job(engine)
         jobs = {}
         for helper, indices in shares.items():
             own = job._replace(indices=indices, audit=audits.get(helper), parts=dealer.helpers[helper].parts)
@@ -200,10 +228,14 @@ class LeaderPart(StepPart):
             if not engine.has_published(self._flat.tensors):
                 publish(engine, self._dealer, self._passes, [*{*helpers, *self._dealer.audience()}])
             self._engine = engine
+            engine.begin_step(self._dealer.step)
             self._statistics.begin()
 
     def _add(self, helper: int) -> None:
-        frame, engine = self._arrived.pop(helper), self._engine
+        engine = self._engine
+        if engine is None or (frame := engine.answers.pop((self._dealer.step, helper), None)) is None:
+            self._dealer.take_back(helper)  # the connection was lost meanwhile
+            return
         self._state.note(frame.advancing)
         if differing := set(frame.frozen) ^ {k for k, p in enumerate(self._flat.tensors) if not p.requires_grad}:
             self._dealer.distrust(helper)
@@ -214,8 +246,8 @@ class LeaderPart(StepPart):
                 "them. Let all workers freeze the same ones. To draw those at random, seed a generator with the step",
             )
             return
-        is_sound = engine is not None and engine is self._worker.engine and self._statistics.are_sound(frame.statistics)
-        length = engine.length(helper) if engine and is_sound else math.nan
+        is_sound = engine is self._worker.engine and self._statistics.are_sound(frame.statistics)
+        length = engine.length(helper) if is_sound else math.nan
         if self._dealer.accepts(helper, length, self._own_length):
             self._accepted[helper] = frame
             self._statistics.add(frame.statistics)
@@ -235,4 +267,4 @@ class LeaderPart(StepPart):
             with self._worker.waiting(), self._flat.adding_gradients(unused) as gradients:
                 engine.end_step(gradients, list(self._accepted))
             self._statistics.end()
-        self._dealer.end(self._worker.now())
+        self._dealer.end(self._worker.now(), self._own_length)

@@ -149,6 +149,11 @@ def leaves_of(item: Any) -> Iterator[Any]:
         yield item
 
 
+def sizes_of(micro_batches: Sequence[Any]) -> list[float]:
+    """Those for a `Dealer`."""
+    return [max(1, size_of(each)) for each in micro_batches]
+
+
 def size_of(item: Any) -> int:
     """The elements of all tensors in a micro-batch. For padded texts, that is in proportion to their tokens."""
     return sum(leaf.numel() for leaf in leaves_of(item) if isinstance(leaf, Tensor))

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import contextmanager
-from functools import partial
+from functools import cached_property, partial
 from typing import Any, TypeVar
 
 from torch import nn
@@ -12,22 +12,26 @@ from torch import nn
 from ...replica.data.passes import Passes
 from ...replica.model_sync import ModelSync
 from ...runtime.protocol.accounts.jobs import HelperJob, Role
-from ...runtime.protocol.accounts.note_table import SENDS_DATA
+from ...runtime.protocol.accounts.note_table import SENDS_DATA, TAKES_TURNS
 from ...runtime.protocol.accounts.requests import ShareSteps
+from ...runtime.rendezvous import Rendezvous
 from ...runtime.worker.lease_book import Share, Stage
 from ..audits import Auditor
 from ..choice import Wish, whole_steps
-from ..dealer import Dealer, First
+from ..dealer import Dealer
+from ..lag import lag_wish
+from ..open_step import Ends, First
 from ..plan import MAIN
-from ..worker.participant import Participant
+from ..worker.participant import StepParticipant
 from .after_step import AfterStep
 from .arrivals import Arrivals
 from .backward import BackwardWatch
+from .early import EarlyJobs, Peek
 from .helped_pass import destination_of
 from .helper import HelperPart, Rehearsal, ScriptHabits
 from .inputs import JobInputs, Reload
 from .leader import LeaderPart, publish, take_news, tell_of_helpers
-from .micro_batches import MicroBatches, StepPart, size_of
+from .micro_batches import MicroBatches, StepPart, sizes_of
 from .packing import Destination
 from .state import StateWatch
 from .statistics import Statistics
@@ -49,10 +53,9 @@ NO_EFFECT = (
 
 
 class SharedSteps:
-    """The shared steps of one replica with this ``model``. Only the main worker's ``wish`` counts, and its
-    ``local_data``: see `Rendezvous`."""
+    """The shared steps of one replica with this ``model``. Only the main worker's ``wishes`` count."""
 
-    def __init__(self, passes: Passes, model: nn.Module, wish: Wish, local_data: bool = False) -> None:
+    def __init__(self, passes: Passes, model: nn.Module, wishes: Rendezvous) -> None:
         self.is_enabled = False
         """Whether the script expects `MicroBatches`."""
         self.batch = 0
@@ -61,8 +64,9 @@ class SharedSteps:
         """For the next steps."""
         self.state = StateWatch(model)
         self._passes = passes
-        self._wish = wish
-        self._local_data = local_data
+        self._wish = wish = wishes.share_steps
+        self._ahead = wishes.ahead
+        self._local_data = wishes.local_data
         self._worker = worker = passes.worker
         self._participant = passes.participant if worker.terms.has_several else None
         self._is_main = worker.terms.worker == MAIN
@@ -73,9 +77,11 @@ class SharedSteps:
         self._micro_batches = 0  # in a step of the last pass
         self._dealer: Dealer | None = None
         self._inputs: JobInputs | None = None  # of that dealer
+        self._early: EarlyJobs | None = None  # likewise
         self._declared: tuple[int, bool] | None = None  # the worker's `joins`, and whether it has then asked to share
         self._habits: ScriptHabits | None = None  # of a helper
         self._has_told_batch = False
+        self._keeps_last = True  # see `spare_last`
         self._may_deal = True
         self._has_inputs = False  # whether the present step has them for jobs
         self._part: StepPart | None = None  # of the present step
@@ -94,6 +100,16 @@ class SharedSteps:
             if not isinstance(self._part, LeaderPart):  # else its jobs are to be completed first
                 self._declare()
 
+    def spare_last(self) -> None:
+        """See `Harness.spare_last`. With helpers that work ahead, a step of one micro-batch can then be shared too."""
+        self._keeps_last = False
+        if self._is_main and self._participant is not None and self._lag_wish() != "never":
+            self._passes.notes.write(TAKES_TURNS, True)
+
+    def _lag_wish(self) -> Wish:
+        assert self._participant is not None
+        return lag_wish(self._ahead, self._wish == "always" or self._participant.worker.method.most_bits is not None)
+
     def give_out_jobs(self, gives: bool) -> None:
         """See `Harness.give_out_jobs`."""
         self._may_deal = gives
@@ -109,20 +125,28 @@ class SharedSteps:
 
     def may_share(self, micro_batches: int) -> bool:
         """Whether steps with this many ``micro_batches`` may be shared. All workers give the same answer."""
-        return self.is_enabled and self._participant is not None and micro_batches > 1
+        return self.is_enabled and self._participant is not None and self._are_enough(micro_batches)
+
+    def _are_enough(self, micro_batches: int) -> bool:
+        return micro_batches > 1 or (micro_batches == 1 and self._takes_turns)
+
+    @cached_property
+    def _takes_turns(self) -> bool:
+        """The main worker has decided that before any pass begins."""
+        return not self._keeps_last and self._participant is not None and self._passes.notes.read(TAKES_TURNS) is True
 
     def begin_pass(self, micro_batches: int) -> int:
         """Begin a pass for training, whose steps have ``micro_batches`` parts. Returns `AskJob.micro_batches`."""
         participant = self._participant
         if participant is not None and self._is_main and not self._micro_batches:
             self._agree_on_data()
-        if participant is not None and micro_batches > 1 and not self._obstacle:
+        if participant is not None and self._are_enough(micro_batches) and not self._obstacle:
             with self._worker.waiting():  # else the first job would count the compiler's time
                 participant.packers.moves.kernels(participant.devices[0])
         if micro_batches != self._micro_batches:
             self._micro_batches = micro_batches
             self._declare()
-        if participant is not None and not self._is_main and micro_batches > 1:
+        if participant is not None and not self._is_main and self._are_enough(micro_batches):
             self._passes.run_epoch()  # waits for the main worker's choice, and brings this one's role
         return 0 if self._obstacle else micro_batches
 
@@ -135,18 +159,20 @@ class SharedSteps:
 
     @property
     def _is_shareable(self) -> bool:
-        return self._micro_batches > 1 and not self._obstacle
+        return self._are_enough(self._micro_batches) and not self._obstacle
 
     def _declare(self, text: str = "") -> None:
         """At the main worker, tell the host whether steps are shared."""
         worker, participant = self._worker, self._participant
-        has_parts = self._micro_batches > 1
+        has_parts = self._are_enough(self._micro_batches)
         if participant is None or worker.left or not self._is_main or not (has_parts or self._declared):
             return
         is_forced = self._wish == "always"
         if self._dealer is None and not self._obstacle:
-            self._dealer = Dealer(participant.codings, is_forced, Auditor(self._passes.model.flat.names))
+            auditor = Auditor(self._passes.model.flat.names)
+            self._dealer = Dealer(participant.codings, is_forced, auditor, self._lag_wish())
             self._inputs = JobInputs(self._dealer, self._passes, may_send=not self._local_data)
+            self._early = EarlyJobs(self._dealer, self._inputs, self._passes)
         shares = self._is_shareable and self._dealer is not None and self._dealer.judge.shares
         if not shares and participant.leading is not None:
             self._passes.model.change_engine(participant.resign)
@@ -163,12 +189,14 @@ class SharedSteps:
 
     @contextmanager
     def step(
-        self, micro_batches: list[T], job: HelperJob | None, share: Share, loading: float, reload: Reload
+        self, micro_batches: list[T], job: HelperJob | None, share: Share, loading: float, reload: Reload, peek: Peek
     ) -> Iterator[MicroBatches[T]]:
         """Inside of ``with``, the script has this step of the pass of ``share``, which has taken ``loading`` seconds to
         come. At a helper it has a ``job``."""
         part = self._part = (
-            self._leader_part(micro_batches, loading, reload) if job is None else self._helper_part(micro_batches, job)
+            self._leader_part(micro_batches, loading, reload, peek)
+            if job is None
+            else self._helper_part(micro_batches, job)
         )
         self._passes.guard.on_error = part.close  # a traceback may keep this context open until the worker has left
         try:
@@ -186,11 +214,12 @@ class SharedSteps:
                 share.minibatches += part.taken / len(micro_batches) - (job is None)  # a lease has counted as a whole
                 share.audited += min(part.taken, part.audited) / len(micro_batches)
 
-    def _leader_part(self, micro_batches: list[Any], loading: float, reload: Reload) -> StepPart:
+    def _leader_part(self, micro_batches: list[Any], loading: float, reload: Reload, peek: Peek) -> StepPart:
         worker, participant, dealer, inputs = self._worker, self._participant, self._dealer, self._inputs
+        early = self._early
         if self._habits is not None:
             self._habits.backward.close()
-        if participant is None or dealer is None or inputs is None or worker.left:
+        if participant is None or dealer is None or inputs is None or early is None or worker.left:
             return StepPart(len(micro_batches))
         if self._declared != (worker.joins, dealer.judge.shares and self._is_shareable):
             self._declare()
@@ -207,13 +236,19 @@ class SharedSteps:
         self.give_out_jobs(self._may_deal)
         if self._has_inputs:
             inputs.begin(micro_batches, reload)
-        dealer.begin([max(1, size_of(micro_batch)) for micro_batch in micro_batches], worker.now(), loading, self.first)
+        began = worker.now()
+        following = early.prepare(micro_batches, peek if self._has_inputs else None)
+        ends = Ends(self.first, self._keeps_last or dealer.lag.wish == "never")
+        loading += worker.now() - began if following else 0.0
+        dealer.begin(sizes_of(micro_batches), worker.now(), loading, ends, following)
         if not leads:
             return StepPart(len(micro_batches))
         if self._showings != self._passes.model.showings:
             self._showings = self._passes.model.showings
             dealer.auditor.note_evaluation(dealer.step)
-        return LeaderPart(len(micro_batches), self._scale(), dealer, inputs, participant, self._passes, self._watchers)
+        return LeaderPart(
+            len(micro_batches), self._scale(), dealer, inputs, early, participant, self._passes, self._watchers
+        )
 
     def _scale(self) -> float | None:
         return None if self._scaler is None else float(self._scaler.get_scale())
@@ -289,7 +324,7 @@ class SharedSteps:
         return {} if has_batch_norm else {"batch": float(self.batch)}  # from which the host advises to split it
 
 
-def _follow_step(participant: Participant, sync: ModelSync) -> None:
+def _follow_step(participant: StepParticipant, sync: ModelSync) -> None:
     if (engine := participant.helping) is not None:
         engine.follow_step(sync.flat.tensors)
     sync.end_job()

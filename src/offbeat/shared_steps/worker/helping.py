@@ -3,6 +3,8 @@
 Its `Coder` alone touches the mirror. That takes a move when it is complete, or when a job needs it: the host then has
 all of it. So a main worker that dies while it publishes leaves no half move. After a job, it stops at the move of
 that job's step, because the script may read the weights as they are then.
+
+An early job gets an estimate of its weights, unless the true ones have come. The mirror never has that estimate.
 """
 
 from __future__ import annotations
@@ -66,6 +68,7 @@ class Helping(MirrorEngine):
         self._taking, self._taken = -1, 0  # a version, and how many buckets of its move the mirror has
         self._state: JobState | None = None
         self._last_version = math.inf  # that the mirror may take
+        self._works_ahead = False  # whether it has had an early job
         self._meter = TransitMeter()
         self._host.pieces = self
 
@@ -123,7 +126,9 @@ class Helping(MirrorEngine):
             if version != self._taking:
                 self._taking, self._taken = version, 0
             while self._taken < len(pieces):
-                self.mirror.follow(self._taken, pieces[self._taken])
+                piece = pieces[self._taken]
+                is_wanted = self._works_ahead or piece.bits <= Bits.EIGHT  # a short one takes little memory
+                self.mirror.follow(self._taken, piece, is_wanted and self.version == version - 1)
                 self._taken += 1
                 self._write(version, self._taken)
             if self._taken < len(self.buckets):
@@ -137,11 +142,17 @@ class Helping(MirrorEngine):
         state = self._state
         if state is None or version is None or len(state.written) == len(self.buckets):
             return
-        state.is_void |= version > state.job.version
-        while version == state.job.version and len(state.written) < buckets and not state.is_void:
-            self.mirror.write(len(state.written), state.weights)
+        job = state.job
+        state.is_void |= version > job.version or (
+            job.is_early and version == job.version and not self.mirror.has_move(buckets)
+        )
+        while version == job.version and len(state.written) < buckets and not state.is_void:
+            self.mirror.write(len(state.written), state.weights, job.is_early)
             state.written.append(self._coder.fence())
             self._progress.set()
+        is_wanted = bool(self._host.outlines) and not job.measures  # for the guest's copy of the run, after the job
+        if job.is_early and len(state.written) == len(self.buckets) and not is_wanted:
+            self._last_version = job.version + 1
 
     def load(self, model: Callable[[Tensor], tuple[int, Tensor]]) -> None:
         """Continue from the version and the vector [d] that ``model`` makes of the mirror's, unless that is newer."""
@@ -174,6 +185,24 @@ class Helping(MirrorEngine):
         return self._coder.call(work) if version is not None and self.version == version else None
 
     # a job
+
+    def accept(self, job: HelperJob) -> HelperJob | None:
+        """An early ``job`` as it is to be computed: as an ordinary one if its true weights have come. None: it is out of
+        date, or the last move is unknown."""
+
+        def work() -> HelperJob | None:
+            self._works_ahead = True
+            if (
+                self.version is None
+                or self.version < job.version
+                or (self.version == job.version and self.mirror.has_move(len(self.buckets)))
+            ):
+                self._last_version = job.version
+                return job
+            is_due = self.version == job.version + 1
+            return job._replace(version=self.version, is_early=False, measures=False) if is_due else None
+
+        return self._coder.call(work)
 
     def begin(self, job: HelperJob, weights: Tensors) -> None:
         """Write the model for a ``job`` into the script's ``weights``, bucket by bucket: see `await_weights`."""
@@ -226,7 +255,7 @@ class Helping(MirrorEngine):
         if self._state is not None:
             self._state.is_void = True
             self._coder.drain()
-            self._last_version = self._state.job.version + 1
+            self._last_version = self._state.job.version + 1 + self._state.job.is_early
         self._state = None
         self._remainder.sent.clear()
         done.timing = done.timing._replace(down=self._meter.take(), waited=done.timing.waited + self.downloaded)
@@ -237,26 +266,28 @@ class Helping(MirrorEngine):
 
     # after a job
 
-    def follow_step(self, weights: Tensors) -> None:
-        """Give the script's ``weights`` the numbers that the main worker has after its step, unless these do not come. A
-        lost connection shows with the next request."""
+    def follow_step(self, weights: Tensors) -> bool:
+        """Give the script's ``weights`` the numbers that the main worker has after its step. Returns False if these do not
+        come. A lost connection shows with the next request."""
         worker, until = self.worker, self.worker.now() + STEP_PATIENCE
         if worker.left or self._host.lost is not None:
-            return
+            return False
         with worker.lock, worker.waiting(), suppress(LinkLost):
             is_over = False
             while not self._await_step(0.0 if is_over else TICK):
                 if is_over:
-                    return
+                    return False
                 is_over = worker.conduct.is_stopped() or worker.ask_now(AskMove()).is_over
                 if worker.now() > until:
                     worker.log.warning(
                         f"worker {worker.terms.worker} reads its weights after a step, and has waited {STEP_PATIENCE:g} s "
                         "for worker 0 to take that step: it goes on with those from before"
                     )
-                    return
+                    return False
             for index in range(len(self.buckets)):
                 self._coder.call(partial(self.mirror.write, index, weights))
+            return True
+        return False
 
     def _await_step(self, seconds: float) -> bool:
         """Wait up to these ``seconds`` for the move of the last job's step. Returns whether the mirror has it."""

@@ -45,6 +45,9 @@ class Leading(MirrorEngine):
         self._is_confirmed = True  # whether the host is known to have the last move
         self._sum = GradientSum(packers.gradients, devices)
         self._number = 0  # of the jobs whose pieces are added to it
+        self._early: list[tuple[f.GradientPiece, Tensor]] = []  # the pieces for the step after that
+        self.answers: dict[tuple[int, int], f.JobDone] = {}
+        """By step and helper: those of the jobs whose gradients may still count."""
         self._meters = defaultdict[int, TransitMeter](TransitMeter)
         self._host.pieces = self
 
@@ -85,6 +88,7 @@ class Leading(MirrorEngine):
     def close(self) -> None:
         super().close()
         self._sum = GradientSum(self._packers.gradients, self.mirror.devices)
+        self._early = []
 
     # moves
 
@@ -128,9 +132,13 @@ class Leading(MirrorEngine):
 
     # gradients
 
+    def begin_step(self, number: int) -> None:
+        """Collect the gradients for the jobs with this ``number``."""
+        self.answers = {key: answer for key, answer in self.answers.items() if key[0] >= number}
+        self._coder.later(partial(self._expect, number))
+
     def give_out(self, jobs: Mapping[int, HelperJob], packed: bytes) -> None:
         """Send ``jobs`` of one step, by helper. Those without checksums carry its ``packed`` micro-batches."""
-        self._coder.later(partial(self._expect, next(iter(jobs.values())).number))
         self._host.jobs_given += len(jobs)
         self._host.send(f.Jobs(dict(jobs), b"" if all(job.checksums for job in jobs.values()) else packed))
 
@@ -138,6 +146,9 @@ class Leading(MirrorEngine):
         if number != self._number:
             self._number = number
             self._sum.clear()
+            early, self._early = self._early, []
+            for frame, data in early:
+                self._add(frame, data)
 
     def piece_size(self, frame: f.MovePiece | f.GradientPiece) -> int:
         is_due = isinstance(frame, f.GradientPiece) and frame.bucket < len(self._packers.buckets)
@@ -151,6 +162,8 @@ class Leading(MirrorEngine):
     def _add(self, frame: f.GradientPiece, data: Tensor) -> None:
         if frame.number == self._number:
             self._sum.add(frame.worker, frame.bucket, BucketPiece(frame.bits, data))
+        elif frame.number == self._number + 1:
+            self._early.append((frame, data))
 
     def transit(self, helper: int) -> Transit:
         """How the gradient that a ``helper`` has just completed has come from the host."""
@@ -164,4 +177,4 @@ class Leading(MirrorEngine):
         """Add the gradients of these ``helpers`` to ``gradients``. Whatever else arrives for the step is dropped."""
         if helpers:
             self._coder.call(partial(self._sum.add_to, gradients, helpers))
-        self._coder.later(partial(self._expect, 0))
+        self._coder.later(lambda: self._expect(self._number + 1))

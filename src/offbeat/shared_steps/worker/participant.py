@@ -1,4 +1,4 @@
-"""`Participant`: gives a worker the engine of its role in shared steps, and takes it away again."""
+"""`StepParticipant`: gives a worker the engine of its role in shared steps, and takes it away again."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ from .helping import Helping
 from .leading import Leading
 
 
-class Participant:
+class StepParticipant:
     """A ``worker`` whose host is another process, as shared steps see it.
 
     Any request may find the connection lost. The worker then joins again and has its first engine, so a caller must read
@@ -127,11 +127,19 @@ class Participant:
         engine = self.helping or self._become_helper()
         engine.go_on()
         while True:
-            answer = worker.ask_now(AskJob(opening, micro_batches, engine.version, worker.has_other_data))
+            if (answer := self._early_answer(opening)) is None:
+                request = AskJob(opening, micro_batches, engine.version, worker.has_other_data, self.host.last_job)
+                answer = worker.ask_now(request)
+                worker.learn(answer.bulletin)
             worker.has_other_data |= answer.job is not None and answer.job.has_other_data
             worker.failures = 0
-            worker.learn(answer.bulletin)
             self._follow(engine, answer)
+            if (job := answer.job) is not None:
+                self.host.last_job = job.serial
+                answer.job = engine.accept(job) if job.is_early else job
+                if answer.job is None:
+                    self.decline(job)
+                    continue
             if self.choose_job is not None:
                 answer.job = self.choose_job(opening, answer, worker.now())
             has_nothing = answer.job is None and not (answer.is_over or answer.bulletin.refused)
@@ -139,6 +147,14 @@ class Participant:
             answer.bulletin.waits |= is_idle and worker.conduct.is_stopped()
             if answer.bulletin.waits or not is_idle:
                 return answer
+
+    def _early_answer(self, opening: Opening) -> Assignment | None:
+        """The answer that the host has given before the request, if any."""
+        host = self.host
+        job, host.early_job = host.early_job, None
+        if job is None or job.serial <= host.last_job or job.lease.key != opening.key or host.lost is not None:
+            return None
+        return Assignment(job=job)
 
     def _become_helper(self) -> Helping:
         worker = self.worker

@@ -50,7 +50,7 @@ class InputProblem(NamedTuple):
 
 
 class HelperJob(NamedTuple):
-    """Some micro-batches of the main worker's present step."""
+    """Some micro-batches of the main worker's present step, or of its next one."""
 
     number: Count  # which the helper's gradient repeats; 0: a rehearsal, whose gradient nobody needs
     lease: Lease  # of the step
@@ -68,3 +68,6 @@ class HelperJob(NamedTuple):
     checksums: StepChecksums = []  # noqa: RUF012  # of the main worker's micro-batches, if the helper is to load its own
     is_seeded: bool = False  # whether both load them with the seed
     has_other_data: bool = False  # whether the main worker has found that out about the helper
+    is_early: bool = False  # whether it is for the step after that of its version, and is computed at an estimate
+    measures: bool = False  # whether its first micro-batch measures the gap, after which it has the true weights
+    serial: Count = 0  # among all jobs that the host has passed on, from 1 on

@@ -249,6 +249,8 @@ class AskJob(PassRequest[Assignment]):
     """Of the server's model that it holds. A helper's host knows that from its second request on."""
     has_other_data: bool = False
     """Whether its own data differ from the main worker's."""
+    last_job: Count = 0
+    """The `HelperJob.serial` of the last one that it has taken. An `EarlyJob` may have crossed this request."""
 
 
 class AskMove(HostRequest[Assignment]):

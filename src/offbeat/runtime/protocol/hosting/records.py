@@ -231,7 +231,7 @@ class Records:
             if k in overdue:
                 figures = {**figures, "overdue": 1.0}
             entry = Gradient(
-                now, session.worker, step + k, session.lag, session.gap, math.nan,
+                now, session.worker, step + k, session.lag + ("early" in figures), session.gap, math.nan,
                 losses[k], compute[k], waited[k], float(sent[k]), extra=figures,
             )  # fmt: skip
             self.trace(entry)

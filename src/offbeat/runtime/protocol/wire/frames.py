@@ -243,7 +243,9 @@ class AskModel(Frame, tag=9):
 
 BY_GRADIENT, LATEST = Meta(extra={"merge": "by gradient"}), Meta(extra={"merge": "latest"})
 """Mark a field of `Progress` that has indices of gradients, and a list that a later one replaces."""
-Figure = Annotated[str, Meta(pattern=r"\A(batch|micro_batches|spared|latency|byte_seconds|share_[0-9]{1,9})\Z")]
+Figure = Annotated[
+    str, Meta(pattern=r"\A(batch|micro_batches|spared|early|early_gap|latency|byte_seconds|share_[0-9]{1,9})\Z")
+]
 """The name of one of `Dealer.figures`."""
 
 
@@ -861,7 +863,7 @@ class HelperLeft(Frame, tag=64):
 
 
 class Jobs(Frame, tag=65):
-    """Main worker to host: jobs for its present step. Answer, for each: `JobDone`, `JobDropped` or `HelperLeft`."""
+    """Main worker to host: jobs for its present step, or early ones for the next. Answer, for each: `JobDone`, `JobDropped` or `HelperLeft`."""
 
     jobs: dict[Count, HelperJob]
     """By helper."""
@@ -981,6 +983,15 @@ class PartTaken(Frame, tag=74):
 
     wants_more: bool = True
     """Of that checkpoint."""
+
+
+# working ahead
+
+
+class EarlyJob(Frame, tag=75):
+    """Host to a helper that has a job: its next one. A request for that would wait behind its gradient."""
+
+    job: HelperJob
 
 
 KINDS: tuple[type[Frame], ...] = tuple(

@@ -1,0 +1,19 @@
+"""DANA's look-ahead for a run with one optimizer: where the weights will be after the step that is under way.
+
+    theta_hat = theta + gamma (theta - theta_before)
+
+`dana` sends a worker theta - eta gamma v. With one momentum v, the last move is -eta v, so a worker that has seen that move
+needs no state of the optimizer. That also holds for Adam, whose moves are its momentum in other units.
+"""
+
+from __future__ import annotations
+
+from torch import Tensor
+
+MOMENTUM = 0.9
+"""The usual momentum of SGD, and Adam's usual beta_1. The measured gap shows an optimizer that this does not suit."""
+
+
+def look_ahead(weights: Tensor, move: Tensor, momentum: float = MOMENTUM) -> Tensor:
+    """The estimate [d] of the next weights, from the present ``weights`` [d] and the ``move`` [d] that has led to them."""
+    return weights.add(move, alpha=momentum)

@@ -1,0 +1,96 @@
+"""`GapGuard`: whether a gradient at the estimated weights is close enough to the true one.
+
+The *gap* is the distance between the two, for the same micro-batch and seed, relative to the true one's length. One helper
+computes both, so its card, its rounding and its dropout do not count. As in Gap-Aware, a late gradient is trusted by what
+the weights have done meanwhile, and not by its age.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import deque
+from collections.abc import Sequence
+from statistics import median
+
+from .backoff import Backoff
+
+LIMIT = 0.15
+"""The largest gap at which helpers work ahead. It rests on a few short runs."""
+GROSS = 2.0
+"""A single gap of this many times the limit decides by itself."""
+WINDOW = 3
+"""Otherwise the median of this many does."""
+FIRST_INTERVAL, LONGEST_INTERVAL = 12, 96
+"""The steps between two measurements while helpers work ahead."""
+FIRST_WAIT, LONGEST_WAIT = 16, 256
+"""The steps in lockstep after a gap that was too large, until the next measurement."""
+RISE, SOONEST = 1.5, 4
+"""A learning rate that has grown by this factor brings a measurement, but no sooner than this many steps after the last."""
+HUGE = 1e6
+"""Stands for any larger gap, and for one that is not finite."""
+STRETCH, STRETCHED = 3, 4
+"""A lag smooths the path of the weights, and so hides its own harm. So one in `STRETCHED` measurements follows `STRETCH`
+steps in lockstep."""
+
+
+def gap_between(early: Sequence[float], true: Sequence[float]) -> float | None:
+    """The gap of two gradients with these sketches; None if the true one is 0 or not finite."""
+    if not 0 < (length := math.hypot(*true)) < math.inf:
+        return None
+    distance = math.dist(early, true)
+    return distance / length if distance < HUGE * length else HUGE
+
+
+class GapGuard:
+    """Says when to measure, and whether helpers may work ahead. It allows nothing before `WINDOW` measurements."""
+
+    def __init__(self) -> None:
+        self.gap: float | None = None
+        """The median of the last measurements; None before the first one."""
+        self.is_small = False
+        self._gaps: deque[float] = deque(maxlen=WINDOW)  # since the last one that has ended a trial or the lag
+        self._interval = Backoff(FIRST_INTERVAL, LONGEST_INTERVAL)
+        self._wait = Backoff(FIRST_WAIT, LONGEST_WAIT)
+        self._count = 0  # of measurements since the gap became small
+        self._measured = 0  # the step of the last one that was ordered
+        self._rates: Sequence[float] = ()
+        self._measured_rates: Sequence[float] = ()
+
+    def note_rates(self, rates: Sequence[float]) -> None:
+        """Record the learning rates of the present step, one for each group of parameters."""
+        self._rates = rates
+
+    def is_due(self, step: int) -> bool:
+        """Whether this ``step`` is to have a measurement."""
+        if not self.is_small:
+            return step > self._measured + 1 and not self._wait.is_paused(step)  # the last one is then known
+        if step < self._measured + SOONEST:
+            return False
+        has_risen = any(now > RISE * then for now, then in zip(self._rates, self._measured_rates, strict=False))
+        return has_risen or not self._interval.is_paused(step)
+
+    def allows(self, step: int) -> bool:
+        """Whether the gradients of this ``step`` may be early."""
+        is_stretch = self._count % STRETCHED == STRETCHED - 1 and not self._interval.is_paused(step + STRETCH)
+        return self.is_small and not is_stretch
+
+    def order(self, step: int) -> None:
+        """Record that a helper is to measure the gap of a ``step``."""
+        self._measured, self._measured_rates = step, self._rates
+
+    def add(self, step: int, gap: float) -> None:
+        """Add the ``gap`` that was measured for a ``step``."""
+        self._gaps.append(gap)
+        self.gap = median(self._gaps)
+        if not gap <= GROSS * LIMIT or sum(each > LIMIT for each in self._gaps) > WINDOW // 2:
+            self.is_small, self.gap, self._count = False, max(self.gap, gap), 0
+            self._gaps.clear()
+            self._wait.pause(step)
+        elif len(self._gaps) == WINDOW:
+            if gap > LIMIT or not self.is_small:
+                self._interval.recover()
+            elif self._count >= STRETCHED:
+                self._wait.recover()
+            self.is_small = True
+            self._count += 1
+            self._interval.pause(step)

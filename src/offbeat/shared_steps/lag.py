@@ -1,0 +1,56 @@
+"""`Lag`: whether helpers work one step ahead. Without that, a run is in *lockstep*."""
+
+from __future__ import annotations
+
+from collections import deque
+from statistics import median
+
+from .choice import Prospect, Wish
+from .gaps import GapGuard
+
+DEFAULT: Wish = "never"
+"""What a user wants who has not said so."""
+CLEAR_GAIN, LEAST_GAIN = 1.1, 1.05
+"""The factor by which working ahead must promise to speed a run up: to begin, and to go on."""
+REVIEWS = 5
+"""The median of this many reviews counts, since measured times vary."""
+
+
+def lag_wish(ahead: Wish | None, is_pinned: bool) -> Wish:
+    """What holds if a user has asked for ``ahead``. One who ``is_pinned`` has forced shared steps or fixed their bits, and
+    expects the model of the script alone."""
+    if ahead is not None:
+        return ahead
+    return "never" if is_pinned else DEFAULT
+
+
+class Lag:
+    """Follows a user's ``wish``. With "auto", helpers work ahead while that clearly pays and the gap is small."""
+
+    def __init__(self, wish: Wish) -> None:
+        self.wish = wish
+        self.guard = GapGuard()
+        self.pays = wish == "always"
+        self.is_possible = True
+        """False while the script keeps helpers in lockstep."""
+        self._gains: deque[float] = deque(maxlen=REVIEWS)
+
+    @property
+    def is_on(self) -> bool:
+        """Whether helpers work ahead at present, apart from single steps."""
+        return self.is_possible and (self.wish == "always" or (self.pays and self.guard.is_small))
+
+    def review(self, prospect: Prospect) -> None:
+        """Decide whether it pays, from a ``prospect`` of the run."""
+        if self.wish == "auto":
+            lockstep, ahead = (prospect._replace(is_ahead=each).seconds for each in (False, True))
+            self._gains.append(lockstep / ahead)
+            self.pays = median(self._gains) >= (LEAST_GAIN if self.pays else CLEAR_GAIN)
+
+    def allows(self, step: int) -> bool:
+        """Whether the gradients of a ``step`` may be early."""
+        return self.wish == "always" or (self.pays and self.guard.allows(step))
+
+    def measures(self, step: int) -> bool:
+        """Whether a helper is to measure the gap of a ``step``."""
+        return self.pays and self.guard.is_due(step)

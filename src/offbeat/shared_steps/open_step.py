@@ -1,0 +1,65 @@
+"""`OpenStep`: where each micro-batch of an unfinished step is."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterable, Sequence
+from typing import Literal, NamedTuple
+
+from .helpers import OpenJob
+
+First = Literal["free", "wanted", "needed"]
+"""Whether the main worker keeps a step's first micro-batch: never, if there are two for each worker, or always."""
+
+
+class Ends(NamedTuple):
+    """Which ends of a step the main worker computes itself, because its script could tell otherwise."""
+
+    first: First = "free"
+    keeps_last: bool = True
+
+
+class OpenStep:
+    """The step with this ``number``, whose micro-batches have these ``sizes``. Each of them is in one place at any time: in
+    the main worker's `queue`, in a job that is `awaited`, or `counted` in the gradient."""
+
+    def __init__(self, number: int, sizes: Sequence[float], ends: Ends) -> None:
+        self.number = number
+        self.sizes = sizes
+        self.ends = ends
+        self.queue = list(range(len(sizes)))
+        self.awaited: dict[int, OpenJob] = {}
+        """By helper."""
+        self.counted: Counter[int] = Counter()
+        """How many micro-batches each worker has contributed."""
+        self.early = 0
+        """How many of those were computed at an estimate of the weights."""
+        self.gap: float | None = None
+        """If a helper has measured it."""
+        self.considered: set[int] = set()
+        """The helpers that a deal has taken into account."""
+        self.served: set[int] = set()
+        """Those that have got a job. None gets a second one, whose gradient could be taken for that of the first."""
+        self.has_planned = False
+        """Whether a helper has got a job that is no trial."""
+
+    @property
+    def queued(self) -> dict[int, float]:
+        """The sizes of the micro-batches in the queue, by index."""
+        return {index: self.sizes[index] for index in self.queue}
+
+    def kept(self, workers: int) -> set[int]:
+        """The micro-batches in the queue that no helper may get, in a run with this many ``workers``."""
+        count, (first, keeps_last) = len(self.sizes), self.ends
+        kept = {count - 1} if keeps_last else set()
+        if first == "needed" or (first == "wanted" and count >= 2 * workers):
+            kept.add(0)
+        return kept.intersection(self.queue)
+
+    def take_back(self, helper: int) -> None:
+        """Give the main worker the micro-batches of a helper's job, if that is awaited."""
+        if (job := self.awaited.pop(helper, None)) is not None:
+            self.requeue(job.sizes)
+
+    def requeue(self, indices: Iterable[int]) -> None:
+        self.queue = sorted([*self.queue, *indices])

@@ -1,0 +1,103 @@
+"""`EarlyJobs`: what the main worker's script adds to the jobs that its dealer gives out a step ahead.
+
+They carry their micro-batches, so its loader runs one step ahead. They count only if that step comes as expected.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any, NamedTuple
+
+from ...replica.data.passes import Passes
+from ...runtime.protocol.accounts.jobs import HelperJob
+from ...runtime.protocol.accounts.minibatches import Lease
+from ..dealer import DealAhead, Dealer
+from ..worker.leading import Leading
+from .inputs import JobInputs
+from .micro_batches import sizes_of
+
+Peek = Callable[[], tuple[list[Any], Lease] | None]
+"""Loads the micro-batches of the next step, and returns them with its lease. None: the pass has no further one."""
+
+
+class FollowingStep(NamedTuple):
+    """The step after the present one."""
+
+    micro_batches: list[Any]
+    lease: Lease
+    packed: bytes
+
+
+class JobBasis(NamedTuple):
+    """What early jobs rely on when their step begins."""
+
+    engine: Leading
+    version: int
+    scale: float | None
+    trained: list[bool]  # whether each parameter requires a gradient
+
+
+class EarlyJobs:
+    """Of the main worker with this ``dealer``. `prepare` must come before each of its steps."""
+
+    def __init__(self, dealer: Dealer, inputs: JobInputs, passes: Passes) -> None:
+        self._dealer = dealer
+        self._inputs = inputs
+        self._passes = passes
+        self._following: FollowingStep | None = None
+        self._basis: JobBasis | None = None
+
+    def prepare(self, micro_batches: list[Any], peek: Peek | None) -> list[float] | None:
+        """Before the dealer begins a step with these ``micro_batches``. Returns the sizes of the following step's, if
+        helpers may get those."""
+        dealer, sync = self._dealer, self._passes.model
+        if self._following is not None and (self._following.micro_batches is not micro_batches or sync.expects_edit):
+            dealer.drop_early()
+        self._following = None
+        if peek is None or dealer.lag.wish == "never":
+            return None
+        groups = (group for optimizer in sync.binding.all_given for group in optimizer.param_groups)
+        dealer.lag.guard.note_rates([group["lr"] for group in groups if isinstance(group.get("lr"), float)])
+        dealer.lag.is_possible = not (obstacle := self._obstacle())
+        if obstacle and dealer.lag.wish == "always" and dealer.helpers:
+            self._passes.warn_host("ahead", f"helpers do not work ahead while {obstacle}, despite --ahead always")
+        if not dealer.wants_following() or (loaded := peek()) is None:
+            return None
+        if not (packed := self._inputs.pack(loaded[0])):
+            return None
+        self._following = FollowingStep(*loaded, packed)
+        return sizes_of(loaded[0])
+
+    def _obstacle(self) -> str:
+        if any(helper.is_reader for helper in self._dealer.helpers.values()):
+            return "the script reads its weights after a step"
+        if self._passes.model.expects_edit:
+            return "the script changes its weights between steps"
+        return "" if self._inputs.all_are_carried else "one of them loads its own micro-batches"
+
+    def check(self, engine: Leading | None, scale: float | None) -> None:
+        """Drop the early jobs of the present step unless exactly one move has led to it, and nothing else has changed."""
+        if self._dealer.early_helpers and (engine is None or self._basis != self._basis_at(engine, 0, scale)):
+            self._dealer.drop_early()
+        self._basis = None
+
+    def _basis_at(self, engine: Leading, moves: int, scale: float | None) -> JobBasis:
+        trained = [p.requires_grad for p in self._passes.model.flat.tensors]
+        return JobBasis(engine, engine.version + moves, scale, trained)
+
+    def give_out(self, deal: DealAhead, present: HelperJob, engine: Leading) -> None:
+        """Send the jobs of a ``deal``, which are like one of the ``present`` step."""
+        step, position = self._following, present.position + 1
+        assert step is not None
+        self._basis = self._basis_at(engine, 1, present.scale)
+        job = present._replace(number=present.number + 1, lease=step.lease, position=position, is_early=True)
+        job = job._replace(micro_batches=len(step.micro_batches), seed=self._inputs.seed_at(position))
+        jobs = {
+            worker: job._replace(
+                indices=indices,
+                measures=worker == deal.measurer,
+                has_other_data=self._dealer.helpers[worker].has_other_data,
+            )
+            for worker, indices in deal.jobs.items()
+        }
+        engine.give_out(jobs, step.packed)
