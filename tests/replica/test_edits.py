@@ -424,7 +424,7 @@ def test_trainable_parameters_that_the_replica_does_not_know_are_refused(
     change(model)
     model(random_inputs(0)).sum().backward()
     with pytest.raises(
-        RuntimeError, match=rf"Sequential has trainable parameters .*{parameters}.* then make the Replica"
+        RuntimeError, match=rf"Sequential has trainable parameters .*{parameters}.* Add or replace parameters before"
     ):
         replica.step()
     replica.leave()
