@@ -7,10 +7,10 @@ import io
 import pytest
 from rich.console import Console
 from rich.live import Live
-from tqdm import tqdm
 
 from offbeat.launcher.terminal import HOLD, MOST_ROWS, VirtualTerminal, plain
 
+tqdm = pytest.importorskip("tqdm").tqdm
 pytestmark = [pytest.mark.quick, pytest.mark.portable]
 
 

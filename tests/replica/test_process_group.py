@@ -82,7 +82,7 @@ def test_spawned_ranks_are_neither_one_worker_nor_apart_in_silence(store, clock,
         (lambda: os.environ["LOCAL_RANK"], "remove init_process_group"),
         (dist.barrier, "remove init_process_group"),
         (lambda: DataLoader([1], shuffle=True).sampler.set_epoch(0), "Remove the call of set_epoch"),
-        (lambda: next(iter(())), "use a for loop over replica.shard"),
+        (lambda: next(iter(())), "use a for loop over the data"),
     ],
 )
 def test_the_launcher_adds_the_cure_to_the_error(line, cure):
