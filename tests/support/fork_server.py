@@ -68,7 +68,7 @@ PRELOADED = [
 
 
 def main(folder: Path, modules: list[str]) -> list[str] | None:
-    """Serve requests until stdin is closed, then return None. In each child it returns the arguments for Python."""
+    """Serve requests until stdin has a line or is closed, then return None. In each child it returns the arguments for Python."""
     die_with_parent()
     import torch
 

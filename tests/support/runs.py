@@ -293,7 +293,8 @@ class ForkServer:
     def close(self) -> None:
         assert self.parent.stdin
         assert self.parent.stdout
-        self.parent.stdin.close()
+        with contextlib.suppress(BrokenPipeError), self.parent.stdin as pipe:
+            pipe.write(b"\n")  # the process of a loader may have inherited the pipe, and would keep it open
         self.parent.stdout.close()
         self.parent.wait(120)
 
