@@ -59,9 +59,7 @@ class DealAhead(NamedTuple):
     """Give out jobs of the following step, for the model that was published last."""
 
     jobs: dict[int, list[int]]
-    measurer: (
-        int | None
-    )  # the helper that measures the gap on its first micro-batch, and then waits for the true weights
+    measurer: int | None  # see `HelperJob.measures`
 
 
 class Compute(NamedTuple):
@@ -226,12 +224,12 @@ class Dealer:
         self.helpers[worker].rest.recover()
 
     def take_back(self, worker: int) -> None:
-        """After `Add`, drop a gradient that the engine has lost."""
+        """After `Add`, let the main worker compute a helper's micro-batches again."""
         self._present.take_back(worker)
 
     def distrust(self, worker: int) -> None:
         """After `Add`, drop the gradient of a helper that computes another function. It then gets only trials."""
-        self._present.take_back(worker)
+        self.take_back(worker)
         if worker in self.helpers:
             self.helpers[worker].note_fault(is_grave=True)
 
@@ -270,9 +268,8 @@ class Dealer:
 
     def wants_following(self) -> bool:
         """Before `begin`, whether to name the micro-batches of the step after that one too."""
-        number = self.step + 2
-        is_wanted = self.lag.allows(number) or self.lag.measures(number)
-        return is_wanted and self.lag.is_possible and bool(self.helpers) and not self._break.is_paused(self.step)
+        is_wanted = self.lag.is_possible and self.lag.needs_jobs(self.step + 2)
+        return is_wanted and bool(self.helpers) and not self._break.is_paused(self.step)
 
     @property
     def early_helpers(self) -> list[int]:
@@ -394,11 +391,8 @@ class Dealer:
         step = self._present
         if len(step.queue) < 2 or not self._is_dealing:
             return None
-        idle = [
-            worker
-            for worker, each in self.helpers.items()
-            if not each.jobs and worker not in step.considered | step.served
-        ]
+        seen = step.considered | step.served
+        idle = [worker for worker, each in self.helpers.items() if not each.jobs and worker not in seen]
         if not idle:
             return None
         step.considered.update(idle)
@@ -492,10 +486,8 @@ class Dealer:
         next one, so its gradient is not awaited. A helper also gets one for an audit that keeps it from working ahead."""
         step, jobs = self._present, {}
         takes_turns = len(step.sizes) == 1 and not step.ends.keeps_last
-        if (
-            not (((self.lag.pays and self.lag.is_possible) or takes_turns) and step.queue and self._is_dealing)
-            or step.counted
-        ):
+        is_needed = takes_turns or (self.lag.pays and self.lag.is_possible)
+        if not (is_needed and step.queue and self._is_dealing) or step.counted:
             return None
         for worker, helper in self.helpers.items():
             is_held = helper.is_planned and self._awaits_audit(worker, self.step)
@@ -555,7 +547,7 @@ class Dealer:
         """When the main worker is expected to begin the following step."""
         step, measures = self._present, self.measures
         awaited = (job.expected for job in step.awaited.values() if not job.has_arrived)
-        end = max(now + self._own_time(step.queued.values()), *awaited, now)
+        end = max([now + self._own_time(step.queued.values()), *awaited])
         return end + measures.serial.usual() + measures.loading.usual() + measures.coding.usual()
 
     def _start_of(self, worker: int, speed: WorkerSpeed, now: float) -> float:
@@ -605,9 +597,8 @@ class Dealer:
 
     def _is_expected(self, worker: int) -> bool:
         """Whether a helper without recent jobs is likely to get an early one."""
-        number = self.step + 2
-        is_wanted = self.lag.allows(number) or self.lag.measures(number)
-        return is_wanted and self.helpers[worker].is_planned and not self.helpers[worker].rest.has_grown
+        helper = self.helpers[worker]
+        return self.lag.needs_jobs(self.step + 2) and helper.is_planned and not helper.rest.has_grown
 
     def is_move_due(self, seconds: float) -> bool:
         """Whether to publish a move that only the host's snapshots need. The last one was ``seconds`` ago."""

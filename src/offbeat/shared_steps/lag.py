@@ -51,6 +51,10 @@ class Lag:
         """Whether the gradients of a ``step`` may be early."""
         return self.wish == "always" or (self.pays and self.guard.allows(step))
 
+    def needs_jobs(self, step: int) -> bool:
+        """Whether a ``step`` is to have early jobs, if only for a measurement."""
+        return self.allows(step) or self.measures(step)
+
     def measures(self, step: int) -> bool:
         """Whether a helper is to measure the gap of a ``step``."""
         return self.pays and self.guard.is_due(step)
