@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from offbeat.runtime.protocol.accounts import dispatcher, epoch_sums, pass_table
+from offbeat.runtime.protocol.accounts import dispatcher, epoch_sums, main_passes, pass_table
 from offbeat.runtime.protocol.accounts.minibatches import Lease
 from offbeat.runtime.protocol.hosting import checks, records, screen, sessions
 from offbeat.runtime.worker import lease_book
@@ -78,7 +78,7 @@ class AgingRun(Run):
 @pytest.mark.parametrize("kind", ["automatic", "averages"])
 def test_nothing_grows_with_the_age_of_a_run(kind: str, monkeypatch: pytest.MonkeyPatch) -> None:
     # so that what is bounded is full in the young run
-    for module in checks, dispatcher, epoch_sums, pass_table, lease_book, records, screen, sessions:
+    for module in checks, dispatcher, epoch_sums, main_passes, pass_table, lease_book, records, screen, sessions:
         monkeypatch.setattr(module, "KEPT", 4)
     monkeypatch.setattr("offbeat.auto.watchdog.WINDOW", 4)
     run = AgingRun(1, kinds=[kind])

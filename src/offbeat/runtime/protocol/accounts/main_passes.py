@@ -18,13 +18,16 @@ class MainPasses:
 
     def open(self, opening: Opening) -> None:
         _, length = self._passes.get(opening.key, (None, None))
-        self._passes[opening.key] = opening, length if opening.length is None else opening.length
-        if len(self._passes) > KEPT:
-            del self._passes[next(iter(self._passes))]
+        self._keep(opening, length if opening.length is None else opening.length)
 
     def end(self, opening: Opening, length: int) -> None:
         """Record that a pass has turned out to have ``length`` minibatches."""
-        self._passes[opening.key] = opening, max(0, length)
+        self._keep(opening, max(0, length))
+
+    def _keep(self, opening: Opening, length: int | None) -> None:
+        self._passes[opening.key] = opening, length
+        if len(self._passes) > KEPT:
+            del self._passes[next(iter(self._passes))]
 
     def of(self, key: PassKey) -> MainPass:
         return MainPass(*self._passes.get(key, ()))
