@@ -117,9 +117,11 @@ def keep_freed_memory() -> None:
             ctypes.CDLL(None).mallopt(option, value)
 
 
-def rule_of(name: str, steps: int, factor: float = 1.0) -> ob.AdamW:
+def rule_of(name: str, steps: int, factor: float = 1.0) -> ob.AdamW | ob.SGD:
     job = JOBS[name]
     rates = ob.Table(tuple(factor * job.rate_at(step, steps) for step in range(steps)))
+    if job.is_sgd:
+        return ob.SGD(rates, momentum=job.betas[0])
     return FusedAdamW(rates, betas=job.betas, weight_decay=0.0)
 
 

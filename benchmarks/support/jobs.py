@@ -1,6 +1,6 @@
 """Training jobs with real models and real data, each with the usual settings of a Hugging Face Trainer.
 
-All use AdamW without weight decay, clip gradients to the length 1, warm up over a twentieth of their steps, and then
+All but one use AdamW without weight decay. They clip gradients to the length 1, warm up over a twentieth of their steps, and then
 lower the rate linearly to 0. A minibatch takes up to a second of one core. A job whose name ends in ``-8`` accumulates
 eight of them for each step.
 """
@@ -11,6 +11,7 @@ import re
 from collections import Counter
 from collections.abc import Callable, Sequence
 from functools import cache
+from itertools import pairwise
 from statistics import fmean
 from typing import Any, NamedTuple
 
@@ -24,6 +25,7 @@ from offbeat.tasks.transformer import LanguageModel
 
 CLIP, WARM_SHARE = 1.0, 20
 GPT2, ENCODER, T5 = "distilbert/distilgpt2", "sentence-transformers/all-MiniLM-L6-v2", "google/flan-t5-small"
+SMOL = "HuggingFaceTB/SmolLM2-135M-Instruct"
 SPEAKERS = 20
 IGNORED = -100
 """The label of padding."""
@@ -47,6 +49,7 @@ class Job(NamedTuple):
     steps: int
     micro_batches: int = 1  # in a step, each of `batch` examples
     betas: tuple[float, float] = 0.9, 0.999
+    is_sgd: bool = False  # with the first beta as its momentum
 
     def build(self, seed: int) -> Material:
         torch.manual_seed(seed)
@@ -107,6 +110,27 @@ def gpt2() -> Material:
 
 def lora() -> Material:
     return _with_lora(gpt2(), fan_in_fan_out=True)
+
+
+def _short_rows(name: str) -> Material:
+    """A language model with rows of 32 tokens. It keeps only the tokens of the text, which saves a third of the time."""
+    from transformers import AutoModelForCausalLM, AutoTokenizer
+
+    used, tokens = torch.tensor(AutoTokenizer.from_pretrained(name)(_plays(), verbose=False).input_ids).unique(
+        return_inverse=True
+    )
+    model, rows = AutoModelForCausalLM.from_pretrained(name).float(), tokens.unfold(0, 32, 32)
+    model.lm_head.weight = model.get_input_embeddings().weight = nn.Parameter(model.lm_head.weight[used])
+    model.config.vocab_size = len(used)
+    return Material(model, *_split(StackDataset(input_ids=rows, labels=rows), 100))
+
+
+def short_lora() -> Material:
+    return _with_lora(_short_rows(GPT2), fan_in_fan_out=True)
+
+
+def smol() -> Material:
+    return _with_lora(_short_rows(SMOL))
 
 
 def encoder() -> Material:
@@ -170,13 +194,33 @@ class Pixels(Dataset[Tensor]):
         return self.images[index] / 64 - 1.9
 
 
+def _images() -> tuple[Examples, Examples]:
+    data = cifar.load10(folder())
+    train, test = (StackDataset(pixel_values=Pixels(x), labels=y) for x, y in (data.train, data.test))
+    return train, Subset(test, range(3000))
+
+
 def resnet() -> Material:
     from transformers import ResNetConfig, ResNetForImageClassification
 
     config = ResNetConfig(layer_type="basic", depths=[2] * 4, hidden_sizes=[64, 128, 256, 512], num_labels=10)
-    data = cifar.load10(folder())
-    train, test = (StackDataset(pixel_values=Pixels(x), labels=y) for x, y in (data.train, data.test))
-    return Material(ResNetForImageClassification(config), train, Subset(test, range(3000)))
+    return Material(ResNetForImageClassification(config), *_images())
+
+
+class Convolutions(nn.Sequential):
+    """Three convolutional layers that are called like a model of transformers."""
+
+    def __init__(self) -> None:
+        widths = pairwise([3, 16, 32, 64])
+        blocks = (nn.Sequential(nn.Conv2d(a, b, 3, padding=1), nn.MaxPool2d(2), nn.ReLU()) for a, b in widths)
+        super().__init__(*blocks, nn.Flatten(), nn.Linear(64 * 4 * 4, 10))
+
+    def forward(self, pixel_values: Tensor, labels: Tensor) -> Scored:
+        return Scored(nn.functional.cross_entropy(super().forward(pixel_values), labels))
+
+
+def convnet() -> Material:
+    return Material(Convolutions(), *_images())
 
 
 JOBS = {
@@ -189,4 +233,10 @@ JOBS = {
     "gpt-8": Job("a small GPT from scratch, 2,048 tokens in a step", gpt, 8, 6e-3, 400, 8, (0.9, 0.99)),
     "encoder-8": Job("LoRA on MiniLM, 1,024 tokens in a step", adapted_encoder, 8, 2e-3, 80, 8),
     "lora-8": Job("LoRA on DistilGPT2, 1,024 tokens in a step", lora, 2, 1e-3, 40, 8),
+    "smol-8": Job("LoRA on SmolLM2-135M, 256 tokens in a step", smol, 1, 3e-4, 50, 8),
+    "short-8": Job("LoRA on DistilGPT2, 256 tokens in a step", short_lora, 1, 5e-4, 60, 8),
+    "full-8": Job("all weights of MiniLM, 512 tokens in a step", encoder, 4, 5e-5, 80, 8),
+    "large-8": Job("LoRA on MiniLM, 2,048 tokens in a step", adapted_encoder, 16, 1e-3, 60, 8),
+    "long-8": Job("LoRA on MiniLM for 300 steps of 256 tokens", adapted_encoder, 2, 5e-4, 300, 8),
+    "conv-8": Job("a convolutional net learns CIFAR-10 from scratch with SGD", convnet, 8, 0.05, 400, 8, is_sgd=True),
 }
