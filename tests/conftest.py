@@ -55,7 +55,7 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 
 def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
     """Import no file that lacks the marker with which ``-m`` begins. It may need packages that are not installed."""
-    wanted = re.fullmatch(r"(quick|portable)( and not \w+)*", config.getoption("markexpr"))
+    wanted = re.fullmatch(r"(quick|portable|gpu)( and not \w+)*", config.getoption("markexpr"))
     if wanted is None or not collection_path.match("test_*.py"):
         return None
     return f"pytest.mark.{wanted[1]}" not in collection_path.read_text("utf-8") or None

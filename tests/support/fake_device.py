@@ -16,6 +16,7 @@ random generators, or CUDA's own kernels.
 from __future__ import annotations
 
 import ctypes
+import os
 import threading
 import weakref
 from collections import Counter, deque
@@ -266,6 +267,12 @@ def install() -> torch.device:
         _libraries[0].fallback(_run_on_cpu, "PrivateUse1")
         _libraries[1].impl("copy_", _copy_, "PrivateUse1")
     return torch.device(NAME, 0)
+
+
+def chosen() -> torch.device:
+    """The device that ``OFFBEAT_DEVICE`` names, or else this one."""
+    name = os.environ.get("OFFBEAT_DEVICE") or NAME
+    return install() if name == NAME else torch.empty(0, device=name).device
 
 
 _libraries: list[Any] = []
