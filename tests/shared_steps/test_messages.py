@@ -4,6 +4,8 @@ import math
 
 import pytest
 import torch
+from torch.utils._python_dispatch import TorchDispatchMode
+from torch.utils._pytree import tree_leaves
 
 from offbeat.kernels import blocks
 from offbeat.kernels.vector import Vector, dense
@@ -13,6 +15,7 @@ from offbeat.shared_steps.buckets import Buckets
 from offbeat.shared_steps.codecs import Bits
 from offbeat.shared_steps.codings import Packers
 from offbeat.shared_steps.messages import BucketPiece, GradientSum, Mirror, Remainder
+from offbeat.shared_steps.pieces import Packer
 
 SHAPES = [(16, 70), (70, 16), (33,), (), (0, 4), (3, 5, 2, 2), (90, 41), (2, 3000), (16, 70), (20, 130)]
 ERRORS = {Bits.DENSE: 0.0, Bits.SIXTEEN: 5e-5, Bits.EIGHT: 0.01, Bits.FOUR: 0.16, Bits.TERNARY: 0.5}
@@ -67,7 +70,7 @@ def test_buckets_cover_each_number_once_and_name_where_each_tensor_ends():
     cut, seen = Model().packers.buckets, [torch.zeros(shape) for shape in SHAPES]
     last = {}
     for index, bucket in enumerate(cut):
-        for tile in (tile for same in bucket.tiles.values() for tile in same):
+        for tile in bucket.tiles:
             assert bucket.start + tile.offset == sum(cut.sizes[: tile.tensor]) + tile.start
             assert tile.shape.size <= buckets.TILE
             last[tile.tensor] = index
@@ -208,3 +211,29 @@ def test_only_complete_jobs_count_and_a_bucket_that_is_sent_again_counts_once():
     due = flat(gradients[3]) + (flat(gradients[1]) + flat(gradients[2]))
     total.add_to(gradients[3], ["a", "b"])
     assert torch.equal(flat(gradients[3]), due)
+
+
+class Launches(TorchDispatchMode):
+    """Counts the operations on the meta device that would be kernels or copies on a GPU."""
+
+    count = 0
+
+    def __torch_dispatch__(self, op, types, args=(), kwargs=None):
+        is_download = op is torch.ops.aten.copy_.default and args[0].is_cpu and args[1].is_meta
+        result = args[0].zero_() if is_download else op(*args, **kwargs or {})
+        is_on_device = any(torch.is_tensor(t) and t.is_meta for t in tree_leaves((args, result)))
+        self.count += is_on_device and not (op.is_view or "empty" in op.name())
+        return result
+
+
+@pytest.mark.parametrize(("is_gradient", "most"), [(False, 1500), (True, 3000)], ids=["move", "gradient"])
+def test_coding_the_adapters_of_a_7b_model_launches_few_kernels(is_gradient, most, monkeypatch):
+    monkeypatch.undo()
+    layer = [(4096, 4096), (4096, 1024), (4096, 1024), (4096, 4096), (4096, 14336), (4096, 14336), (14336, 4096)]
+    shapes = [shape for inputs, outputs in layer * 32 for shape in ((16, inputs), (outputs, 16))]
+    packer = Packer(Buckets(shapes, [torch.float32] * len(shapes)), is_gradient)
+    assert len({tuple(tile.shape for tile in bucket.tiles) for bucket in packer.buckets}) == 1
+    tensors, state = [torch.empty(s, device="meta") for s in shapes], torch.empty(packer.buckets[0].size, device="meta")
+    with Launches() as launches:
+        packer.pack(0, Bits.FOUR, tensors, state)
+    assert 0 < launches.count * len(packer.buckets) <= most

@@ -155,6 +155,17 @@ class DeviceCopy:
         return self.buffer
 
 
+def download(t: Tensor, into: Tensor) -> None:
+    """Copy ``t`` [n] from a device ``into`` ordinary memory. It waits only for this thread's stream."""
+    into.copy_(DeviceCopy(pinned(len(t), t.dtype, t.device), [t], down=True).wait())
+
+
+def upload(t: Tensor, device: torch.device) -> Tensor:
+    """``t`` [n] on a ``device``, for later work on this thread's stream. Nothing is waited for."""
+    buffer = pinned(len(t), t.dtype, device).copy_(t)
+    return torch.empty_like(t, device=device).copy_(buffer, non_blocking=_streams(device) is not None)
+
+
 class Reading:
     """The present numbers of a few small tensors, in ``dtype``. Their copy from a device begins now, so that it has
     ended when anything else has waited for the device."""

@@ -53,12 +53,18 @@ class Tile(NamedTuple):
 
 
 class Bucket(NamedTuple):
-    """Consecutive tiles. A piece has those of one shape together, so that a device can code them at once."""
+    """Consecutive tiles."""
 
     start: int  # in the model's vector
     size: int
-    tiles: dict[TileShape, list[Tile]]  # the widest dtype first, which keeps dense pieces aligned
+    tiles: list[Tile]  # in the model's order
+    order: list[int]  # of the tiles in a piece: by shape, and the widest dtype first, which keeps dense pieces aligned
     tensors: range  # of its tiles
+
+    def split(self, numbers: Tensor) -> list[Tensor]:
+        """Its ``numbers`` [size] as a view for each tile, in the `order` of a piece."""
+        parts = numbers.split_with_sizes([tile.shape.size for tile in self.tiles])
+        return [parts[k] for k in self.order]
 
 
 class Buckets(Sequence[Bucket]):
@@ -85,11 +91,12 @@ class Buckets(Sequence[Bucket]):
         """For each tensor, the index of the last bucket that has a part of it."""
 
     def _append(self, tiles: list[Tile], size: int) -> None:
-        by_shape: dict[TileShape, list[Tile]] = {}
-        for tile in sorted(tiles, key=lambda tile: -tile.shape.dtype.itemsize):
-            by_shape.setdefault(tile.shape, []).append(tile)
+        by_shape: dict[TileShape, list[int]] = {}
+        for k in sorted(range(len(tiles)), key=lambda k: -tiles[k].shape.dtype.itemsize):
+            by_shape.setdefault(tiles[k].shape, []).append(k)
+        order = [k for same in by_shape.values() for k in same]
         start = self._buckets[-1].start + self._buckets[-1].size if self._buckets else 0
-        self._buckets.append(Bucket(start, size, by_shape, range(tiles[0].tensor, tiles[-1].tensor + 1)))
+        self._buckets.append(Bucket(start, size, tiles, order, range(tiles[0].tensor, tiles[-1].tensor + 1)))
 
     def __len__(self) -> int:
         return len(self._buckets)

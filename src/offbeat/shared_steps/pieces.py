@@ -5,7 +5,6 @@ Large float32 models in main memory use the kernels of `kernels.tiles`. All othe
 
 from __future__ import annotations
 
-import math
 from collections.abc import Iterator, Sequence
 from functools import partial
 from typing import NamedTuple
@@ -17,10 +16,11 @@ from ..core.compression import ENCODED_ON_CPU
 from ..kernels import blocks, pages
 from ..kernels.blocks import CPU, Block, Formula, beside
 from ..kernels.compiler import compiler, tile_kernels
+from ..kernels.devices import download, upload
 from ..kernels.vector import Vector, is_large
 from ..model.block_parameters import fingerprint
 from .buckets import Bucket, Buckets, Tile
-from .codecs import Bits, TileFormat, decode_tiles, encode_tiles, tile_format
+from .codecs import Bits, PieceFormat, TileFormat, join, piece_format
 
 Tensors = Sequence[Tensor | None]
 """The weights or the gradients of a model, by parameter. None stands for zeros."""
@@ -30,7 +30,7 @@ class PackedPiece(NamedTuple):
     """The result of `Packer.pack`."""
 
     data: Tensor  # uint8, in main memory
-    fingerprint: Tensor  # of the tensors, from just before they were read
+    fingerprint: Tensor  # of the tensors as they were read, or from just before
     is_finite: bool  # of a move. If it is not, its data and the mirror are of no use.
 
 
@@ -40,21 +40,22 @@ class Packer:
     def __init__(self, buckets: Buckets, is_gradient: bool) -> None:
         self.buckets = buckets
         self._is_gradient = is_gradient
-        self._bytes = {
-            bits: [sum(form.bytes * len(tiles) for form, tiles, _ in self._sections(each, bits)) for each in buckets]
-            for bits in Bits
-        }
+        self._formats = {bits: [self._format(bucket, bits) for bucket in buckets] for bits in Bits}
+
+    def _format(self, bucket: Bucket, bits: Bits) -> PieceFormat:
+        return piece_format(tuple(bucket.tiles[k].shape for k in bucket.order), bits, self._is_gradient)
 
     def bytes(self, bits: Bits, index: int | None = None) -> int:
         """Those of the piece with this ``index``, or of the whole message."""
-        return sum(self._bytes[bits]) if index is None else self._bytes[bits][index]
+        formats = self._formats[bits]
+        return sum(form.bytes for form in formats) if index is None else formats[index].bytes
 
-    def _sections(self, bucket: Bucket, bits: Bits) -> Iterator[tuple[TileFormat, list[Tile], int]]:
-        """The tiles of each shape, with their format and the place of their bytes in a piece."""
-        at = 0
-        for shape, tiles in bucket.tiles.items():
-            yield (form := tile_format(shape, bits, self._is_gradient)), tiles, at
-            at += form.bytes * len(tiles)
+    def _tiles(self, index: int, bits: Bits) -> Iterator[tuple[TileFormat, Tile, int]]:
+        """The tiles of a piece, with their formats and the places of their bytes."""
+        bucket, at = self.buckets[index], 0
+        for form, k in zip(self._formats[bits][index].tiles, bucket.order, strict=True):
+            yield form, bucket.tiles[k], at
+            at += form.bytes
 
     def kernels(self, device: torch.device = CPU) -> dict[str, int] | None:
         """The compiled kernels, if they fit. The first call may take seconds."""
@@ -72,72 +73,40 @@ class Packer:
         remainder that is longer than its gradient is shrunk to that length, because it comes from a spike that the main
         worker has clipped. A dense gradient has no state.
         """
-        bucket, piece = self.buckets[index], pages.empty(self.bytes(bits, index), torch.uint8)
-        if bits is not Bits.DENSE and (kernels := self.kernels(state.device)) is not None:
+        bucket, form = self.buckets[index], self._formats[bits][index]
+        piece = pages.empty(form.bytes, torch.uint8)
+        if (kernels := self.kernels(state.device)) is None:
+            x = _gather(bucket.tiles, tensors, state.new_empty(bucket.size))
+            mark, data = fingerprint(x), piece if x.is_cpu else x.new_empty(form.bytes, dtype=torch.uint8)
+            (_encode_gradient if self._is_gradient else _encode_move)(bucket, form, x, state, data)
+            if not data.is_cpu:
+                download(data, piece)
+        elif bits is Bits.DENSE:  # without a copy in between
+            mark, parts = self.fingerprint(index, tensors, CPU), form.decode(piece)
+            for k, part in zip(bucket.order, parts, strict=True):
+                _gather([bucket.tiles[k]], tensors, part)
+            if not self._is_gradient:
+                torch._foreach_copy_(bucket.split(state), list(parts))
+        else:
             mark, calls, alive = torch.zeros(1, dtype=torch.int64, device=CPU), list[int](), list[Tensor]()
             kernel = kernels["pack_gradient" if self._is_gradient else "pack_move"]
-            for form, tile, at in self._tiles(bucket, bits):
+            for tile_form, tile, at in self._tiles(index, bits):
                 numbers = _address(tile, tensors, alive), state.data_ptr() + 4 * tile.offset
-                calls += kernels["fingerprint"], 3, numbers[0], form.shape.size, mark.data_ptr()
-                calls += kernel, 8, *numbers, piece.data_ptr() + at, *_words(form)
+                calls += kernels["fingerprint"], 3, numbers[0], tile.shape.size, mark.data_ptr()
+                calls += kernel, 8, *numbers, piece.data_ptr() + at, *_words(tile_form)
             return PackedPiece(piece, mark, _run(calls))
-        sections, mark = [], self.fingerprint(index, tensors, state.device)
-        for form, tiles, at in self._sections(bucket, bits):
-            if bits is Bits.DENSE and state.is_cpu:  # without a copy in between
-                data = piece[at : at + form.bytes * len(tiles)]
-                _gather(tiles, tensors, data.view(form.shape.dtype))
-            else:
-                x = state.new_empty(len(tiles), form.shape.size, dtype=form.shape.dtype if bits is Bits.DENSE else None)
-                data = self._encode(form, _gather(tiles, tensors, x), _views(tiles, state))
-                sections.append(data.flatten())
-            if bits is Bits.DENSE and not self._is_gradient:
-                torch._foreach_copy_(_views(tiles, state), decode_tiles(form, data.view(len(tiles), -1)).unbind())
-        if sections:
-            piece.copy_(torch.cat(sections))
-        return PackedPiece(piece, mark, self._is_gradient or self._is_finite(bucket, bits, piece))
-
-    def _is_finite(self, bucket: Bucket, bits: Bits, piece: Tensor) -> bool:
-        """Whether all numbers of a piece are. Unless it is dense, its steps tell."""
-        for form, tiles, at in self._sections(bucket, bits):
-            data = piece[at : at + form.bytes * len(tiles)].view(len(tiles), -1)
-            if bits is Bits.DENSE:
-                numbers = data.view(form.shape.dtype)
-            else:
-                numbers = data[:, form.codes : form.codes + form.steps].flatten().clone().view(torch.bfloat16)
-            if not (math.isfinite(numbers.sum()) or numbers.isfinite().all()):
-                return False
-        return True
-
-    def _encode(self, form: TileFormat, x: Tensor, states: list[Tensor]) -> Tensor:
-        if form.bits is Bits.DENSE:
-            return encode_tiles(form, x)
-        old = torch.stack(states)
-        if not self._is_gradient:
-            data = encode_tiles(form, x.sub_(old))
-            torch._foreach_add_(states, decode_tiles(form, data).to(x.dtype).unbind())
-            return data
-        kept = (x.norm(dim=1) / old.norm(dim=1)).clamp_(max=1).nan_to_num_()
-        data = encode_tiles(form, x.addcmul_(old.nan_to_num_(0, 0, 0), kept[:, None]))
-        torch._foreach_copy_(states, x.sub_(decode_tiles(form, data)).unbind())
-        return data
-
-    def _tiles(self, bucket: Bucket, bits: Bits) -> Iterator[tuple[TileFormat, Tile, int]]:
-        for form, tiles, at in self._sections(bucket, bits):
-            yield from ((form, tile, at + k * form.bytes) for k, tile in enumerate(tiles))
+        return PackedPiece(piece, mark, self._is_gradient or form.is_finite(piece))
 
     @torch.no_grad()
     def fingerprint(self, index: int, tensors: Tensors, device: torch.device) -> Tensor:
         """A checksum of a bucket of ``tensors``, on the ``device``, which nothing waits for. int64 [n]"""
         bucket = self.buckets[index]
         if (kernels := self.kernels(device)) is None:
-            tiles = [tile for same in bucket.tiles.values() for tile in same]
-            return fingerprint(
-                _gather(tiles, tensors, torch.empty(bucket.size, dtype=self.buckets.dtype, device=device))
-            )
+            x = torch.empty(bucket.size, dtype=self.buckets.dtype, device=device)
+            return fingerprint(_gather(bucket.tiles, tensors, x))
         result, calls, alive = torch.zeros(1, dtype=torch.int64, device=CPU), list[int](), list[Tensor]()
-        for same in bucket.tiles.values():
-            for tile in same:
-                calls += kernels["fingerprint"], 3, _address(tile, tensors, alive), tile.shape.size, result.data_ptr()
+        for tile in (bucket.tiles[k] for k in bucket.order):
+            calls += kernels["fingerprint"], 3, _address(tile, tensors, alive), tile.shape.size, result.data_ptr()
         _run(calls)
         return result
 
@@ -145,24 +114,20 @@ class Packer:
 
     @torch.no_grad()
     def unpack(self, index: int, bits: Bits, piece: Tensor, target: Tensor, adds: bool) -> Tensor:
-        """Write the numbers of a piece into ``target`` [size], or add them. Returns the sum of their squares if they are
-        a gradient, 0-dim on the target's device."""
-        bucket = self.buckets[index]
+        """Write the numbers of a piece into ``target`` [size], or add them. If they are a gradient, it returns the sum
+        of their squares, 0-dim on the target's device."""
         if bits is not Bits.DENSE and (kernels := self.kernels(target.device)) is not None:
             squares, calls = torch.zeros((), dtype=torch.float64, device=CPU), list[int]()
-            for form, tile, at in self._tiles(bucket, bits):
+            for form, tile, at in self._tiles(index, bits):
                 to = target.data_ptr() + 4 * tile.offset
                 calls += kernels["unpack"], 11, to, to * adds, piece.data_ptr() + at, *_words(form)
                 calls += 0, form.shape.size, squares.data_ptr()
             _run(calls)
             return squares
-        piece, squares = piece.to(target.device), target.new_zeros(())
-        for form, tiles, at in self._sections(bucket, bits):
-            x = decode_tiles(form, piece[at : at + form.bytes * len(tiles)].view(len(tiles), -1)).to(target.dtype)
-            (torch._foreach_add_ if adds else torch._foreach_copy_)(_views(tiles, target), x.unbind())
-            if self._is_gradient:
-                squares += torch.linalg.vector_norm(x).square()
-        return squares
+        decoded = self._formats[bits][index].decode(piece if target.is_cpu else upload(piece, target.device))
+        tiles = _as(target.dtype, decoded)
+        (torch._foreach_add_ if adds else torch._foreach_copy_)(self.buckets[index].split(target), tiles)
+        return torch.stack(torch._foreach_norm(tiles)).square_().sum() if self._is_gradient else target.new_zeros(())
 
     def moved(self, x: Tensor, bits: Bits, pieces: Sequence[Tensor]) -> Tensor:
         """The model ``x`` [d] after the move with these ``pieces``. One in blocks is computed only when it is needed."""
@@ -185,7 +150,7 @@ class Packer:
         kernels, squares = self.kernels(), torch.zeros((), dtype=torch.float64, device=CPU)
         for index in range(self.buckets.at(start), self.buckets.at(stop - 1) + 1):
             bucket, piece = self.buckets[index], pieces[index]
-            for form, tile, at in self._tiles(bucket, bits):
+            for form, tile, at in self._tiles(index, bits):
                 shift = bucket.start + tile.offset - start  # from a place in the tile to that in the result
                 low, high = max(0, -shift), min(form.shape.size, len(new) - shift)
                 if low >= high:
@@ -195,7 +160,7 @@ class Packer:
                     calls += kernels["unpack"], 11, *addresses, piece.data_ptr() + at, *_words(form)
                     calls += low, high, squares.data_ptr()
                     continue
-                numbers = decode_tiles(form, piece[at : at + form.bytes][None])[0, low:high]
+                numbers = piece_format((form.shape,), bits, False).decode(piece[at : at + form.bytes])[0][low:high]
                 part = slice(low + shift, high + shift)
                 new[part] = numbers if bits is Bits.DENSE else old[part] + numbers
         _run(calls)
@@ -211,28 +176,59 @@ def coding_device(tensor: Tensor) -> torch.device:
 def scatter(bucket: Bucket, numbers: Tensor, tensors: Tensors, adds: bool = False) -> None:
     """Write the ``numbers`` [size] of a bucket into the ``tensors`` that are not None, or add them."""
     targets, sources = [], []
-    for tile in (tile for same in bucket.tiles.values() for tile in same):
-        if (tensor := tensors[tile.tensor]) is not None:
-            for part, source in beside(tile.parts(tensor), numbers[tile.offset : tile.offset + tile.shape.size]):
+    for tile, own in zip(
+        bucket.tiles, numbers.split_with_sizes([tile.shape.size for tile in bucket.tiles]), strict=True
+    ):
+        for part, source in () if (tensor := tensors[tile.tensor]) is None else beside(tile.parts(tensor), own):
+            if part.device == source.device:
                 targets.append(part)
-                sources.append(source if source.device == part.device else source.to(part.device))
+                sources.append(source)
+            elif adds:  # one at a time, since that device may be full
+                part.add_(source.to(part.device))
+            else:
+                part.copy_(source.to(part.dtype))
     if targets:
         (torch._foreach_add_ if adds else torch._foreach_copy_)(targets, sources)
 
 
 def _gather(tiles: Sequence[Tile], tensors: Tensors, into: Tensor) -> Tensor:
-    """Copy the numbers of ``tiles`` into a contiguous tensor, one after the other. Returns it."""
-    parts = []
+    """Copy the numbers of ``tiles`` into a flat tensor, one after the other. Returns it."""
+    parts, device = [], into.device
     for tile in tiles:
         tensor = tensors[tile.tensor]
         parts += [into.new_zeros(()).expand(tile.shape.size)] if tensor is None else tile.parts(tensor)
-    parts = [part.reshape(-1) if part.device == into.device else part.reshape(-1).to(into.device) for part in parts]
-    torch.cat(parts, out=into.view(-1))
-    return into
+    return join([(part if part.device == device else part.to(device)).reshape(-1) for part in parts], into)
 
 
-def _views(tiles: Sequence[Tile], state: Tensor) -> list[Tensor]:
-    return [state[tile.offset : tile.offset + tile.shape.size] for tile in tiles]
+def _encode_move(bucket: Bucket, form: PieceFormat, x: Tensor, mirror: Tensor, data: Tensor) -> None:
+    """`Packer.pack` of the weights ``x`` [size] into ``data``, by torch. It overwrites ``x``."""
+    if form.bits is Bits.DENSE:
+        torch._foreach_copy_(bucket.split(mirror), list(form.encode(bucket.split(x), data)))
+    else:
+        torch._foreach_add_(bucket.split(mirror), _as(x.dtype, form.encode(bucket.split(x.sub_(mirror)), data)))
+
+
+def _encode_gradient(bucket: Bucket, form: PieceFormat, x: Tensor, remainder: Tensor, data: Tensor) -> None:
+    """As `_encode_move`, for a gradient."""
+    if form.bits is Bits.DENSE:
+        form.encode(bucket.split(x), data)
+        return
+    sizes = [tile.shape.size for tile in bucket.tiles]
+    new, old = torch.stack(torch._foreach_norm([*x.split_with_sizes(sizes), *remainder.split_with_sizes(sizes)])).view(
+        2, -1
+    )
+    kept = new.div_(old).clamp_(max=1).nan_to_num_()
+    by_number = torch.cat([factor.expand(size) for factor, size in zip(kept, sizes, strict=True)])
+    tiles = bucket.split(torch.addcmul(x, remainder.nan_to_num_(0, 0, 0), by_number, out=remainder))
+    torch._foreach_sub_(tiles, _as(x.dtype, form.encode(tiles, data)))
+
+
+def _as(dtype: torch.dtype, tiles: Sequence[Tensor]) -> list[Tensor]:
+    """Flat ``tiles`` in a ``dtype``. CUDA adds two lists in one kernel only if they have the same."""
+    if tiles[0].is_cpu or all(tile.dtype is dtype for tile in tiles):
+        return [tile.to(dtype) for tile in tiles]
+    sizes = [len(tile) for tile in tiles]
+    return list(join(tiles, tiles[0].new_empty(sum(sizes), dtype=dtype)).split_with_sizes(sizes))
 
 
 def _address(tile: Tile, tensors: Tensors, alive: list[Tensor]) -> int:
