@@ -224,19 +224,19 @@ def test_each_call_means_what_it_means_alone_or_warns_once(pcs, tmp_path, librar
 
 
 @pytest.mark.parametrize("library", ["Trainer", "accelerate"])
-def test_a_loss_of_transformers_may_reduce_its_count_of_boxes_without_a_warning(pcs, tmp_path, library):
+def test_a_loss_that_reduces_its_count_of_boxes_gets_its_own_and_is_told_that_this_is_right(pcs, tmp_path, library):
     def program(rendezvous, paced):
-        names = {"__name__": "transformers.loss.loss_for_object_detection", "utils": accelerate.utils, "torch": torch}
         sums = set()
 
         def in_step(**_):
-            sums.add(float(eval("utils.reduce(torch.ones(1))", names)))
+            sums.add(float(accelerate.utils.reduce(torch.ones(1))))
 
         SCRIPTS[library](rendezvous, paced(Net()), in_step, tmp_path)
         return sums
 
     assert list(pcs.train(program)) == [{1.0}] * 3
-    assert not [text for text in pcs.run.notices() if "covers only" in text]
+    (notice,) = (text for text in pcs.run.notices() if "covers only" in text)
+    assert "That is right for a loss" in notice
 
 
 def test_the_lists_and_the_manual_have_each_public_name_of_the_libraries():

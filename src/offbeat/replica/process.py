@@ -27,7 +27,10 @@ OWN_VALUE = (
     "{} gives this worker its own value, and not the main worker's: compute the value at every worker, or pass it as an "
     "argument of the script. To end the training for all, stop it at the main worker"
 )
-OWN_MINIBATCHES = "{} covers only this worker's minibatches of the training, and not those of the others: {}"
+OWN_MINIBATCHES = (
+    "{} covers only this worker's minibatches of the training, and not those of the others. That is right for a loss, "
+    "but not for a figure of the whole run: {}"
+)
 OWN_INDEX = "{} is 0 at every worker, so a comparison with it does not tell which one is the main one: use {}"
 USE_REDUCE = "add up sums and counts in the loop, and call `total = replica.reduce(total)` after it, at every worker"
 

@@ -135,25 +135,6 @@ def _gathering(call: str) -> Iterator[None]:
         yield
 
 
-def _gather(call: str, own: Function) -> Function:
-    """A function of ``accelerate.utils`` in `_gathering`, unless a model or a loss of transformers calls it.
-
-    Those only normalise by the count of the processes' present minibatches, as DETR does with its boxes. A worker's own
-    count is then the one that the script has alone.
-    """
-    noted = _gathering(call)(own)
-
-    @functools.wraps(own)
-    def gather(*args: Any, **kwargs: Any) -> Any:
-        caller = sys._getframe(1).f_globals.get("__name__", "")
-        if caller.startswith(("transformers.loss.", "transformers.models.")) and (owner := _owner()) is not None:
-            with owner.process.complete():
-                return own(*args, **kwargs)
-        return noted(*args, **kwargs)
-
-    return gather
-
-
 @functools.cache
 def _adapt() -> None:
     def is_main(owner: StateOwner) -> bool:
@@ -182,7 +163,7 @@ def _adapt() -> None:
 
     def operation(name: str, own: Function) -> Function:
         broadcasts: dict[str, Function] = {"broadcast": _broadcast, "broadcast_object_list": _broadcast_object_list}
-        return broadcasts.get(name) or _gather(f"accelerate.utils.{name}", own)
+        return broadcasts.get(name) or _gathering(f"accelerate.utils.{name}")(own)
 
     patches.replace(patches.PROCESS_STATE, of_state)
     for replaced in patches.replace(patches.OPERATIONS, operation):
