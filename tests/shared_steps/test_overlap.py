@@ -4,6 +4,7 @@ These runs have real threads, because checkpoints and the compiler keep their st
 piece slowly. It gets half of each step whatever the times are, and the main worker waits for it inside of a micro-batch.
 """
 
+import os
 import threading
 import time
 from collections import Counter
@@ -22,13 +23,15 @@ from offbeat.shared_steps import buckets
 from offbeat.shared_steps.measures import Measures
 from offbeat.shared_steps.messages import Mirror, Remainder
 from offbeat.shared_steps.plan import WorkerSpeed
+from offbeat.shared_steps.script import arrivals
 from offbeat.shared_steps.worker.helping import Helping
 from tests.support import fake_device
 from tests.support.runs import wait_until
 
 DEVICE = fake_device.install()
-WIDTH, LAYERS, STEPS = 24, 5, 7
-DATA = torch.randn(4 * STEPS, 3, WIDTH, generator=torch.Generator().manual_seed(0))
+REAL_DEVICE = os.environ.get("OFFBEAT_DEVICE", "cpu")
+WIDTH, LAYERS, STEPS, MANY_STEPS = 24, 5, 7, 32
+DATA = torch.randn(4 * MANY_STEPS, 3, WIDTH, generator=torch.Generator().manual_seed(0))
 
 
 class Net(nn.Module):
@@ -49,6 +52,9 @@ class Net(nn.Module):
 
     def train_on(self, x):
         self(x).backward()
+
+    def prepare_helper(self, x):
+        pass
 
 
 class TiedAndUnused(Net):
@@ -84,6 +90,12 @@ class ReadsWeights(Net):
         return linear(x, torch.stack(self.weights[-1:])[0] if self.step > 2 and not k else self.weights[k])
 
 
+def unseen(x, weight):
+    """A call that goes around Python's side of torch, as TorchScript and extensions do."""
+    with torch._C.DisableTorchFunction():
+        return linear(x, weight)
+
+
 class Adapter(torch.autograd.Function):
     @staticmethod
     def forward(context, x, weight):
@@ -98,7 +110,31 @@ class Adapter(torch.autograd.Function):
 
 class OwnFunction(Net):
     def layer(self, k, x):
-        return Adapter.apply(x, self.layers[-1 - k].weight)
+        return Adapter.apply(x, self.layers[k].weight)
+
+
+class OpaqueFunction(Adapter):
+    """As a fused kernel in C++."""
+
+    @staticmethod
+    def forward(context, x, weight):
+        context.save_for_backward(x, weight)
+        return unseen(x, weight)
+
+
+class FusedKernels(Net):
+    def layer(self, k, x):
+        return OpaqueFunction.apply(x, self.layers[k].weight)
+
+
+class CheckpointedKernels(FusedKernels):
+    def layer(self, k, x):
+        return checkpoint(super().layer, k, x.requires_grad_(), use_reentrant=True)
+
+
+class FusedFromAList(ReadsWeights):
+    def layer(self, k, x):
+        return OpaqueFunction.apply(x, self.weights[k])
 
 
 class KeepsAView(Net):
@@ -110,15 +146,9 @@ class KeepsAView(Net):
         return super().layer(k, x @ self.view if not k else x)
 
 
-def unseen(x, weight):
-    """A call that goes around Python's side of torch, as TorchScript and extensions do."""
-    with torch._C.DisableTorchFunction():
-        return linear(x, weight)
-
-
-class Unseen(Net):
+class Unseen(ReadsWeights):
     def layer(self, k, x):
-        return super().layer(k, x) if k else unseen(super().layer(k, x), self.layers[-1].weight)
+        return self.layers[k](x) if k else unseen(self.layers[k](x), self.weights[-1])
 
 
 class UnseenLater(Net):
@@ -133,28 +163,64 @@ class EditsGradients(Net):
 
 
 class Compiled(Net):
-    def __init__(self):
-        super().__init__()
-        self.compiled = torch.compile(Net.forward, backend="aot_eager", fullgraph=True)
+    """Only the helper compiles, since the workers share this process and its compiler."""
+
+    graphs = None  # all that were compiled
+    compiled = None
+    first = 0
+
+    def compile_whole(self, function):
+        def backend(graph, inputs):
+            self.graphs.append(graph)
+            return torch._dynamo.lookup_backend("aot_eager")(graph, inputs)
+
+        return torch.compile(function, backend=backend, fullgraph=True)
+
+    def prepare_helper(self, x):
+        self.compiled = self.compile_whole(Net.forward)
 
     def train_on(self, x):
-        (self.compiled(self, x) if self.step >= self.first else self(x)).backward()
+        (self.compiled(self, x) if self.compiled and self.step >= self.first else self(x)).backward()
 
-    first = 0
+
+class WarmedUp(Compiled):
+    def prepare_helper(self, x):
+        super().prepare_helper(x)
+        self.compiled(self, x)
 
 
 class CompiledLater(Compiled):
     first = 3
 
 
+class CompiledBlocks(Compiled):
+    def prepare_helper(self, x):
+        self.block = self.compile_whole(lambda layer, x: layer(x))
+
+    def layer(self, k, x):
+        return self.block(self.layers[k], x) if k and hasattr(self, "block") else super().layer(k, x)
+
+
+class CompiledLoss(Compiled, OwnFunction):
+    """As in unsloth."""
+
+    def prepare_helper(self, x):
+        self.loss = self.compile_whole(lambda loss: loss * 1)
+
+    def train_on(self, x):
+        getattr(self, "loss", torch.clone)(self(x)).backward()
+
+
 class Pair:
     """Runs a script alone, and with a helper."""
 
-    def __init__(self, serve, monkeypatch, bits=32):
+    def __init__(self, serve, monkeypatch, bits=32, steps=STEPS, ahead="never"):
+        self.steps, self.ahead = steps, ahead
         self.run = serve(RunConfig(ob.AddedMoves(bits=bits), workers=2))
         self.counts, self.is_helping = Counter(), threading.local()
         monkeypatch.setattr(buckets, "SMALLEST", WIDTH * WIDTH)
-        monkeypatch.setitem(torch._dynamo.utils.counters, "frames", Counter())
+        torch.compiler.reset()
+        torch._dynamo.utils.reset_frame_count()
         monkeypatch.setattr(Measures, "speeds", lambda *_, **__: dict.fromkeys(range(2), WorkerSpeed(1.0)))
         follow, pack, wait, early = Mirror.follow, Remainder.pack, Helping.await_weights, Helping.send_early
 
@@ -166,6 +232,7 @@ class Pair:
             return counted
 
         monkeypatch.setattr(Mirror, "follow", lambda *args: (time.sleep(0.01), follow(*args)))
+        monkeypatch.setattr(Mirror, "estimate", counting("estimates", Mirror.estimate, lambda _, index: index == 0))
         monkeypatch.setattr(Remainder, "pack", counting("pieces", pack))
         monkeypatch.setattr(Helping, "send_early", counting("early", early))
         monkeypatch.setattr(
@@ -177,11 +244,13 @@ class Pair:
         for k, weight in enumerate(model.parameters()):
             weight.data.copy_(torch.randn(weight.shape, generator=torch.Generator().manual_seed(k)) / 4)
         model.to(device, dtype)
-        place = None if worker is None else self.run.rendezvous(worker, share_steps="always")
+        if worker:
+            model.prepare_helper(DATA[0].to(device, dtype))
+        place = None if worker is None else self.run.rendezvous(worker, share_steps="always", ahead=self.ahead)
         optimizer = torch.optim.SGD(model.parameters(), 0.2, foreach=False)
         replica = ob.Replica(model, optimizer=optimizer, rendezvous=place, watchdog=False)
         replica.share_steps()
-        for micro_batches in replica.shard(DATA, accumulate=4):
+        for micro_batches in replica.shard(DATA[: 4 * self.steps], accumulate=4):
             model.step = replica.global_step
             if worker == 0 and not self.counts["helped"]:
                 wait_until(lambda: replica.worker.remote.host.news or replica._sharing._dealer.helpers, "the helper")
@@ -201,7 +270,7 @@ class Pair:
         with ThreadPoolExecutor(2) as pool:
             main, helper = (pool.submit(self.train, kind, k, devices[k], **options) for k in range(2))
             assert torch.equal(helper.result(), main.result())
-        assert self.counts["own"] < 3 * STEPS
+        assert self.counts["own"] < 3 * self.steps
         return float((main.result() - self.train(kind, None, **options)).abs().max())
 
 
@@ -214,22 +283,55 @@ class Pair:
         (Reentrant, True),
         (SeveralPasses, True),
         (ReadsWeights, True),
-        (OwnFunction, False),
+        *(
+            pytest.param(kind, True, marks=pytest.mark.gpu("weights in an autograd.Function"))
+            for kind in (OwnFunction, FusedKernels, CheckpointedKernels)
+        ),
+        (FusedFromAList, False),
         (KeepsAView, False),
         (Unseen, False),
         (UnseenLater, True),
         (EditsGradients, True),
-        (Compiled, False),
-        (CompiledLater, True),
     ],
 )
 def test_overlap_never_changes_the_result(serve, monkeypatch, kind, begins_early):
     pair = Pair(serve, monkeypatch)
-    torch.compiler.reset()
-    assert pair.distance(kind) < 1e-6
+    assert pair.distance(kind, [REAL_DEVICE] * 2) < 1e-6
     assert bool(pair.counts["partial waits"]) == begins_early
     assert pair.counts["early"] > 0
     assert pair.counts["pieces"] <= (STEPS + 2) * LAYERS
+
+
+@pytest.mark.gpu("torch.compile")
+@pytest.mark.filterwarnings("ignore:The .grad attribute")  # which the compiler reads
+@pytest.mark.parametrize(
+    ("kind", "ahead", "steps"),
+    [
+        (Compiled, "never", MANY_STEPS),
+        (Compiled, "always", MANY_STEPS),
+        (WarmedUp, "never", STEPS),
+        (CompiledLater, "never", STEPS),
+        (CompiledBlocks, "always", STEPS),
+        (CompiledLoss, "never", STEPS),
+    ],
+)
+def test_a_helper_compiles_as_often_as_the_script_alone(serve, monkeypatch, kind, ahead, steps):
+    pair = Pair(serve, monkeypatch, steps=steps, ahead=ahead)
+    monkeypatch.setattr(Compiled, "graphs", [])
+    assert pair.distance(kind, [REAL_DEVICE] * 2) < (1e-5 if ahead == "never" else 0.03)
+    assert len(Compiled.graphs) == 1
+    if steps == MANY_STEPS:
+        assert (pair.counts["estimates"] > steps / 2) == (ahead == "always")
+    if kind is CompiledLoss:
+        assert pair.counts["partial waits"] > steps
+
+
+def test_a_compilation_that_torch_does_not_report_costs_one_more(serve, monkeypatch):
+    pair = Pair(serve, monkeypatch)
+    monkeypatch.setattr(Compiled, "graphs", [])
+    monkeypatch.setattr(arrivals, "has_compiled", lambda: False)
+    assert pair.distance(WarmedUp) < 1e-6
+    assert len(Compiled.graphs) == 2
 
 
 def test_an_edit_of_the_weights_at_any_step_reaches_the_next_job(serve, monkeypatch):

@@ -1,61 +1,77 @@
 """`Arrivals`: lets a helper's forward pass begin before all of its weights have arrived.
 
 Each weight that is still missing is an `AwaitedWeight`, whose first use waits for its bucket. That does not cover code
-which goes around Python's side of torch, so the whole move is awaited if there is a sign of such code:
+which goes around Python's side of torch, so a job waits for a weight before it begins if there is a sign of such code:
 
-- ``torch.compile`` has compiled anything, or CUDA graphs are used;
-- another tensor shares a weight's memory, or the weight is not a plain ``nn.Parameter``;
-- a weight has got a gradient without such a call, or C++ has held it before its first one. A helper's first job looks for
-  that with all weights in place. If it shows only later, that job is given up.
+- ``torch.compile`` has worked before the first job, or has begun to work before the weight's first use;
+- another tensor shares the weight's memory, or the weight is not a plain ``nn.Parameter``;
+- it has got a gradient without such a use, or C++ has held it before the first one. The next job then counts its
+  module's attribute as a use too, and only if that does not help is the weight given up.
+
+A job looks for those signs with the weight in place, before a later one relies on its `Watch`. If a sign shows only later,
+that job is given up.
 """
 
 from __future__ import annotations
 
-import sys
+from collections import defaultdict
 from collections.abc import Callable, Sequence
+from enum import IntEnum
 from functools import partial
 from typing import Any
 
 import torch
-from torch import Tensor
+from torch import Tensor, nn
 
-from .awaited import BeforeCompiling, hold, is_only_way_in, release
+from .awaited import BeforeCompiling, has_compiled, hold, is_only_way_in, release
+
+
+class Watch(IntEnum):
+    """What shows the first use of a weight. If one fails, the next takes its place."""
+
+    CALLS = 0  # of torch
+    ATTRIBUTE = 1  # of its module, besides those
+    NOTHING = 2
 
 
 class Arrivals:
-    """Of the ``weights`` of a helper. ``last_of`` has the last bucket of each. ``now`` returns the time."""
+    """Of the ``weights`` of a helper's ``model``. ``last_of`` has the last bucket of each. ``now`` returns the time."""
 
-    def __init__(self, weights: Sequence[Tensor], last_of: Sequence[int], now: Callable[[], float]) -> None:
+    def __init__(
+        self, model: nn.Module, weights: Sequence[Tensor], last_of: Sequence[int], now: Callable[[], float]
+    ) -> None:
         self.waited = 0.0
         """The seconds for which the present job has waited."""
         self.last_wait = 0.0
         """When it has first used its last bucket, less the waits until then."""
+        self._modules = _modules_of(weights, model)
         self._weights = weights
         self._last_of = last_of
         self._now = now
-        self._watched: set[int] = set()  # the weights whose first use a job has watched
-        self._unseen: set[int] = set()  # those that may be read unseen
+        self._watches = [Watch.NOTHING if has_compiled() else Watch.CALLS] * len(weights)
+        self._tried: set[int] = set()  # the weights whose watch a job has tried
         self._await: Callable[[int], bool] = lambda buckets: True
         self._ready = self._at_start = 0  # the buckets that are known to be there
         self._holders: dict[int, int] = {}  # of each awaited weight, by index: C++'s references to it
         self._is_sound = True
-        self._compiling = BeforeCompiling(self._release_all)
+        self._compiling = BeforeCompiling(self._before_compiling)
 
     def begin(self, start: Callable[[], None], await_buckets: Callable[[int], bool], may_overlap: bool) -> None:
         """Begin a job. After ``start``, another thread writes the weights. ``await_buckets`` waits for a given number of
         buckets, counted from the first, and returns False if they will not come."""
         self._await, self._is_sound, self.waited, self._ready = await_buckets, True, 0.0, 0
-        may_overlap = may_overlap and not _has_compiled()
-        plain = {k for k, weight in enumerate(self._weights) if may_overlap and is_only_way_in(weight)} - self._unseen
-        early = set(range(len(self._weights))) - (plain & self._watched)
+        watched = (k for k, watch in enumerate(self._watches) if may_overlap and watch is not Watch.NOTHING)
+        plain = {k for k in watched if is_only_way_in(self._weights[k])}
+        early = set(range(len(self._weights))) - (plain & self._tried)
         torch.autograd.graph.increment_version(self._weights)  # as an optimizer's step does
         start()
         self._wait_for(max((self._last_of[k] + 1 for k in early), default=0))
         self._at_start, self.last_wait = self._ready, self._now() - self.waited
         for k in plain:
             self._holders[k] = _holders(self._weights[k])
-            hold(self._weights[k], partial(self._first_use, k))
-        self._watched |= plain
+            modules = self._modules[k] if self._watches[k] is Watch.ATTRIBUTE else ()
+            hold(self._weights[k], partial(self._first_use, k), modules)
+        self._tried |= plain
         if self._holders:
             self._compiling.turn_on()
 
@@ -77,8 +93,15 @@ class Arrivals:
         return self._holders.pop(k)
 
     def _note_unseen(self, k: int, is_read: bool) -> None:
-        self._unseen.add(k)
+        self._watches[k] = Watch(self._watches[k] + 1)
+        self._tried.discard(k)
         self._is_sound &= self._last_of[k] < (self._at_start if is_read else self._ready)
+
+    def _before_compiling(self) -> None:
+        held = list(self._holders)
+        self._release_all()
+        for k in held:
+            self._watches[k] = Watch.NOTHING
 
     def _release_all(self) -> None:
         for k in list(self._holders):
@@ -96,10 +119,14 @@ class Arrivals:
         return self._is_sound
 
 
+def _modules_of(weights: Sequence[Tensor], model: nn.Module) -> list[list[nn.Module]]:
+    """For each of the ``weights``, the modules that have it as an attribute."""
+    found = defaultdict[int, list[nn.Module]](list)
+    for module in model.modules():
+        for weight in module.parameters(recurse=False):
+            found[id(weight)].append(module)
+    return [found[id(weight)] for weight in weights]
+
+
 def _holders(weight: Any) -> int:
     return int(weight._use_count())
-
-
-def _has_compiled() -> bool:
-    dynamo = sys.modules.get("torch._dynamo")
-    return dynamo is not None and any(dynamo.utils.counters.get("frames", {}).values())

@@ -2,6 +2,9 @@
 
 Hooks of modules would not do, because some code reads a weight without calling its module. So such a weight has another
 class until its first use, and any call of torch that gets it waits.
+
+An ``autograd.Function`` takes its arguments without such a call. For its weights, `AwaitedParameters` waits earlier: when
+the script gets one from its module.
 """
 
 from __future__ import annotations
@@ -20,8 +23,8 @@ WITHOUT_NUMBERS = {getattr(Tensor, name) for name in (*_METHODS, "register_post_
     getattr(getattr(Tensor, name), access) for name in _ATTRIBUTES for access in ("__get__", "__set__")
 }
 """The calls that need not wait."""
-_waits: dict[int, Callable[[], None]] = {}
-"""By the ``id`` of each `AwaitedWeight`."""
+_holds: dict[int, tuple[Callable[[], None], Sequence[nn.Module]]] = {}
+"""The arguments of `hold`, by the ``id`` of each `AwaitedWeight`."""
 
 
 class AwaitedWeight(nn.Parameter):
@@ -35,21 +38,47 @@ class AwaitedWeight(nn.Parameter):
             with torch._C.DisableTorchFunctionSubclass():
                 return function(*args, **kwargs or {})
         for argument in tree_leaves((args, kwargs)):
-            if isinstance(argument, nn.Parameter) and argument.__class__ is cls:
-                _waits.get(id(argument), lambda: None)()  # a deep copy has this class too
-                release(argument)
+            _use(argument)
         return function(*args, **kwargs or {})
 
 
-def hold(weight: Tensor, wait: Callable[[], None]) -> None:
-    """Let the first use of a ``weight`` call ``wait``."""
-    _waits[id(weight)] = wait
+class AwaitedParameters(dict[str, nn.Parameter | None]):
+    """Stands for the parameters of a module. To get one by its name, as in ``module.weight``, counts as using it."""
+
+    def __getitem__(self, name: str) -> nn.Parameter | None:
+        _use(weight := super().__getitem__(name))
+        return weight
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return dict, (dict(self.items()),)
+
+
+def _use(value: object) -> None:
+    if type(value) is AwaitedWeight:
+        if id(value) in _holds:  # a deep copy has this class too
+            wait, _ = _holds[id(value)]
+            wait()
+        release(value)
+
+
+def hold(weight: Tensor, wait: Callable[[], None], modules: Sequence[nn.Module] = ()) -> None:
+    """Let the first use of a ``weight`` call ``wait``. To get it from one of these ``modules`` is a use too."""
+    _holds[id(weight)] = wait, modules
     weight.__class__ = AwaitedWeight
+    for module in modules:
+        if type(module._parameters) is dict:
+            module._parameters = AwaitedParameters(module._parameters)
 
 
 def release(weight: Tensor) -> None:
-    _waits.pop(id(weight), None)
+    """Undo `hold`."""
+    _, modules = _holds.pop(id(weight), (None, ()))
     weight.__class__ = nn.Parameter
+    for module in modules:
+        own = module._parameters
+        is_needed = any(module in _holds[id(each)][1] for each in own.values() if id(each) in _holds)
+        if type(own) is AwaitedParameters and not is_needed:
+            module._parameters = dict(own.items())
 
 
 def is_only_way_in(weight: Tensor) -> bool:
@@ -60,8 +89,17 @@ def is_only_way_in(weight: Tensor) -> bool:
     return bool(torch._C._storage_Use_Count(memory._cdata) <= 2)
 
 
+def has_compiled() -> bool:
+    """Whether ``torch.compile`` has worked in this process, by the times that it reports."""
+    dynamo = sys.modules.get("torch._dynamo")
+    return dynamo is not None and bool(dynamo.utils.compile_times("csv", aggregate=True)[0])
+
+
 class BeforeCompiling:
-    """While it is on, ``callback`` is called before ``torch.compile`` works, which must not see an `AwaitedWeight`."""
+    """While it is on, ``callback`` is called before ``torch.compile`` works, which must not see an `AwaitedWeight`.
+
+    Compiled code that meets one is compiled again. So after a call, the weights that were held must not be held again.
+    """
 
     def __init__(self, callback: Callable[[], None]) -> None:
         self._callback = lambda *_: callback()

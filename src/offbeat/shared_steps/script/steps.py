@@ -281,7 +281,7 @@ class SharedSteps:
             weights, buckets, now = sync.flat.tensors, engine.buckets, self._worker.now
             tell = partial(self._passes.warn_host, "no state")
             self._habits = ScriptHabits(
-                Arrivals(weights, buckets.last_of, now),
+                Arrivals(self._watchers.model, weights, buckets.last_of, now),
                 BackwardWatch(weights, buckets, now),
                 AfterStep(weights, sync.binding.all_given, partial(_follow_step, participant, sync), tell),
             )
