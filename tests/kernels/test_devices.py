@@ -155,7 +155,7 @@ def test_a_copy_to_main_memory_is_aligned_and_keeps_its_dtype(last, monkeypatch)
 
     def checked(to, source):
         found.add((to.data_ptr() % 4, to.dtype is source.dtype))
-        enqueue(to, source)
+        return enqueue(to, source)
 
     tensors = [random(0, 3).bfloat16(), random(1, 6).bfloat16().view(2, 3).T, random(2, D).to(last)]
     home = home_of([t.to(DEVICE) for t in tensors])

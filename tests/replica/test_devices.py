@@ -12,7 +12,6 @@ tests/replica/test_devices.py`` runs them on a GPU, which rounds in other ways, 
 from __future__ import annotations
 
 import math
-import os
 from collections.abc import Callable
 from contextlib import ExitStack
 from dataclasses import fields, replace
@@ -46,10 +45,10 @@ from tests.support.peer_runs import PEERS, PROBLEM, Run, cut_connection
 from tests.support.runs import make_logger
 from tests.support.virtual_runs import Clock, VirtualRun
 
-DEVICE_NAME = os.environ.get("OFFBEAT_DEVICE", "")
-CPU, DEVICE = torch.device("cpu"), torch.device(DEVICE_NAME, 0) if DEVICE_NAME else fake_device.install()
+DEVICE_NAME = "" if fake_device.CHOSEN == fake_device.NAME else fake_device.CHOSEN
+CPU, DEVICE = torch.device("cpu"), fake_device.chosen()
 has_device = pytest.mark.skipif(not (DEVICE_NAME or fake_device.AVAILABLE), reason=fake_device.WHY_NOT)
-pytestmark = has_device
+pytestmark = [has_device, pytest.mark.gpu("whole steps and named methods")]
 fake = pytest.mark.skipif(bool(DEVICE_NAME), reason="tests the device that is written in Python")
 METHODS = [cls for cls in ob.methods.all_methods() if not issubclass(cls, Local)]
 SERVER = [cls for cls in METHODS if issubclass(cls, ob.ServerMethod)]

@@ -347,7 +347,7 @@ def test_an_edit_of_the_weights_at_any_step_reaches_the_next_job(serve, monkeypa
 @pytest.mark.parametrize(("bits", "dtype", "error"), [(5, torch.float32, 0.02), (32, torch.bfloat16, 0.02)])
 def test_only_packed_bytes_cross_the_bus(serve, monkeypatch, on_device, bits, dtype, error):
     pair, seen = Pair(serve, monkeypatch, bits), []
-    monkeypatch.setattr(torch.accelerator, "synchronize", lambda device: None)
+    monkeypatch.setattr(fake_device, "races", [])
     monkeypatch.setattr("offbeat.replica.weights_state.Witness.look", lambda self: None)
 
     def count(model):
@@ -359,3 +359,19 @@ def test_only_packed_bytes_cross_the_bus(serve, monkeypatch, on_device, bits, dt
     packed = 2 * (WIDTH * WIDTH * LAYERS * min(bits, 16) / 8)
     assert 0 < min(b - a for a, b in pairwise(seen[2:-1])) < packed + DATA[:4].numel() + 100
     assert not fake_device.races
+
+
+@pytest.mark.skipif(not fake_device.AVAILABLE, reason=fake_device.WHY_NOT)
+@pytest.mark.parametrize(("ahead", "error"), [("never", 1e-6), ("always", 0.03)])
+@pytest.mark.parametrize("is_like_mps", [True, False], ids=["as with MPS", "with streams"])
+def test_the_coder_uses_a_device_only_if_it_codes_there(serve, monkeypatch, is_like_mps, ahead, error):
+    pair = Pair(serve, monkeypatch, ahead=ahead, steps=STEPS if ahead == "never" else 2 * STEPS)
+    monkeypatch.setattr("offbeat.shared_steps.pieces.ENCODED_ON_CPU", {DEVICE.type} if is_like_mps else set())
+    monkeypatch.setattr(fake_device, "threads", threads := set())
+    monkeypatch.setattr(fake_device, "races", races := [])
+    assert pair.distance(Net, [DEVICE] * 2) < error
+    assert pair.counts["partial waits"]
+    assert pair.counts["early"]
+    assert bool(pair.counts["estimates"]) == (ahead == "always")
+    assert any("coding" in name for name in threads) != is_like_mps
+    assert races == []

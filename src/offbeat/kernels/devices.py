@@ -94,15 +94,44 @@ def _downloadable(parts: Iterable[Tensor], buffer: Tensor) -> list[Tensor]:
     return parts
 
 
+class _OwnStreams(threading.local):
+    """Those of `beside_script`. A thread keeps its streams, because torch pools the memory of each stream separately."""
+
+    def __init__(self) -> None:
+        self.of: dict[torch.device, Any] = {}
+
+
+_own_streams = _OwnStreams()
+
+
 @contextmanager
 def beside_script(devices: Iterable[torch.device]) -> Iterator[None]:
-    """Inside of ``with``, this thread's copies from ``devices`` do not queue behind the script's kernels. So they may
-    only read what is complete."""
+    """Inside of ``with``, this thread's work on ``devices`` does not queue behind the script's kernels. So it may only
+    use what is complete, or else must follow a `Fence`.
+
+    At the end the thread waits for that work. Any stream may then use its results, and the tensors that it has used may
+    be freed.
+    """
+    own = _own_streams.of
     with ExitStack() as stack:
-        for device in devices:
+        for device in (devices := list(devices)):
             if hasattr(module := _streams(device), "stream"):
-                stack.enter_context(module.stream(module.Stream(device)))
-        yield
+                # Without this, leaving the stream would select a new thread's card 0, and open a context there.
+                stack.enter_context(module.device(device))
+                if device not in own:
+                    own[device] = module.Stream(device, priority=-1)  # its kernels are short, and others wait for them
+                stack.enter_context(module.stream(own[device]))
+        try:
+            yield
+        finally:
+            Fence(devices).wait()
+
+
+def await_all_streams(devices: Iterable[torch.device]) -> None:
+    """Wait for all work on ``devices``. This is for a thread that takes over from a script, which has set no `Fence`."""
+    for device in devices:
+        if (module := _streams(device)) is not None:
+            module.synchronize(device)
 
 
 class Fence:
@@ -116,14 +145,11 @@ class Fence:
         self._events = {device: module.Event() for device in devices if (module := _streams(device)) is not None}
         for device, event in self._events.items():
             event.record(_streams(device).current_stream(device))
-        self._passed = {threading.get_ident()}
 
     def follow(self) -> None:
         """Let this thread's later work on the devices wait for the marked work. The thread itself does not wait."""
-        if threading.get_ident() not in self._passed:
-            for device, event in self._events.items():
-                _streams(device).current_stream(device).wait_event(event)
-            self._passed.add(threading.get_ident())
+        for device, event in self._events.items():
+            _streams(device).current_stream(device).wait_event(event)
 
     def wait(self) -> None:
         """Wait until the marked work has ended."""

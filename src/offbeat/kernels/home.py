@@ -48,6 +48,7 @@ class Loan(Lender):
         self.blocks: list[weakref.ref[LentBlock]] = []
 
     def __call__(self) -> list[Block]:
+        self.home.mark_work()  # since it was lent, the script may have swapped its weights out and back
         blocks = [LentBlock(self.home, k) for k in range(self.home.block_count)]
         self.blocks = [weakref.ref(block) for block in blocks]
         return list(blocks)
@@ -109,7 +110,7 @@ class Home:
         """The loan of the vector that aliases the tensors (see ``move`` of `write`). Writing them changes it."""
         self._ways: _Ways | None = None  # since the last `sync`
         self._written: set[int] = set()  # the blocks that were uploaded since then
-        self._fence = Fence(())  # after the script's work on the tensors, when they were last lent
+        self._fence = Fence(())  # see `mark_work`
 
     @cached_property
     def device(self) -> torch.device:
@@ -288,6 +289,11 @@ class Home:
             ways.uploads.flush()
             ways.changes.flush()
 
+    def mark_work(self) -> None:
+        """Let the copies of all threads wait for the kernels that this one has launched so far."""
+        self._fence.follow()
+        self._fence = Fence(self._accelerators)
+
     def _way(self) -> _Ways:
         self._fence.follow()
         if (ways := self._ways) is None:
@@ -306,7 +312,7 @@ class Home:
         loan = Loan(self, vector)
         vector.rebind(loan)
         self.loans.append(loan)
-        self._fence = Fence(self._accelerators)
+        self.mark_work()
         return loan
 
     def parts(self, start: int, stop: int) -> Iterator[Tensor]:

@@ -22,6 +22,7 @@ from ..core.gossip import PairGossipMethod, PushGossipMethod
 from ..core.method import only_sends_gradients
 from ..core.periodic import PeriodicMethod
 from ..kernels import background, pages
+from ..kernels.devices import await_all_streams
 from ..kernels.vector import is_large, vectors
 from ..model.block_parameters import BlockParameters
 from ..model.parameters import Parameters
@@ -405,6 +406,7 @@ class ModelSync:
             if self.buffers.frozen is not None:
                 self.buffers.frozen.disown()
             return True
+        await_all_streams({p.device for p in self.flat.tensors})  # this may not be the script's thread
         if done and self.weights_state.unfinished is None:
             self.values = self._last_values()
         if (obstacle := self.weights_state.obstacle(done)) is not None and not self._is_alone:

@@ -206,6 +206,7 @@ def test_the_ranks_of_a_worker_use_a_device_that_their_group_serves(config: str,
 
 
 @has_device
+@pytest.mark.gpu("averages by NCCL")
 @pytest.mark.skipif(
     bool(DEVICE_NAME) and torch.cuda.device_count() < 2, reason="NCCL needs a GPU for each of two workers"
 )

@@ -38,7 +38,8 @@ def violations(plan: Plan, folder: Path) -> list[str]:
             run.stop()  # first, because workers that hang end when their host does
             pool.shutdown()
     races, fake_device.races[:] = fake_device.races[:], []
-    return Books(plan, folder).violations() + [f"{name} has not waited for the script's stream" for name in set(races)]
+    # A thread that makes a worker leave reads the weights while the script goes on, and then checks what it has read.
+    return Books(plan, folder).violations() + sorted({race for race in races if "(_leave)" not in race})
 
 
 def _keep_running(plan: Plan, worker: int, folder: Path, run: ServerThread) -> None:

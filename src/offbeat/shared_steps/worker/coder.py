@@ -9,14 +9,22 @@ from typing import TypeVar
 
 import torch
 
-from ...kernels.devices import Fence
+from ...kernels.devices import Fence, beside_script
 from ...runtime.io.system import System
+from ..pieces import Tensors
 
 T = TypeVar("T")
 
 
 class Coder:
-    """Does work for a model on these ``devices``, in the order in which it is given."""
+    """Does work for a model that is coded on these ``devices``, one at a time and in the order in which it is given.
+
+    Its thread has streams of its own, so that a piece does not queue behind the script's kernels. Three rules keep that safe:
+
+    1. Work that uses the script's tensors follows a `fence`.
+    2. Work has ended on the devices before it counts as done, and keeps its tensors until then. So the script needs no fence.
+    3. The thread uses only tensors that it `reaches`. For others there is `call`: MPS crashes if two threads use it.
+    """
 
     def __init__(self, system: System, devices: Iterable[torch.device]) -> None:
         self.error: BaseException | None = None
@@ -26,22 +34,31 @@ class Coder:
         self._lock = threading.RLock()
         self._is_closed = False
 
+    def reaches(self, tensors: Tensors) -> bool:
+        """Whether all ``tensors`` are in main memory or on its devices."""
+        return all(t is None or t.is_cpu or t.device in self._devices for t in tensors)
+
     def fence(self) -> Fence:
         """Marks what the calling thread has given to the devices so far."""
         return Fence(self._devices)
 
     def later(self, work: Callable[[], object], after: Fence | None = None) -> None:
-        """Have ``work`` done, on the devices ``after`` that fence. Any thread may call this, and none waits."""
+        """Have its thread do ``work``, on the devices ``after`` that fence. Any thread may call this, and none waits."""
         self._submit(partial(self._run, work, after))
 
     def call(self, work: Callable[[], T]) -> T:
-        """The result of ``work``, after all earlier work here and on the devices. Raises the `error`."""
-        results: list[tuple[T, Fence]] = []
-        self._submit(partial(self._run, lambda: results.append((work(), self.fence())), self.fence()))()
-        if not results:
-            raise self.error or RuntimeError("this worker no longer shares steps")
-        results[0][1].follow()
-        return results[0][0]
+        """Do ``work`` in the calling thread and on its streams, after all earlier work. Raises the `error`."""
+        self.drain()
+        with self._lock:
+            if self.error is not None or self._is_closed:
+                raise self.error or RuntimeError("this worker no longer shares steps")
+            try:
+                result = work()
+                self.fence().wait()
+            except BaseException as error:  # also an interrupt may leave the work half done
+                self.error = error
+                raise
+            return result
 
     def drain(self) -> None:
         """Wait for all earlier work."""
@@ -65,8 +82,9 @@ class Coder:
             if self.error is not None or self._is_closed:
                 return
             try:
-                if after is not None:
-                    after.follow()
-                work()
+                with beside_script(self._devices):
+                    if after is not None:
+                        after.follow()
+                    work()
             except Exception as error:  # it belongs to the script's thread
                 self.error = error

@@ -12,7 +12,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from functools import partial
 
 import torch
@@ -46,7 +46,9 @@ class JobState:
 
     job: HelperJob
     weights: Tensors  # of the script
-    written: list[Fence] = field(default_factory=list)  # one for each bucket that has reached them
+    is_reached: bool  # whether the coder's thread may write them
+    begun: Fence  # after the script's last use of the weights before
+    written: int = 0  # the buckets that they have
     is_void: bool = False  # whether they cannot become those of its version
 
 
@@ -62,6 +64,8 @@ class Helping(MirrorEngine):
         self.version = version
         self.downloaded = 0.0
         """Seconds for which whole models have been arriving since the last job."""
+        self.first_sent: float | None = None
+        """When the first piece of the present job was ready to leave."""
         self._progress = worker.conduct.system.event()  # is set whenever a bucket was written, or a move taken
         self._remainder = Remainder(packers.gradients, devices)
         self._moves: dict[int, list[BucketPiece]] = {}  # by version, as far as they have arrived
@@ -117,10 +121,10 @@ class Helping(MirrorEngine):
         )
         return max(usable, default=None)
 
-    def _advance(self) -> None:
+    def _advance(self, in_script: bool = False) -> None:
         state = self._state
         goal = state.job.version if state is not None and not state.is_void else -1
-        self._write(self.version, len(self.buckets) * (not self._taken))
+        self._write(in_script)
         while (version := self._next_version(goal)) is not None:
             pieces = self._moves[version]
             if version != self._taking:
@@ -130,28 +134,34 @@ class Helping(MirrorEngine):
                 is_wanted = self._works_ahead or piece.bits <= Bits.EIGHT  # a short one takes little memory
                 self.mirror.follow(self._taken, piece, is_wanted and self.version == version - 1)
                 self._taken += 1
-                self._write(version, self._taken)
+                self._write(in_script)
             if self._taken < len(self.buckets):
                 return
             self.version, self._taken = version, 0
             self._moves = {later: each for later, each in self._moves.items() if later > version}
             self._progress.set()
 
-    def _write(self, version: int | None, buckets: int) -> None:
-        """Give the script the first ``buckets`` of the mirror, which are of this ``version``, if its job needs those."""
+    def _write(self, in_script: bool) -> None:
+        """Give the script the buckets that the mirror has of its job's version. ``in_script``: this is the script's thread."""
         state = self._state
-        if state is None or version is None or len(state.written) == len(self.buckets):
+        version, buckets = (self._taking, self._taken) if self._taken else (self.version, len(self.buckets))
+        if state is None or version is None or state.written == len(self.buckets):
+            return
+        if not (state.is_reached or in_script):
+            self._progress.set()
             return
         job = state.job
         state.is_void |= version > job.version or (
             job.is_early and version == job.version and not self.mirror.has_move(buckets)
         )
-        while version == job.version and len(state.written) < buckets and not state.is_void:
-            self.mirror.write(len(state.written), state.weights, job.is_early)
-            state.written.append(self._coder.fence())
+        while version == job.version and state.written < buckets and not state.is_void:
+            state.begun.follow()
+            self.mirror.write(state.written, state.weights, job.is_early)
+            self._coder.fence().wait()
+            state.written += 1
             self._progress.set()
         is_wanted = bool(self._host.outlines) and not job.measures  # for the guest's copy of the run, after the job
-        if job.is_early and len(state.written) == len(self.buckets) and not is_wanted:
+        if job.is_early and state.written == len(self.buckets) and not is_wanted:
             self._last_version = job.version + 1
 
     def load(self, model: Callable[[Tensor], tuple[int, Tensor]]) -> None:
@@ -206,32 +216,43 @@ class Helping(MirrorEngine):
 
     def begin(self, job: HelperJob, weights: Tensors) -> None:
         """Write the model for a ``job`` into the script's ``weights``, bucket by bucket: see `await_weights`."""
-        self._state = JobState(job, weights)
-        self._coder.later(self._advance, self._coder.fence())
+        self.first_sent = None
+        self._state = JobState(job, weights, self._coder.reaches(weights), self._coder.fence())
+        self._coder.later(self._advance)
+
+    def has_weights(self, buckets: int) -> bool:
+        """Whether `await_weights` would return at once."""
+        return (state := self._state) is None or state.written >= buckets or state.is_void
 
     def await_weights(self, buckets: int) -> bool:
         """Wait until the script has the first ``buckets`` of its job's model. False: they will not come, because the
         host is lost or the job is out of date. Nothing is written after that."""
         if (state := self._state) is None:
             return True
-        while len(state.written) < buckets and not state.is_void:
+        while not self.has_weights(buckets):
             self._progress.wait(TICK)
             self._progress.clear()
             if self._host.lost is not None or self._coder.error is not None:
                 state.is_void = True
                 self._coder.call(lambda: None)
-        if buckets and not state.is_void:
-            state.written[buckets - 1].follow()
+            elif not state.is_reached:
+                self._coder.call(partial(self._advance, in_script=True))
         return not state.is_void
 
     def send_early(self, index: int, gradients: Tensors) -> None:
         """Send a bucket of the job's ``gradients``, which is probably final."""
-        if (state := self._state) is not None:
+        if (state := self._state) is None:
+            return
+        if state.is_reached:
             self._coder.later(partial(self._send, state, index, gradients), self._coder.fence())
+        else:
+            self._coder.call(partial(self._send, state, index, gradients))
 
     def _send(self, state: JobState, index: int, gradients: Tensors) -> None:
         job = state.job
         piece = self._remainder.pack(index, job.bits, gradients)
+        if self.first_sent is None:
+            self.first_sent = self.worker.now()
         self._host.send(f.GradientPiece(job.number, index, job.bits, self._host.network.now()), piece.data)
 
     def send_rest(self, gradients: Tensors) -> list[int]:
