@@ -11,6 +11,7 @@ from torch import nn
 import offbeat as ob
 from offbeat.shared_steps.audits import Auditor, AuditRecord, AuditResult
 from offbeat.shared_steps.codecs import Bits
+from offbeat.shared_steps.helpers import Helper
 from offbeat.shared_steps.worker.helping import Helping
 from offbeat.watch.status import RunStatus
 from tests.shared_steps.test_script import DATA, Team
@@ -388,6 +389,27 @@ def test_dropout_does_not_keep_such_a_guest_from_helping(clock):
     team.layer = Dropping
     clock.map(lambda worker: halved(team, worker, lambda model, x: model(model.dropout(x)).square().mean()), range(2))
     assert share_of_guest(team) > 0.4
+
+
+@pytest.mark.parametrize(
+    ("percents", "states"),
+    [
+        ([5.4, 7.9, 5.4, 7.4], "DDWW"),  # measured with float16 against bfloat16
+        ([16.5, 28.0], "DU"),  # and with a mean over each text
+        ([4.7, 22.5, 8.6, 18.1], "DDDU"),
+        ([3.4, 7.6, 8.1, 19.6, 8.6, 37.3], "DDWDDU"),
+        ([5.0, 20.0, 5.0, 5.0, 5.0, 20.0, 5.0, 5.0, 5.0], "DDDDWDDDW"),
+    ],
+)
+def test_neither_rounding_nor_one_outlier_bans_such_a_guest(percents, states):
+    auditor, helper, found = Auditor(["weight"]), Helper(False, parts=2), ""
+    auditor.records[1] = AuditRecord(parts=2)
+    for step, percent in enumerate(percents):
+        auditor.demand(1)
+        auditor.add_own(auditor.order(1, step, 0), AuditResult("new", False, [[100.0]], True), Bits.EIGHT)
+        helper.note_audit(auditor.add(1, AuditResult("old", False, [[100.0 + percent]], True)))
+        found += helper.state.name[0]
+    assert found == states
 
 
 def test_such_a_guest_stands_by_if_the_examples_of_a_micro_batch_depend_on_each_other(clock):

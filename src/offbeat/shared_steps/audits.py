@@ -7,7 +7,7 @@ A difference has harmless causes too. So the first one only raises a doubt, and 
 twice. If its two results differ as much, the audit cannot tell, and says so.
 
 A helper with smaller micro-batches computes each of the main worker's in several *parts*. Whether that gives the same
-gradient depends on the loss and the model, so it has to pass some sharp audits before it helps.
+gradient depends on the loss and the model, so it has to pass some audits in a row before it helps.
 """
 
 from __future__ import annotations
@@ -35,8 +35,11 @@ NOISY = 1 / 3
 """The share of a distance from which that between the helper's own two results explains it."""
 FAINT = 1e-3
 """A gradient counts as at least this share of the longest one so far, since a vanishing one is all rounding."""
-PROOFS, COARSE_PARTS = 3, 0.05
-"""The audits that a helper with parts must pass first, and their limit where it is not `FINE`."""
+PROOFS = 3
+"""The audits in a row that a helper with parts must pass at first, and after each difference."""
+CODED_PARTS, COARSE_PARTS = 0.05, 0.15
+"""Its limit where that is not `FINE`: in float32 after compressed moves, and if `AuditResult.is_coarse`.
+``benchmarks/audits.py`` measures what rounding explains."""
 
 
 class AuditVerdict(Enum):
@@ -59,7 +62,7 @@ class Audit(NamedTuple):
 class AuditResult(NamedTuple):
     """What a worker has got in an `Audit`."""
 
-    platform: str  # the devices, and the version of torch
+    platform: str  # the devices, the dtypes of the parameters, and the version of torch
     is_random: bool  # whether torch has drawn random numbers
     sketches: list[list[float]]  # for each time: random projections of the gradient, equally many for each tensor
     is_coarse: bool = False  # whether it may compute with less than float32
@@ -84,6 +87,7 @@ class AuditRecord:
     gap: int = FIRST_GAP
     times: int = 1  # see `Audit`
     differs: bool = False  # whether the user was told so, and it has not passed since
+    probation: int = 0  # the audits that a helper with parts has yet to pass since its last difference
     obstacle: str = ""  # why one could not tell. It stays, because unchecked gradients have counted.
     rounding: float | None = None  # the distance in its first audit with exact weights
     open: OpenAudit | None = None
@@ -172,9 +176,11 @@ class Auditor:
         self._longest = max(self._longest, math.hypot(*right))
         length = max(math.hypot(*right), FAINT * self._longest, 1e-30)
         distance, noise = math.dist(right, sketches[0]) / length, math.dist(sketches[0], sketches[-1]) / length
-        is_fine = audit.bits is Bits.DENSE and not (own.is_coarse or theirs.is_coarse)
+        is_coarse = own.is_coarse or theirs.is_coarse
+        is_fine = audit.bits is Bits.DENSE and not is_coarse
         if record.parts > 1:
-            return self._judge_parts(worker, distance, FINE if is_fine else COARSE_PARTS, audit.bits, own.is_random)
+            limit = COARSE_PARTS if is_coarse else FINE if is_fine else CODED_PARTS
+            return self._judge_parts(worker, distance, limit, audit.bits, own.is_random)
         limit = (FINE if is_fine else ALIKE) if own.platform == theirs.platform else UNLIKE
         if audit.bits is Bits.DENSE and record.rounding is not None:
             limit = min(limit, max(ROUNDING, MARGIN * record.rounding))
@@ -196,9 +202,13 @@ class Auditor:
     def _judge_parts(self, worker: int, distance: float, limit: float, bits: Bits, is_random: bool) -> AuditVerdict:
         record = self.records[worker]
         if distance <= limit:
+            record.probation = max(0, record.probation - 1)
             _put_off(record)
             return AuditVerdict.PASSED
         if bits < Bits.EIGHT:
+            return AuditVerdict.DOUBTFUL
+        if not record.probation:
+            record.probation = PROOFS
             return AuditVerdict.DOUBTFUL
         record.differs = True
         causes = "random numbers" if is_random else "batch norm, a contrastive loss or a mean over uneven texts"

@@ -54,7 +54,7 @@ class Helper:
     """One stay of a helper, from the main worker's ``step`` on. Only the methods of this class change its `state`.
 
     ``is_near``: it is on the host's machine, and the main worker too. It computes each micro-batch in this many
-    ``parts``. With several, it is doubted until it has passed `PROOFS` audits.
+    ``parts``. With several, it is doubted until it has passed `PROOFS` audits in a row.
     """
 
     def __init__(self, is_near: bool, parts: int = 1, step: int = 0) -> None:
@@ -106,6 +106,7 @@ class Helper:
         if verdict is AuditVerdict.DIFFERS:
             self.state = HelperState.SUSPENDED if self.parts == 1 else HelperState.UNFIT
         elif verdict is AuditVerdict.DOUBTFUL:
+            self._proofs = 0 if self.parts == 1 else PROOFS
             if self.counts:
                 self.state = HelperState.DOUBTED
         elif not self.counts:

@@ -61,8 +61,9 @@ class Probe:
 
     def finding(self) -> AuditResult:
         names = sorted(map(_name_of, self._devices)) or [torch.backends.cpu.get_cpu_capability()]
-        platform = ", ".join([*names, torch.__version__])
-        is_coarse = bool(self._devices) or any(p.itemsize < 4 for p in self._model.parameters())
+        dtypes = {p.dtype for p in self._model.parameters()}
+        platform = ", ".join([*names, *sorted(map(str, dtypes)), torch.__version__])
+        is_coarse = bool(self._devices) or any(dtype.itemsize < 4 for dtype in dtypes)
         return AuditResult(platform, self._is_random, self._sketches, is_coarse)
 
 
