@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from offbeat._base import awake
+from offbeat._base import awake, wsl
 from tests.support.runs import wait_until
 
 pytestmark = [pytest.mark.quick, pytest.mark.portable]
@@ -48,7 +48,7 @@ def test_a_program_holds_the_machine_awake_until_the_end(
 @pytest.mark.skipif(sys.platform != "linux", reason="it imitates WSL")
 @pytest.mark.parametrize("release", ["6.6.87.2-microsoft-standard-WSL2", "6.8.0-45-generic"])
 def test_only_in_wsl_the_user_is_told_that_the_machine_may_sleep(release: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(awake.platform, "release", lambda: release)
+    monkeypatch.setattr(wsl.platform, "release", lambda: release)
     assert ("cannot keep Windows awake" in awake.may_fall_asleep()) == ("WSL" in release)
 
 

@@ -2,6 +2,7 @@
 
 import io
 import json
+from types import SimpleNamespace
 
 import numpy as np
 import pytest
@@ -66,6 +67,19 @@ def test_a_tensor_that_changes_before_it_is_written_leaves_no_file(tmp_path, k):
     with pytest.raises(Torn):
         write(tmp_path, draft=Draft(own), meanwhile=lambda: own[k].data.mul_(1.5))
     assert not list(tmp_path.iterdir())
+
+
+@pytest.mark.parametrize("is_on_windows", [False, True])
+def test_a_paged_state_is_read_only_when_it_is_written(tmp_path, monkeypatch, is_on_windows):
+    monkeypatch.setattr(file, "is_wsl", lambda: is_on_windows)
+    monkeypatch.setattr(file, "sys", SimpleNamespace(platform="linux"))
+    state, draft = torch.zeros(40), Draft(weights())
+    assert not draft.needs_script_thread
+    state.is_paged = True
+    draft.add("optimizer", {"state1": state})
+    assert draft.needs_script_thread == is_on_windows
+    path = write(tmp_path, draft=draft, meanwhile=lambda: state.fill_(1))  # which a checksum would have noticed
+    assert Checkpoint(path).state("optimizer")["state1"].tolist() == [1] * 40
 
 
 def test_a_long_log_is_not_read_back_entry_by_entry(tmp_path):

@@ -1,5 +1,6 @@
 """With shared steps, a crash costs time and nothing else. `tests.system.home.shared` draws such events at random."""
 
+import copy
 import errno
 import random
 import re
@@ -18,8 +19,12 @@ from offbeat.checkpoints.file import OF_RUN, Checkpoint, names_in
 from offbeat.checkpoints.restore_point import FEW
 from offbeat.checkpoints.transport import CheckpointTransport
 from offbeat.launcher import copies
+from offbeat.replica.worker_files import WorkerFiles
 from offbeat.watch.status import RunStatus
+from tests.checkpoints import test_file
+from tests.support import fake_device
 from tests.support.restarts import Restarts
+from tests.support.world import Process
 from tests.system.disaster.schedule import small_blocks
 
 DATA = torch.randn(48, 4, 20, generator=torch.Generator().manual_seed(0))
@@ -87,6 +92,44 @@ def test_a_crash_costs_only_the_steps_since_the_last_checkpoint(clock, event, at
     assert repeated(run)[0] <= 6
     assert not run.said("will differ")
     assert not run.checkpoints
+
+
+@pytest.mark.parametrize("is_like_mps", [False, True])
+def test_only_the_scripts_thread_reads_a_device_that_allows_no_other(clock, monkeypatch, is_like_mps):
+    threads, start = [], Process.thread
+    monkeypatch.setattr(Process, "thread", lambda own, name, run: (threads.append(name), start(own, name, run))[1])
+    monkeypatch.setattr(file, "ENCODED_ON_CPU", {"cpu"} if is_like_mps else set())
+    run = Restarts(clock)
+    run.events[29] = run.kill
+    assert_as_alone(run, Script())
+    assert repeated(run)[0] <= 6
+    assert ("offbeat's checkpoint" in threads) != is_like_mps
+
+
+class CopyingAdamW(torch.optim.AdamW):
+    """Loads its state as the optimizers of bitsandbytes do."""
+
+    __module__ = "bitsandbytes.optim.adamw"
+
+    def load_state_dict(self, state_dict):
+        self.was_given = {entries["exp_avg"].device.type for entries in state_dict["state"].values()}
+        super().load_state_dict(copy.deepcopy(state_dict))
+
+
+@pytest.mark.gpu("checkpoints")
+@pytest.mark.skipif(not fake_device.AVAILABLE, reason=fake_device.WHY_NOT)
+def test_an_optimizer_that_copies_its_state_gets_that_in_main_memory(tmp_path):
+    device = fake_device.chosen()
+    model = nn.Linear(3, 3).to(device)
+    optimizer = CopyingAdamW(model.parameters(), foreach=False)
+    with ob.Replica(model, optimizer=optimizer) as replica:
+        replica.step(lambda: (loss := model(torch.ones(3).to(device)).sum(), loss.backward())[0])
+        files, due = WorkerFiles(tmp_path, replica.worker, replica.passes.model.binding), optimizer.state[model.bias]
+        (draft := file.Draft([])).add("optimizer", files.states()["optimizer"])
+        assert files.load_states(Checkpoint(test_file.write(tmp_path, draft=draft)), [device], with_average=False)
+    assert optimizer.was_given == {"cpu"}
+    assert optimizer.state[model.bias]["exp_avg"].device == device
+    assert torch.equal(optimizer.state[model.bias]["exp_avg"].cpu(), due["exp_avg"].cpu())
 
 
 @pytest.mark.parametrize("event", ["stop", "fail"])

@@ -265,13 +265,14 @@ class Pair:
         replica.finish()
         return torch.cat([weight.detach().cpu().float().flatten() for weight in model.parameters()])
 
-    def distance(self, kind, devices=("cpu", "cpu"), **options):
+    def distance(self, kind, devices=("cpu", "cpu"), dtypes=(torch.float32,) * 2, **options):
         """Of the result from that of the script alone."""
         with ThreadPoolExecutor(2) as pool:
-            main, helper = (pool.submit(self.train, kind, k, devices[k], **options) for k in range(2))
-            assert torch.equal(helper.result(), main.result())
+            main, helper = (pool.submit(self.train, kind, k, devices[k], dtypes[k], **options) for k in range(2))
+            last_bit = 0 if dtypes[0] == dtypes[1] else 2**-7
+            torch.testing.assert_close(helper.result(), main.result(), atol=0, rtol=last_bit)
         assert self.counts["own"] < 3 * self.steps
-        return float((main.result() - self.train(kind, None, **options)).abs().max())
+        return float((main.result() - self.train(kind, None, "cpu", dtypes[0], **options)).abs().max())
 
 
 @pytest.mark.parametrize(
@@ -355,7 +356,7 @@ def test_only_packed_bytes_cross_the_bus(serve, monkeypatch, on_device, bits, dt
             seen.append(fake_device.copies["numbers"])
 
     devices = [DEVICE if k == on_device else "cpu" for k in range(2)]
-    assert pair.distance(Net, devices, dtype=dtype, after_step=count) < error
+    assert pair.distance(Net, devices, (dtype, dtype), after_step=count) < error
     packed = 2 * (WIDTH * WIDTH * LAYERS * min(bits, 16) / 8)
     assert 0 < min(b - a for a, b in pairwise(seen[2:-1])) < packed + DATA[:4].numel() + 100
     assert not fake_device.races

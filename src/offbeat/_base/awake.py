@@ -5,12 +5,13 @@ from __future__ import annotations
 import contextlib
 import ctypes
 import os
-import platform
 import shutil
 import subprocess
 import sys
 from collections.abc import Iterator
 from pathlib import Path
+
+from .wsl import is_wsl
 
 ES_CONTINUOUS, ES_SYSTEM_REQUIRED = 0x8000_0000, 1
 """Flags of Windows: the state lasts until it is set again, and the system must not sleep."""
@@ -41,7 +42,7 @@ def kept_awake() -> Iterator[None]:
 
 def may_fall_asleep() -> str:
     """A warning if `kept_awake` cannot keep this machine awake; else empty."""
-    if sys.platform == "linux" and "microsoft" in platform.release().lower():
+    if is_wsl():
         return "in WSL, offbeat cannot keep Windows awake: for a long run, set Sleep to Never in its power settings"
     return ""
 

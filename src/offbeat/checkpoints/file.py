@@ -7,6 +7,9 @@ of which the host reads only two small ones.
 
 A `Draft` copies no tensor. It is written while the step is computed, in which the weights and the optimizer's state stay
 as they are. A checksum of each tensor shows if they have not.
+
+The *paged* state of an optimizer of bitsandbytes looks like main memory, but reading it pulls it off the card. Only the
+optimizer's step changes it, so it has no checksum, and is read once.
 """
 
 from __future__ import annotations
@@ -15,6 +18,7 @@ import hashlib
 import io
 import math
 import pickle
+import sys
 from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import suppress
 from pathlib import Path
@@ -27,6 +31,8 @@ from xxhash import xxh3_128
 
 from .._base import formats
 from .._base.files import whole_file
+from .._base.wsl import is_wsl
+from ..core.compression import ENCODED_ON_CPU
 from ..kernels import blocks, pages
 from ..kernels.devices import beside_script
 from ..kernels.home import views
@@ -105,19 +111,29 @@ class Draft:
         self._tensors = [t.detach() for t in weights]
         self._weights = len(self._tensors)
         self._states: dict[str, Tensor] = {}
-        self._checksums: list[int] = []
+        self._paged: set[int] = set()  # indices of tensors
+        self._checksums: list[int | None] = []
 
     @property
     def size(self) -> int:
         """The bytes of its tensors."""
         return sum(t.nbytes for t in self._tensors)
 
+    @property
+    def needs_script_thread(self) -> bool:
+        """Whether it must not be written while the script computes. Two threads may crash MPS, and Windows forbids the
+        processor to read paged memory while a kernel runs."""
+        is_on_windows = sys.platform == "win32" or is_wsl()
+        return any(t.device.type in ENCODED_ON_CPU for t in self._tensors) or (is_on_windows and bool(self._paged))
+
     def add(self, name: str, state: Any) -> None:
         """Add a ``state``. Raises ``ValueError`` unless it can be read back without running code."""
-        tensors = list(self._tensors)
+        tensors, paged = list(self._tensors), set(self._paged)
 
         def described(value: Any) -> Any:
             if _is_plain(value):
+                if getattr(value, "is_paged", False):
+                    paged.add(len(tensors))
                 tensors.append(value.detach())
                 return {PLACE: len(tensors) - 1}
             if _is_long(value):
@@ -132,12 +148,12 @@ class Draft:
             torch.load(io.BytesIO(file.getbuffer()), "meta", weights_only=True)
         except (pickle.PickleError, AttributeError, TypeError, RuntimeError):
             raise ValueError("it has other things than numbers, text, tensors, and lists and dictionaries") from None
-        self._tensors, self._states[name] = tensors, _as_tensor(file.getvalue())
+        self._tensors, self._paged, self._states[name] = tensors, paged, _as_tensor(file.getvalue())
 
     def seal(self) -> None:
         """Make the tensors as they are now those of the checkpoint. It waits for their devices."""
-        sums = [_checksum(t) for t in self._tensors]
-        self._checksums = list(map(int, sums))
+        sums = [None if k in self._paged else _checksum(t) for k, t in enumerate(self._tensors)]
+        self._checksums = [None if each is None else int(each) for each in sums]
 
     def write(self, path: Path, outline: bytes, position: int, on_read: Callable[[], None]) -> None:
         """Write the file, for the step after ``position``. ``on_read`` is called when the tensors may change again, before
@@ -163,13 +179,14 @@ class Draft:
         buffer = torch.empty(AT_ONCE, dtype=torch.uint8, device="cpu")
         with beside_script({t.device for t in tensors}):
             for t, checksum in zip(tensors, self._checksums, strict=True):
+                found = 0
                 for piece in _pieces(t):
                     if not self.is_wanted:
                         raise Torn
                     data = buffer[: piece.nbytes]
-                    checksum -= int(_checksum(data.view(t.dtype).view(piece.shape).copy_(piece)))
+                    found += int(_checksum(data.view(t.dtype).view(piece.shape).copy_(piece)))
                     yield view(data)
-                if checksum % 256**t.itemsize:
+                if checksum is not None and (checksum - found) % 256**t.itemsize:
                     raise Torn
 
 

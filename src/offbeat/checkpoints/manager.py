@@ -72,7 +72,8 @@ class StatePart(NamedTuple):
 
 
 class CheckpointWrite:
-    """A ``draft`` on its way to ``path``, after the step at ``position``. `run` is for a thread of its own."""
+    """A ``draft`` on its way to ``path``, after the step at ``position``. `run` is for a thread of its own, if the draft
+    allows that."""
 
     thread: threading.Thread | None = None
 
@@ -142,6 +143,8 @@ class CheckpointManager:
         self._newest = ""  # the name of the last checkpoint that is complete
         self._is_exact = False  # whether the run stands at `_pending`. If not, only the optimizer's state is of use.
         self._pending = self._open()  # until it is restored
+        if passes.is_main:
+            self._compare_dtypes()
 
     # what a checkpoint has
 
@@ -212,6 +215,19 @@ class CheckpointManager:
             return None
         self._is_exact, self._newest = bool(terms.checkpoint), name
         return checkpoint
+
+    def _compare_dtypes(self) -> None:
+        """Say so if the run has begun with other dtypes than this process trains in, as after a takeover by another card."""
+        passes = self._passes
+        for weight, dtype in zip(passes.model.flat.tensors, self._worker.terms.dtypes, strict=False):
+            if str(weight.dtype) != dtype:
+                passes.note_lapse(f"worker 0 has continued in {weight.dtype}")
+                passes.warn_host(
+                    "dtype",
+                    f"it trains in {weight.dtype} a run that has begun in {dtype}, so the weights are rounded to "
+                    "bfloat16 on their way. To avoid that, continue with the dtype of the first main worker",
+                )
+                return
 
     def _restore(self, is_at_start: bool) -> None:
         """Restore the pending checkpoint. Unless a step ``is_at_start``, it is too late for all but the optimizer."""
@@ -309,7 +325,10 @@ class CheckpointManager:
             if (terms := worker.ask_checkpoint(self._spent)).name:
                 writing = self._begin_writing(terms, moment)
                 run = partial(writing.run, self._newest)
-                writing.thread = worker.conduct.system.thread("offbeat's checkpoint", run)
+                if writing.draft.needs_script_thread:
+                    run()
+                else:
+                    writing.thread = worker.conduct.system.thread("offbeat's checkpoint", run)
             if self._waits_at_once:
                 self._await_reading()
 

@@ -23,7 +23,7 @@ from ..checkpoints.schedule import AVERAGE_COST, SaveSchedule, usual_interval
 from ..runtime.worker.driver import Driver
 from .average import RunDecay
 from .optim.optimizer import OptimizerBinding
-from .optim.state import counting_entries, load_state
+from .optim.state import copies_when_loading, counting_entries, load_state
 
 OPTIMIZER, AVERAGE = "optimizer.pt", "average.pt"
 
@@ -81,6 +81,8 @@ class WorkerFiles:
         self._binding.clear_state()  # a library may have loaded another one, which would take memory meanwhile
         if not checkpoint.has("optimizer"):
             return False
+        if any(map(copies_when_loading, self._optimizers)):  # the devices would have it twice
+            devices = ()
         return self._load_optimizers(checkpoint.state("optimizer", devices), checkpoint.path)
 
     def keep_average(self, average: AveragedModel, decay: RunDecay) -> None:

@@ -222,6 +222,13 @@ def tokenizer():
     return transformers.PreTrainedTokenizerFast(tokenizer_object=words, pad_token="p", eos_token="e")
 
 
+def narrowed(plain, seat):
+    """As TRL treats the adapter of a quantized model under bf16=True."""
+    for weight in plain.model.parameters():
+        if weight.requires_grad and not seat.is_guest:
+            weight.data = weight.data.bfloat16()
+
+
 def language_model(seat, name="SFT", lora=False, by_card=False, change=None, **options):
     """A trainer of TRL on texts of uneven lengths."""
     trl, datasets = pytest.importorskip("trl"), pytest.importorskip("datasets")
@@ -292,6 +299,12 @@ UNCLIPPED = {"optim": "adamw_torch", "max_grad_norm": 0}
     Row("SFT grouped by length", language_model, {"train_sampling_strategy": "group_by_length"}),
     Row("SFT with LoRA", language_model, {"lora": True}),
     Row("LoRA on a base in float16 at the guest", language_model, {"lora": True, "by_card": True}, tolerance=0.03),
+    Row(
+        "TRL's QLoRA on an older card",
+        language_model,
+        {"lora": True, "by_card": True, "change": narrowed},
+        tolerance=0.1,
+    ),
     Row("LoRA with merges", language_model, {"lora": True, "change": merging}),
     Row("DPO", language_model, {"name": "DPO"}),
     Row("DPO with sync_ref_model", language_model, {"name": "DPO", "sync_ref_model": True, "ref_model_sync_steps": 2}),

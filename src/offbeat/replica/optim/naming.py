@@ -29,9 +29,13 @@ def name_of(optimizer: Any) -> str:
     return name if len(name) <= LONGEST else f"{name[: LONGEST - 3]}..."
 
 
+def unwrapped(optimizer: Any) -> Any:
+    """The optimizer inside of one of the `WRAPPERS`, or else itself."""
+    return optimizer.optimizer if any(cls.__name__ in WRAPPERS for cls in type(optimizer).__mro__) else optimizer
+
+
 def _name(optimizer: Any) -> str:
-    if any(cls.__name__ in WRAPPERS for cls in type(optimizer).__mro__):
-        optimizer = optimizer.optimizer
+    optimizer = unwrapped(optimizer)
     try:
         defaults = {name: p.default for name, p in inspect.signature(type(optimizer)).parameters.items()}
     except (TypeError, ValueError):  # a compiled class

@@ -7,13 +7,22 @@ from typing import Any
 
 from torch import Tensor
 
+from .naming import unwrapped
+
 SETTINGS = {"params", "param_names", "lr", "initial_lr", "momentum", "betas", "weight_decay"}
 """Entries of a parameter group that belong to the script, even if they change: its schedulers set them."""
+SCALARS = {"step", "mu_product", "eta", "mu"}
+"""The entries of a state in torch's optimizers whose dtype is not that of their parameter."""
 
 
 def counting_entries(group: dict[str, Any]) -> dict[str, Any]:
     """The entries of a parameter group in which an optimizer may count, as Prodigy does."""
     return {key: copy.deepcopy(value) for key, value in group.items() if key not in SETTINGS}
+
+
+def copies_when_loading(optimizer: Any) -> bool:
+    """Whether its ``load_state_dict`` makes a deep copy of the state, and moves that to the parameters' devices."""
+    return any(kind.__module__.startswith("bitsandbytes.") for kind in type(unwrapped(optimizer)).__mro__)
 
 
 def load_state(optimizer: Any, saved: dict[str, Any], first_groups: list[dict[str, Any]]) -> None:
@@ -31,8 +40,11 @@ def load_state(optimizer: Any, saved: dict[str, Any], first_groups: list[dict[st
         group.update(before | counted)
     optimizer.param_groups = groups
     parameters = [p for group in groups for p in group["params"]]
-    for number, state in saved.get("state", {}).items():  # torch casts them to the dtype of their parameter
+    # torch casts all entries to the dtype of their parameter. Its own optimizers need that, if the dtype has changed.
+    is_of_torch = type(unwrapped(optimizer)).__module__.startswith("torch.optim.")
+    for number, state in saved.get("state", {}).items():
         for key, value in state.items() if isinstance(number, int) and isinstance(state, dict) else ():
             loaded = optimizer.state[parameters[number]].get(key)
-            if isinstance(value, Tensor) and isinstance(loaded, Tensor) and loaded.dtype != value.dtype:
+            is_cast = isinstance(value, Tensor) and isinstance(loaded, Tensor) and loaded.dtype != value.dtype
+            if is_cast and (key in SCALARS or not is_of_torch):
                 optimizer.state[parameters[number]][key] = value.to(loaded.device)

@@ -230,11 +230,11 @@ class ServerMachine(HostMachine[WorkerSession]):
         method, admission = self.admission.served, self.admission
         assert isinstance(method, ServerMethod)
         try:
-            session.forms = forms(method, admission.fragments(), admission.dtype, hello.description.dtypes)
+            session.forms = forms(method, admission.fragments(), admission.dtype, admission.description.dtypes)
         except ValueError as error:
             raise Refusal(str(error)) from None
         session.needs_sums = self.config.shard[1] > 1 and method.has_sums
-        return {}
+        return {"dtypes": list(admission.description.dtypes)}
 
     def _on_join(self, session: WorkerSession) -> None:
         assert session.hello is not None

@@ -48,6 +48,7 @@ class Terms(NamedTuple):
     reply: Message  # the server's first reply; None without a server
     has_invitation: bool = False  # see `RunConfig.has_invitation`
     checkpoint: str = ""  # see `Welcome.checkpoint`
+    dtypes: Sequence[str] = ()  # see `Welcome.dtypes`
 
     @property
     def has_several(self) -> bool:

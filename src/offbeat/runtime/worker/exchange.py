@@ -24,6 +24,7 @@ from ...kernels.vector import Vector, dense, evaluate, is_large
 from ..io.incoming import Incoming
 from ..protocol.accounts.requests import A, Grant, HostRequest, LeaseRequest
 from ..protocol.server import VisitForms, forms, vector_lengths
+from ..protocol.tensors.description import ModelDescription
 from ..protocol.tensors.parcel import Parcel, Payload, block_digests
 from ..protocol.tensors.values import Values
 from ..protocol.wire import frames as f
@@ -213,12 +214,7 @@ class RemoteServer(Exchange):
                 self.needs_sums = (k > 1 or self.rank is not None) and method.has_sums
                 self._prepare_for(method, x0)
             share = self.fragments.share(x0, *place) if share is None else share
-            weights = (
-                self.applicant.introduction["description"].dtypes
-                if "description" in self.applicant.introduction
-                else ()
-            )
-            visit = forms(method, self.fragments.of_share(*place), x0.dtype, weights)
+            visit = forms(method, self.fragments.of_share(*place), x0.dtype, welcome.dtypes)
             server = _ServerLink(host, place, Form.of(share), visit)
             self.servers.append(server)
             if welcome.first:
@@ -230,7 +226,7 @@ class RemoteServer(Exchange):
             replies.append(self._completed(host, reply, base))
         self.history = frame.history
         first = self._combined(replies, self._united)
-        rest = self.servers[0].step, first, terms.has_invitation, terms.checkpoint
+        rest = self.servers[0].step, first, terms.has_invitation, terms.checkpoint, terms.dtypes
         return Terms(terms.worker, method, terms.seed, terms.workers, *rest)
 
     def _prepare_for(self, method: ServerMethod, x0: Tensor) -> None:
@@ -266,6 +262,8 @@ class RemoteServer(Exchange):
             method = applicant.parse(welcome.method)
             if not isinstance(method, ServerMethod):
                 raise ValueError(f"{host.name} serves {welcome.method[:100]}, which has no server")
+            if ModelDescription(welcome.dtypes).defect(hello.layout):
+                raise f.Corrupt(f"{host.name} names dtypes that do not fit the model")
             applicant.require_memory(method)
             if k > 1 and not method.divisible:
                 raise ValueError(

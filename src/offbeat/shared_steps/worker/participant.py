@@ -52,8 +52,8 @@ class StepParticipant:
 
     @cached_property
     def packers(self) -> Packers:
-        introduction = self.worker.remote.applicant.introduction
-        return packers_for(introduction["layout"], introduction["description"].dtypes, self.worker.x.dtype)
+        worker = self.worker
+        return packers_for(worker.remote.applicant.introduction["layout"], worker.terms.dtypes, worker.x.dtype)
 
     @property
     def codings(self) -> list[Coding]:

@@ -21,7 +21,7 @@ from ....core.rates import local_rule
 from ....core.server_optimizer import served_with
 from ....model.layout import Layout, ParameterEntry
 from ..config import RunConfig
-from ..tensors.description import SAME_DTYPE, ModelDescription, difference
+from ..tensors.description import SAME_DTYPE, SAME_RANGE, ModelDescription, difference
 from ..wire.frames import Hello
 from ..wire.framing import DTYPES
 
@@ -139,7 +139,7 @@ class Admission:
                 f"{different}: names, shapes and order must be the same everywhere, so start the same script, and make "
                 "no modules in the order of a set, which differs between processes"
             )
-        if different := description.difference(self.description, layout):
+        if different := description.difference(self.description, layout, SAME_RANGE if self.is_clocked else set()):
             raise Refusal(f"{different}: {SAME_DTYPE}")
         if different := description.scale_difference(self.description):
             raise Refusal(f"{different}: set the same value everywhere")
@@ -155,7 +155,7 @@ class Admission:
         if self.layout_open:
             self.layout, self.layout_open = layout, False
         if not self.description.dtypes or (description.names and not self.description.names):  # see `resume`
-            self.description = description
+            self.description = description._replace(dtypes=self.description.dtypes or description.dtypes)
         if self.default_expected and hello.default and not (hello.method or is_default):
             return (
                 f"the script's default method is now {hello.default[:300]}, and has no effect: the resumed run continues "

@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 import math
 import re
-from collections.abc import Sequence
+from collections.abc import Sequence, Set
 from itertools import accumulate
 from typing import Any, Literal, NamedTuple
 
@@ -25,8 +25,10 @@ AVERAGE = "offbeat's average/"
 """What the names of the tensors of `Replica.moving_average` begin with. They travel like those that a script has added."""
 SAME_DTYPE = (
     "load the model with the same dtype everywhere. Only frozen weights may be float16 on one machine and bfloat16 on "
-    "another, so if the program chooses by the GPU, keep the trained ones in float32"
+    "another. In the automatic mode, trained ones may be float32 on one and bfloat16 on another"
 )
+SAME_RANGE = {str(torch.float32), str(torch.bfloat16)}
+"""The dtypes that can stand for each other in a trained parameter. float16 would overflow with their gradients."""
 ADAPTER_SCALE = "lora_alpha", "alpha", "alpha_pattern", "use_rslora"
 """The entries of PEFT's configurations that scale an adapter, and show in no tensor."""
 
@@ -141,10 +143,11 @@ class ModelDescription(NamedTuple):
             return f"the worker describes the tensor {invalid[0][:200]} of its files by parts that do not fit together"
         return ""
 
-    def difference(self, run: ModelDescription, layout: Layout) -> str:
-        """The first parameter whose dtype differs from the ``run``'s, for a message; empty if there is none."""
+    def difference(self, run: ModelDescription, layout: Layout, alike: Set[str] = frozenset()) -> str:
+        """The first parameter whose dtype differs from the ``run``'s, for a message; empty if there is none. Dtypes that
+        are ``alike`` do not count."""
         for entry, ours, theirs in zip(layout, self.dtypes, run.dtypes, strict=False):
-            if ours != theirs:
+            if ours != theirs and not {ours, theirs} <= alike:
                 return f"parameter {entry} is of {ours} in the worker's model and of {theirs} in the run's"
         return ""
 

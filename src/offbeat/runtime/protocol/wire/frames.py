@@ -185,6 +185,8 @@ class Welcome(Frame, tag=3):
     """See `RunConfig.has_invitation`."""
     checkpoint: CheckpointName = ""
     """For the main worker: the checkpoint at which the run stands, if it does."""
+    dtypes: list[Short] = []
+    """Of a server: the run's `ModelDescription.dtypes`, which all messages have. The worker's own may differ."""
 
 
 class StateTensor(Frame, tag=4):
