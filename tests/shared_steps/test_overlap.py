@@ -4,7 +4,6 @@ These runs have real threads, because checkpoints and the compiler keep their st
 piece slowly. It gets half of each step whatever the times are, and the main worker waits for it inside of a micro-batch.
 """
 
-import os
 import threading
 import time
 from collections import Counter
@@ -29,7 +28,7 @@ from tests.support import fake_device
 from tests.support.runs import wait_until
 
 DEVICE = fake_device.install()
-REAL_DEVICE = os.environ.get("OFFBEAT_DEVICE", "cpu")
+REAL_DEVICE = "cpu" if fake_device.CHOSEN == fake_device.NAME else fake_device.CHOSEN  # the fake one cannot compile
 WIDTH, LAYERS, STEPS, MANY_STEPS = 24, 5, 7, 32
 DATA = torch.randn(4 * MANY_STEPS, 3, WIDTH, generator=torch.Generator().manual_seed(0))
 

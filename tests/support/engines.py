@@ -14,6 +14,7 @@ from offbeat.runtime.protocol.accounts.jobs import HelperJob
 from offbeat.runtime.protocol.accounts.minibatches import Lease
 from offbeat.shared_steps import buckets
 from offbeat.shared_steps.codings import Packers
+from offbeat.shared_steps.worker.placement import Placement
 
 BUCKETS, SIZE = 2, 4
 
@@ -27,7 +28,8 @@ def engine_of(kind: Any, device: torch.device, on_progress: Callable[[], None] =
     worker.conduct.system.executor, worker.conduct.system.event = System().executor, lambda: MagicMock(set=on_progress)
     worker.remote.host.lost = None
     worker.remote.host.network.now.return_value = 0.0
-    engine = kind(worker, packers, [device] * BUCKETS, torch.zeros(BUCKETS * SIZE), 0)
+    worker.node.step = worker.terms.step = 0
+    engine = kind(worker, packers, Placement(packers.buckets, [device] * BUCKETS), torch.zeros(BUCKETS * SIZE), 0)
     try:
         yield engine
         engine._coder.call(lambda: None)

@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from ..checkpoints.manager import CheckpointManager
+from ..core.memory import is_out_of_memory
 from ..runtime.protocol.tensors.values import Values
 from .data.passes import Passes
 from .exit import Duties
@@ -14,6 +15,11 @@ from .model_sync import ModelSync
 from .stepper import Stepper
 from .weights_state import Contents
 from .worker_files import WorkerFiles
+
+FULL_DEVICE = (
+    "its GPU has run out of memory while it had the copies of the model that shared steps need. When it is restarted or "
+    "resumed, it keeps those in main memory"
+)
 
 
 @dataclass(frozen=True)
@@ -27,6 +33,13 @@ class Departure(Duties):
     intervals: Intervals
     files: WorkerFiles | None
     checkpoints: CheckpointManager
+
+    def note_error(self, error: BaseException | None) -> None:
+        participant = self.passes.participant
+        if is_out_of_memory(error) and participant is not None and participant.uses_device_memory:
+            self.passes.warn_host("full device", FULL_DEVICE)
+            if self.files is not None:
+                self.files.note_full_device()
 
     def may_hand_in(self, done: bool) -> bool:
         return self.sync.may_hand_in(done)
@@ -50,6 +63,8 @@ class Departure(Duties):
 
     def save_files(self, done: bool, sends: bool) -> None:
         has_optimizer = self.checkpoints.write_last()
+        if self.files is not None and done:
+            self.files.forget_full_device()
         if self.files is not None:
             # a stop has ended its wait for a lost host, and the optimizer had completed its step before
             was_waiting = self.sync.weights_state.unfinished is Contents.REPLY and self.passes.guard.terminating()

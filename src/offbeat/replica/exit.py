@@ -87,6 +87,9 @@ class ScriptEnd:
 class Duties:
     """What has to be done around a worker's leaving, in this order. This base has nothing to do, and nothing to send."""
 
+    def note_error(self, error: BaseException | None) -> None:
+        """Record the ``error`` that ends the script, if one does."""
+
     def may_hand_in(self, done: bool) -> bool:
         """Pass on the script's edits if its work is ``done``. Returns whether the worker may send its state."""
         return False
@@ -206,18 +209,21 @@ class ExitGuard:
         self.steps += 1
         self._seen, _process.status = _last_error(), None
 
-    def leave(self, done: bool, is_interrupted: bool = False, may_return: bool = False) -> None:
+    def leave(
+        self, done: bool, is_interrupted: bool = False, may_return: bool = False, error: BaseException | None = None
+    ) -> None:
         """Leave the run, unless the worker has left already: pass on the script's edits if its work is ``done``, send
         the last steps if the model holds them, and report.
 
         If the script ``is_interrupted``, its other ranks may be anywhere, so a worker with ranks sends nothing.
-        ``may_return``: see `Farewell`.
+        ``may_return``: see `Farewell`. The ``error`` that ends the script is by default the one that is being handled.
         """
         try:
             if (driver := self.driver) is not None:
                 with driver.lock:
                     sends = False
                     try:
+                        self._duties.note_error(error or sys.exception())
                         if done and not driver.left and self._membership is not None:
                             _process.done.add(self._membership)
                         if not (driver.left or (is_interrupted and self.has_ranks)):
@@ -268,7 +274,7 @@ class ExitGuard:
                         f"worker {self.driver.terms.worker} leaves with {self.epochs_left} epochs left, so the run waits "
                         "in case it is started again: call replica.leave() if the script is meant to end there"
                     )
-                self.leave(done=not undone, is_interrupted=bool(undone), may_return=may_return)
+                self.leave(done=not undone, is_interrupted=bool(undone), may_return=may_return, error=ending.error)
 
     def forget(self) -> None:
         """Unregister from the process, and let go of the model."""

@@ -234,6 +234,8 @@ class Replica(Optimizer):
         if restored is not None:
             worker.log.info(f"worker {worker.terms.worker} continues with its optimizer's state")
         self._sharing = SharedSteps(passes, module, rendezvous)
+        if self._files is not None and self._files.has_had_full_device and passes.participant is not None:
+            passes.participant.placement.leave("its last process has run out of memory")
         self._stepper = Stepper(passes, self._sync, self._rates, watchdog, restored, self._sharing.figures)
         guard.take_on(
             Departure(self._sync, passes, self._stepper, self._kept, self._intervals, self._files, checkpoints)

@@ -8,6 +8,7 @@ worker's checkpoints have both.
 
 from __future__ import annotations
 
+import os
 import pickle
 from collections.abc import Collection
 from pathlib import Path
@@ -26,6 +27,8 @@ from .optim.optimizer import OptimizerBinding
 from .optim.state import copies_when_loading, counting_entries, load_state
 
 OPTIMIZER, AVERAGE = "optimizer.pt", "average.pt"
+FULL_DEVICE = "full-device"
+"""An empty file. It says that a process has run out of memory with the copies of shared steps on its device."""
 
 
 class WorkerFiles:
@@ -68,6 +71,20 @@ class WorkerFiles:
             masters.places.update(places)
             masters.follow()
         return True
+
+    @property
+    def has_had_full_device(self) -> bool:
+        return os.path.exists(self.folder / FULL_DEVICE)
+
+    def note_full_device(self) -> None:
+        try:
+            self.folder.mkdir(parents=True, exist_ok=True)
+            (self.folder / FULL_DEVICE).touch()
+        except OSError as error:
+            self._warn(FULL_DEVICE, f"cannot be written ({error})", "a restart may run out of memory again")
+
+    def forget_full_device(self) -> None:
+        self._remove(FULL_DEVICE)
 
     def states(self) -> dict[str, Any]:
         """What a checkpoint has of the optimizers and the average, by name. Their tensors are not copied."""

@@ -5,22 +5,31 @@
 | every worker | a `Mirror` | a move is the difference from the model that the helpers have |
 | a helper | a `Remainder` | a gradient makes up for what rounding has dropped from the last one |
 | the main worker | a `GradientSum` | a helper's gradient is decoded as it arrives, but counts only when it is complete |
+
+Each is a `ModelCopy`, which moves to main memory when its device is full.
 """
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Mapping, Sequence
-from typing import NamedTuple
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Collection, Mapping, Sequence
+from functools import wraps
+from typing import Concatenate, NamedTuple, ParamSpec, TypeVar
 
 import torch
 from torch import Tensor
 
+from ..core.memory import is_out_of_memory
 from ..kernels.blocks import CPU
 from ..kernels.home import Home
 from ..kernels.vector import dense
 from ..methods.look_ahead import look_ahead
 from .codecs import Bits
 from .pieces import PackedPiece, Packer, Tensors, coding_device, scatter
+
+P = ParamSpec("P")
+T = TypeVar("T")
+C = TypeVar("C", bound="ModelCopy")
 
 
 class BucketPiece(NamedTuple):
@@ -42,14 +51,50 @@ def _changed(packer: Packer, fingerprints: Mapping[int, Tensor], tensors: Tensor
     return [index for index, flag in zip(fingerprints, flags, strict=True) if flag]
 
 
-class Mirror:
+class ModelCopy(ABC):
+    """A vector whose buckets are on some ``devices``. Only one thread at a time may use it."""
+
+    def __init__(self, devices: Sequence[torch.device]) -> None:
+        self.devices = list(devices)
+        self.has_lacked_memory = False
+        """Whether it has moved to main memory by itself."""
+
+    def move_to(self, devices: Sequence[torch.device]) -> None:
+        """Go on with the buckets on these ``devices``. To move to main memory allocates nothing on another device."""
+        if self.devices != list(devices):
+            self.devices = list(devices)
+            self._follow_devices()
+
+    @abstractmethod
+    def _follow_devices(self) -> None:
+        """Move or drop all that is elsewhere."""
+
+
+def _gives_way(method: Callable[Concatenate[C, P], T]) -> Callable[Concatenate[C, P], T]:
+    """Lets a ``method`` of a `ModelCopy` begin again in main memory if its device is full. So whatever it changes before its
+    last allocation must be safe to do twice, or be dropped by `ModelCopy.move_to`."""
+
+    @wraps(method)
+    def attempt(copy: C, /, *args: P.args, **kwargs: P.kwargs) -> T:
+        try:
+            return method(copy, *args, **kwargs)
+        except RuntimeError as error:
+            if not is_out_of_memory(error) or set(copy.devices) == {CPU}:
+                raise
+        copy.has_lacked_memory = True
+        copy.move_to([CPU] * len(copy.devices))
+        return method(copy, *args, **kwargs)
+
+    return attempt
+
+
+class Mirror(ModelCopy):
     """The model as the moves have made it, from ``x`` [d] on. It has the same bits at all workers and at the host."""
 
     def __init__(self, packer: Packer, x: Tensor, devices: Sequence[torch.device]) -> None:
+        super().__init__(devices)
         self.packer = packer
-        self.devices = devices
-        rows = zip(packer.buckets, devices, strict=True)
-        self._parts = [torch.empty(bucket.size, dtype=packer.buckets.dtype, device=at) for bucket, at in rows]
+        self._parts: list[Tensor] = []
         self._published: dict[int, Tensor] = {}  # the fingerprints of the weights, by bucket
         self._moves: dict[int, BucketPiece | Tensor] = {}  # the last one, or the numbers before it if it is dense
         self.load(x)
@@ -57,23 +102,40 @@ class Mirror:
     def load(self, x: Tensor) -> None:
         """Continue from the model ``x`` [d], which may have been computed from `vector`."""
         self._moves.clear()
-        for bucket, part in zip(self.packer.buckets, self._parts, strict=True):
-            part.copy_(dense(x[bucket.start : bucket.start + bucket.size]))
+        for index, bucket in enumerate(self.packer.buckets):
+            self._load(index, x[bucket.start : bucket.start + bucket.size])
+
+    @_gives_way
+    def _load(self, index: int, x: Tensor) -> None:
+        if index == len(self._parts):
+            self._parts.append(torch.empty(len(x), dtype=self.packer.buckets.dtype, device=self.devices[index]))
+        self._parts[index].copy_(dense(x))
+
+    @_gives_way
+    def _follow_devices(self) -> None:
+        self._published.clear()  # another device has other fingerprints
+        for index, device in enumerate(self.devices[: len(self._parts)]):
+            self._parts[index] = self._parts[index].to(device)
+            if isinstance(kept := self._moves.get(index), Tensor):
+                self._moves[index] = kept.to(device)
 
     def vector(self) -> Tensor:
         """The model [d], without a copy. It changes with the mirror."""
         return Home(self._parts.__getitem__, list(map(len, self._parts)), self.packer.buckets.dtype).lend()
 
+    @_gives_way
     def publish(self, index: int, bits: Bits, weights: Tensors) -> PackedPiece:
         """Move a bucket towards the main worker's ``weights``. Returns the piece with which others can `follow`."""
         packed = self.packer.pack(index, bits, weights, self._parts[index])
         self._published[index] = packed.fingerprint
         return packed
 
+    @_gives_way
     def has_published(self, weights: Tensors) -> bool:
         """Whether the last move was made of these ``weights``. It reads them all, since a script may edit ``.data``."""
         return len(self._published) == len(self._parts) and not _changed(self.packer, self._published, weights)
 
+    @_gives_way
     def follow(self, index: int, piece: BucketPiece, keeps_move: bool = False) -> None:
         """Take a piece of a move. If the mirror ``keeps_move``, it can `estimate` the next weights."""
         self._moves.pop(index, None)
@@ -93,6 +155,7 @@ class Mirror:
         self.packer.unpack(index, *kept, move := torch.empty_like(part), adds=False)
         return look_ahead(part, move)
 
+    @_gives_way
     def write(self, index: int, weights: Tensors, is_early: bool = False) -> None:
         """Copy a bucket into a helper's ``weights``, or its `estimate` for a job that ``is_early``. Their versions stay, so
         a pass that is under way cannot fail."""
@@ -103,30 +166,38 @@ class Mirror:
         scatter(bucket, self.estimate(index) if is_early else self._parts[index], targets)
 
 
-class Remainder:
+class Remainder(ModelCopy):
     """What rounding has dropped from a helper's gradients. It takes no memory while they are dense."""
 
     def __init__(self, packer: Packer, devices: Sequence[torch.device]) -> None:
+        super().__init__(devices)
         self._packer = packer
-        self._devices = devices
         self._parts: dict[int, Tensor] = {}
         self.sent: dict[int, Tensor] = {}
         """The fingerprints of the buckets that were packed since this was cleared."""
 
+    def _follow_devices(self) -> None:
+        """To drop the remainder once only rounds one gradient."""
+        self._parts.clear()
+        self.sent.clear()
+
+    @_gives_way
     def pack(self, index: int, bits: Bits, gradients: Tensors) -> BucketPiece:
         """The piece for a bucket of ``gradients``."""
         size = 0 if bits is Bits.DENSE else self._packer.buckets[index].size
         if (part := self._parts.get(index)) is None or len(part) != size:
-            part = self._parts[index] = torch.zeros(size, dtype=self._packer.buckets.dtype, device=self._devices[index])
+            part = self._parts[index] = torch.zeros(size, dtype=self._packer.buckets.dtype, device=self.devices[index])
         data, self.sent[index], _ = self._packer.pack(index, bits, gradients, part)
         return BucketPiece(bits, data)
 
-    def changed(self, buckets: Iterable[int], gradients: Tensors) -> list[int]:
-        """Those of these ``buckets`` whose ``gradients`` are no longer the ones that were packed."""
-        return _changed(self._packer, {index: self.sent[index] for index in buckets}, gradients)
+    @_gives_way
+    def changed(self, buckets: Collection[int], gradients: Tensors) -> list[int]:
+        """Those of these ``buckets`` whose ``gradients`` are not known to be the ones that were packed."""
+        known = {index: self.sent[index] for index in buckets if index in self.sent}
+        return [*(index for index in buckets if index not in known), *_changed(self._packer, known, gradients)]
 
 
-class GradientSum:
+class GradientSum(ModelCopy):
     """The helpers' gradients for one step, in one vector however many they are.
 
     Each piece is added when it arrives, and is also kept as it came. If a helper fails, or sends a bucket again, the sums
@@ -134,12 +205,21 @@ class GradientSum:
     """
 
     def __init__(self, packer: Packer, devices: Sequence[torch.device]) -> None:
+        super().__init__(devices)
         self._packer = packer
-        self._devices = devices
         self._sums: dict[int, Tensor] = {}  # by bucket
         self._added: dict[int, list[BucketPiece]] = {}  # to each sum
         self._pieces: dict[object, dict[int, tuple[BucketPiece, Tensor]]] = {}  # by job and bucket, with their squares
 
+    def _follow_devices(self) -> None:
+        """`add_to` makes the sums anew."""
+        self._sums.clear()
+        for added in self._added.values():
+            added.clear()
+        for pieces in self._pieces.values():
+            pieces.update({index: (piece, squares.cpu()) for index, (piece, squares) in pieces.items()})
+
+    @_gives_way
     def add(self, job: object, index: int, piece: BucketPiece) -> None:
         """Take a piece of a ``job``, in place of any earlier one for its bucket."""
         self._pieces.setdefault(job, {})[index] = piece, self._decode(index, piece)
@@ -147,11 +227,12 @@ class GradientSum:
     def _decode(self, index: int, piece: BucketPiece) -> Tensor:
         if index not in self._sums:
             size, dtype = self._packer.buckets[index].size, self._packer.buckets.dtype
-            self._sums[index] = torch.empty(size, dtype=dtype, device=self._devices[index])
+            self._sums[index] = torch.empty(size, dtype=dtype, device=self.devices[index])
         added = self._added.setdefault(index, [])
         added.append(piece)
         return self._packer.unpack(index, *piece, self._sums[index], adds=len(added) > 1)
 
+    @_gives_way
     def length(self, job: object) -> float:
         """The Euclidean length of a job's gradient."""
         squares = [each for _, each in self._pieces.get(job, {}).values()]
@@ -159,14 +240,17 @@ class GradientSum:
 
     def add_to(self, gradients: Tensors, jobs: Collection[object]) -> None:
         """Add the gradients of these ``jobs`` to ``gradients``."""
-        for index, added in self._added.items():
-            due = [self._pieces[job][index][0] for job in jobs if index in self._pieces.get(job, ())]
-            if set(map(id, due)) != set(map(id, added)):
-                added.clear()
-                for piece in due:
-                    self._decode(index, piece)
-            if due:
-                scatter(self._packer.buckets[index], self._sums[index], gradients, adds=True)
+        for index in self._added:
+            if due := [self._pieces[job][index][0] for job in jobs if index in self._pieces.get(job, ())]:
+                scatter(self._packer.buckets[index], self._sum_of(index, due), gradients, adds=True)
+
+    @_gives_way
+    def _sum_of(self, index: int, pieces: list[BucketPiece]) -> Tensor:
+        if set(map(id, pieces)) != set(map(id, self._added[index])):
+            self._added[index].clear()
+            for piece in pieces:
+                self._decode(index, piece)
+        return self._sums[index]
 
     def clear(self) -> None:
         """Begin the next step. A device gets its memory back, while new main memory would be slow to touch."""

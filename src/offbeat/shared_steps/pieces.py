@@ -127,7 +127,11 @@ class Packer:
         decoded = self._formats[bits][index].decode(piece if target.is_cpu else upload(piece, target.device))
         tiles = _as(target.dtype, decoded)
         (torch._foreach_add_ if adds else torch._foreach_copy_)(self.buckets[index].split(target), tiles)
-        return torch.stack(torch._foreach_norm(tiles)).square_().sum() if self._is_gradient else target.new_zeros(())
+        return (
+            torch.stack(torch._foreach_norm(tiles)).square_().sum()
+            if self._is_gradient
+            else torch.zeros((), device=CPU)
+        )
 
     def moved(self, x: Tensor, bits: Bits, pieces: Sequence[Tensor]) -> Tensor:
         """The model ``x`` [d] after the move with these ``pieces``. One in blocks is computed only when it is needed."""

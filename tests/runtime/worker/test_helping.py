@@ -13,6 +13,7 @@ from offbeat.shared_steps.codecs import Bits
 from offbeat.shared_steps.codings import Packers
 from offbeat.shared_steps.worker import engine
 from offbeat.shared_steps.worker.helping import Helping
+from offbeat.shared_steps.worker.placement import Placement
 
 pytestmark = pytest.mark.quick
 
@@ -24,7 +25,7 @@ def test_a_dense_move_replaces_one_that_the_host_has_left_incomplete(monkeypatch
     coder, worker = Mock(), MagicMock()
     coder.later = lambda work, after=None: work()
     monkeypatch.setattr(engine, "Coder", lambda system, devices: coder)
-    helping = Helping(worker, packers, [torch.device("cpu")] * 3, torch.zeros(12), 0)
+    helping = Helping(worker, packers, Placement(packers.buckets, [torch.device("cpu")] * 3), torch.zeros(12), 0)
     for k, (version, bucket) in enumerate([(1, 0), (1, 1), (2, 0), (2, 1), (2, 2)]):
         if k == job_comes_after:
             helping.begin(HelperJob(1, Lease(0, 0, 0), 1, [0], version=2), weights)

@@ -17,11 +17,11 @@ pytestmark = test_lightning.pytestmark
 
 
 def short_of_memory(seat, program, **options):
-    """The guest's seventh micro-batch fails."""
+    """The guest's seventh micro-batch fails, with the error of Apple's GPUs."""
 
     def fail(module, *_):
         if seat.is_guest and module.training and next(calls) == 6:
-            raise torch.OutOfMemoryError
+            raise RuntimeError("MPS backend out of memory")
 
     def paced(module):
         module.register_forward_hook(fail)
@@ -56,6 +56,7 @@ def unfreezing():
 @table(
     Row("accelerate, short of memory", short_of_memory, {"program": test_accelerate.script}),
     Row("Lightning, short of memory", short_of_memory, {"program": test_lightning.fit}),
+    Row("a Trainer, short of memory", short_of_memory, {"program": test_trainer.classifier}),
     Row("a Trainer's last micro-batch", test_trainer.classifier, {"kind": EndsSteps}),
     Row(
         "a rate in the first of three",

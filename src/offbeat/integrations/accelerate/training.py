@@ -21,6 +21,7 @@ from torch import Tensor, nn
 from torch.utils.data import RandomSampler, SequentialSampler, SubsetRandomSampler, WeightedRandomSampler
 
 from ..._base.log import WORKER
+from ...core.memory import is_out_of_memory
 from ...replica.data.passes import PassPlan
 from ...replica.exit import failed
 from ...replica.harness import Harness
@@ -472,8 +473,10 @@ class AccelerateTraining(StepCount, LibraryWorker):
         self._depth += 1
         try:
             yield
-        except torch.OutOfMemoryError:
-            if self._depth > 1 or self._steps is None or self._feed is None or not self._feed.give_up():
+        except RuntimeError as error:
+            if not is_out_of_memory(error) or self._depth > 1:
+                raise
+            if self._steps is None or self._feed is None or not self._feed.give_up():
                 raise
             self._minibatches = 0
             self._losses.clear()

@@ -13,6 +13,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from ...core.memory import is_out_of_memory
 from ...shared_steps.script.micro_batches import MicroBatches
 from .sums import TrainerSums
 
@@ -56,8 +57,8 @@ class SharedStep:
             part.next()
             try:
                 loss = loss + self._recorded(compute, self._inputs[index], sums)
-            except torch.OutOfMemoryError:
-                if not part.give_up():
+            except RuntimeError as error:
+                if not (is_out_of_memory(error) and part.give_up()):
                     raise
             part.end_micro_batch()
             if not is_last:

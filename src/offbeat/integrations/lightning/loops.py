@@ -13,9 +13,10 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from torch import OutOfMemoryError, Tensor
+from torch import Tensor
 
 from ...compat.mixins import extend
+from ...core.memory import is_out_of_memory
 from ...replica.data.following import advance
 from ...replica.data.passes import PassPlan
 from ...replica.harness import Harness
@@ -520,8 +521,9 @@ class _EpochLoop(EpochLoopBase):
         """A helper that runs out of memory gives its job back, and goes on with the next one."""
         try:
             super().advance(data_fetcher)
-        except OutOfMemoryError:
-            if (epoch := self._offbeat) is None or epoch.step is None or not epoch.step.part.give_up():
+        except RuntimeError as error:
+            epoch = self._offbeat
+            if not is_out_of_memory(error) or epoch is None or epoch.step is None or not epoch.step.part.give_up():
                 raise
             self.trainer._logger_connector.on_batch_end()
 

@@ -21,6 +21,7 @@ import torch
 from msgspec import Meta
 from torch import Tensor
 
+from ...core.memory import is_out_of_memory
 from ...runtime.protocol.accounts.jobs import MOST_PACKED
 from ...runtime.protocol.tensors.tensor_bytes import as_bytes, view
 
@@ -161,9 +162,11 @@ def unpack(data: bytes, destination: Destination | None = None) -> list[Any]:
         raise TooLarge(f"more than {MOST_PACKED >> 20} MiB in a step")
     try:
         return _NodeReader(destination or Destination()).values(_decoder.decode(data), 0)
-    except (CannotTravel, torch.OutOfMemoryError):
+    except CannotTravel:
         raise
     except (msgspec.DecodeError, ValueError, TypeError, LookupError, OverflowError, RuntimeError) as error:
+        if is_out_of_memory(error):
+            raise torch.OutOfMemoryError(str(error)) from error
         raise CannotTravel(f"invalid contents ({str(error)[:100]})") from None
 
 

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-
 import torch
 from torch import Tensor
 
@@ -12,24 +10,40 @@ from ...kernels import pages
 from ...runtime.worker.clocked import ClockedWorker, Engine
 from ...runtime.worker.exchange import own_copy
 from ..codings import Packers
-from ..messages import Mirror
+from ..messages import Mirror, ModelCopy
 from .coder import Coder
+from .placement import Placement
 
 
 class MirrorEngine(Engine):
-    """An engine that has the run's model in a `Mirror` on some ``devices``, from the host's ``x`` [d] on. Making one ends the
+    """An engine that has the run's model in a `Mirror` by some ``placement``, from the host's ``x`` [d] on. Making one ends the
     worker's loop, and the method's state gives up its vectors. Steps stay with the worker until the engine sends them."""
 
-    def __init__(self, worker: ClockedWorker, packers: Packers, devices: Sequence[torch.device], x: Tensor) -> None:
+    def __init__(self, worker: ClockedWorker, packers: Packers, placement: Placement, x: Tensor) -> None:
         super().__init__(worker)
         worker.loop.close()
         worker.stand_at(worker.method.detached(worker.node.state))
         pages.trim()
         with worker.exclusive():
-            self.mirror = Mirror(packers.moves, x, devices)
+            self.mirror = Mirror(packers.moves, x, placement.choose())
+        self._placement = placement
         self._packers = packers
         self._host = worker.remote.host
-        self._coder = Coder(worker.conduct.system, devices)
+        self._coder = Coder(worker.conduct.system, placement.devices)
+
+    def _choose_devices(self, gradients: ModelCopy) -> list[torch.device]:
+        """After a step or a job: where the mirror and the copy for the ``gradients`` are to be. The user learns why they
+        have left the GPU."""
+        worker, placement = self.worker, self._placement
+        placement.has_stepped = True
+        if self.mirror.has_lacked_memory or gradients.has_lacked_memory:
+            placement.leave("its GPU has run out of memory")
+        devices = placement.choose(self.mirror.devices)
+        if text := placement.warning:
+            placement.warning = ""
+            worker.report.warnings.append(text)
+            worker.log.warning(f"worker {worker.terms.worker}: {text}")
+        return devices
 
     def use_gradient(self, g: Tensor, is_finite: bool) -> None:
         worker = self.worker

@@ -10,12 +10,11 @@ An early job gets an estimate of its weights, unless the true ones have come. Th
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 
-import torch
 from torch import Tensor
 
 from ...errors import LinkLost
@@ -31,6 +30,7 @@ from ..messages import BucketPiece, Remainder
 from ..pieces import Tensors
 from ..times import TransitMeter
 from .engine import MirrorEngine
+from .placement import Placement
 
 TICK = 0.2
 """Seconds between two looks at the connection, while the script waits for its weights."""
@@ -57,9 +57,9 @@ class Helping(MirrorEngine):
     weights from `begin` to `end` of a job, and in `follow_step`. It holds nothing that the run needs."""
 
     def __init__(
-        self, worker: ClockedWorker, packers: Packers, devices: Sequence[torch.device], x: Tensor, version: int | None
+        self, worker: ClockedWorker, packers: Packers, placement: Placement, x: Tensor, version: int | None
     ) -> None:
-        super().__init__(worker, packers, devices, x)
+        super().__init__(worker, packers, placement, x)
         self.buckets = packers.buckets
         self.version = version
         self.downloaded = 0.0
@@ -67,7 +67,7 @@ class Helping(MirrorEngine):
         self.first_sent: float | None = None
         """When the first piece of the present job was ready to leave."""
         self._progress = worker.conduct.system.event()  # is set whenever a bucket was written, or a move taken
-        self._remainder = Remainder(packers.gradients, devices)
+        self._remainder = Remainder(packers.gradients, self.mirror.devices)
         self._moves: dict[int, list[BucketPiece]] = {}  # by version, as far as they have arrived
         self._taking, self._taken = -1, 0  # a version, and how many buckets of its move the mirror has
         self._state: JobState | None = None
@@ -286,6 +286,14 @@ class Helping(MirrorEngine):
             self.worker.conduct.after_step(self.worker)
 
     # after a job
+
+    def review_memory(self) -> None:
+        """Move the copies to where there is room for them. The worker then stands at the mirror."""
+        worker, devices = self.worker, self._choose_devices(self._remainder)
+        if not devices == self.mirror.devices == self._remainder.devices:
+            self._coder.call(partial(self.mirror.move_to, devices))
+            self._coder.call(partial(self._remainder.move_to, devices))
+            worker.stand_at(worker.method.moved(worker.node.state, self.mirror.vector(), True))
 
     def follow_step(self, weights: Tensors) -> bool:
         """Give the script's ``weights`` the numbers that the main worker has after its step. Returns False if these do not

@@ -22,6 +22,7 @@ from ..messages import BucketPiece, GradientSum
 from ..pieces import Tensors
 from ..times import Transit, TransitMeter
 from .engine import MirrorEngine
+from .placement import Placement
 
 RESERVE = 3
 """The steps for which a worker that leads has minibatches. So it need not wait for the answer to its last move."""
@@ -33,17 +34,16 @@ class Leading(MirrorEngine):
 
     owns_model = True
 
-    def __init__(
-        self, worker: ClockedWorker, packers: Packers, devices: Sequence[torch.device], x: Tensor, version: int
-    ) -> None:
-        super().__init__(worker, packers, devices, x)
+    def __init__(self, worker: ClockedWorker, packers: Packers, placement: Placement, x: Tensor, version: int) -> None:
+        placement.has_stepped |= worker.node.step > worker.terms.step
+        super().__init__(worker, packers, placement, x)
         self.version = version
         self.bits: Bits | None = None
         """Of the last move; None before the first one."""
         self.published_at = worker.now()
         self._is_edited = False  # whether the script is known to have changed its weights since the last move
         self._is_confirmed = True  # whether the host is known to have the last move
-        self._sum = GradientSum(packers.gradients, devices)
+        self._sum = GradientSum(packers.gradients, self.mirror.devices)
         self._number = 0  # of the jobs whose pieces are added to it
         self._early: list[tuple[f.GradientPiece, Tensor]] = []  # the pieces for the step after that
         self.answers: dict[tuple[int, int], f.JobDone] = {}
@@ -72,8 +72,10 @@ class Leading(MirrorEngine):
         return None
 
     def hand_in(self) -> None:
-        """Give the host the exact weights. The last steps go first with a short move, in case the worker is cut off."""
+        """Give the host the exact weights. The last steps go first with a short move, in case the worker is cut off.
+        It codes them in main memory, since a full device may be why it leaves."""
         worker = self.worker
+        self._move_to(self._placement.main_memory)
         if worker.report.losses and self.bits not in (None, Bits.DENSE):
             worker.sending = "its last steps"
             self._publish(self.bits)
@@ -90,6 +92,10 @@ class Leading(MirrorEngine):
         self._sum = GradientSum(self._packers.gradients, self.mirror.devices)
         self._early = []
 
+    def _move_to(self, devices: Sequence[torch.device]) -> None:
+        self.mirror.move_to(devices)
+        self._coder.later(partial(self._sum.move_to, devices))
+
     # moves
 
     def publish(self, bits: Bits, audience: Sequence[int] = (), weights: Tensors | None = None) -> None:
@@ -100,6 +106,8 @@ class Leading(MirrorEngine):
 
     def _publish(self, bits: Bits, audience: Sequence[int] = (), weights: Tensors | None = None) -> None:
         worker, book = self.worker, self.worker.book
+        if worker.report.losses and not worker.left:
+            self._move_to(self._choose_devices(self._sum))
         wanted = math.ceil(worker.minibatches_in(RESERVE)) - book.undrawn if book.wants_reserve else 0
         leases = LeaseRequest(minibatches=max(0, wanted), this_pass_only=True, ahead=True)
         report = worker.take_report()

@@ -24,6 +24,7 @@ from ..times import Timing
 from .engine import model_in
 from .helping import Helping
 from .leading import Leading
+from .placement import Placement
 
 
 class StepParticipant:
@@ -61,8 +62,18 @@ class StepParticipant:
 
     @property
     def devices(self) -> list[torch.device]:
-        """Where each bucket is coded."""
+        """Where each bucket is coded if there is room."""
         return devices_of(self.packers.moves, self.packers.buckets.tensors(self.worker.remote.model.read()))
+
+    @cached_property
+    def placement(self) -> Placement:
+        return Placement(self.packers.buckets, self.devices)
+
+    @property
+    def uses_device_memory(self) -> bool:
+        """Whether shared steps have their copies of the model on a GPU."""
+        engine = self.leading or self.helping
+        return engine is not None and engine.mirror.devices != self.placement.main_memory
 
     # the main worker
 
@@ -79,7 +90,7 @@ class StepParticipant:
             version, x = model_in(worker, reply)
             if version != held[0]:  # others have handed in their last steps
                 worker.node.state = worker.method.arrived(worker.node.state, reply)
-            worker.engine = Leading(worker, self.packers, self.devices, x, version)
+            worker.engine = Leading(worker, self.packers, self.placement, x, version)
 
         worker.after_reply(ask)
         pages.trim()
@@ -119,6 +130,8 @@ class StepParticipant:
     def _ask_job(self, opening: Opening, micro_batches: int) -> Assignment:
         worker = self.worker
         worker.engine.hand_in()
+        if self.helping is not None and self.host.last_job:
+            self.helping.review_memory()
         worker.book.advance(Stage.SENT, Stage.COMMITTED)
         evaluated = worker.book.advance(Stage.BEGUN, Stage.COMMITTED)
         report, worker.report = worker.report, f.Progress()
@@ -159,7 +172,7 @@ class StepParticipant:
     def _become_helper(self) -> Helping:
         worker = self.worker
         version, x = worker.held() or (None, worker.x)
-        worker.engine = engine = Helping(worker, self.packers, self.devices, x, version)
+        worker.engine = engine = Helping(worker, self.packers, self.placement, x, version)
         del x
         worker.stand_at(worker.method.moved(worker.node.state, engine.mirror.vector(), True))
         pages.trim()

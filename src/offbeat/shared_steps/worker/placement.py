@@ -1,0 +1,81 @@
+"""`Placement`: decides whether a worker's copies of the model are on its GPU, or in main memory.
+
+Coding is faster on the GPU, but the script has the first claim to that memory. So the copies stay there only while the
+script's peak leaves room for them. They leave for good once it does not, or once any allocation has failed.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Sequence
+from typing import NamedTuple
+
+import torch
+
+from ...kernels.blocks import CPU
+from ..buckets import Buckets
+
+COPIES = 2
+"""A `Mirror`, and a `Remainder` or a `GradientSum`."""
+MARGIN = 0.1
+"""The share of a device that must stay free beside large copies, for longer micro-batches and for fragments. Smaller copies
+need as much again as they take."""
+BEFORE_PEAK = 0.05
+"""The share of a device's free memory that the copies may take before the script's first step has shown its peak."""
+
+
+class MemoryUse(NamedTuple):
+    """Of a device, in bytes."""
+
+    peak: int  # of this process's tensors
+    capacity: int  # without what other processes have
+
+
+def memory_use(device: torch.device) -> MemoryUse | None:
+    """None if the ``device`` does not tell."""
+    module = getattr(torch, device.type, None)
+    if module is None or not hasattr(module, "mem_get_info"):
+        return None
+    try:
+        free, _ = module.mem_get_info(device)
+    except RuntimeError:  # some of Intel's cards
+        return None
+    return MemoryUse(module.max_memory_allocated(device), free + module.memory_reserved(device))
+
+
+class Placement:
+    """For one process, whose ``buckets`` would be coded on these ``devices``."""
+
+    def __init__(self, buckets: Buckets, devices: Sequence[torch.device]) -> None:
+        self.devices = list(devices)
+        self.main_memory = [CPU] * len(devices)
+        self.has_stepped = False
+        """Whether the script has taken a step or computed a job."""
+        self.warning = ""
+        """Why the copies have left, until the user is told."""
+        self._has_left = False
+        self._bytes = Counter[torch.device]()
+        for bucket, device in zip(buckets, devices, strict=True):
+            if device != CPU:
+                self._bytes[device] += COPIES * bucket.size * buckets.dtype.itemsize
+
+    def choose(self, present: Sequence[torch.device] = ()) -> list[torch.device]:
+        """Where each bucket is to be from now on, if the copies are on the ``present`` devices."""
+        for device, size in () if self._has_left else self._bytes.items():
+            if (use := memory_use(device)) is None:
+                continue
+            spare = use.capacity - use.peak - (0 if device in present else size)
+            if not self.has_stepped and size > BEFORE_PEAK * (use.capacity - use.peak):
+                return self.main_memory
+            if spare < min(size, MARGIN * use.capacity):
+                self.leave(f"{device} has had {use.peak / 1e9:.1f} of its {use.capacity / 1e9:.1f} GB in use")
+        return self.main_memory if self._has_left else self.devices
+
+    def leave(self, cause: str) -> None:
+        """Keep the copies in main memory from now on. The ``cause`` follows the word "because" on the terminal."""
+        if self._bytes and not self._has_left:
+            self._has_left = True
+            self.warning = (
+                f"it keeps the {self._bytes.total() / 1e6:,.0f} MB that shared steps need in main memory, because {cause}. "
+                "The result is the same, but the steps may be slower. Smaller micro-batches would leave room on the GPU"
+            )
