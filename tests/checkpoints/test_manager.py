@@ -117,7 +117,7 @@ class CopyingAdamW(torch.optim.AdamW):
 
 
 @pytest.mark.gpu("checkpoints")
-@pytest.mark.skipif(not fake_device.AVAILABLE, reason=fake_device.WHY_NOT)
+@pytest.mark.skipif(fake_device.chosen().type == "meta", reason=fake_device.WHY_NOT)
 def test_an_optimizer_that_copies_its_state_gets_that_in_main_memory(tmp_path):
     device = fake_device.chosen()
     model = nn.Linear(3, 3).to(device)
