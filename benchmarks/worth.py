@@ -63,7 +63,8 @@ class JobProblem:
         self.job, self.seed, self.workers = JOBS[name], seed, workers
         self.minibatches = steps * self.job.micro_batches
         self.model, self.train, self.test = self.job.build(seed)
-        self.weights = [weight for weight in self.model.parameters() if weight.requires_grad]
+        named = {name: weight for name, weight in self.model.named_parameters() if weight.requires_grad}
+        self.weights, self.shapes = list(named.values()), {name: weight.shape for name, weight in named.items()}
         self.start = nn.utils.parameters_to_vector(self.weights).detach()
 
     def x0(self) -> Tensor:

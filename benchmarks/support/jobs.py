@@ -235,7 +235,7 @@ JOBS = {
     "lora-8": Job("LoRA on DistilGPT2, 1,024 tokens in a step", lora, 2, 1e-3, 40, 8),
     "smol-8": Job("LoRA on SmolLM2-135M, 256 tokens in a step", smol, 1, 3e-4, 50, 8),
     "short-8": Job("LoRA on DistilGPT2, 256 tokens in a step", short_lora, 1, 5e-4, 60, 8),
-    "full-8": Job("all weights of MiniLM, 512 tokens in a step", encoder, 4, 5e-5, 80, 8),
+    "full-8": Job("all weights of MiniLM, 512 tokens in a step", encoder, 4, 2e-4, 80, 8),
     "large-8": Job("LoRA on MiniLM, 2,048 tokens in a step", adapted_encoder, 16, 1e-3, 60, 8),
     "long-8": Job("LoRA on MiniLM for 300 steps of 256 tokens", adapted_encoder, 2, 5e-4, 300, 8),
     "conv-8": Job("a convolutional net learns CIFAR-10 from scratch with SGD", convnet, 8, 0.05, 400, 8, is_sgd=True),

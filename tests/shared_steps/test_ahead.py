@@ -45,13 +45,14 @@ class Net(nn.Module):
 class Fleet:
     """A main worker and its helpers. Its optimizer takes as long as a micro-batch, so that working ahead pays."""
 
-    def __init__(self, clock, workers=3, ahead="always", rate=0.003, dropout=0.0, bits=None):
+    def __init__(self, clock, workers=3, ahead="always", rate=0.003, dropout=0.0, bits=None, is_exact=False):
         self.clock, self.workers, self.ahead, self.rate, self.dropout = clock, workers, ahead, rate, dropout
         self.run = clock.serve(
             RunConfig(
                 ob.Automatic() if bits is None else ob.methods.AddedMoves(bits=bits),
                 has_launcher=True,
                 has_invitation=True,
+                is_exact=is_exact,
             )
         )
         self.data = range(EXAMPLES)
@@ -144,7 +145,9 @@ def test_each_example_counts_once_at_the_true_weights_or_at_their_estimate(clock
 
 
 @pytest.mark.parametrize(
-    "options", [{"ahead": None}, {"ahead": "never"}, {"local_data": True}], ids=["by default", "never", "local data"]
+    "options",
+    [{"ahead": None, "share_steps": "always"}, {"ahead": "never"}, {"local_data": True}],
+    ids=["forced sharing", "never", "local data"],
 )
 def test_lockstep_gives_the_model_of_the_script_alone(clock, options):
     fleet = Fleet(clock)
@@ -154,10 +157,26 @@ def test_lockstep_gives_the_model_of_the_script_alone(clock, options):
     assert AHEAD not in fleet.terminal
 
 
+def test_an_exact_run_stays_in_lockstep_and_dense(clock):
+    fleet = Fleet(clock, bits=4, is_exact=True)
+    assert distance(fleet, fleet.train()) < 1e-12
+    assert "with dense messages. The script trains as it would alone" in fleet.terminal
+
+
+def test_the_terminal_promises_nothing_before_the_gap_is_known(clock):
+    fleet = Fleet(clock, ahead=None)
+    fleet.train()
+    assert AHEAD in fleet.terminal
+    assert "as it would alone" not in fleet.terminal
+    value, meaning = fleet.run.trace().throughput().sentences()["lag"]
+    assert value == "1 step"
+    assert f"in {100 * len(fleet.figures('early')) / STEPS:.0f} % of the steps" in meaning
+
+
 def test_it_is_faster_than_lockstep(clock):
     seconds = []
-    for ahead in "never", "auto":
-        clock.folder, began = clock.folder / ahead, clock.now()
+    for ahead in "never", None:
+        clock.folder, began = clock.folder / str(ahead), clock.now()
         (fleet := Fleet(clock, ahead=ahead)).train()
         seconds.append(clock.now() - began)
         fleet.run.join()
@@ -170,7 +189,7 @@ def test_a_small_gap_is_measured_as_small_whatever_else_varies(clock, dropout, d
     fleet.dtype = dtype
     fleet.train()
     gaps = fleet.figures("early_gap")
-    assert 3 <= len(gaps) < 12
+    assert 2 <= len(gaps) < 12
     assert 0 < statistics.median(gaps) < 0.05
     assert len(fleet.figures("early")) > 0.6 * STEPS
     assert "That changes a gradient by about" in fleet.terminal

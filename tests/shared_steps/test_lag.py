@@ -7,7 +7,7 @@ import torch
 
 import offbeat as ob
 from offbeat.methods.look_ahead import look_ahead
-from offbeat.shared_steps.gaps import HUGE, LIMIT, GapGuard, gap_between
+from offbeat.shared_steps.gaps import FIRST_INTERVAL, HUGE, LIMIT, GapGuard, gap_between
 from offbeat.shared_steps.lag import lag_wish
 from offbeat.shared_steps.plan import MAIN, WorkerSpeed, seconds_ahead, split_ahead
 from tests.shared_steps.test_simulated import Wide, small_buckets  # noqa: F401
@@ -28,10 +28,11 @@ def guarded(gap, steps=1000, rate=lambda step: 1.0):
     return measured, allowed
 
 
-def test_a_small_gap_needs_three_measurements_and_then_few():
-    measured, allowed = guarded(lambda step: SMALL)
-    assert allowed[0] == measured[2] + 1
-    assert len(measured) <= 18
+@pytest.mark.parametrize(("share", "needed"), [(0.01, 2), (0.4, 2), (0.9, 3)])
+def test_a_small_gap_needs_several_measurements_and_then_few(share, needed):
+    measured, allowed = guarded(lambda step: share * LIMIT)
+    assert allowed[0] == measured[needed - 1] + 1
+    assert len(measured) <= 12
     assert len(allowed) > 980
     assert any(step - 1 not in allowed and step - 2 not in allowed for step in measured[3:]), "none follows lockstep"
 
@@ -53,6 +54,17 @@ def test_one_outlier_ends_the_lag_only_if_it_is_gross(factor, ends):
 def test_a_rising_rate_is_measured_often():
     measured, _ = guarded(lambda step: SMALL, rate=lambda step: 1.1 ** min(max(0, step - 500), 50))
     assert len([step for step in measured if 500 < step <= 550]) >= 9
+
+
+def test_a_warm_up_does_not_lengthen_the_intervals_after_it():
+    measured, _ = guarded(lambda step: LIMIT / 2, rate=lambda step: min(step, 20))
+    after = [step for step in measured if step >= 14]
+    assert after[1] - after[0] == FIRST_INTERVAL
+
+
+def test_after_a_large_gap_two_small_ones_do_not_suffice():
+    measured, allowed = guarded(lambda step: SMALL if step > 5 else 3 * LIMIT)
+    assert allowed[0] == measured[3] + 1
 
 
 def test_the_gap_is_relative_to_the_true_gradient():
@@ -96,7 +108,7 @@ def simulated(ahead, micro_batches=8, link=1.5, rate=0.002, workers=2, **trouble
 
 
 def test_a_slow_link_no_longer_holds_a_simulated_run_back():
-    lockstep, ahead = simulated(None), simulated("auto")
+    lockstep, ahead = simulated("never"), simulated(None)
     assert ahead.seconds < 0.9 * lockstep.seconds
     assert ahead.figures["loss"] == pytest.approx(lockstep.figures["loss"], rel=0.03)
     assert (lockstep.trace.column("lag").max(), ahead.trace.column("lag").max()) == (0, 1)

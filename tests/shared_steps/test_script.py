@@ -27,10 +27,12 @@ class Team:
 
     layer = nn.Linear
 
-    def __init__(self, clock, method=None, wish="auto", dtype=torch.float32, latency=0.0002, workers=None):
+    def __init__(
+        self, clock, method=None, wish="auto", dtype=torch.float32, latency=0.0002, workers=None, is_exact=False
+    ):
         clock.world.random_delay = lambda: latency
         size = {"has_invitation": True} if workers is None else {"workers": workers}
-        self.run = clock.serve(RunConfig(method or ob.Automatic(), has_launcher=True, **size))
+        self.run = clock.serve(RunConfig(method or ob.Automatic(), has_launcher=True, is_exact=is_exact, **size))
         self.wish, self.dtype = wish, dtype
         self.computed = Counter()
 
@@ -241,6 +243,41 @@ def test_forcing_a_script_that_cannot_share_is_not_silent(clock):
     team = Team(clock, wish="always")
     team.train(0, shares=False)
     assert team.has_said("--share-steps always has no effect")
+
+
+def test_an_exact_run_has_the_lone_weights_on_a_link_that_calls_for_whole_steps(clock):
+    team, data = Team(clock, latency=1.5, is_exact=True), DATA.repeat(6, 1, 1)
+    main, guest = clock.map(partial(team.train, data=data), range(2))
+    torch.testing.assert_close(main, team.train(None, data=data), rtol=0, atol=1e-7)
+    assert torch.equal(main, guest)
+    assert team.steps == {0: 144}
+
+
+@pytest.mark.parametrize(
+    ("method", "script", "cause"),
+    [
+        (None, {"accumulate": 1}, "the script accumulates no gradients"),
+        (None, {"shares": False}, "the script does not call share_steps"),
+        (ob.ASGD(), {}, "the run has a method without them"),
+    ],
+)
+def test_an_exact_run_refuses_a_script_that_cannot_share(clock, method, script, cause):
+    team = Team(clock, method, is_exact=True)
+    clock.start(partial(team.train, **script), 1)
+    with pytest.raises((RuntimeError, ValueError), match=f"--exact needs shared steps, but {cause}"):
+        team.train(0, **script)
+    assert not any(team.steps.values())
+
+
+def test_the_guest_of_an_exact_run_takes_no_step_while_the_main_worker_is_away(clock, monkeypatch):
+    monkeypatch.setattr(sharing, "FORCED_AWAY", 20.0)
+    team = Team(clock, is_exact=True)
+    guest = clock.start(team.train, 1)
+    team.train(0, until=5)
+    clock.sleep(60.0)
+    assert torch.equal(team.train(0), guest.result())
+    assert team.steps == {0: 24}
+    assert not any("whole steps" in text for text in team.run.notices())
 
 
 def test_helpers_take_whole_steps_while_the_main_worker_is_long_away(clock, monkeypatch):

@@ -51,7 +51,7 @@ def on_link(steps, gradients=12, **options):
 )
 def test_the_weights_are_those_of_one_machine(trouble):
     alone = ob.simulate(METHOD, SMALL, ob.Cluster(1), gradients=40)
-    run = ob.simulate(METHOD, SMALL, ob.Cluster(4, **trouble), gradients=40)
+    run = ob.simulate(METHOD, SMALL, ob.Cluster(4, **trouble), gradients=40, ahead="never")
     torch.testing.assert_close(run.x, alone.x, rtol=0, atol=1e-9)
     torch.testing.assert_close(run.trace.column("loss"), alone.trace.column("loss"))
     assert run.seconds < 0.7 * alone.seconds

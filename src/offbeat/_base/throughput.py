@@ -22,9 +22,9 @@ LISTED = 8
 """Largest number of workers that a sentence lists."""
 FIGURES = ("relative_work", "mean_waiting", "max_waiting", "mean_gain", "last_gain")
 """The names that `Throughput.figures` may have."""
-MARKS = ("overdue", "gain", "spared")
-"""The figures of a step that show an exchange during the next one (a reply is overdue, or its round has ended), and the
-seconds that helpers have spared its worker."""
+MARKS = ("overdue", "gain", "spared", "early", "early_gap")
+"""The figures of a step that show an exchange during the next one (a reply is overdue, or its round has ended), the
+seconds that helpers have spared its worker, and whether they have worked ahead, with which gap."""
 SHARED_TRAFFIC = "shared steps"
 """The `Traffic.what` of moves and of helpers' gradients."""
 
@@ -127,6 +127,8 @@ class Throughput:
         """``gain``, ``size``, ``round``, ``bits`` and ``exchange`` of the last message that had them."""
         self._gains, self._messages = 0.0, 0
         self._shared = 0  # timed steps with helpers
+        self._lagged = 0  # steps with early gradients
+        self._gap = math.nan  # the last one that a helper has measured
         self._elapsed: dict[int, float] = {}
         """For each worker that trains: the seconds from the end of its first step to that of its last one."""
         self._before = 0.0  # seconds of training before the last time without any worker
@@ -137,6 +139,10 @@ class Throughput:
         is_overdue, ends_round = extra.get("overdue") == 1, (extra.get("gain") or 0) > 0
         pace = self.workers.get(worker) or self.workers.setdefault(worker, WorkerTimes())
         pace.gradients += 1
+        if (extra.get("early") or 0) > 0:
+            self._lagged += 1
+        if (gap := extra.get("early_gap")) is not None and gap >= 0:
+            self._gap = gap
         self._end = seconds
         if worker not in self._elapsed:
             self._elapsed[worker] = 0.0
@@ -215,14 +221,15 @@ class Throughput:
         return figures
 
     def sentences(self, names: Names | None = None, last_round: bool = True) -> dict[str, tuple[str, str]]:
-        """The value and the explanation of ``throughput``, ``waiting`` and ``gain``, as far as they are known. ``last_round``
-        adds that round's figures."""
+        """The value and the explanation of ``throughput``, ``waiting``, ``lag`` and ``gain``, as far as they are known.
+        ``last_round`` adds that round's figures."""
         names = names or Names()
         figures, shares, said = self.figures(), self.waiting, {}
         if "relative_work" in figures:
+            exact = "in lockstep and with dense messages" if self._lagged else "with dense messages"
             said["throughput"] = (
                 f"{times(figures['relative_work'])} times",
-                "the steps per second of the fastest worker alone (with dense messages, that is the speed-up)"
+                f"the steps per second of the fastest worker alone ({exact}, that is the speed-up)"
                 if self.is_shared
                 else "the gradients per second of the fastest worker alone (not a speed-up at equal loss)",
             )
@@ -235,6 +242,10 @@ class Throughput:
             if self.is_shared:
                 whose = "of the main worker's time"
             said["waiting"] = percent(figures["mean_waiting"]), whose
+        if self._lagged:
+            share = percent(self._lagged / sum(pace.gradients for pace in self.workers.values()))
+            gap = f" (last measured gap: {100 * self._gap:.1f} %)" if self._gap >= 0 else ""
+            said["lag"] = "1 step", f"in {share} of the steps, for which helpers have worked ahead{gap}"
         if (last := self.round) and not self.is_shared:
             more = [f"gain {times(last['gain'])} from {times(last['size'])} times its steps"]
             more += [f"{last['round']:.3g} s"] if "round" in last else []

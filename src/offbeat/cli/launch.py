@@ -89,10 +89,13 @@ class LaunchCommand(Command):
     share_steps: Wish = "auto"
     """Whether the workers share the micro-batches of each step, in a program that accumulates gradients. That gives the
     model of one machine. With auto, they take whole steps and add their updates if the links are too slow."""
-    ahead: Annotated[Wish | None, arg(default_help="(default: never)")] = None
+    ahead: Annotated[Wish | None, arg(default_help="(default: auto; never with --share-steps always)")] = None
     """Whether the helpers of shared steps begin the next step at an estimate of its weights, instead of waiting. That is
     faster with many PCs or slow links, and changes the model a little. With auto, they do so while it clearly pays and
     their gradients stay close to the true ones."""
+    exact: bool = False
+    """Train the model of the script alone, up to rounding and random numbers: share every step, in lockstep and without
+    compression. A script whose steps cannot be shared is refused."""
     local_data: bool = False
     """Do not send micro-batches to other workers. Each then loads its own, and needs the same data. A run keeps this
     setting when it is resumed."""
@@ -177,6 +180,11 @@ class LaunchCommand(Command):
             require(self, name, 0 < getattr(self, name) < float("inf"), "must be finite and above 0 seconds")
         one = self.show.isdecimal() and int(self.show) < self.workers
         require(self, "show", one or self.show in ("all", "none"), 'must be a worker\'s number, "all" or "none"')
+        if self.exact:
+            cure = "does not go with --exact: leave out one of the two"
+            require(self, "share_steps", self.share_steps != "never", cure)
+            require(self, "ahead", self.ahead in (None, "never"), cure)
+            require(self, "method", self.method is None, cure)
         for fault in self.faults:
             if not isinstance(fault, Straggler):
                 refuse(self, "faults", fault, "real processes support only Straggler; to test a crash, kill a process")
@@ -246,6 +254,7 @@ class LaunchCommand(Command):
                 "memory",
                 "share_steps",
                 "ahead",
+                "exact",
                 "go_back",
                 "local_data",
                 "data_may_differ",
@@ -440,6 +449,7 @@ class LaunchCommand(Command):
         flags += [] if self.memory is None else ["--memory-limit", str(self.memory)]
         flags += [] if self.go_back == "auto" else ["--go-back", self.go_back]
         flags += ["--relay"] if self.relay else []
+        flags += ["--exact"] if self.exact else []
         flags += self._invitation_flags() if self.invite else []
         flags += ["--gradients", str(gradients)] if gradients else []
         modules = ["--import", *self.imports] if self.imports else []
@@ -464,7 +474,7 @@ class LaunchCommand(Command):
         else:
             require(self, "ranks", self.ranks == 1, "only the workers of a script can have more than one")
             require(self, "share_steps", self.share_steps != "always", "only the steps of a script can be shared")
-            for name in "ahead", "local_data", "data_may_differ":
+            for name in "ahead", "exact", "local_data", "data_may_differ":
                 require(self, name, not getattr(self, name), "is only for a script")
             task = replace(self.data, seed=self.seed)
             task.x0()  # raises errors about its data before any process starts

@@ -17,12 +17,13 @@ from ..names import load, method_of, read
 from ..predict import KINDS, Fit, Prediction, advise, calibrated, fit, predict
 from ..predict.machines import (
     Preset,
-    estimated_sharing,
     estimated_throughput,
     measured_speedups,
     recorded_recipe,
+    sharing_prospect,
     useful_machines,
 )
+from ..shared_steps.lag import CLEAR_GAIN
 from ..simulator.presets import PRESETS
 from ..simulator.speedup import lengths
 from ..trace import Trace
@@ -130,7 +131,7 @@ class Advise(Command):
         workers = self.workers or record.workers
         where = f" on {self.preset}" if self.preset else ""
         counts = sorted({2, 4, 8, *(2**k for k in range(1, workers.bit_length())), workers} - {1})
-        if (micro_batches := self.micro_batches or record.micro_batches) > 1:
+        if (micro_batches := self.micro_batches or record.micro_batches) > 1 or self.micro_batches:
             out.print(_with_shared_steps(record, micro_batches, counts, preset) + "\n", soft_wrap=True)
         title, source, gains = _gains(record, counts, preset, self.estimate)
         out.print(
@@ -189,12 +190,19 @@ def _gains(record: Fit, counts: Sequence[int], preset: Preset, estimate: bool) -
 
 def _with_shared_steps(record: Fit, micro_batches: int, counts: Sequence[int], preset: Preset) -> str:
     """What each of the ``counts`` of machines gains by sharing steps."""
-    lines = [f"With shared steps of {micro_batches} micro-batches, you get the model of one machine up to"]
+    steps = f"of {micro_batches} micro-batches" if micro_batches > 1 else "in turns"
+    lines, note = [f"With shared steps {steps}, you get the model of one machine up to"], ""
     for count in counts:
-        speedup, is_chosen = estimated_sharing(record, micro_batches, count, preset)
-        remark = "" if is_chosen else ", so the automatic mode would take whole steps"
-        lines.append(f"  {speedup:.1f} times as fast with {count} machines{remark}")
-    return "\n".join([*lines, "The rest is about whole steps."])
+        best = lockstep = sharing_prospect(record, micro_batches, count, preset)
+        line = f"  {lockstep.shared:.1f} times as fast with {count} machines"
+        if (ahead := lockstep._replace(is_ahead=True)).shared >= CLEAR_GAIN * lockstep.shared:
+            best, note = (
+                ahead,
+                "Helpers work ahead only if the run measures a small gap. That changes the model a little. ",
+            )
+            line += f", or {ahead.shared:.1f} times if helpers work one step ahead"
+        lines.append(f"{line}, so the automatic mode would take whole steps" if best.favours_whole() else line)
+    return "\n".join([*lines, f"{note}The rest is about whole steps."])
 
 
 def _how_many(record: Fit, most: int, preset: Preset) -> str:

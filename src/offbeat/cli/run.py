@@ -57,7 +57,7 @@ class Serve(Command):
         "connection": "invite host port advertise where tls relay transport",
         "checkpoint and recovery": "resume again go_back every timeout linger stay",
         "monitoring": "page track status evaluations",
-        "training": "method gradients seed imports",
+        "training": "method exact gradients seed imports",
         "large model": "weights shard device memory",
     }
 
@@ -120,6 +120,8 @@ class Serve(Command):
     """With shared steps: whether a resume or a restart goes back to the main worker's last checkpoint, which makes the
     result exact. Otherwise the run keeps its newest weights, without the optimizer's state. With auto, it goes back by
     at most three intervals between checkpoints."""
+    exact: bool = False
+    """Train the model of worker 0 alone: share every step, in lockstep and without compression."""
     stay: bool = False
     """When the run is over, keep running until SIGTERM. Use this in a Kubernetes StatefulSet, which restarts a server
     that exits."""
@@ -217,6 +219,7 @@ class Serve(Command):
                 self.invite,
                 has_launcher=self.status and VARIABLE in os.environ,
                 go_back=self.go_back,
+                is_exact=self.exact,
             )
             weights = None if self.weights is None else Weights(self.weights)
             default, stopped = Path("runs/server"), stop_status()

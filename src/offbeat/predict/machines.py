@@ -89,16 +89,16 @@ def estimated_throughput(fit: Fit, workers: int, preset: Preset = None) -> float
     return median(planned[len(planned) // 2 :]) if planned else math.nan
 
 
-def estimated_sharing(fit: Fit, micro_batches: int, workers: int, preset: Preset = None) -> tuple[float, bool]:
-    """The speed-up of shared steps of ``micro_batches`` parts, and whether the automatic mode would choose them."""
+def sharing_prospect(fit: Fit, micro_batches: int, workers: int, preset: Preset = None) -> Prospect:
+    """That of shared steps of ``micro_batches`` parts, in lockstep."""
     network = machines_like(fit, workers, preset).network
     shapes = [(math.ceil(fit.parameters / BUCKETS),)] * BUCKETS  # a record does not have the real ones
     coding = Packers.of(Buckets(shapes, [torch.float32] * BUCKETS)).codings()[-1]
     down, up = (size / network.bandwidth for size in (coding.move_bytes, coding.gradient_bytes))
     pace = fit.alone / micro_batches
     helper = WorkerSpeed(pace, 0.0, 2 * network.latency, down, up, FORWARD, BACKWARD, coding.pieces)
-    prospect = Prospect([[1.0] * micro_batches], dict(enumerate([WorkerSpeed(pace), *[helper] * (workers - 1)])))
-    return prospect.shared, not prospect.favours_whole()
+    speeds = dict(enumerate([WorkerSpeed(pace), *[helper] * (workers - 1)]))
+    return Prospect([[1.0] * micro_batches], speeds, keeps_last=False)
 
 
 def useful_machines(fit: Fit, most: int, preset: Preset = None) -> tuple[int, int]:

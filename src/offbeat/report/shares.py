@@ -13,7 +13,7 @@ from .._base.throughput import Names
 from ..trace import Trace
 from .drawing import Array, clock_name, column_values, escaped
 from .run_pictures import WIDTH, align
-from .theme import COLOURS, canvas
+from .theme import COLOURS, INK, canvas
 
 SHARE = re.compile(r"share_(\d+)")
 OTHER_FIGURES = "batch", "micro_batches", "spared", "early", "early_gap", "latency", "byte_seconds"
@@ -38,18 +38,25 @@ def shares_of(trace: Trace) -> dict[int, Array]:
 
 
 def shares_over_time(trace: Trace, shares: dict[int, Array], names: Names) -> Figure:
-    """The ``shares``, stacked. Each point is the mean of some steps in a row."""
+    """The ``shares``, stacked, and the part that was computed a step ahead. Each point is the mean of some steps in a row."""
     seconds = column_values(trace, "seconds")
     groups = np.array_split(np.argsort(seconds), min(POINTS, len(seconds)))
     ends = [0.0, *(seconds[group[-1]] for group in groups)]
-    means = [[share[group].mean() for group in (groups[0], *groups)] for share in shares.values()]
+
+    def means(values: Array) -> list[float]:
+        return [values[group].mean() for group in (groups[0], *groups)]
+
     labels = [escaped(names[worker]) for worker in shares]
     figure = canvas(WIDTH, 2.6)
     axes = figure.add_subplot()
-    axes.stackplot(ends, means, labels=labels, colors=COLOURS, step="pre")
+    axes.stackplot(ends, list(map(means, shares.values())), labels=labels, colors=COLOURS, step="pre")
+    if "early" in trace.columns:
+        lower = 1 - np.array(means(np.nan_to_num(column_values(trace, "early"))))
+        labels.append("one step ahead")
+        axes.fill_between(ends, lower, 1, step="pre", label=labels[-1], hatch="///", fc="none", ec=INK, lw=0)
     axes.set(xlabel=clock_name(trace.header), ylabel="share of the work", ylim=(0, 1))
     axes.yaxis.set_major_formatter(PercentFormatter(1.0, symbol=" %"))
     if has_legend := len(shares) <= len(COLOURS):
         axes.legend(loc="lower left", bbox_to_anchor=(0, 1), ncols=5, frameon=False)
-    align(figure, axes, trace, 0.15 + 0.25 * math.ceil(len(shares) / 5) * has_legend)
+    align(figure, axes, trace, 0.15 + 0.25 * math.ceil(len(labels) / 5) * has_legend)
     return figure

@@ -124,7 +124,7 @@ def limits(prospect: Prospect) -> list[Limit]:
             prospect.with_speeds(lambda w, s: s._replace(pace=swapped.get(w, s).pace, floor=swapped.get(w, s).floor)),
         ),
         Limit(
-            f"{count} micro-batches are too few for these workers",
+            f"{count} micro-batches are too few for these workers" if count > 1 else "a step has only one micro-batch",
             f"halve the batch size and double the accumulation (which {SPLIT})",
             prospect._replace(steps=halves).with_speeds(_with_lower_floor(halves)),
         ),

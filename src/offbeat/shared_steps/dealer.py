@@ -441,7 +441,8 @@ class Dealer:
             if size < self.measures.capacities[worker].limit and (
                 audit := self.auditor.order(worker, self.step, index)
             ):
-                audits[worker], job.audited, job.audits = audit, {index: size}, audit.times
+                audits[worker], job.audited = audit, {index: size}
+                job.audits = audit.times - 1 if index in job.sizes else audit.times
         return audits
 
     def _kept(self, step: OpenStep) -> set[int]:
@@ -465,21 +466,27 @@ class Dealer:
     def _trials(self, unused: Iterable[int], planned: Iterable[list[int]]) -> Shares:
         """The smallest micro-batch for each of the ``unused`` helpers that is due for a trial. It is taken from the queue,
         or else from one of the ``planned`` shares."""
-        step = self._present
-        trials, shares, kept = {}, [step.queue, *planned], self._kept(step)
+        trials = {}
         for worker in filter(self._wants_trial, unused):
-            limit = self.measures.capacities[worker].limit
-            spare = (
-                (share is not step.queue, step.sizes[index], -index, share)
-                for share in shares
-                for index in share
-                if len(share) > 1 and index not in kept and step.sizes[index] < limit
-            )
-            if (best := min(spare, default=None)) is not None:
-                trials[worker] = [-best[2]]
-                best[3].remove(-best[2])
+            if spare := self._take_spare(self._present, [self._present.queue, *planned], worker):
+                trials[worker] = spare
                 self._note_trial(worker)
         return trials
+
+    def _take_spare(self, step: OpenStep, shares: Sequence[list[int]], worker: int) -> list[int]:
+        """Remove a micro-batch for a helper from the ``shares`` of a ``step``: the smallest one, from the first share if
+        that can spare any. Returns it as a share, which may be empty."""
+        kept, limit = self._kept(step), self.measures.capacities[worker].limit
+        spare = (
+            (share is not shares[0], step.sizes[index], -index, share)
+            for share in shares
+            for index in share
+            if (len(share) > 1 or len(step.sizes) == 1) and index not in kept and step.sizes[index] < limit
+        )
+        if (best := min(spare, default=None)) is None:
+            return []
+        best[3].remove(-best[2])
+        return [-best[2]]
 
     def _deal_shadows(self, now: float) -> Deal | None:
         """Trials for which no micro-batch is to spare, as is usual if helpers work ahead. Each repeats the main worker's
@@ -497,8 +504,10 @@ class Dealer:
                 jobs[worker] = step.queue[:1]
                 if not is_held:
                     self._note_trial(worker)
-        for worker, indices in jobs.items():
-            self._open_job(step, worker, indices, None, jobs, now)
+        for worker, speed in self.measures.speeds(jobs, self.coding).items():
+            if worker != MAIN:
+                job = self._open_job(step, worker, jobs[worker], None, jobs, now)
+                job.is_shadow, job.expected = True, now + speed.computing(step.sizes[step.queue[0]])
         return Deal(jobs, self._audits(jobs)) if jobs else None
 
     def _awaits_audit(self, worker: int, step: int) -> bool:
@@ -513,17 +522,22 @@ class Dealer:
             return None
         self._has_dealt_ahead = True
         self._choose_coding()
-        ready = [worker for worker in self.helpers if self._is_ready(worker, step.number)]
-        speeds, begin = self.measures.speeds(ready, self.coding), self._next_begin(now)
         is_allowed, measurer = self.lag.allows(step.number), None
+        ready = list(filter(self._is_ready, self.helpers))
+        if (
+            is_allowed
+        ):  # an audit needs the true weights. It goes after the first measurements, which are in lockstep too.
+            ready = [worker for worker in ready if not self._awaits_audit(worker, step.number)]
+        speeds, begin = self.measures.speeds(ready, self.coding), self._next_begin(now)
         if ready and self.lag.measures(step.number):
             measurer = min(ready, key=lambda worker: self._start_of(worker, speeds[worker], now))
         for worker in ready:
             if is_allowed and worker != measurer:
                 speeds[worker] = speeds[worker].starting_at(self._start_of(worker, speeds[worker], now) - begin)
         shares = split_ahead(step.queued, speeds, self._kept(step)).shares
-        if measurer is not None and measurer not in shares and not self._spare_one(step, shares, measurer):
-            measurer = None
+        if measurer is not None and measurer not in shares:
+            shares[measurer] = self._take_spare(step, [shares.pop(MAIN), *shares.values()], measurer)
+            measurer = measurer if shares[measurer] else None
         jobs = {w: share for w, share in shares.items() if share and w != MAIN and (is_allowed or w == measurer)}
         for worker, indices in jobs.items():
             job = step.awaited[worker] = self._open_job(step, worker, indices, speeds[worker], jobs, begin)
@@ -534,14 +548,12 @@ class Dealer:
             step.queue = [index for index in step.queue if index not in indices]
         return DealAhead(jobs, measurer) if jobs else None
 
-    def _is_ready(self, worker: int, number: int) -> bool:
-        """Whether a helper can have an early job for the step with this ``number``. An audit needs the true weights."""
+    def _is_ready(self, worker: int) -> bool:
+        """Whether a helper can have an early job. It may still be at a shadow, which ends about when its step does."""
         helper = self.helpers[worker]
         is_able = helper.state is HelperState.WORKING and worker in self._followers
-        is_behind = any(step < self.step for step in helper.jobs)
-        return (
-            is_able and self.measures.helpers[worker].jobs > 0 and not (is_behind or self._awaits_audit(worker, number))
-        )
+        is_behind = any(step < (self.step - 1 if job.is_shadow else self.step) for step, job in helper.jobs.items())
+        return is_able and self.measures.helpers[worker].jobs > 0 and not is_behind
 
     def _next_begin(self, now: float) -> float:
         """When the main worker is expected to begin the following step."""
@@ -552,25 +564,8 @@ class Dealer:
 
     def _start_of(self, worker: int, speed: WorkerSpeed, now: float) -> float:
         """When a helper can begin an early job: after its present one, and with most of the last move."""
-        job = self.helpers[worker].jobs.get(self.step)
-        return max(now + max(0.0, len(self._followers) * speed.down - speed.head_start), job.computed if job else now)
-
-    def _spare_one(self, step: OpenStep, shares: Shares, worker: int) -> bool:
-        """Give a helper the smallest micro-batch that the ``shares`` can spare. Returns False if there is none."""
-        kept, limit = self._kept(step), self.measures.capacities[worker].limit
-        spare = (
-            (step.sizes[index], index, share)
-            for owner, share in shares.items()
-            for index in share
-            if index not in kept
-            and step.sizes[index] < limit
-            and (owner != MAIN or len(share) > 1 or len(step.sizes) == 1)
-        )
-        if (best := min(spare, default=None)) is None:
-            return False
-        best[2].remove(best[1])
-        shares[worker] = [best[1]]
-        return True
+        free = max((job.computed for job in self.helpers[worker].jobs.values()), default=now)
+        return max(now + max(0.0, len(self._followers) * speed.down - speed.head_start), free)
 
     def _choose_coding(self) -> None:
         is_settled = all(times.jobs > EVIDENCE for times in self.measures.helpers.values())
@@ -609,11 +604,16 @@ class Dealer:
         """The codec for a move of this many ``steps``. Helpers would follow a long one too slowly with few bits."""
         self._choose_coding()
         active = (worker for worker, each in self.helpers.items() if self.step < each.last_step + FOLLOWS)
-        if self.auditor is not None and any(self.auditor.needs_fine_move(worker, self.step) for worker in active):
+        if any(map(self._needs_fine_move, active)):
             return max(self.coding.move, Bits.EIGHT)
         if steps > 1 and self.coding.move < Bits.EIGHT:
             return Bits.FOUR if self.coding.move is Bits.TERNARY else Bits.EIGHT
         return self.coding.move
+
+    def _needs_fine_move(self, worker: int) -> bool:
+        """For an audit. A small gap shows that the rounding of a coarse move is harmless too."""
+        is_routine = self.lag.is_on and self.lag.guard.is_small and self.helpers[worker].state is HelperState.WORKING
+        return self.auditor is not None and not is_routine and self.auditor.needs_fine_move(worker, self.step)
 
     def note_move(self, audience: Iterable[int], began: float, now: float, steps: int = 1) -> None:
         """Record that the main worker has published the move of this many ``steps``, between two steps."""
@@ -655,11 +655,12 @@ class Dealer:
         if evidence is not None:
             prospect = evidence.prospect._replace(keeps_last=self._present.ends.keeps_last)
             if not is_settled or self.step % (REVIEWED * LAG_REVIEWED) == 0:
-                self.lag.review(prospect)
+                self.lag.review(prospect, self.step)
             prospect = prospect._replace(is_ahead=self.lag.is_on)
             gap = self.lag.guard.gap if self.lag.pays and self.lag.is_possible else None
             limit = partial(self.measures.limit_of, prospect)
             evidence = evidence._replace(prospect=prospect, limit=limit, gap=gap, was_ahead=self._was_ahead)
+            evidence = evidence._replace(is_known=evidence.is_known and not self.lag.is_open(self.step))
         if evidence is not None and (auditor := self.auditor) is not None:
             evidence = evidence._replace(advancing=advancing, obstacle=auditor.obstacle(self.helpers))
             evidence = evidence._replace(is_random=auditor.is_random, lapse=lapse)

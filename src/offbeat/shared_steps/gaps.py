@@ -14,18 +14,23 @@ from statistics import median
 
 from .backoff import Backoff
 
-LIMIT = 0.15
+LIMIT = 0.1
 """The largest gap at which helpers work ahead. It rests on a few short runs."""
 GROSS = 2.0
-"""A single gap of this many times the limit decides by itself."""
+"""A single gap of this many times the limit ends the lag."""
 WINDOW = 3
-"""Otherwise the median of this many does."""
-FIRST_INTERVAL, LONGEST_INTERVAL = 12, 96
-"""The steps between two measurements while helpers work ahead."""
+"""So does the median of this many, if it is above the limit. As many in a row must be within the limit for the lag to begin.
+At a run's start, two suffice that are at most half the limit."""
+FIRST_INTERVAL, LONGEST_INTERVAL = 12, 192
+"""The steps between two measurements while helpers work ahead. They double from one to the next."""
+MOST_ROOM = 4.0
+"""The last gaps have a *room*: the factor by which they could grow and stay below half the limit, up to this number. It
+lengthens an interval, and a rising rate may use it up."""
 FIRST_WAIT, LONGEST_WAIT = 16, 256
 """The steps in lockstep after a gap that was too large, until the next measurement."""
 RISE, SOONEST = 1.5, 4
-"""A learning rate that has grown by this factor brings a measurement, but no sooner than this many steps after the last."""
+"""A learning rate that has grown by this factor, and by the room, brings a measurement. That comes no sooner than this many
+steps after the last."""
 HUGE = 1e6
 """Stands for any larger gap, and for one that is not finite."""
 STRETCH, STRETCHED = 3, 4
@@ -42,14 +47,17 @@ def gap_between(early: Sequence[float], true: Sequence[float]) -> float | None:
 
 
 class GapGuard:
-    """Says when to measure, and whether helpers may work ahead. It allows nothing before `WINDOW` measurements."""
+    """Says when to measure, and whether helpers may work ahead. It allows nothing before two measurements."""
 
     def __init__(self) -> None:
         self.gap: float | None = None
         """The median of the last measurements; None before the first one."""
         self.is_small = False
+        self.has_decided = False
+        """Whether the gap was ever found to be small, or too large."""
         self._gaps: deque[float] = deque(maxlen=WINDOW)  # since the last one that has ended a trial or the lag
-        self._interval = Backoff(FIRST_INTERVAL, LONGEST_INTERVAL)
+        self._interval = FIRST_INTERVAL  # the present one, without any room
+        self._due = 0  # the step at which it ends
         self._wait = Backoff(FIRST_WAIT, LONGEST_WAIT)
         self._count = 0  # of measurements since the gap became small
         self._measured = 0  # the step of the last one that was ordered
@@ -66,12 +74,17 @@ class GapGuard:
             return step > self._measured + 1 and not self._wait.is_paused(step)  # the last one is then known
         if step < self._measured + SOONEST:
             return False
-        has_risen = any(now > RISE * then for now, then in zip(self._rates, self._measured_rates, strict=False))
-        return has_risen or not self._interval.is_paused(step)
+        rise = max(RISE, self._room)
+        has_risen = any(now > rise * then for now, then in zip(self._rates, self._measured_rates, strict=False))
+        return has_risen or step >= self._due
+
+    @property
+    def _room(self) -> float:
+        return LIMIT / 2 / max(*self._gaps, LIMIT / 2 / MOST_ROOM)
 
     def allows(self, step: int) -> bool:
         """Whether the gradients of this ``step`` may be early."""
-        is_stretch = self._count % STRETCHED == STRETCHED - 1 and not self._interval.is_paused(step + STRETCH)
+        is_stretch = self._count % STRETCHED == STRETCHED - 1 and step + STRETCH >= self._due
         return self.is_small and not is_stretch
 
     def order(self, step: int) -> None:
@@ -82,15 +95,21 @@ class GapGuard:
         """Add the ``gap`` that was measured for a ``step``."""
         self._gaps.append(gap)
         self.gap = median(self._gaps)
-        if not gap <= GROSS * LIMIT or sum(each > LIMIT for each in self._gaps) > WINDOW // 2:
+        if (
+            not gap <= (GROSS * LIMIT if self.is_small else LIMIT)
+            or sum(each > LIMIT for each in self._gaps) > WINDOW // 2
+        ):
             self.is_small, self.gap, self._count = False, max(self.gap, gap), 0
+            self.has_decided = True
             self._gaps.clear()
             self._wait.pause(step)
-        elif len(self._gaps) == WINDOW:
+        elif self.is_small or len(self._gaps) >= (WINDOW if self.has_decided or self._room < 1 else 2):
             if gap > LIMIT or not self.is_small:
-                self._interval.recover()
-            elif self._count >= STRETCHED:
+                self._interval = FIRST_INTERVAL
+            elif step >= self._due:  # else a rising rate has brought it
+                self._interval = min(2 * self._interval, LONGEST_INTERVAL)
+            if gap <= LIMIT and self._count >= STRETCHED:
                 self._wait.recover()
-            self.is_small = True
+            self.is_small = self.has_decided = True
             self._count += 1
-            self._interval.pause(step)
+            self._due = step + min(round(self._interval * max(1.0, self._room)), LONGEST_INTERVAL)

@@ -41,6 +41,7 @@ class OpenJob:
     audited: dict[int, float] = field(default_factory=dict)  # the size of its `Audit.micro_batch`
     audits: int = 0  # how often it computes that
     is_early: bool = False  # whether it was given out during the step before its own
+    is_shadow: bool = False  # whether it repeats a micro-batch of the main worker, so that nobody awaits it
     computing: float = 0.0  # the seconds that the helper is expected to need for its micro-batches
     sending: float = 0.0  # and after them, until its gradient is there
 

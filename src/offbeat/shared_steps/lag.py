@@ -8,12 +8,14 @@ from statistics import median
 from .choice import Prospect, Wish
 from .gaps import GapGuard
 
-DEFAULT: Wish = "never"
+DEFAULT: Wish = "auto"
 """What a user wants who has not said so."""
 CLEAR_GAIN, LEAST_GAIN = 1.1, 1.05
 """The factor by which working ahead must promise to speed a run up: to begin, and to go on."""
 REVIEWS = 5
 """The median of this many reviews counts, since measured times vary."""
+OPEN_STEPS = 12
+"""The most steps for which the terminal's line waits for the first measurements."""
 
 
 def lag_wish(ahead: Wish | None, is_pinned: bool) -> Wish:
@@ -33,6 +35,7 @@ class Lag:
         self.pays = wish == "always"
         self.is_possible = True
         """False while the script keeps helpers in lockstep."""
+        self._paying_since = 0  # the step of the review that has first found so
         self._gains: deque[float] = deque(maxlen=REVIEWS)
 
     @property
@@ -40,12 +43,19 @@ class Lag:
         """Whether helpers work ahead at present, apart from single steps."""
         return self.is_possible and (self.wish == "always" or (self.pays and self.guard.is_small))
 
-    def review(self, prospect: Prospect) -> None:
-        """Decide whether it pays, from a ``prospect`` of the run."""
+    def review(self, prospect: Prospect, step: int) -> None:
+        """Decide whether it pays, from a ``prospect`` of the run at a ``step``."""
         if self.wish == "auto":
             lockstep, ahead = (prospect._replace(is_ahead=each).seconds for each in (False, True))
             self._gains.append(lockstep / ahead)
             self.pays = median(self._gains) >= (LEAST_GAIN if self.pays else CLEAR_GAIN)
+            if self.pays and not self._paying_since:
+                self._paying_since = step
+
+    def is_open(self, step: int) -> bool:
+        """Whether the next few steps will show if helpers work ahead."""
+        is_measuring = self.wish == "auto" and self.pays and self.is_possible and not self.guard.has_decided
+        return is_measuring and step < self._paying_since + OPEN_STEPS
 
     def allows(self, step: int) -> bool:
         """Whether the gradients of a ``step`` may be early."""

@@ -50,6 +50,8 @@ class RunConfig:
     """Whether a launcher looks after worker 0, and ends the run if that cannot come. So the run waits for it."""
     go_back: GoBack = "auto"
     """See `GoBack`."""
+    is_exact: bool = False
+    """Whether all steps are shared, in lockstep and with dense messages. No other worker than the main one takes a step."""
 
     def __post_init__(self) -> None:
         if self.gradients is not None:

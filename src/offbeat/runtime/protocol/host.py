@@ -490,6 +490,7 @@ class HostMachine(ABC, Generic[S]):
             config.transport,
             blocks=self._guess(session, hello) if first else [],
             has_invitation=config.has_invitation,
+            is_exact=config.is_exact,
             checkpoint=self.dispatcher.line.stands_at if worker == MAIN else "",
             **extra,
         )

@@ -49,6 +49,7 @@ class Terms(NamedTuple):
     has_invitation: bool = False  # see `RunConfig.has_invitation`
     checkpoint: str = ""  # see `Welcome.checkpoint`
     dtypes: Sequence[str] = ()  # see `Welcome.dtypes`
+    is_exact: bool = False  # see `RunConfig.is_exact`
 
     @property
     def has_several(self) -> bool:

@@ -226,7 +226,7 @@ class RemoteServer(Exchange):
             replies.append(self._completed(host, reply, base))
         self.history = frame.history
         first = self._combined(replies, self._united)
-        rest = self.servers[0].step, first, terms.has_invitation, terms.checkpoint, terms.dtypes
+        rest = self.servers[0].step, first, terms.has_invitation, terms.checkpoint, terms.dtypes, terms.is_exact
         return Terms(terms.worker, method, terms.seed, terms.workers, *rest)
 
     def _prepare_for(self, method: ServerMethod, x0: Tensor) -> None:

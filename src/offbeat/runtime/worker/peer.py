@@ -105,7 +105,14 @@ class Peer(Driver):
         self.span_minibatches, self.begin_round_count = 0, machine.begin_round_count
         step = self.ranks.broadcast(self.node.gradient) if must_align else self.node.gradient
         self.terms = Terms(
-            machine.worker, machine.method, welcome.seed, welcome.workers, step, None, welcome.has_invitation
+            machine.worker,
+            machine.method,
+            welcome.seed,
+            welcome.workers,
+            step,
+            None,
+            welcome.has_invitation,
+            is_exact=welcome.is_exact,
         )
         self.joins += 1
         self._phase_start = self.now()

@@ -85,7 +85,11 @@ class Sharing:
     @property
     def is_on(self) -> bool:
         micro_batches = self._notes.value(SHARING)
-        return isinstance(micro_batches, int) and not self._is_suspended
+        return self._is_exact or (isinstance(micro_batches, int) and not self._is_suspended)
+
+    @property
+    def _is_exact(self) -> bool:
+        return self._records.lifecycle.config.is_exact
 
     @property
     def _is_forced(self) -> bool:
@@ -117,12 +121,15 @@ class Sharing:
         is_elsewhere = main is None or main.key != request.opening.key  # a script may accumulate more in later epochs
         if request.micro_batches and is_elsewhere:
             return self.helpers[worker].parts
-        if request.micro_batches and isinstance(due, int) and request.micro_batches % due == 0:
+        if not isinstance(due, int):  # in an exact run, until the main worker begins
+            return 0
+        if request.micro_batches and request.micro_batches % due == 0:
             return request.micro_batches // due
         cause = f"{self._records.dispatcher.name_of(worker)} does not divide a step into the same {due} micro-batches"
         cure = "give it the same batch size and accumulation"
         if self._is_forced:
-            raise ValueError(f"{cause}: {cure}, or leave out --share-steps always")
+            flag = "--exact" if self._is_exact else "--share-steps always"
+            raise ValueError(f"{cause}: {cure}, or leave out {flag}")
         self._records.announce_once(
             f"{cause}, so it stands by. To use it, {cure}, or launch with --share-steps never for whole steps"
         )
@@ -144,13 +151,13 @@ class Sharing:
         if not lifecycle.config.has_launcher:
             patience = lifecycle.patience
         name = self._records.dispatcher.name_of(MAIN)
-        if now >= self._away_since + patience:
+        if now >= self._away_since + patience and not self._is_exact:
             self._is_suspended = True
             self._records.announce_choice(whole_steps(f"{name} has been away for {patience:g} s"))
         elif now >= self._away_since + NOTICEABLE:
+            then = "" if self._is_exact else f". After {patience:g} s they take whole steps until it is back"
             self._records.announce_once(
-                f"the other workers wait for {name}, which has the optimizer of the shared steps. After {patience:g} s "
-                "they take whole steps until it is back"
+                f"the other workers wait for {name}, which has the optimizer of the shared steps{then}"
             )
 
     def remove(self, worker: int, stays: bool) -> None:

@@ -46,6 +46,9 @@ class HelperPart(StepPart):
     """Those of a step's ``micro_batches`` that a ``job`` names, after that of its audit. It begins without a gradient, and
     must be closed. ``scale`` is that of this worker's scaler, or 1.
 
+    An audit or a measurement of the job's own first micro-batch uses the pass that counts as its last one. A measurement has
+    the estimate in its first pass, and the true weights from then on.
+
     The job and its answer use the main worker's indices. Each stands for `HelperJob.parts` of the ``micro_batches``.
     """
 
@@ -66,14 +69,13 @@ class HelperPart(StepPart):
         self._arrivals, self._backward, self._after_step = habits
         self._probe: Probe | None = None
         indices, parts = list(job.indices), job.parts
-        if (audit := job.audit) is not None and (audit.micro_batch + 1) * parts <= len(micro_batches):
+        audit = Audit(indices[0], job.seed % (1 << 32), times=2) if job.measures else job.audit
+        self._probed = 0  # how many of the first micro-batches the probe sees
+        if audit is not None and (audit.micro_batch + 1) * parts <= len(micro_batches):
             self._probe = Probe(audit, self._model, sync.flat, scale)
-            self.audited = audit.times * parts
-            indices[:0] = [audit.micro_batch] * audit.times
-        elif job.measures:
-            self._probe = Probe(Audit(indices[0], job.seed % (1 << 32), 1, True), self._model, sync.flat, scale)
-            self.audited = 1  # at the estimate. The same micro-batch then counts, at the true weights.
-            indices.insert(0, indices[0])
+            extra = audit.times - 1 if audit.micro_batch == indices[0] else audit.times
+            self._probed, self.audited = audit.times * parts, extra * parts
+            indices[:0] = [audit.micro_batch] * extra
         self._queue = [index * parts + part for index in indices for part in range(parts)]
         self._factor = (job.scale or 1.0) / scale  # for its gradient
         self._present: int | None = None  # the micro-batch that the script has
@@ -112,7 +114,7 @@ class HelperPart(StepPart):
             self._state.before()
         self._backward.begin(self._send_early if not self._queue and self._factor == 1 else None)
         self._recorded = {name: len(numbers) for name, numbers in self.records.items()}
-        if self._probe is not None and self.taken < self.audited + self._job.measures and index % self._job.parts == 0:
+        if self._probe is not None and self.taken < self._probed and index % self._job.parts == 0:
             self._probe.begin()
         self._began, self._waited = self._worker.now(), self._arrivals.waited
         self._present = index // self._job.parts
@@ -143,12 +145,8 @@ class HelperPart(StepPart):
                 self._is_sound &= self._engine.follow_step(self._sync.flat.tensors)
             self._timing = self._timing._replace(waited=self._timing.waited + seconds + self._worker.now() - now)
             return
-        if self._job.measures and self._probe is not None:
-            self._probe.end()
-            self._timing = self._timing._replace(
-                gap=gap_between(*self._probe.finding().sketches) if has_backward else None
-            )
-            self._probe = None
+        if self.taken == self._probed:
+            self._end_probe(has_backward)
         self._is_sound &= has_backward is not None
         self._seconds[index] = self._seconds.get(index, 0.0) + seconds
         if self.taken % parts == 0:
@@ -159,12 +157,15 @@ class HelperPart(StepPart):
     def _end_audit(self, has_backward: bool | None) -> None:
         """Keep nothing of the micro-batch but the sketch of its gradient."""
         flat = self._sync.flat
-        if self._probe is not None:
-            self._probe.end()
-        if has_backward is None or not (has_backward or flat.has_gradients()):
-            self._probe = None
+        self._end_probe(has_backward)
         flat.zero_grad(set_to_none=not flat.keeps_gradients)
         self.records.clear()
+
+    def _end_probe(self, has_backward: bool | None) -> None:
+        if self._probe is not None:
+            self._probe.end()
+        if has_backward is None or not (has_backward or self._sync.flat.has_gradients()):
+            self._probe = None
 
     def _send(self) -> None:
         flat, began = self._sync.flat, self._worker.now()
@@ -198,6 +199,8 @@ class HelperPart(StepPart):
         traces = {index: trace for index, trace in self._statistics.packed().items() if index in computed}
         frozen = [k for k, p in enumerate(flat.tensors) if not p.requires_grad]
         finding = None if self._probe is None else self._probe.finding()
+        if finding is not None and self._job.measures:
+            timing, finding = timing._replace(gap=gap_between(*finding.sketches)), None
         self._end(JobDone(self._job.number, timing, absent, records, traces, frozen, finding))
 
     def give_up(self) -> bool:

@@ -50,6 +50,9 @@ NO_EFFECT = (
     "--share-steps always has no effect. It needs the automatic mode or added-moves, and a Trainer that accumulates "
     "gradients, or a loop of your own that calls replica.share_steps(): see docs/guide/shared-steps.md"
 )
+NOT_EXACT = (
+    "--exact needs shared steps, but {}. Leave out --exact, or see docs/guide/shared-steps.md for what to change"
+)
 
 
 class SharedSteps:
@@ -64,8 +67,9 @@ class SharedSteps:
         """For the next steps."""
         self.state = StateWatch(model)
         self._passes = passes
-        self._wish = wish = wishes.share_steps
-        self._ahead = wishes.ahead
+        self._is_exact = passes.worker.terms.is_exact and passes.worker.terms.has_several
+        self._wish = wish = "always" if self._is_exact else wishes.share_steps
+        self._ahead = "never" if self._is_exact else wishes.ahead
         self._local_data = wishes.local_data
         self._worker = worker = passes.worker
         self._participant = passes.participant if worker.terms.has_several else None
@@ -85,6 +89,8 @@ class SharedSteps:
         self._may_deal = True
         self._has_inputs = False  # whether the present step has them for jobs
         self._part: StepPart | None = None  # of the present step
+        if self._is_exact and self._participant is None:
+            raise ValueError(NOT_EXACT.format("the run has a method without them"))
 
     def enable(self, scaler: Any) -> None:
         """See `Replica.share_steps`."""
@@ -176,7 +182,8 @@ class SharedSteps:
         shares = self._is_shareable and self._dealer is not None and self._dealer.judge.shares
         if not shares and participant.leading is not None:
             self._passes.model.change_engine(participant.resign)
-        text = text if self._is_shareable else whole_steps(self._obstacle or "a step now has only one micro-batch")
+        if not (self._is_shareable or self._is_exact):
+            text = whole_steps(self._obstacle or "a step now has only one micro-batch")
         self._passes.request(
             ShareSteps(self._micro_batches * shares, is_forced, text, self._is_shareable and not shares)
         )
@@ -290,7 +297,7 @@ class SharedSteps:
     def takes_step(self, scaler: Any = None, has_closure: bool = False) -> bool:
         """Whether this worker is to take the step that its script asks for, with this ``scaler``. A helper is not.
 
-        Raises ``RuntimeError`` if the script would get a wrong gradient.
+        Raises ``RuntimeError`` if the script would get a wrong gradient, or if an exact run cannot share the step.
         """
         part, worker, participant = self._part, self._worker, self._participant
         if part is not None and scaler is not None and self._scaler is None:
@@ -299,6 +306,11 @@ class SharedSteps:
             if part.taken:
                 raise RuntimeError(UNFINISHED)
             self.rule_out("the script does not loop over the micro-batches that it is given")
+        if self._is_exact and self._is_main and not (self._is_shareable and part is not None):
+            cause = (
+                "the script accumulates no gradients" if self.is_enabled else "the script does not call share_steps()"
+            )
+            raise RuntimeError(NOT_EXACT.format(self._obstacle or cause))
         if self._wish == "always" and self._is_main and self._dealer is None and not self._obstacle:
             self._passes.warn_host("share steps", NO_EFFECT)
         if participant is None or not worker.is_to_help:

@@ -9,7 +9,7 @@ from ...core.method import Message
 from ...kernels import pages
 from ...runtime.worker.clocked import ClockedWorker, Engine
 from ...runtime.worker.exchange import own_copy
-from ..codings import Packers
+from ..codings import Coding, Packers
 from ..messages import Mirror, ModelCopy
 from .coder import Coder
 from .placement import Placement
@@ -63,6 +63,11 @@ class MirrorEngine(Engine):
         x = own_copy(self.mirror.vector())
         self.worker.reset_engine()
         return x
+
+
+def codings_of(worker: ClockedWorker, packers: Packers) -> list[Coding]:
+    """Those that the run of a ``worker`` allows, the finest first."""
+    return packers.codings()[:1] if worker.terms.is_exact else packers.codings(worker.method.most_bits)
 
 
 def model_in(worker: ClockedWorker, reply: Message) -> tuple[int, Tensor]:

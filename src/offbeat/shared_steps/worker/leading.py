@@ -21,7 +21,7 @@ from ..codings import Packers
 from ..messages import BucketPiece, GradientSum
 from ..pieces import Tensors
 from ..times import Transit, TransitMeter
-from .engine import MirrorEngine
+from .engine import MirrorEngine, codings_of
 from .placement import Placement
 
 RESERVE = 3
@@ -59,7 +59,7 @@ class Leading(MirrorEngine):
     def update(self) -> None:
         worker = self.worker
         if worker.report.losses or self._is_edited:
-            self.publish(self.bits or self._packers.codings(worker.method.most_bits)[0].move)
+            self.publish(self.bits or codings_of(worker, self._packers)[0].move)
         worker.after_reply(lambda: None)
 
     def note_edit(self) -> None:

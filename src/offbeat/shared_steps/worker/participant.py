@@ -21,7 +21,7 @@ from ..codings import Coding, Packers
 from ..host.handler import packers_for
 from ..messages import devices_of
 from ..times import Timing
-from .engine import model_in
+from .engine import codings_of, model_in
 from .helping import Helping
 from .leading import Leading
 from .placement import Placement
@@ -58,7 +58,7 @@ class StepParticipant:
 
     @property
     def codings(self) -> list[Coding]:
-        return self.packers.codings(self.worker.method.most_bits)
+        return codings_of(self.worker, self.packers)
 
     @property
     def devices(self) -> list[torch.device]:

@@ -183,6 +183,8 @@ class Welcome(Frame, tag=3):
     """If ``first``: the digests of the blocks of weights that the host has. The worker leaves equal ones out."""
     has_invitation: bool = False
     """See `RunConfig.has_invitation`."""
+    is_exact: bool = False
+    """See `RunConfig.is_exact`."""
     checkpoint: CheckpointName = ""
     """For the main worker: the checkpoint at which the run stands, if it does."""
     dtypes: list[Short] = []
