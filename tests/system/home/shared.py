@@ -19,6 +19,7 @@ from torch import nn
 
 import offbeat as ob
 from offbeat.runtime.host.host import NONE_COPIED
+from offbeat.shared_steps.choice import Wish
 from tests.support.world import World
 
 from . import oracle
@@ -173,6 +174,12 @@ def drawn(seed: int) -> Schedule:
     )
 
 
+def _wish(schedule: Schedule) -> Wish:
+    if not schedule.traits.is_ahead:
+        return "never"
+    return "auto" if schedule.seed % 3 == 2 else "always"
+
+
 def drawn_ahead(seed: int) -> Schedule:
     """`drawn`, with helpers that work ahead wherever the script lets them."""
     schedule = drawn(seed)
@@ -198,7 +205,7 @@ def play(schedule: Schedule, log=None) -> list[str]:
     with playing(schedule, log) as played, mock.patch.object(World, "suspend", _with_own_generator):
         home = played.home
         home.script, home.diary, home.share_steps = SharedScript, SharedDiary(), "always"
-        home.ahead = "always" if schedule.traits.is_ahead else None
+        home.ahead = _wish(schedule)
         if not played.run():
             return [f"the run has not ended after {played.world.now:.0f} s: {home.lines[-2:]}"]
         if not (path := home.launcher.pc.folder / "run/model.pt").exists():
@@ -217,7 +224,7 @@ def _differences(schedule: Schedule, diary: SharedDiary, model: dict, is_exact: 
     is_ahead = schedule.traits.is_ahead and any(early for early, _ in diary.lags.values())
     if schedule.traits.is_ahead and (strays := [step for step, (_, stray) in diary.lags.items() if stray]):
         yield f"the steps {strays} have gradients of other weights than theirs or their estimate"
-    if schedule.traits.is_ahead and not (is_ahead or schedule.traits.clamps or schedule.events):
+    if _wish(schedule) == "always" and not (is_ahead or schedule.traits.clamps or schedule.events):
         yield "no helper has worked ahead"
     for name in model if is_exact and not is_ahead else ["uses"]:
         if not (distance := float((model[name] - right.finals[0][name]).abs().max())) <= tolerance:
