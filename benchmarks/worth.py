@@ -5,7 +5,7 @@
 
 A run's *worth* is the share of its steps with which one machine alone reaches its loss on held-out data. That machine
 trains for several lengths, each with its whole schedule, and these losses are cached. A shorter run gets the better of
-the job's learning rate and half of it. The *speed-up* is the worth times the throughput. All workers are equally fast,
+the job's learning rate and half of it, which later seeds try only if it has won with the first. The *speed-up* is the worth times the throughput. All workers are equally fast,
 and their processors cost nothing in an exchange.
 
 For a job that accumulates, the worth is cut off at 1. Beside it stands DDP with the accumulation divided among the
@@ -20,6 +20,7 @@ from __future__ import annotations
 import argparse
 import ctypes
 import hashlib
+import math
 import platform
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -152,7 +153,12 @@ def loss_alone(name: str, seed: int, steps: int, factor: float = 1.0) -> float:
 
 def worth_of(name: str, seed: int, steps: int, loss: float) -> float:
     """The worth of a run of a job that has ended with ``loss`` after this many ``steps``."""
-    needed, note = needed_alone(steps, loss, partial(loss_alone, name, seed), JOBS[name].micro_batches > 1)
+
+    def loss_after(length: int, factor: float) -> float:
+        is_tried = seed == 0 or factor == 1 or loss_alone(name, 0, length, factor) < loss_alone(name, 0, length)
+        return loss_alone(name, seed, length, factor) if is_tried else math.inf
+
+    needed, note = needed_alone(steps, loss, loss_after, JOBS[name].micro_batches > 1)
     if note:
         print(f"{name}, seed {seed}: the worth of {needed / steps:.2f} is {note}", flush=True)
     return needed / steps
