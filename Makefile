@@ -87,7 +87,7 @@ bench: install
 	$(BIN)/python -m benchmarks
 
 # Measures the tables of docs/performance.md again.
-PUBLISHED := median shared_cost checkpoint codings kernels
+PUBLISHED := median ahead shared_cost checkpoint codings kernels
 performance: install
 	$(BIN)/python -m benchmarks $(PUBLISHED)
 	$(BIN)/python -m benchmarks.support.page $(PUBLISHED)

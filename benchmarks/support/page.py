@@ -3,6 +3,7 @@
 The record of each named benchmark is first copied from ``runs/bench`` to ``benchmarks/results``. A page asks for a table with
 the line ``<!-- results: NAME -->``, and everything from there to ``<!-- end -->`` is replaced. ``NAME, brief`` leaves out
 how it was measured. A benchmark may have a function ``summary`` that returns the titles and lines of a shorter table.
+``NAME.FUNCTION`` asks for that of another such function.
 """
 
 from __future__ import annotations
@@ -21,15 +22,15 @@ from .record import OUT, Record
 
 ROOT = Path(__file__).parents[2]
 RESULTS = ROOT / "benchmarks/results"
-PAGES = ROOT / "README.md", ROOT / "docs/performance.md"
-PLACE = re.compile(r"(?s)(<!-- results: (\w+)(, brief)? -->\n).*?(<!-- end -->)")
+PAGES = ROOT / "README.md", ROOT / "docs/performance.md", ROOT / "docs/papers/dana.md"
+PLACE = re.compile(r"(?s)(<!-- results: (\w+)(?:\.(\w+))?(, brief)? -->\n).*?(<!-- end -->)")
 
 
-def table_of(record: Record, is_brief: bool = False) -> str:
+def table_of(record: Record, is_brief: bool = False, function: str = "summary") -> str:
     """The table of a benchmark, and how it was measured."""
     rows = tuple(replace(row, aim=None) for row in record.rows if not math.isnan(row.median))
     missing = [row.what for row in record.rows if math.isnan(row.median)]
-    summary = getattr(import_module(f"benchmarks.{record.name}"), "summary", Record.table)
+    summary = getattr(import_module(f"benchmarks.{record.name}"), function, Record.table)
     titles, *lines = summary(replace(record, rows=rows))
     numbers = [title for k, title in enumerate(titles) if all(re.match(r"[*\d-]|$", line[k]) for line in lines) and k]
     parts = [markdown(titles, lines, numbers)]
@@ -43,7 +44,7 @@ def filled(text: str, results: Path = RESULTS) -> str:
 
     def table(place: re.Match[str]) -> str:
         record = Record.read(results / f"{place[2]}.json")
-        return f"{place[1]}\n{table_of(record, bool(place[3]))}\n\n{place[4]}"
+        return f"{place[1]}\n{table_of(record, bool(place[4]), place[3] or 'summary')}\n\n{place[5]}"
 
     return PLACE.sub(table, text)
 
