@@ -10,6 +10,8 @@ from torch import nn
 from torch.utils.data import DataLoader, IterableDataset
 
 import offbeat as ob
+from offbeat._base.throughput import Names
+from offbeat.report.shares import shares_of, shares_over_time
 from offbeat.runtime.protocol.config import RunConfig
 from offbeat.shared_steps import buckets
 from offbeat.shared_steps.gaps import LIMIT
@@ -168,9 +170,26 @@ def test_the_terminal_promises_nothing_before_the_gap_is_known(clock):
     fleet.train()
     assert AHEAD in fleet.terminal
     assert "as it would alone" not in fleet.terminal
-    value, meaning = fleet.run.trace().throughput().sentences()["lag"]
+    assert (
+        "one step ahead"
+        in shares_over_time(trace := fleet.run.trace(), shares_of(trace), Names())
+        .axes[0]
+        .get_legend_handles_labels()[1]
+    )
+    value, meaning = trace.throughput().sentences()["lag"]
     assert value == "1 step"
     assert f"in {100 * len(fleet.figures('early')) / STEPS:.0f} % of the steps" in meaning
+
+
+def test_the_terminal_tells_of_the_lag_beside_another_caveat(clock, monkeypatch):
+    def counting(self, examples, forward=Net.forward):
+        self.calls = getattr(self, "calls", 0) + 1
+        return forward(self, examples)
+
+    monkeypatch.setattr(Net, "forward", counting)
+    fleet = Fleet(clock, ahead=None)
+    fleet.train()
+    assert any(AHEAD in line and "The result may differ" in line for line in fleet.run.notices())
 
 
 def test_it_is_faster_than_lockstep(clock):
@@ -192,7 +211,7 @@ def test_a_small_gap_is_measured_as_small_whatever_else_varies(clock, dropout, d
     assert 2 <= len(gaps) < 12
     assert 0 < statistics.median(gaps) < 0.05
     assert len(fleet.figures("early")) > 0.6 * STEPS
-    assert "That changes a gradient by about" in fleet.terminal
+    assert "That changes a gradient by" in fleet.terminal
 
 
 def test_a_large_gap_keeps_the_run_in_lockstep(clock):

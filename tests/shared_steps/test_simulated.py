@@ -1,5 +1,7 @@
 """Shared steps in the simulator."""
 
+import re
+
 import pytest
 import torch
 
@@ -98,6 +100,14 @@ def test_the_others_take_whole_steps_while_worker_0_is_gone(returns):
     assert len(workers) == 80
     assert {1, 2} < set(workers)
     assert set(workers[-10:]) == ({0} if returns else {1, 2})
+
+
+def test_advise_knows_what_working_ahead_gains():
+    record = fit(on_link(1.5, gradients=32, ahead="never").trace)
+    run = on_link(1.5, gradients=120, ahead="always")
+    found = re.search(r"or (\S+) times if helpers work one step ahead", _with_shared_steps(record, 8, [2], None))
+    assert float(found[1]) == pytest.approx(120 / run.seconds, rel=0.1)
+    assert "1.0 times as fast with 2 machines, or" in _with_shared_steps(record, 1, [2], None)
 
 
 def test_advise_repeats_the_speed_up_of_a_record_with_shared_steps():

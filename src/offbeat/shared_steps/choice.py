@@ -167,29 +167,43 @@ class Evidence(NamedTuple):
     @property
     def promise(self) -> str:
         """What the user may expect of the result, as the start of a sentence that goes on with the speed-up."""
-        if self.advancing:
-            return f"The result may differ from that of the script alone, because of {self.advancing}. It trains"
-        if self.lapse:
-            return f"The result will differ from that of the script alone, since {self.lapse}. It trains"
-        if self.prospect.is_ahead:
-            gap = "" if self.gap is None else f" That changes a gradient by about {_percent(self.gap)}, so"
-            return (
-                f"Helpers work one step ahead, at an estimate of the weights.{gap or ' So'} the result differs a little from "
-                "that of the script alone (see --ahead). It trains"
-            )
-        if self.was_ahead:
-            cause = "" if self.gap is None else f", since that would change a gradient by {_percent(self.gap)}"
-            return f"Helpers no longer work ahead{cause}. The script trains"
-        if self.obstacle:
-            return (
-                f"An audit cannot tell whether they compute the same function, since {self.obstacle}. The script trains"
-            )
+        if caveats := " ".join(filter(None, (self._lag, self.caveat))):
+            return f"{caveats} The script trains"
         apart = " and ".join(self.apart)
         return f"The script trains as it would alone,{apart and f' apart from {apart},'}"
 
+    @property
+    def caveat(self) -> str:
+        """A sentence on the gravest reason, other than a lag, not to promise the lone result; empty if there is none."""
+        if self.advancing:
+            return f"The result may differ from that of the script alone, because of {self.advancing}."
+        if self.lapse:
+            return f"The result will differ from that of the script alone, since {self.lapse}."
+        return self.obstacle and f"An audit cannot tell whether they compute the same function, since {self.obstacle}."
+
+    @property
+    def _lag(self) -> str:
+        if self.prospect.is_ahead:
+            so = "So" if self.gap is None else f"That changes a gradient by {_percent(self.gap)}, so"
+            return (
+                f"Helpers work one step ahead, at an estimate of the weights. {so} the result differs a little from that of "
+                "the script alone (see --ahead)."
+            )
+        cause = "" if self.gap is None else f", since that would change a gradient by {_percent(self.gap)}"
+        return f"Helpers no longer work ahead{cause}." if self.was_ahead else ""
+
 
 def _percent(share: float) -> str:
-    return f"{100 * share:.0f} %" if share >= 0.01 else "1 % or less"
+    return f"about {100 * share:.0f} %" if share >= 0.01 else "1 % or less"
+
+
+class Told(NamedTuple):
+    """What the last line about shared steps has said."""
+
+    workers: int = 0
+    speedup: float = 0.0
+    is_ahead: bool = False
+    caveat: str = ""
 
 
 class Judge:
@@ -200,7 +214,7 @@ class Judge:
         self._is_forced = is_forced
         self._patience = 1  # the factor of `LASTING_STEPS` and `LASTING_SECONDS`
         self._against: tuple[int, float] | None = None  # the step and the time since which the other way seems better
-        self._told = 0, 0.0, ""  # the workers, the speed-up and the caveat in the last line
+        self._told = Told()
         self._is_random = False  # whether an audit has found random numbers; a later one may not look for them
         self._apart: set[str] = set()  # all that a line has named of `Evidence.apart`
         self._changed: int | None = None  # the step since which that speed-up seems wrong
@@ -230,21 +244,21 @@ class Judge:
         return step - since[0] >= factor * LASTING_STEPS and now - since[1] >= factor * LASTING_SECONDS
 
     def _turn(self, choice: StepChoice) -> StepChoice:
-        self.shares, self._against, self._told = choice.shares, None, (0, 0.0, "")
+        self.shares, self._against, self._told = choice.shares, None, Told()
         return choice
 
     def _news(self, evidence: Evidence, step: int) -> StepChoice | None:
         """The line for shared steps: for each further helper, for each new caveat, and after a lasting change."""
-        workers, speedup = len(evidence.prospect.speeds), evidence.prospect.shared
-        has_changed = max(speedup, self._told[1]) > NOTABLE**2 * min(speedup, self._told[1])
+        prospect, told = evidence.prospect, self._told
+        news = Told(len(prospect.speeds), prospect.shared, prospect.is_ahead, evidence.caveat)
+        has_changed = max(news.speedup, told.speedup) > NOTABLE**2 * min(news.speedup, told.speedup)
         self._changed = (self._changed or step) if has_changed else None
-        lag = f"ahead: {evidence.prospect.is_ahead}" if evidence.prospect.is_ahead or evidence.was_ahead else ""
-        caveat = evidence.advancing or evidence.lapse or lag or evidence.obstacle
-        is_told = workers <= self._told[0] and caveat == self._told[2] and self._apart.issuperset(evidence.apart)
+        is_told = news.workers <= told.workers and (news.is_ahead, news.caveat) == (told.is_ahead, told.caveat)
+        is_told &= self._apart.issuperset(evidence.apart)
         if is_told and step < (self._changed or step) + STEADY:
             return None
         self._apart.update(evidence.apart)
-        self._told, self._changed = (workers, speedup, caveat), None
+        self._told, self._changed = news, None
         return StepChoice(True, _for_sharing(evidence))
 
 

@@ -39,7 +39,9 @@ class PCs:
 
     def train(self, program: Callable[..., Any], **options: Any) -> list[Any]:
         """The results of ``program(rendezvous, paced)`` alone, at the main worker and at the guest. ``paced`` makes a
-        module take the time of a micro-batch, and returns it. ``options`` are fields of the rendezvous."""
+        module take the time of a micro-batch, and returns it. ``options`` are fields of the rendezvous. Twins are in
+        lockstep unless those say otherwise."""
+        options = {"ahead": "never"} | options
         alone = program(None, lambda model: model)
         places = [self.run.rendezvous(k, machine="guest" * k, **options) for k in range(2)]
 
