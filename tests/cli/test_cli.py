@@ -475,6 +475,8 @@ def test_a_python_before_the_script_is_dropped(line: str, script: str) -> None:
         ("launch none.py", "none.py: there is no such file"),
         ("launch -m nowhere.train", "-m nowhere.train: there is no module nowhere in this folder or installed"),
         ("launch -m", "-m: name a module"),
+        ("launch --exact --ahead always train.py", "does not go with --exact"),
+        ("launch --exact --share-steps never train.py", "does not go with --exact"),
         ("launch --import nowhere train.py", "No module named 'nowhere'"),
     ],
 )
@@ -505,11 +507,12 @@ def test_flags_without_effect_on_a_script_are_refused(
     assert message in refused(capsys, "launch", *argv.split())
 
 
-def test_launch_passes_the_relay_on_to_its_server() -> None:
+@pytest.mark.parametrize("flag", ["--relay", "--exact"])
+def test_launch_passes_a_flag_on_to_its_server(flag: str) -> None:
     Path("train.py").touch()
-    launch: Any = cli.flags.parse(cli.launch.LaunchCommand, "launch", ["--relay", "train.py"])
+    launch: Any = cli.flags.parse(cli.launch.LaunchCommand, "launch", [flag, "train.py"])
     server, _, _ = launch._commands(None)
-    assert cli.flags.parse(cli.run.Serve, "server", server[4:]).relay
+    assert getattr(cli.flags.parse(cli.run.Serve, "server", server[4:]), flag[2:])
 
 
 def test_a_script_may_have_flags_with_the_names_of_a_method(capsys: pytest.CaptureFixture[str]) -> None:

@@ -170,12 +170,9 @@ def test_the_terminal_promises_nothing_before_the_gap_is_known(clock):
     fleet.train()
     assert AHEAD in fleet.terminal
     assert "as it would alone" not in fleet.terminal
-    assert (
-        "one step ahead"
-        in shares_over_time(trace := fleet.run.trace(), shares_of(trace), Names())
-        .axes[0]
-        .get_legend_handles_labels()[1]
-    )
+    trace = fleet.run.trace()
+    _, labels = shares_over_time(trace, shares_of(trace), Names()).axes[0].get_legend_handles_labels()
+    assert "one step ahead" in labels
     value, meaning = trace.throughput().sentences()["lag"]
     assert value == "1 step"
     assert f"in {100 * len(fleet.figures('early')) / STEPS:.0f} % of the steps" in meaning
