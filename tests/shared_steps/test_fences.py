@@ -3,9 +3,10 @@
 import ast
 import sys
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
-from unittest.mock import MagicMock
+from unittest.mock import MagicMock, patch
 
 import pytest
 import torch
@@ -84,8 +85,25 @@ def a_thread_reads_what_the_script_has_lent():
         return pool.submit(dense, x + 1).result().tolist() == [2] * BUCKETS * SIZE
 
 
+def a_full_device_drops_the_remainder():
+    with engine_of(Helping, DEVICE) as engine:
+        pack = partial(engine._remainder.pack, 0, Bits.FOUR, ones())
+        piece = engine._coder.call(pack)
+        with (
+            patch("offbeat.shared_steps.pieces.download", side_effect=torch.OutOfMemoryError),
+            devices.beside_script([DEVICE]),
+        ):
+            return torch.equal(pack().data, piece.data) and engine._remainder.has_lacked_memory
+
+
 def all_are_right():
-    return all([a_helper_computes_a_job(), a_main_worker_adds_a_gradient(), a_thread_reads_what_the_script_has_lent()])
+    scenes = (
+        a_helper_computes_a_job,
+        a_main_worker_adds_a_gradient,
+        a_thread_reads_what_the_script_has_lent,
+        a_full_device_drops_the_remainder,
+    )
+    return [scene() for scene in scenes] == [True] * len(scenes)
 
 
 def test_with_all_fences_nothing_races(races):

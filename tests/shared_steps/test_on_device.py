@@ -1,7 +1,7 @@
 """Shared steps on a device, whose scripts have streams of their own. `make test-gpu` runs these on a real card."""
 
 import threading
-from contextlib import contextmanager, nullcontext
+from contextlib import nullcontext
 from typing import NamedTuple
 
 import pytest
@@ -16,6 +16,7 @@ from offbeat.shared_steps.buckets import Buckets
 from offbeat.shared_steps.codecs import Bits
 from offbeat.shared_steps.codings import Packers
 from offbeat.shared_steps.messages import BucketPiece, Mirror
+from offbeat.shared_steps.script.arrivals import Arrivals
 from offbeat.shared_steps.worker.helping import Helping
 from tests.support import fake_device
 from tests.support.engines import BUCKETS, SIZE, engine_of, job_at
@@ -23,27 +24,22 @@ from tests.support.virtual_runs import compute
 
 CPU, DEVICE = torch.device("cpu"), fake_device.chosen()
 pytestmark = pytest.mark.skipif(DEVICE.type == "meta", reason=fake_device.WHY_NOT)
-WIDTH, LAYERS, ACCUMULATE = 16, 3, 4
+WIDTH, LAYERS, ACCUMULATE, EPOCHS = 16, 3, 4, 2
 
 
 @pytest.fixture(autouse=True)
 def no_races(monkeypatch):
     monkeypatch.setattr(buckets, "SMALLEST", WIDTH * WIDTH)
     monkeypatch.setattr(fake_device, "races", races := [])
-    yield
+    with torch.autograd.set_multithreading_enabled(False):  # the virtual clock has only this thread
+        yield
     assert set(races) == set()
 
 
-@contextmanager
 def own_stream(device):
-    """On the virtual clock, a backward pass must run in the script's thread."""
-    with torch.autograd.set_multithreading_enabled(False):
-        if device.type == "cuda":
-            with torch.cuda.stream(torch.cuda.Stream(device)):
-                yield
-        else:
-            with fake_device.stream() if device.type == fake_device.NAME else nullcontext():
-                yield
+    if device.type == "cuda":
+        return torch.cuda.stream(torch.cuda.Stream(device))
+    return fake_device.stream() if device.type == fake_device.NAME else nullcontext()
 
 
 def lag_behind(t):
@@ -67,13 +63,15 @@ def vector(model):
 
 def script(device, place, steps):
     generator, count = torch.Generator().manual_seed(0), 0
-    data = torch.randn(steps * ACCUMULATE, 8, WIDTH, generator=generator)
+    data = torch.randn(steps * ACCUMULATE // EPOCHS, 8, WIDTH, generator=generator)
     with own_stream(device):
         model = nn.ParameterList(torch.randn(WIDTH, WIDTH, generator=generator) / 4 for _ in range(LAYERS)).to(device)
         first, optimizer = vector(model), torch.optim.SGD(model.parameters(), 0.02, 0.9, foreach=False)
         with ob.Replica(model, optimizer=optimizer, rendezvous=place, watchdog=False) as replica:
             replica.share_steps()
-            for micro_batches in replica.shard(data, accumulate=ACCUMULATE):
+            for micro_batches in (
+                step for _ in replica.epochs(EPOCHS) for step in replica.shard(data, accumulate=ACCUMULATE)
+            ):
                 for x in micro_batches:
                     x, count = x.to(device), count + 1
                     for weight in model:
@@ -105,7 +103,7 @@ PLACES = pytest.mark.parametrize("devices", [(DEVICE, CPU), (CPU, DEVICE)], ids=
 @pytest.mark.gpu("exact steps")
 @PLACES
 def test_an_exact_run_has_the_lone_weights(clock, devices):
-    assert twins(clock, RunConfig(ob.AddedMoves(bits=32), has_invitation=True), devices)[1] < 1e-4
+    assert twins(clock, RunConfig(ob.Automatic(), has_invitation=True, is_exact=True), devices, ahead=None)[1] < 1e-4
 
 
 @pytest.mark.gpu("codings")
@@ -170,3 +168,12 @@ def test_a_piece_waits_for_its_gradient_and_not_for_the_kernels_after_that():
         engine._coder.drain()
         assert engine._host.send.call_count == 2
         assert engine.first_sent == (True, False)
+
+
+def test_a_wait_for_weights_counts_only_once_the_device_is_idle():
+    model, seconds = nn.Linear(1, 1, bias=False), []
+    arrivals = Arrivals(model, [model.weight], [0], lambda: sum(seconds))
+    arrivals.begin(
+        lambda: None, lambda _: seconds.append(3.0), lambda _: seconds.append(2.0) or True, may_overlap=False
+    )
+    assert (sum(seconds), arrivals.waited) == (5.0, 2.0)

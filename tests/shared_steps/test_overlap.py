@@ -8,6 +8,7 @@ import threading
 import time
 from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from itertools import pairwise
 
 import pytest
@@ -220,7 +221,9 @@ class Pair:
         monkeypatch.setattr(buckets, "SMALLEST", WIDTH * WIDTH)
         torch.compiler.reset()
         torch._dynamo.utils.reset_frame_count()
-        monkeypatch.setattr(Measures, "speeds", lambda *_, **__: dict.fromkeys(range(2), WorkerSpeed(1.0)))
+        monkeypatch.setattr(
+            Measures, "speeds", lambda _, helpers, *__, **___: dict.fromkeys([0, *helpers], WorkerSpeed(1.0))
+        )
         follow, pack, wait, early = Mirror.follow, Remainder.pack, Helping.await_weights, Helping.send_early
 
         def counting(name, function, when=lambda *_: True):
@@ -237,6 +240,19 @@ class Pair:
         monkeypatch.setattr(
             Helping, "await_weights", counting("partial waits", wait, lambda _, count: count < LAYERS - 1)
         )
+
+        def follow_step(*args, follow_step=Helping.follow_step):
+            self.counts["awaited steps"] += 1
+            try:
+                return follow_step(*args)
+            finally:
+                self.counts["awaited steps"] -= 1
+
+        monkeypatch.setattr(Helping, "follow_step", follow_step)
+
+    def has_helper_ended(self, host):
+        """A job that measures the gap cannot end before the main worker's step."""
+        return host.jobs_done == host.jobs_given or self.counts["awaited steps"]
 
     def train(self, kind, worker, device="cpu", dtype=torch.float32, after_step=lambda model: None):
         model = kind()
@@ -256,7 +272,7 @@ class Pair:
             for x in micro_batches:
                 if worker == 0:
                     time.sleep(0.02)
-                    wait_until(lambda host=replica.worker.remote.host: host.jobs_done == host.jobs_given, "the job")
+                    wait_until(partial(self.has_helper_ended, replica.worker.remote.host), "the job")
                 self.counts["helped" if worker else "own"] += worker is not None
                 model.train_on(x.to(device, dtype))
             replica.step()

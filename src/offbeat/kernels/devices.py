@@ -9,8 +9,6 @@ can be pinned, ordinary memory takes its place, and the copies block.
 from __future__ import annotations
 
 import logging
-import platform
-import sys
 import threading
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -22,6 +20,7 @@ import torch
 from torch import Tensor
 
 from .._base.switches import is_on
+from .._base.wsl import is_wsl
 from . import blocks as b
 from .blocks import Block
 
@@ -58,8 +57,7 @@ class _Pinning:
 
     def __init__(self) -> None:
         # WSL pins only a few hundred MB, which the script's loader may need
-        is_wsl = sys.platform == "linux" and "microsoft" in platform.release().lower()
-        self.is_on = is_on(PIN, default=not is_wsl)
+        self.is_on = is_on(PIN, default=not is_wsl())
 
 
 _pinning = cache(_Pinning)

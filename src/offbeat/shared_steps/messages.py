@@ -21,6 +21,7 @@ from torch import Tensor
 
 from ..core.memory import is_out_of_memory
 from ..kernels.blocks import CPU
+from ..kernels.devices import Fence
 from ..kernels.home import Home
 from ..kernels.vector import dense
 from ..methods.look_ahead import look_ahead
@@ -62,6 +63,7 @@ class ModelCopy(ABC):
     def move_to(self, devices: Sequence[torch.device]) -> None:
         """Go on with the buckets on these ``devices``. To move to main memory allocates nothing on another device."""
         if self.devices != list(devices):
+            Fence(set(self.devices)).wait()  # the kernels of work that has failed may still use what is dropped
             self.devices = list(devices)
             self._follow_devices()
 

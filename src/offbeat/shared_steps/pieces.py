@@ -115,7 +115,7 @@ class Packer:
     @torch.no_grad()
     def unpack(self, index: int, bits: Bits, piece: Tensor, target: Tensor, adds: bool) -> Tensor:
         """Write the numbers of a piece into ``target`` [size], or add them. If they are a gradient, it returns the sum
-        of their squares, 0-dim on the target's device."""
+        of their squares, 0-dim on the target's device. If that device is full, the target stays as it was."""
         if bits is not Bits.DENSE and (kernels := self.kernels(target.device)) is not None:
             squares, calls = torch.zeros((), dtype=torch.float64, device=CPU), list[int]()
             for form, tile, at in self._tiles(index, bits):
@@ -126,12 +126,9 @@ class Packer:
             return squares
         decoded = self._formats[bits][index].decode(piece if target.is_cpu else upload(piece, target.device))
         tiles = _as(target.dtype, decoded)
+        squares = torch.stack(torch._foreach_norm(tiles)).square_().sum() if self._is_gradient else target.new_zeros(())
         (torch._foreach_add_ if adds else torch._foreach_copy_)(self.buckets[index].split(target), tiles)
-        return (
-            torch.stack(torch._foreach_norm(tiles)).square_().sum()
-            if self._is_gradient
-            else torch.zeros((), device=CPU)
-        )
+        return squares
 
     def moved(self, x: Tensor, bits: Bits, pieces: Sequence[Tensor]) -> Tensor:
         """The model ``x`` [d] after the move with these ``pieces``. One in blocks is computed only when it is needed."""

@@ -51,14 +51,23 @@ class Arrivals:
         self._watches = [Watch.NOTHING if has_compiled() else Watch.CALLS] * len(weights)
         self._tried: set[int] = set()  # the weights whose watch a job has tried
         self._await: Callable[[int], bool] = lambda buckets: True
+        self._catch_up: Callable[[int], None] = lambda buckets: None
         self._ready = self._at_start = 0  # the buckets that are known to be there
         self._holders: dict[int, int] = {}  # of each awaited weight, by index: C++'s references to it
         self._is_sound = True
         self._compiling = BeforeCompiling(self._before_compiling)
 
-    def begin(self, start: Callable[[], None], await_buckets: Callable[[int], bool], may_overlap: bool) -> None:
+    def begin(
+        self,
+        start: Callable[[], None],
+        catch_up: Callable[[int], None],
+        await_buckets: Callable[[int], bool],
+        may_overlap: bool,
+    ) -> None:
         """Begin a job. After ``start``, another thread writes the weights. ``await_buckets`` waits for a given number of
-        buckets, counted from the first, and returns False if they will not come."""
+        buckets, counted from the first, and returns False if they will not come. Before that, ``catch_up`` waits for the
+        device if some of them are missing: a wait counts only once the device has nothing left to compute."""
+        self._catch_up = catch_up
         self._await, self._is_sound, self.waited, self._ready = await_buckets, True, 0.0, 0
         watched = (k for k, watch in enumerate(self._watches) if may_overlap and watch is not Watch.NOTHING)
         plain = {k for k in watched if is_only_way_in(self._weights[k])}
@@ -77,6 +86,7 @@ class Arrivals:
 
     def _wait_for(self, buckets: int) -> None:
         if buckets > self._ready:
+            self._catch_up(buckets)
             began = self._now()
             self._is_sound &= self._await(buckets)
             self._ready, self.last_wait = buckets, began - self.waited

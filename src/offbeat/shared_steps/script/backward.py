@@ -18,16 +18,13 @@ from ..buckets import Buckets
 
 
 class BackwardWatch:
-    """Of the ``weights`` of a helper, with these ``buckets``. ``now`` returns the time."""
+    """Of the ``weights`` of a helper, with these ``buckets``."""
 
-    def __init__(self, weights: Sequence[Tensor], buckets: Buckets, now: Callable[[], float]) -> None:
-        self.first_sent: float | None = None
-        """When the first bucket of the present micro-batch was final."""
+    def __init__(self, weights: Sequence[Tensor], buckets: Buckets) -> None:
         self.may_send = True
         """False once the script has changed a gradient after its backward passes."""
         self._weights = weights
         self._buckets = buckets
-        self._now = now
         self._usual = [0] * len(weights)  # the most times that each gradient has grown in a micro-batch
         self._counts = [0] * len(weights)  # in the present one
         self._grown: set[int] = set()  # the weights for which that is a new record
@@ -45,7 +42,7 @@ class BackwardWatch:
         for k, weight in enumerate(self._weights):
             if weight.requires_grad and k not in self._hooks:
                 self._hooks[k] = weight.register_post_accumulate_grad_hook(partial(self._on_gradient, k))  # type: ignore[no-untyped-call]
-        self._counts, self._lacking, self._open, self.first_sent = [0] * len(self._weights), {}, set(), None
+        self._counts, self._lacking, self._open = [0] * len(self._weights), {}, set()
         if send is not None and self.may_send:
             self._send = send
             self._lacking = {i: sum(self._usual[k] > 0 for k in b.tensors) for i, b in enumerate(self._buckets)}
@@ -58,7 +55,6 @@ class BackwardWatch:
         for index in self._buckets_of[k] if self._lacking and self._counts[k] == self._usual[k] else ():
             self._lacking[index] -= 1
             if not self._lacking[index]:
-                self.first_sent = self.first_sent or self._now()
                 self._send(index)
 
     def end(self) -> bool | None:

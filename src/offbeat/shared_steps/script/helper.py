@@ -92,7 +92,11 @@ class HelperPart(StepPart):
         self._is_sound = True
         self._is_closed = False
         start = partial(engine.begin, job, sync.flat.tensors)
-        self._arrivals.begin(start, engine.await_weights, may_overlap=not sync.flat.keeps_gradients)
+        self._arrivals.begin(start, self._catch_up, engine.await_weights, may_overlap=not sync.flat.keeps_gradients)
+
+    def _catch_up(self, buckets: int) -> None:
+        if not self._engine.has_weights(buckets):
+            self._sync.flat.synchronize()
 
     def _next(self) -> int | None:
         if self._is_closed:
@@ -134,8 +138,8 @@ class HelperPart(StepPart):
             forward = (arrivals.last_wait - self._began + self._waited) / seconds
             self._timing = self._timing._replace(forward=min(max(0.0, forward), 1.0) / parts)
             self._is_sound &= arrivals.end()
-        backward = min((now - (self._backward.first_sent or now)) / seconds, 1.0)
-        self._timing = self._timing._replace(backward=backward / parts)
+        backward = (now - (self._engine.first_sent or now)) / seconds
+        self._timing = self._timing._replace(backward=min(max(0.0, backward), 1.0) / parts)
         self._failed += [index] * (not has_backward)
         self._is_sound &= bool(has_backward) or parts == 1  # the other parts cannot be taken out of the gradient
         if self.is_audit:

@@ -289,7 +289,7 @@ class SharedSteps:
             tell = partial(self._passes.warn_host, "no state")
             self._habits = ScriptHabits(
                 Arrivals(self._watchers.model, weights, buckets.last_of, now),
-                BackwardWatch(weights, buckets, now),
+                BackwardWatch(weights, buckets),
                 AfterStep(weights, sync.binding.all_given, partial(_follow_step, participant, sync), tell),
             )
         return HelperPart(job, micro_batches, self._scale() or 1.0, engine, sync, self._watchers, self._habits)
