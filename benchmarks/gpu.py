@@ -2,12 +2,11 @@
 
 The benchmark computes a few hundred gradients on random images of the same size, because the speed does not depend on
 the images. Without a GPU, its only row reports this. ``python -m benchmarks.gpu --whole`` trains for 160 epochs on the
-real images and prints the accuracy. With ``--report`` it runs the tests for a GPU and the benchmark, and ends with a table
-in Markdown.
+real images and prints the accuracy.
 
-That report includes a run in which two workers share the steps of a small GPT, with dense messages and with 4 bits. It fails
-if the helper does no work, or if the weights are not those of the same script alone: up to rounding with dense messages, and
-roughly with 4 bits. ``--shared`` runs only this check, on the device in ``OFFBEAT_DEVICE``, which may be ``cpu``.
+``--report`` is `make test-gpu`. It runs the tests with the marker ``gpu``, lets two launched workers share the steps of a small
+GPT, and times the coding of a 7 B model's adapters. It ends with a table in Markdown, and fails if any row does. ``--shared`` runs
+only the launched workers. Both use the device in ``OFFBEAT_DEVICE``, which may be ``cpu``.
 """
 
 from __future__ import annotations
@@ -17,23 +16,32 @@ import os
 import platform
 import subprocess
 import sys
+import tempfile
 import time
-from collections.abc import Callable, Iterator
-from functools import partial
+from collections import Counter, defaultdict
+from collections.abc import Callable, Iterable, Iterator
+from functools import cache, partial
+from pathlib import Path
+from statistics import median
+from typing import NamedTuple
+from xml.etree import ElementTree
 
 import torch
 from torch import Tensor, nn
 from torch.nn import functional as F
 
 import offbeat as ob
+from offbeat.shared_steps.buckets import Buckets
+from offbeat.shared_steps.codecs import Bits
+from offbeat.shared_steps.codings import Packers
+from offbeat.shared_steps.pieces import Packer
 from offbeat.tasks import Supervised
 from offbeat.tasks.cifar import crop_and_flip
 from offbeat.tasks.recipe import OnDevice
 from offbeat.tasks.resnet import resnet20
 
+from .support import twins
 from .support.measure import Row, over, seconds
-from .support.systems import Failed
-from .support.twins import shared_steps
 from .support.visits import exchange_seconds
 
 WORKERS, GRADIENTS, REPEATS = 32, 400, 5
@@ -41,22 +49,17 @@ IMAGES, EPOCHS = 50_000, 160
 MODELS = {"1 M": 1_000_000, "25 M": 25_000_000, "350 M": 350_000_000}
 LAYERS, WIDTH = 24, 2048
 """The model whose steps are timed: 100 M parameters."""
-TESTS = "tests/replica/test_devices.py", "tests/runtime/io/test_collectives.py"
+PROJECTIONS = (4096, 4096), (4096, 1024), (4096, 1024), (4096, 4096), (4096, 14336), (4096, 14336), (14336, 4096)
+ADAPTERS = [shape for inputs, outputs in PROJECTIONS * 32 for shape in ((16, inputs), (outputs, 16))]
+"""The shapes of LoRA with rank 16 for a 7 B model: 42 M parameters."""
 
 
 def run() -> list[Row]:
     if not torch.cuda.is_available():
         return [Row("ResNet-20 on CIFAR-10, 32 workers", "images/s", (math.nan,), note="no GPU was found")]
     torch.backends.cudnn.benchmark = True
-    return [row for part in parts("cuda").values() for row in part()]
-
-
-def parts(device: str) -> dict[str, Callable[[], list[Row]]]:
-    return {
-        "steps": lambda: steps(device, LAYERS, WIDTH),
-        "exchanges": lambda: exchanges(device, MODELS),
-        "training": lambda: training(problem(device), WORKERS, GRADIENTS, REPEATS),
-    }
+    trained = training(problem("cuda"), WORKERS, GRADIENTS, REPEATS)
+    return [*steps("cuda", LAYERS, WIDTH), *exchanges("cuda", MODELS), *trained]
 
 
 def problem(device: str, images: int = IMAGES, batch: int = 128) -> Supervised:
@@ -173,58 +176,100 @@ def synchronize(device: torch.device) -> None:
         torch.cuda.synchronize()
 
 
-def tested() -> tuple[bool, str]:
-    """Run the `TESTS`. Returns whether they have passed, and the last line of their output."""
-    command, last = [sys.executable, "-m", "pytest", "-m", "not matrix", "-o", "addopts=", "-q", *TESTS], ""
-    with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as process:
-        for line in process.stdout or ():
-            print(line, end="", flush=True)
-            last = line.strip() or last
-    return not process.returncode, last
+class Check(NamedTuple):
+    """A row of the report."""
+
+    what: str
+    result: str
+    has_passed: bool = True
+
+    def __str__(self) -> str:
+        result = " ".join(self.result.replace("|", "/").split())[:200]
+        return f"| {self.what} | {result if self.has_passed else '**FAILED**: ' + result} |"
 
 
-def check_sharing(device: str) -> tuple[bool, list[str]]:
-    """Compare shared steps with the script alone. Returns whether they have passed, and their lines of the `table`."""
+def attempt(what: str, measure: Callable[[], str]) -> Check:
+    """An error, as on a small card, fails its row and no other."""
     try:
-        return True, [line_of(row) for row in shared_steps(device)]
-    except Failed as error:
-        return False, [line_of_error("shared steps", error)]
+        return Check(what, measure())
+    except Exception as error:
+        return Check(what, f"{type(error).__name__}: {error}", has_passed=False)
 
 
-def line_of(row: Row) -> str:
-    return f"| {row.group}: {row.what} | {row.median:,.2f} {row.unit} |"
+def tested(device: str) -> list[Check]:
+    """Run the tests with the marker ``gpu`` on a ``device``."""
+    with tempfile.TemporaryDirectory() as folder:
+        results = Path(folder, "results.xml")
+        command = [sys.executable, "-m", "pytest", "-m", "gpu and not matrix", f"--junitxml={results}"]
+        environment = os.environ | {"OFFBEAT_DEVICE": device}
+        status = subprocess.run(command, cwd=Path(__file__).parents[1], env=environment, check=False).returncode
+        checks = list(by_marker(results)) if results.exists() else []
+    if status and all(check.has_passed for check in checks):
+        checks.append(Check("tests", f"pytest has ended with the status {status}", has_passed=False))
+    return checks
 
 
-def line_of_error(name: str, error: Exception) -> str:
-    return f"| {name} | {type(error).__name__}: {' '.join(str(error).replace('|', '/').split())[:200]} |"
+def by_marker(results: Path) -> Iterator[Check]:
+    """A row for each label that the markers of the tests in a JUnit file have."""
+    counts, failures = defaultdict[str, Counter[str]](Counter), dict[str, str]()
+    for case in ElementTree.parse(results).iter("testcase"):
+        label = next((each.attrib["value"] for each in case.iterfind(".//property[@name='gpu']")), "other tests")
+        if problems := [*case.iter("failure"), *case.iter("error")]:
+            counts[label]["failed"] += 1
+            failures.setdefault(label, f"; {case.get('name')}: {problems[0].get('message')}")
+        else:
+            counts[label]["passed" if case.find("skipped") is None else "skipped"] += 1
+    for label, count in counts.items():
+        result = ", ".join(f"{number} {outcome}" for outcome, number in sorted(count.items()))
+        yield Check(label, result + failures.get(label, ""), label not in failures)
 
 
-def table(machine: str, tests: str, measurements: dict[str, Callable[[], list[Row]]]) -> Iterator[str]:
-    """The lines of a report in Markdown. A measurement that fails, as on a small card, has its error in the table."""
-    yield from ("| what | result |", "|---|---|", f"| machine | {machine} |")
-    yield f"| versions | offbeat {ob.__version__}, torch {torch.__version__}, Python {platform.python_version()} |"
-    yield f"| tests | {tests} |"
-    for name, measure in measurements.items():
-        try:
-            yield from map(line_of, measure())
-        except Exception as error:
-            yield line_of_error(name, error)
+def launched(device: str) -> list[Check]:
+    """Compare each of the `twins.RUNS` with the script alone."""
+    alone = cache(partial(twins.train, device))
+
+    def compare(run: twins.Run) -> str:
+        return twins.compare(run, twins.train(device, run.launcher), alone())
+
+    return [attempt(f"two launched workers, {name}", partial(compare, run)) for name, run in twins.RUNS.items()]
 
 
-def report() -> int:
-    """Test and measure the GPU, and print a table to paste. Returns the exit status."""
-    has_passed, summary = tested()
-    torch.backends.cudnn.benchmark = True
-    card = torch.cuda.get_device_properties(0)
-    machine = f"{torch.cuda.device_count()} x {card.name}, {card.total_memory / 2**30:.0f} GiB; {platform.platform()}"
+def coding(device: str, shapes: list[tuple[int, int]]) -> str:
+    """The time for which a helper or a main worker makes the pieces of one message with 4 bits."""
+    packers = Packers.of(Buckets(shapes, [torch.float32] * len(shapes)))
+    tensors = [torch.randn(shape, device=device) for shape in shapes]
+    states = [torch.zeros(bucket.size, device=device) for bucket in packers.buckets]
+
+    def pack(packer: Packer) -> None:
+        for index, state in enumerate(states):
+            packer.pack(index, Bits.FOUR, tensors, state)
+
+    move, gradient = (1e3 * median(seconds(partial(pack, packer)) for _ in range(REPEATS)) for packer in packers)
+    return f"{move:.0f} ms for a move, {gradient:.0f} ms for a gradient"
+
+
+def machine(device: str) -> list[Check]:
+    name = device
+    if torch.device(device).type == "cuda":
+        card = torch.cuda.get_device_properties(device)
+        name = f"{torch.cuda.device_count()} x {card.name}, {card.total_memory / 2**30:.0f} GiB"
+    versions = f"offbeat {ob.__version__}, torch {torch.__version__}, Python {platform.python_version()}"
+    return [Check("machine", f"{name}; {platform.platform()}"), Check("versions", versions)]
+
+
+def report(device: str) -> Iterator[Check]:
+    yield from machine(device)
+    yield from tested(device)
     print("measuring, which takes a few minutes", flush=True)
-    has_shared, shared = check_sharing(chosen_device())
-    print("\nPlease paste this table into your report:\n", *table(machine, summary, parts("cuda")), *shared, sep="\n")
-    return int(not (has_passed and has_shared))
+    yield from launched(device)
+    yield attempt("coding 42 M parameters with 4 bits", partial(coding, device, ADAPTERS))
 
 
-def chosen_device() -> str:
-    return os.environ.get("OFFBEAT_DEVICE") or "cuda"
+def show(checks: Iterable[Check]) -> int:
+    """Print a table to paste. Returns the exit status."""
+    checks = list(checks)
+    print("\nPlease paste this table into your report:\n", "| what | result |", "|---|---|", *checks, sep="\n")
+    return 0 if all(check.has_passed for check in checks) else 1
 
 
 def train_fully() -> None:
@@ -242,13 +287,10 @@ def train_fully() -> None:
 if __name__ == "__main__":
     if sys.argv[1:] not in (["--whole"], ["--report"], ["--shared"]):
         raise SystemExit("give --whole for 160 epochs, --report or --shared; python -m benchmarks gpu is the benchmark")
-    if sys.argv[1] == "--shared":
-        has_passed, lines = check_sharing(chosen_device())
-        print(*lines, sep="\n")
-        sys.exit(int(not has_passed))
-    elif not torch.cuda.is_available():
-        print("no GPU was found")
-    elif sys.argv[1] == "--report":
-        sys.exit(report())
-    else:
+    chosen = os.environ.get("OFFBEAT_DEVICE") or "cuda"
+    if not torch.cuda.is_available() and (chosen.startswith("cuda") or sys.argv[1] == "--whole"):
+        sys.exit("torch finds no GPU")
+    if sys.argv[1] == "--whole":
         train_fully()
+    else:
+        sys.exit(show(report(chosen) if sys.argv[1] == "--report" else launched(chosen)))

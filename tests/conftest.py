@@ -79,6 +79,8 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     for item in items:
         if item.nodeid in swept:
             item.add_marker(pytest.mark.matrix)
+        if row := item.get_closest_marker("gpu"):
+            item.user_properties.append(("gpu", row.args[0]))
     if commit := config.getoption("--share-of"):
         is_narrow, tests = config.getoption("--share-only-stable"), Path(__file__).parent
         drawn = [item for item in items if not is_narrow or is_stable(item.path.relative_to(tests))]

@@ -12,15 +12,31 @@ from typing import NamedTuple
 import torch
 from torch import Tensor
 
-from .measure import Row
 from .systems import SCRIPTS, TIMEOUT, Failed, last_line
 
 SCRIPT = SCRIPTS / "twin.py"
 STEPS, WARM_UP = 12, 4
 SECONDS = 0.25
 """A micro-batch is padded with sleep to this time. On a GPU it would otherwise be too short to be worth dealing."""
-CODINGS = {"dense": (32, 1e-4), "4 bits": (5, 0.5)}
-"""For each, the ``bits`` of the method, and the largest distance from the twin that passes."""
+
+
+class Run(NamedTuple):
+    """A way to share steps."""
+
+    flags: tuple[str, ...]
+    limit: float  # the largest distance from the twin that passes
+    is_ahead: bool = False
+
+    @property
+    def launcher(self) -> tuple[str, ...]:
+        return "-m", "offbeat", "launch", "--workers", "2", "--share-steps", "always", *self.flags
+
+
+RUNS = {
+    "exact": Run(("--exact",), 1e-4),
+    "4 bits": Run(("--method", "added-moves(bits=5)", "--ahead", "never"), 0.5),
+    "working ahead": Run(("--method", "added-moves(bits=32)", "--ahead", "always"), 0.5, is_ahead=True),
+}
 
 
 class Trained(NamedTuple):
@@ -30,6 +46,7 @@ class Trained(NamedTuple):
     last: Tensor
     ends: list[float]  # the time at which it ended each step
     helped: float  # the share of the micro-batches that it did not compute
+    is_ahead: bool = False  # whether the terminal says that the helper has worked ahead
 
     @property
     def step(self) -> float:
@@ -54,34 +71,24 @@ def train(device: str, launcher: Sequence[str] = ()) -> Trained:
         finally:
             process.terminate()  # a launcher then ends its workers
             process.wait()
+        output = log.read_text("utf-8", errors="replace")
         if status:
-            raise Failed(f"the run has the status {status}: {last_line(log.read_text('utf-8', errors='replace'))}")
-        return Trained(**torch.load(Path(folder, "result.pt")))
+            raise Failed(f"the run has the status {status}: {last_line(output)}")
+        return Trained(**torch.load(Path(folder, "result.pt")), is_ahead="one step ahead" in " ".join(output.split()))
 
 
-def compare(name: str, shared: Trained, twin: Trained) -> list[Row]:
-    """The figures of a run with one of the `CODINGS`. Raises `Failed` if it is not the twin's training, shared."""
-    distance, (_, limit) = shared.distance(twin), CODINGS[name]
+def compare(run: Run, shared: Trained, twin: Trained) -> str:
+    """The figures of a ``run``. Raises `Failed` if it is not the twin's training, shared."""
+    distance = shared.distance(twin)
     if len(shared.ends) != len(twin.ends):
-        raise Failed(f"{name}: the main worker has taken {len(shared.ends)} of {len(twin.ends)} steps")
+        raise Failed(f"the main worker has taken {len(shared.ends)} of {len(twin.ends)} steps")
     if shared.helped <= 0:
-        raise Failed(f"{name}: the helper has done no work")
-    if not distance <= limit:
-        raise Failed(
-            f"{name}: the weights are {distance:.2g} of their way from the lone ones, and {limit:g} would pass"
-        )
-    group = f"shared steps, {name}"
-    return [
-        Row("distance from the lone weights", "ppm of their way", (1e6 * distance,), group, less=True),
-        Row("micro-batches at the helper", "%", (100 * shared.helped,), group),
-        Row(f"speed-up, with micro-batches padded to {SECONDS:g} s", "x", (twin.step / shared.step,), group),
-    ]
-
-
-def shared_steps(device: str) -> list[Row]:
-    """The figures of all `CODINGS` on a ``device``. Raises `Failed`."""
-    twin, rows = train(device), list[Row]()
-    for name, (bits, _) in CODINGS.items():
-        flags = "--workers", "2", "--share-steps", "always", "--method", f"added-moves(bits={bits})"
-        rows += compare(name, train(device, ("-m", "offbeat", "launch", *flags)), twin)
-    return rows
+        raise Failed("the helper has done no work")
+    if run.is_ahead and not shared.is_ahead:
+        raise Failed("the helper has not worked ahead")
+    if not distance <= run.limit:
+        raise Failed(f"the weights are {distance:.2g} of their way from the lone ones, and {run.limit:g} would pass")
+    return (
+        f"{distance:.2g} from the lone weights, {shared.helped:.0%} at the helper, "
+        f"{twin.step / shared.step:.2f} times as fast with padded micro-batches"
+    )

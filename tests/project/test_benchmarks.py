@@ -293,9 +293,10 @@ def test_a_shared_run_on_a_device_must_equal_its_twin(change, error, monkeypatch
     twin = twins.Trained(torch.zeros(3), torch.ones(3), [*range(6)], 0.0)
     shared = twin._replace(**{"helped": 0.5} | change)
     monkeypatch.setattr(twins, "train", lambda device, launcher=(): shared if launcher else twin)
-    has_passed, lines = gpu.check_sharing("cpu")
-    assert has_passed == (error is None)
-    assert (error or "distance from the lone weights") in lines[0]
+    exact, _, ahead = gpu.launched("cpu")
+    assert exact.has_passed == (error is None)
+    assert (error or "0 from the lone weights, 50% at the helper") in exact.result
+    assert not ahead.has_passed
 
 
 def test_all_scripts_exist_and_are_used() -> None:
@@ -319,19 +320,32 @@ def test_without_a_gpu_the_result_has_a_note(monkeypatch: pytest.MonkeyPatch) ->
     assert row.note == "no GPU was found"
 
 
-def test_the_gpu_report_is_a_table_even_if_a_measurement_fails() -> None:
-    def full() -> list[gpu.Row]:
+def test_the_gpu_report_is_a_table_even_if_a_measurement_fails(capsys: pytest.CaptureFixture[str]) -> None:
+    def full() -> str:
         raise gpu.torch.OutOfMemoryError("no | room\nleft")
 
-    lines = list(gpu.table("a card", "9 passed", {"large": full, "steps": lambda: gpu.steps("cpu", 2, 64)}))
+    checks = [*gpu.machine("cpu"), gpu.attempt("small", lambda: gpu.coding("cpu", gpu.ADAPTERS[:2]))]
+    assert (gpu.show(checks), gpu.show([gpu.attempt("large", full), *checks])) == (0, 1)
+    lines = capsys.readouterr().out.splitlines()[-6:]
     assert {line.count("|") for line in lines} == {3}
-    assert lines[4:6] == ["| tests | 9 passed |", "| large | OutOfMemoryError: no / room left |"]
-    assert [line.endswith(" ms |") for line in lines[6:]] == [True] * 4
+    assert lines[2] == "| large | **FAILED**: OutOfMemoryError: no / room left |"
+    assert lines[-1].endswith(" ms for a gradient |")
+
+
+def test_the_gpu_report_has_a_row_for_each_label_of_its_tests(tmp_path: Path) -> None:
+    def case(label: str, outcome: str = "") -> str:
+        return f'<testcase name="t"><properties><property name="gpu" value="{label}"/></properties>{outcome}</testcase>'
+
+    cases = case("a"), case("a", "<skipped/>"), case("b"), case("b", '<failure message="1 != 2"/>')
+    (results := tmp_path / "results.xml").write_text(f"<testsuite>{''.join(cases)}</testsuite>")
+    rows = [("a", "1 passed, 1 skipped", True), ("b", "1 failed, 1 passed; t: 1 != 2", False)]
+    assert list(gpu.by_marker(results)) == rows
 
 
 def test_the_gpu_benchmark_measures_on_any_device() -> None:
     rows = gpu.training(gpu.problem("cpu", images=64, batch=4), workers=1, gradients=6, repeats=1)
     assert all(row.median > 0 for row in rows)
+    assert [row.unit for row in gpu.steps("cpu", 2, 64)] == ["ms"] * 4
     exchanged = gpu.exchanges("cpu", {"3 k": 3000})
     assert [row.unit for row in exchanged] == ["ms", "ms", "x"]
     assert all(row.median > 0 for row in exchanged)

@@ -45,8 +45,8 @@ from tests.support.peer_runs import PEERS, PROBLEM, Run, cut_connection
 from tests.support.runs import make_logger
 from tests.support.virtual_runs import Clock, VirtualRun
 
-DEVICE_NAME = "" if fake_device.CHOSEN == fake_device.NAME else fake_device.CHOSEN
-CPU, DEVICE = torch.device("cpu"), fake_device.chosen()
+DEVICE_NAME = "" if fake_device.CHOSEN in (fake_device.NAME, "cpu") else fake_device.CHOSEN
+CPU, DEVICE = torch.device("cpu"), fake_device.chosen() if DEVICE_NAME else fake_device.install()
 has_device = pytest.mark.skipif(not (DEVICE_NAME or fake_device.AVAILABLE), reason=fake_device.WHY_NOT)
 pytestmark = [has_device, pytest.mark.gpu("whole steps and named methods")]
 fake = pytest.mark.skipif(bool(DEVICE_NAME), reason="tests the device that is written in Python")
