@@ -78,9 +78,9 @@ def _cells(worth: Row, ahead: Row, gap: Row) -> tuple[str, ...]:
 
 def summary(record: Record) -> list[Sequence[str]]:
     lines = ((rows[0].group, *_cells(*rows)) for rows in _lines(record) if rows[0].note == DEFAULT)
-    return [("job", "worth", "range", "steps ahead", "usual gap"), *lines]
+    return [("job", "worth", "range", "steps ahead", "median gap"), *lines]
 
 
 def look_ahead(record: Record) -> list[Sequence[str]]:
-    lines = ((rows[0].note, *_cells(*rows)) for rows in _lines(record) if rows[0].note != DEFAULT)
-    return [("helpers compute", "worth", "range", "steps ahead", "usual gap"), *lines]
+    lines = ((rows[0].note, *_cells(*rows)[:2]) for rows in _lines(record) if rows[0].note != DEFAULT)
+    return [("helpers compute", "worth", "range"), *lines]

@@ -175,7 +175,8 @@ def test_help_lists_flags_under_their_headings(capsys: pytest.CaptureFixture[str
     assert groups
     for heading, names in groups.items():
         box = re.split(r" options [─-]{3}", text.partition(f" {heading} options ")[2])[0]
-        assert all(re.search(rf" --{name.replace('imports', 'import')}[ ,]", box) for name in names.split())
+        flags = names.replace("imports", "import").replace("_", "-").split()
+        assert [flag for flag in flags if not re.search(rf" --{flag}[ ,]", box)] == []
 
 
 def test_flags_take_underscores_none_and_several_words() -> None:
