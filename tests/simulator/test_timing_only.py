@@ -62,6 +62,7 @@ class OperationCounter(TorchDispatchMode):
 @pytest.mark.further
 def test_a_longer_timing_only_run_needs_no_more_operations_on_tensors(method: ob.Method) -> None:
     """Except for methods whose arithmetic decides which workers wait."""
+    ob.simulate(method, ob.tasks.TimeOnly(), CLUSTERS["network"], gradients=20)  # fills the caches of this process
     calls = []
     for gradients in (200, 400):
         with OperationCounter() as counter:
