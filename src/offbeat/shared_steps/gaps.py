@@ -14,8 +14,8 @@ from statistics import median
 
 from .backoff import Backoff
 
-LIMIT = 0.1
-"""The largest gap at which helpers work ahead. It rests on a few short runs."""
+LIMIT = 0.05
+"""The largest gap at which helpers work ahead. `docs/decisions/shared-steps.md` has the reasons."""
 GROSS = 2.0
 """A single gap of this many times the limit ends the lag."""
 WINDOW = 3
