@@ -122,7 +122,17 @@ def has_started(out: Path) -> bool:
 def race(args: argparse.Namespace) -> None:
     """Do both runs at the same time, which they can because they mostly sleep, and show how far they are."""
     own = [f"--{name}={value}" for name, value in (vars(args) | {"role": SHARED}).items()]
-    launch = [sys.executable, "-m", "offbeat", "launch", "--workers", str(len(SPEEDS)), "--out", str(args.out)]
+    launch = [
+        sys.executable,
+        "-m",
+        "offbeat",
+        "launch",
+        "--exact",
+        "--workers",
+        str(len(SPEEDS)),
+        "--out",
+        str(args.out),
+    ]
     context = multiprocessing.get_context("fork" if sys.platform == "linux" else "spawn")  # a fork has PyTorch loaded
     alone = context.Process(target=train, args=[argparse.Namespace(**vars(args) | {"role": ALONE})])
     with ExitStack() as stack:
