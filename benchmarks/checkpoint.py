@@ -18,7 +18,7 @@ from tempfile import TemporaryDirectory
 
 import torch
 
-from offbeat.checkpoints.file import Checkpoint, Draft
+from offbeat.checkpoints.file import Checkpoint, CheckpointDraft
 from offbeat.runtime.protocol.hosting.outlines import encode_changes
 
 from .support.footprint import memory
@@ -41,7 +41,7 @@ def costs(shape: Shape, path: Path) -> dict[tuple[str, str], float]:
     weights, *moments = ([values.clone() for _ in range(count)] for _ in range(3))
     before = peak = memory(os.getpid())
 
-    began, draft, read = time.perf_counter(), Draft(weights), list[float]()
+    began, draft, read = time.perf_counter(), CheckpointDraft(weights), list[float]()
     draft.add("optimizer", moments)
     draft.seal()
     sealed = time.perf_counter()

@@ -31,9 +31,9 @@ from torch import Tensor, nn
 from torch.nn import functional as F
 
 import offbeat as ob
-from offbeat.shared_steps.buckets import Buckets
+from offbeat.shared_steps.buckets import BucketLayout
 from offbeat.shared_steps.codecs import Bits
-from offbeat.shared_steps.codings import Packers
+from offbeat.shared_steps.codings import PackerPair
 from offbeat.shared_steps.pieces import Packer
 from offbeat.tasks import Supervised
 from offbeat.tasks.cifar import crop_and_flip
@@ -236,7 +236,7 @@ def launched(device: str) -> list[Check]:
 
 def coding(device: str, shapes: list[tuple[int, int]]) -> str:
     """The time for which a helper or a main worker makes the pieces of one message with 4 bits."""
-    packers = Packers.of(Buckets(shapes, [torch.float32] * len(shapes)))
+    packers = PackerPair.of(BucketLayout(shapes, [torch.float32] * len(shapes)))
     tensors = [torch.randn(shape, device=device) for shape in shapes]
     states = [torch.zeros(bucket.size, device=device) for bucket in packers.buckets]
 

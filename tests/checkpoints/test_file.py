@@ -10,7 +10,7 @@ import torch
 
 from offbeat._base import formats
 from offbeat.checkpoints import file
-from offbeat.checkpoints.file import HEAD, OF_RUN, Checkpoint, Draft, Torn, names_in, path_of, prune
+from offbeat.checkpoints.file import HEAD, OF_RUN, Checkpoint, CheckpointDraft, TornWrite, names_in, path_of, prune
 from offbeat.checkpoints.line import name_of
 from offbeat.checkpoints.store import CheckpointStore
 from offbeat.runtime.host import trace_writer
@@ -34,7 +34,7 @@ def weights():
 
 
 def write(folder, line=5, steps=3, draft=None, meanwhile=lambda: None, name=None):
-    draft = draft or Draft(weights())
+    draft = draft or CheckpointDraft(weights())
     draft.seal()
     meanwhile()
     folder.mkdir(parents=True, exist_ok=True)
@@ -45,7 +45,7 @@ def write(folder, line=5, steps=3, draft=None, meanwhile=lambda: None, name=None
 
 @pytest.mark.parametrize("block", [128, 1 << 18])
 def test_a_checkpoint_gives_back_its_weights_and_states_bit_for_bit(tmp_path, block):
-    draft = Draft(own := weights())
+    draft = CheckpointDraft(own := weights())
     state = {"state": {0: {"step": torch.tensor(3), "m": own[1] * 2, "on": torch.rand(70) > 0.5}}, "betas": (0.9, 0.99)}
     draft.add("optimizer", state | {"sparse": torch.eye(2).to_sparse()})
     checkpoint = Checkpoint(write(tmp_path, draft=draft))
@@ -64,8 +64,8 @@ def test_a_checkpoint_gives_back_its_weights_and_states_bit_for_bit(tmp_path, bl
 @pytest.mark.parametrize("k", [0, 1, 2, 4])
 def test_a_tensor_that_changes_before_it_is_written_leaves_no_file(tmp_path, k):
     own = weights()
-    with pytest.raises(Torn):
-        write(tmp_path, draft=Draft(own), meanwhile=lambda: own[k].data.mul_(1.5))
+    with pytest.raises(TornWrite):
+        write(tmp_path, draft=CheckpointDraft(own), meanwhile=lambda: own[k].data.mul_(1.5))
     assert not list(tmp_path.iterdir())
 
 
@@ -73,7 +73,7 @@ def test_a_tensor_that_changes_before_it_is_written_leaves_no_file(tmp_path, k):
 def test_a_paged_state_is_read_only_when_it_is_written(tmp_path, monkeypatch, is_on_windows):
     monkeypatch.setattr(file, "is_wsl", lambda: is_on_windows)
     monkeypatch.setattr(file, "sys", SimpleNamespace(platform="linux"))
-    state, draft = torch.zeros(40), Draft(weights())
+    state, draft = torch.zeros(40), CheckpointDraft(weights())
     assert not draft.needs_script_thread
     state.is_paged = True
     draft.add("optimizer", {"state1": state})
@@ -84,7 +84,7 @@ def test_a_paged_state_is_read_only_when_it_is_written(tmp_path, monkeypatch, is
 
 def test_a_long_log_is_not_read_back_entry_by_entry(tmp_path):
     log = [{"step": k, "loss": np.float32(0.5), "range": (1, None)} for k in range(10_000)]
-    (draft := Draft([])).add("trainer", {"logs": log, "tensors": list(torch.arange(200.0))})
+    (draft := CheckpointDraft([])).add("trainer", {"logs": log, "tensors": list(torch.arange(200.0))})
     assert len(draft._states["trainer"]) < 10_000  # what torch.load has to check
     found = Checkpoint(write(tmp_path, draft=draft)).state("trainer")
     assert found["logs"] == log
@@ -101,7 +101,7 @@ def test_a_checkpoint_of_format_1_opens(tmp_path):
 def test_a_state_that_would_run_code_is_refused():
     for state in [print] * 200, {"rate": lambda: 1}, {"path": io.BytesIO()}:
         with pytest.raises(ValueError, match="other things than numbers"):
-            Draft([]).add("object", state)
+            CheckpointDraft([]).add("object", state)
 
 
 @pytest.mark.parametrize(

@@ -125,7 +125,7 @@ def test_an_optimizer_that_copies_its_state_gets_that_in_main_memory(tmp_path):
     with ob.Replica(model, optimizer=optimizer) as replica:
         replica.step(lambda: (loss := model(torch.ones(3).to(device)).sum(), loss.backward())[0])
         files, due = WorkerFiles(tmp_path, replica.worker, replica.passes.model.binding), optimizer.state[model.bias]
-        (draft := file.Draft([])).add("optimizer", files.states()["optimizer"])
+        (draft := file.CheckpointDraft([])).add("optimizer", files.states()["optimizer"])
         assert files.load_states(Checkpoint(test_file.write(tmp_path, draft=draft)), [device], with_average=False)
     assert optimizer.was_given == {"cpu"}
     assert optimizer.state[model.bias]["exp_avg"].device == device
@@ -440,8 +440,8 @@ def test_one_write_that_stalls_does_not_delay_the_next_checkpoints(clock, monkey
         calls.append(None)
         write(draft, *args)
 
-    run, write, calls = Restarts(clock, guests=0, every=None), file.Draft.write, []
-    monkeypatch.setattr(file.Draft, "write", stalling)
+    run, write, calls = Restarts(clock, guests=0, every=None), file.CheckpointDraft.write, []
+    monkeypatch.setattr(file.CheckpointDraft, "write", stalling)
     run.events[94] = run.kill
     run.events[90] = lambda: calls.append(run.run.server.status()["checkpoint_age"])
     assert_as_alone(run, Script())
@@ -455,8 +455,8 @@ def test_a_step_does_not_wait_for_ever_for_a_disk_that_blocks(clock, monkeypatch
         calls.append(None)
         write(draft, *args)
 
-    run, write, calls = Restarts(clock, guests=0), file.Draft.write, []
-    monkeypatch.setattr(file.Draft, "write", blocking)
+    run, write, calls = Restarts(clock, guests=0), file.CheckpointDraft.write, []
+    monkeypatch.setattr(file.CheckpointDraft, "write", blocking)
     run.events[94] = run.kill
     assert_as_alone(run, Script())
     assert run.said("its disk has not taken it within 30 s")

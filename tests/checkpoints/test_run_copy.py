@@ -15,7 +15,7 @@ from torch import nn
 import offbeat as ob
 from offbeat.checkpoints import run_copy
 from offbeat.checkpoints.copy_writer import CopyWriter
-from offbeat.checkpoints.run_copy import Moment
+from offbeat.checkpoints.run_copy import TimedSnapshot
 from offbeat.checkpoints.schedule import COPY_INTERVAL, RETRY_PAUSE
 from offbeat.runtime.host import snapshot
 from offbeat.runtime.protocol.config import RunConfig
@@ -44,7 +44,7 @@ def test_a_copy_is_written_at_first_when_it_is_old_when_the_host_is_lost_and_at_
     writer = CopyWriter(copy, tmp_path, lambda: bool(stops), make_logger(lines))
 
     def stored_at(now: float) -> float:
-        copy.moment = Moment({"x": torch.tensor([now])}, now, joins=int(now > 600))
+        copy.moment = TimedSnapshot({"x": torch.tensor([now])}, now, joins=int(now > 600))
         writer.write_if_due(now)
         return float(snapshot.read(snapshot.list_snapshots(tmp_path / "snapshots")[0])["x"])
 
@@ -68,7 +68,7 @@ def test_a_copy_is_written_at_first_when_it_is_old_when_the_host_is_lost_and_at_
 
 
 def test_the_file_of_a_copy_is_as_old_as_its_model(tmp_path: Path) -> None:
-    moment = Moment({"x": torch.zeros(1)}, time.perf_counter() - 3600)
+    moment = TimedSnapshot({"x": torch.zeros(1)}, time.perf_counter() - 3600)
     copy = SimpleNamespace(moment=moment, state=None, is_cut_off=True)
     CopyWriter(copy, tmp_path, lambda: False, make_logger()).write_if_due(time.perf_counter())
     assert snapshot.list_snapshots(tmp_path / "snapshots")[0].stat().st_mtime <= time.time() - 3599

@@ -9,10 +9,10 @@ import torch
 from torch import nn
 
 import offbeat as ob
-from offbeat.shared_steps.audits import Auditor, AuditRecord, AuditResult
+from offbeat.shared_steps.audits import AuditHistory, Auditor, AuditResult
 from offbeat.shared_steps.codecs import Bits
 from offbeat.shared_steps.helpers import Helper
-from offbeat.shared_steps.worker.helping import Helping
+from offbeat.shared_steps.worker.helping import HelperEngine
 from offbeat.watch.status import RunStatus
 from tests.shared_steps.test_script import DATA, Team
 from tests.support.virtual_runs import compute
@@ -131,7 +131,7 @@ def test_random_numbers_raise_no_false_alarm(clock, monkeypatch, kind, words):
 
 def test_audits_cost_a_long_run_less_than_two_percent():
     auditor, audits = Auditor(["weight"]), 0
-    auditor.records[1], finding = AuditRecord(), AuditResult("", False, [[1.0]])
+    auditor.records[1], finding = AuditHistory(), AuditResult("", False, [[1.0]])
     for step in range(1, 1001):
         auditor.note_evaluation(step)
         if audit := auditor.order(1, step, 0):
@@ -147,7 +147,7 @@ def test_audits_cost_a_long_run_less_than_two_percent():
 ])  # fmt: skip
 def test_unlike_devices_may_round_and_draw_differently(platform, is_random, length, result):
     auditor = Auditor(["weight"])
-    auditor.records[1] = AuditRecord()
+    auditor.records[1] = AuditHistory()
     for step in 1, 5:
         if audit := auditor.order(1, step, 0):
             auditor.add(1, AuditResult(platform, is_random, [[length]] * audit.times, is_coarse=True))
@@ -304,7 +304,7 @@ def test_a_helpers_code_after_a_step_sees_the_weights_after_it(clock, hook, in_b
 
 def test_a_helper_whose_code_reads_no_weight_after_a_step_does_not_wait_for_it(clock, monkeypatch):
     waits = []
-    monkeypatch.setattr(Helping, "follow_step", lambda *_: waits.append(1))
+    monkeypatch.setattr(HelperEngine, "follow_step", lambda *_: waits.append(1))
     team = Team(clock)
     clock.map(lambda worker: train(team, worker, after_step=lambda model, _: model.zero_grad()), range(2))
     assert share_of_guest(team) > 0.4
@@ -403,7 +403,7 @@ def test_dropout_does_not_keep_such_a_guest_from_helping(clock):
 )
 def test_neither_rounding_nor_one_outlier_bans_such_a_guest(percents, states):
     auditor, helper, found = Auditor(["weight"]), Helper(False, parts=2), ""
-    auditor.records[1] = AuditRecord(parts=2)
+    auditor.records[1] = AuditHistory(parts=2)
     for step, percent in enumerate(percents):
         auditor.demand(1)
         auditor.add_own(auditor.order(1, step, 0), AuditResult("new", False, [[100.0]], True), Bits.EIGHT)

@@ -3,14 +3,14 @@
 import pytest
 import torch
 
-from offbeat.shared_steps.buckets import Buckets
+from offbeat.shared_steps.buckets import BucketLayout
 from offbeat.shared_steps.choice import LASTING_STEPS, Judge, accumulation_advice
-from offbeat.shared_steps.codings import Packers
+from offbeat.shared_steps.codings import PackerPair
 from offbeat.shared_steps.measures import Measures
 from offbeat.shared_steps.plan import WorkerSpeed
 from offbeat.shared_steps.times import HelperTimes, Timing, Transit
 
-CODINGS = Packers.of(Buckets([(16, 4096)] * 640, [torch.float32] * 640)).codings()
+CODINGS = PackerPair.of(BucketLayout([(16, 4096)] * 640, [torch.float32] * 640)).codings()
 SHORTEST = CODINGS[-1]
 
 

@@ -7,8 +7,8 @@ from random import Random
 import pytest
 import torch
 
-from offbeat.shared_steps.buckets import Buckets
-from offbeat.shared_steps.codings import Packers
+from offbeat.shared_steps.buckets import BucketLayout
+from offbeat.shared_steps.codings import PackerPair
 from offbeat.shared_steps.dealer import Add, Compute, Deal, Dealer, Wait
 from offbeat.shared_steps.open_step import Ends
 from offbeat.shared_steps.plan import WorkerSpeed, split, timed
@@ -77,7 +77,7 @@ def test_a_link_is_timed_whatever_the_clocks_and_the_pauses_of_its_sender(pause)
 
 
 def with_helpers(count, **options):
-    dealer = Dealer(Packers.of(Buckets([(1000,)], [torch.float32])).codings(), is_forced=False, **options)
+    dealer = Dealer(PackerPair.of(BucketLayout([(1000,)], [torch.float32])).codings(), is_forced=False, **options)
     for worker in range(1, count + 1):
         dealer.join(worker, is_near=False)
     return dealer

@@ -17,8 +17,8 @@ from offbeat.kernels.home import Home
 from offbeat.kernels.vector import dense
 from offbeat.runtime.protocol.wire.frames import GradientPiece, MovePiece
 from offbeat.shared_steps.codecs import Bits
-from offbeat.shared_steps.worker.helping import Helping
-from offbeat.shared_steps.worker.leading import Leading
+from offbeat.shared_steps.worker.helping import HelperEngine
+from offbeat.shared_steps.worker.leading import LeaderEngine
 from tests.support import fake_device
 from tests.support.engines import BUCKETS, SIZE, engine_of, job_at
 
@@ -55,7 +55,7 @@ def a_helper_computes_a_job():
                     weight.sum()
 
     script = fake_device.current_stream()
-    with engine_of(Helping, DEVICE, use_weights) as engine:
+    with engine_of(HelperEngine, DEVICE, use_weights) as engine:
         engine.begin(job_at(1), weights := ones())
         for index in range(BUCKETS):
             engine.take_piece(MovePiece(1, index, Bits.DENSE, 0.0), torch.full((SIZE,), 2.0).view(torch.uint8), 0)
@@ -69,7 +69,7 @@ def a_helper_computes_a_job():
 
 
 def a_main_worker_adds_a_gradient():
-    with engine_of(Leading, DEVICE) as engine:
+    with engine_of(LeaderEngine, DEVICE) as engine:
         for index in range(BUCKETS):
             frame = GradientPiece(0, index, Bits.DENSE, 0.0, worker=1)
             engine.take_piece(frame, torch.full((SIZE,), 2.0).view(torch.uint8), 0)
@@ -86,7 +86,7 @@ def a_thread_reads_what_the_script_has_lent():
 
 
 def a_full_device_drops_the_remainder():
-    with engine_of(Helping, DEVICE) as engine:
+    with engine_of(HelperEngine, DEVICE) as engine:
         pack = partial(engine._remainder.pack, 0, Bits.FOUR, ones())
         piece = engine._coder.call(pack)
         with (

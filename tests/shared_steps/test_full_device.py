@@ -12,12 +12,12 @@ from torch.utils._pytree import tree_leaves
 import offbeat as ob
 from offbeat.core.memory import is_out_of_memory
 from offbeat.runtime.protocol.config import RunConfig
-from offbeat.shared_steps.buckets import Buckets
+from offbeat.shared_steps.buckets import BucketLayout
 from offbeat.shared_steps.codecs import Bits
-from offbeat.shared_steps.codings import Packers
+from offbeat.shared_steps.codings import PackerPair
 from offbeat.shared_steps.messages import BucketPiece, GradientSum, Mirror, Remainder
 from offbeat.shared_steps.worker import placement
-from offbeat.shared_steps.worker.leading import Leading
+from offbeat.shared_steps.worker.leading import LeaderEngine
 from offbeat.shared_steps.worker.placement import MemoryUse, Placement
 from tests.shared_steps.test_on_device import CPU, DEVICE, LAYERS, WIDTH, no_races, own_stream, twins  # noqa: F401
 from tests.support.restarts import Restarts
@@ -57,7 +57,7 @@ def test_each_kind_of_error_for_lack_of_memory_is_known():
 
 @pytest.mark.parametrize("bits", [Bits.DENSE, Bits.FOUR])
 def test_whichever_allocation_fails_the_copies_go_on_in_main_memory(bits):
-    packers = Packers.of(Buckets([(WIDTH, WIDTH)] * 2, [torch.float32] * 2))
+    packers = PackerPair.of(BucketLayout([(WIDTH, WIDTH)] * 2, [torch.float32] * 2))
     drawn = torch.randn(3, 2, WIDTH, WIDTH, generator=torch.Generator().manual_seed(0))
     devices, indices = [DEVICE] * 2, range(2)
     for granted in count(0, 1 if bits is Bits.DENSE else 3):
@@ -97,7 +97,7 @@ def test_whichever_allocation_fails_the_copies_go_on_in_main_memory(bits):
 )
 def test_the_copies_are_on_the_device_while_the_scripts_peak_leaves_room(monkeypatch, copies, peaks, places):
     """In GB, on a card with 24. The first peak is that before the first step."""
-    buckets = Buckets([(1000,)], [torch.float32])
+    buckets = BucketLayout([(1000,)], [torch.float32])
     chooser, present, found, unit = Placement(buckets, [DEVICE] * len(buckets)), [], "", 8000 / copies
     for peak in peaks:
         monkeypatch.setattr(placement, "memory_use", lambda device, peak=peak: MemoryUse(peak * unit, 24 * unit))
@@ -130,8 +130,8 @@ def test_leaving_allocates_nothing_on_the_device(clock, monkeypatch):
         with device:
             own(engine)
 
-    own, device = Leading.hand_in, Filling()
-    monkeypatch.setattr(Leading, "hand_in", hand_in)
+    own, device = LeaderEngine.hand_in, Filling()
+    monkeypatch.setattr(LeaderEngine, "hand_in", hand_in)
     twins(clock, RunConfig(ob.AddedMoves(bits=5), has_invitation=True), (DEVICE, CPU))
     assert device.sizes == []
 

@@ -11,9 +11,9 @@ from offbeat.kernels import blocks
 from offbeat.kernels.vector import Vector, dense
 from offbeat.methods.added_moves import codecs as whole
 from offbeat.shared_steps import buckets
-from offbeat.shared_steps.buckets import Buckets
+from offbeat.shared_steps.buckets import BucketLayout
 from offbeat.shared_steps.codecs import Bits
-from offbeat.shared_steps.codings import Packers
+from offbeat.shared_steps.codings import PackerPair
 from offbeat.shared_steps.messages import BucketPiece, GradientSum, Mirror, Remainder
 from offbeat.shared_steps.pieces import Packer
 
@@ -37,7 +37,7 @@ def way(request, monkeypatch):
 class Model:
     def __init__(self, shapes=SHAPES, dtypes=None):
         self.shapes, self.dtypes = shapes, dtypes or [torch.float32] * len(shapes)
-        self.packers = Packers.of(Buckets(shapes, self.dtypes))
+        self.packers = PackerPair.of(BucketLayout(shapes, self.dtypes))
         self.indices = range(len(self.packers.buckets))
         self.devices = [torch.device("cpu")] * len(self.indices)
         self.remainder = Remainder(self.packers.gradients, self.devices)
@@ -231,7 +231,7 @@ def test_coding_the_adapters_of_a_7b_model_launches_few_kernels(is_gradient, mos
     monkeypatch.undo()
     layer = [(4096, 4096), (4096, 1024), (4096, 1024), (4096, 4096), (4096, 14336), (4096, 14336), (14336, 4096)]
     shapes = [shape for inputs, outputs in layer * 32 for shape in ((16, inputs), (outputs, 16))]
-    packer = Packer(Buckets(shapes, [torch.float32] * len(shapes)), is_gradient)
+    packer = Packer(BucketLayout(shapes, [torch.float32] * len(shapes)), is_gradient)
     assert len({tuple(tile.shape for tile in bucket.tiles) for bucket in packer.buckets}) == 1
     tensors, state = [torch.empty(s, device="meta") for s in shapes], torch.empty(packer.buckets[0].size, device="meta")
     with Launches() as launches:

@@ -12,12 +12,12 @@ import offbeat as ob
 from offbeat.kernels.vector import dense
 from offbeat.runtime.protocol.config import RunConfig
 from offbeat.shared_steps import buckets
-from offbeat.shared_steps.buckets import Buckets
+from offbeat.shared_steps.buckets import BucketLayout
 from offbeat.shared_steps.codecs import Bits
-from offbeat.shared_steps.codings import Packers
+from offbeat.shared_steps.codings import PackerPair
 from offbeat.shared_steps.messages import BucketPiece, Mirror
-from offbeat.shared_steps.script.arrivals import Arrivals
-from offbeat.shared_steps.worker.helping import Helping
+from offbeat.shared_steps.script.arrivals import WeightArrivals
+from offbeat.shared_steps.worker.helping import HelperEngine
 from tests.support import fake_device
 from tests.support.engines import BUCKETS, SIZE, engine_of, job_at
 from tests.support.virtual_runs import compute
@@ -127,7 +127,10 @@ def test_a_run_that_works_ahead_is_close_to_the_lone_one(clock, devices, bits):
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16], ids=str)
 def test_a_device_and_a_cpu_have_the_same_bits_after_each_others_moves(bits, dtype):
     shapes = [(16, 70), (70, 16), (33,), (16, 70), (3, 5)]
-    packer, generator = Packers.of(Buckets(shapes, [dtype] * len(shapes))).moves, torch.Generator().manual_seed(0)
+    packer, generator = (
+        PackerPair.of(BucketLayout(shapes, [dtype] * len(shapes))).moves,
+        torch.Generator().manual_seed(0),
+    )
     start, count = torch.randn(packer.buckets.size, generator=generator), len(packer.buckets)
     mirrors = [Mirror(packer, start, [device] * count) for device in (DEVICE, CPU)]
     for main, helper in mirrors, mirrors[::-1]:
@@ -153,7 +156,7 @@ def slow_kernel():
 @pytest.mark.gpu("pieces leave during the backward pass")
 @pytest.mark.skipif(DEVICE == CPU, reason="a CPU has no queue")
 def test_a_piece_waits_for_its_gradient_and_not_for_the_kernels_after_that():
-    with engine_of(Helping, DEVICE) as engine:
+    with engine_of(HelperEngine, DEVICE) as engine:
         engine.begin(job_at(0), gradients := [torch.ones(SIZE, device=DEVICE) for _ in range(BUCKETS)])
         engine.send_early(0, gradients)  # CUDA loads a kernel at its first launch, which may wait for all streams
         engine._coder.drain()
@@ -172,7 +175,7 @@ def test_a_piece_waits_for_its_gradient_and_not_for_the_kernels_after_that():
 
 def test_a_wait_for_weights_counts_only_once_the_device_is_idle():
     model, seconds = nn.Linear(1, 1, bias=False), []
-    arrivals = Arrivals(model, [model.weight], [0], lambda: sum(seconds))
+    arrivals = WeightArrivals(model, [model.weight], [0], lambda: sum(seconds))
     arrivals.begin(
         lambda: None, lambda _: seconds.append(3.0), lambda _: seconds.append(2.0) or True, may_overlap=False
     )

@@ -24,7 +24,7 @@ from offbeat.shared_steps.measures import Measures
 from offbeat.shared_steps.messages import Mirror, Remainder
 from offbeat.shared_steps.plan import WorkerSpeed
 from offbeat.shared_steps.script import arrivals
-from offbeat.shared_steps.worker.helping import Helping
+from offbeat.shared_steps.worker.helping import HelperEngine
 from tests.support import fake_device
 from tests.support.runs import wait_until
 
@@ -224,7 +224,7 @@ class Pair:
         monkeypatch.setattr(
             Measures, "speeds", lambda _, helpers, *__, **___: dict.fromkeys([0, *helpers], WorkerSpeed(1.0))
         )
-        follow, pack, wait, early = Mirror.follow, Remainder.pack, Helping.await_weights, Helping.send_early
+        follow, pack, wait, early = Mirror.follow, Remainder.pack, HelperEngine.await_weights, HelperEngine.send_early
 
         def counting(name, function, when=lambda *_: True):
             def counted(*args):
@@ -236,19 +236,19 @@ class Pair:
         monkeypatch.setattr(Mirror, "follow", lambda *args: (time.sleep(0.01), follow(*args)))
         monkeypatch.setattr(Mirror, "estimate", counting("estimates", Mirror.estimate, lambda _, index: index == 0))
         monkeypatch.setattr(Remainder, "pack", counting("pieces", pack))
-        monkeypatch.setattr(Helping, "send_early", counting("early", early))
+        monkeypatch.setattr(HelperEngine, "send_early", counting("early", early))
         monkeypatch.setattr(
-            Helping, "await_weights", counting("partial waits", wait, lambda _, count: count < LAYERS - 1)
+            HelperEngine, "await_weights", counting("partial waits", wait, lambda _, count: count < LAYERS - 1)
         )
 
-        def follow_step(*args, follow_step=Helping.follow_step):
+        def follow_step(*args, follow_step=HelperEngine.follow_step):
             self.counts["awaited steps"] += 1
             try:
                 return follow_step(*args)
             finally:
                 self.counts["awaited steps"] -= 1
 
-        monkeypatch.setattr(Helping, "follow_step", follow_step)
+        monkeypatch.setattr(HelperEngine, "follow_step", follow_step)
 
     def has_helper_ended(self, host):
         """A job that measures the gap cannot end before the main worker's step."""

@@ -168,7 +168,7 @@ def test_the_reader_imports_nothing_and_makes_only_containers(kind):
 @pytest.mark.parametrize("depth", [40, 100_000])
 def test_the_reader_refuses_deep_nesting(depth):
     with pytest.raises(CannotTravel):
-        unpack(b"\x91" + b"\x93\xaaCollection\xa4list\x91" * depth + b"\xc0")
+        unpack(b"\x91" + b"\x93\xa8ItemList\xa4list\x91" * depth + b"\xc0")
 
 
 def test_damaged_bytes_raise_nothing_else():
@@ -198,7 +198,7 @@ LEAVES = st.one_of(
     st.builds(
         packing.NumpyArray, st.sampled_from(["<f8", "|b1", "<U1", "<i3", "<M8[x]", "|S0"]), SHAPES, DATA, st.booleans()
     ),
-    st.builds(packing.Image, st.sampled_from(["L", "P"]), st.tuples(st.integers(-2, 2), st.integers(-2, 2)), DATA),
+    st.builds(packing.PilImage, st.sampled_from(["L", "P"]), st.tuples(st.integers(-2, 2), st.integers(-2, 2)), DATA),
     st.builds(packing.Spelled, st.sampled_from(["int", "complex", "path", "encoding"]), st.text("1j{}\0", max_size=3)),
     st.builds(packing.EnumMember, NAMES, st.sampled_from(["TAG", "x"])),
     st.builds(packing.Repeat, st.integers(-2, 2)),
@@ -207,7 +207,7 @@ LEAVES = st.one_of(
 
 def containers(inner):
     items = st.lists(inner, max_size=3)
-    plain = st.builds(packing.Collection, st.sampled_from(list(packing.COLLECTIONS)), items)
+    plain = st.builds(packing.ItemList, st.sampled_from(list(packing.COLLECTIONS)), items)
     plain |= st.builds(packing.Dictionary, items, items)
     attributes = st.dictionaries(st.sampled_from(["tokens", "data", "__class__"]), inner)
     return plain | st.builds(packing.Instance, NAMES, st.none() | plain, attributes)

@@ -12,7 +12,7 @@ import offbeat as ob
 from offbeat.model.block_parameters import parameters_of
 from offbeat.runtime.protocol.config import RunConfig
 from offbeat.runtime.rendezvous import Rendezvous
-from offbeat.shared_steps.buckets import Buckets
+from offbeat.shared_steps.buckets import BucketLayout
 from offbeat.shared_steps.host import roles as sharing
 from offbeat.shared_steps.pieces import scatter
 from offbeat.watch.status import RunStatus
@@ -325,7 +325,9 @@ def test_an_added_gradient_keeps_the_layouts_and_the_absence_of_others():
     model = nn.ParameterList([torch.zeros(2, 2), torch.zeros(2, 2).t(), torch.zeros(1), torch.zeros(1)])
     model[0].grad, model[1].grad = torch.eye(2).to_sparse(1), torch.ones(2, 2).t()
     with parameters_of(model, borrows=True).adding_gradients(absent={3}) as gradients:
-        scatter(Buckets([p.shape for p in model], [torch.float32] * 4)[0], torch.arange(10.0), gradients, adds=True)
+        scatter(
+            BucketLayout([p.shape for p in model], [torch.float32] * 4)[0], torch.arange(10.0), gradients, adds=True
+        )
     assert model[0].grad.is_sparse
     assert [p.grad.to_dense().flatten().tolist() for p in model[:3]] == [[1, 1, 2, 4], [5, 6, 7, 8], [8]]
     assert model[3].grad is None

@@ -13,7 +13,7 @@ from offbeat.runtime.io.system import System
 from offbeat.runtime.protocol.accounts.jobs import HelperJob
 from offbeat.runtime.protocol.accounts.minibatches import Lease
 from offbeat.shared_steps import buckets
-from offbeat.shared_steps.codings import Packers
+from offbeat.shared_steps.codings import PackerPair
 from offbeat.shared_steps.worker.placement import Placement
 
 BUCKETS, SIZE = 2, 4
@@ -23,7 +23,7 @@ BUCKETS, SIZE = 2, 4
 def engine_of(kind: Any, device: torch.device, on_progress: Callable[[], None] = lambda: None) -> Iterator[Any]:
     """An engine at version 0, with its coder's thread. Its worker is a mock. ``on_progress`` stands for a script that is woken."""
     with patch.object(buckets, "SMALLEST", SIZE):
-        packers = Packers.of(buckets.Buckets([(SIZE,)] * BUCKETS, [torch.float32] * BUCKETS))
+        packers = PackerPair.of(buckets.BucketLayout([(SIZE,)] * BUCKETS, [torch.float32] * BUCKETS))
     worker = MagicMock()
     worker.conduct.system.executor, worker.conduct.system.event = System().executor, lambda: MagicMock(set=on_progress)
     worker.remote.host.lost = None

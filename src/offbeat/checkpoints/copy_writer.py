@@ -25,7 +25,7 @@ from ..runtime.io.system import SYSTEM, System
 from ..runtime.protocol.tensors.tensor_bytes import view
 from ..runtime.protocol.wire import frames as f
 from .file import OF_RUN, names_in, path_of, prune, require_intact
-from .run_copy import Moment, RunCopy
+from .run_copy import RunCopy, TimedSnapshot
 from .schedule import COPY_INTERVAL, SaveSchedule
 
 TICK = 0.2
@@ -42,9 +42,9 @@ class CopyWriter:
         self.copy, self.folder, self.stopped = copy, folder / SNAPSHOTS, stopped
         self.reporter = WriteReporter("this machine's copy of the run", folder, log)
         self._schedule = SaveSchedule()
-        self._written = -math.inf  # the `Moment.time` of the copy on the disk
-        self._joins: int | None = None  # and its `Moment.joins`
-        self._checkpoint = CheckpointCopy(folder, log)
+        self._written = -math.inf  # the `TimedSnapshot.time` of the copy on the disk
+        self._joins: int | None = None  # and its `TimedSnapshot.joins`
+        self._checkpoint = CheckpointAssembler(folder, log)
         self._system, self._attention, self._is_closing = system, system.event(), False
         copy.on_part = self._attention.set
 
@@ -91,7 +91,7 @@ class CopyWriter:
         self._schedule.note_saved(self._system.now() - began)
         self._schedule.plan(moment.time, COPY_INTERVAL, is_fixed=True)
 
-    def _write(self, moment: Moment, keep: int) -> None:
+    def _write(self, moment: TimedSnapshot, keep: int) -> None:
         self.folder.mkdir(parents=True, exist_ok=True)
         if self.copy.state is not None:
             snapshot.write_whole(self.folder / STATE, self.copy.state)
@@ -103,7 +103,7 @@ class CopyWriter:
         os.utime(path, (made, made))  # terminals show this as the age of the copy
 
 
-class CheckpointCopy:
+class CheckpointAssembler:
     """Puts a checkpoint together in the run's ``folder``, where a takeover finds it. Only the newest one stays."""
 
     def __init__(self, folder: Path, log: logging.Logger) -> None:

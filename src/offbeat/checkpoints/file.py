@@ -5,7 +5,7 @@ of the rest, the length of a description in 8 bytes, the description as ``torch.
 all tensors. The first tensors are the weights. The description has the host's outline, and the script's states by name,
 of which the host reads only two small ones.
 
-A `Draft` copies no tensor. It is written while the step is computed, in which the weights and the optimizer's state stay
+A `CheckpointDraft` copies no tensor. It is written while the step is computed, in which the weights and the optimizer's state stay
 as they are. A checksum of each tensor shows if they have not.
 
 The *paged* state of an optimizer of bitsandbytes looks like main memory, but reading it pulls it off the card. Only the
@@ -65,7 +65,7 @@ NUMBERS: dict[str, type] = {"bool": bool, "int": int, "float": float}
 """The types that the numbers of NumPy have in a packed list."""
 
 
-class Torn(Exception):
+class TornWrite(Exception):
     """A tensor has changed before it was written, or the checkpoint is no longer wanted."""
 
 
@@ -102,7 +102,7 @@ def prune(folder: Path, kept: Collection[str] = ()) -> None:
             path.unlink()
 
 
-class Draft:
+class CheckpointDraft:
     """A checkpoint that is yet to be written, of these ``weights``."""
 
     def __init__(self, weights: Sequence[Tensor]) -> None:
@@ -157,7 +157,7 @@ class Draft:
 
     def write(self, path: Path, outline: bytes, position: int, on_read: Callable[[], None]) -> None:
         """Write the file, for the step after ``position``. ``on_read`` is called when the tensors may change again, before
-        anything waits for the disk. Raises `Torn` and ``OSError``, and then leaves nothing behind."""
+        anything waits for the disk. Raises `TornWrite` and ``OSError``, and then leaves nothing behind."""
         stored = [
             (str(t.dtype), tuple(t.shape), torch.empty_like(t, device="meta").stride(), str(t.device))
             for t in self._tensors
@@ -182,12 +182,12 @@ class Draft:
                 found = 0
                 for piece in _pieces(t):
                     if not self.is_wanted:
-                        raise Torn
+                        raise TornWrite
                     data = buffer[: piece.nbytes]
                     found += int(_checksum(data.view(t.dtype).view(piece.shape).copy_(piece)))
                     yield view(data)
                 if checksum is not None and (checksum - found) % 256**t.itemsize:
-                    raise Torn
+                    raise TornWrite
 
 
 class Checkpoint:
@@ -226,7 +226,7 @@ class Checkpoint:
         return name in self._states
 
     def state(self, name: str, devices: Collection[torch.device] = ()) -> Any:
-        """What `Draft.add` was given. A tensor is where it was if that is one of these ``devices``, else in main memory."""
+        """What `CheckpointDraft.add` was given. A tensor is where it was if that is one of these ``devices``, else in main memory."""
         state = torch.load(io.BytesIO(view(self._states[name])), "cpu", weights_only=True)
         places = set(map(str, devices))
         with open(self.path, "rb") as file:

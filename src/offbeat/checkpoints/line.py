@@ -14,7 +14,7 @@ from msgspec import Meta
 
 CheckpointName = Annotated[str, Meta(pattern=r"\A([0-9]{1,20}-[0-9]{12})?\Z")]
 """The number of its line and the main worker's steps, as `name_of` writes them; empty: none."""
-Standing = Literal["new", "cut off", "goes on"]
+ScriptStanding = Literal["new", "cut off", "goes on"]
 """Where the script of a main worker that joins is: it has begun no shared step; it has, and has lost its connection; or
 it has, and is to go on from the run's model."""
 

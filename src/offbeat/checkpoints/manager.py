@@ -32,7 +32,7 @@ from ..runtime.protocol.accounts.jobs import Role
 from ..runtime.protocol.accounts.requests import CheckpointTerms
 from ..runtime.worker.clocked import ClockedWorker
 from ..runtime.worker.lease_book import Stage, Ticket
-from .file import CHECKPOINTS, Checkpoint, Draft, Torn, names_in, path_of, prune
+from .file import CHECKPOINTS, Checkpoint, CheckpointDraft, TornWrite, names_in, path_of, prune
 from .line import place_of
 from .restore_point import FEW
 from .run_copy import changes_of
@@ -64,20 +64,22 @@ class ScriptMoment(NamedTuple):
     is_between: bool  # whether the script may have more to do for that step
 
 
-class StatePart(NamedTuple):
+class StateAccessor(NamedTuple):
     """A part of the script's state."""
 
     get: Callable[[], Any]
     put: Callable[[Any], object]
 
 
-class CheckpointWrite:
+class PendingWrite:
     """A ``draft`` on its way to ``path``, after the step at ``position``. `run` is for a thread of its own, if the draft
     allows that."""
 
     thread: threading.Thread | None = None
 
-    def __init__(self, draft: Draft, path: Path, terms: CheckpointTerms, position: int, worker: ClockedWorker) -> None:
+    def __init__(
+        self, draft: CheckpointDraft, path: Path, terms: CheckpointTerms, position: int, worker: ClockedWorker
+    ) -> None:
         self.draft, self.path, self.terms, self.position = draft, path, terms, position
         self.patience = PATIENCE + draft.size / SLOWEST
         self.has_read = worker.conduct.system.event()
@@ -123,16 +125,16 @@ class CheckpointManager:
         self._folder = files.folder / CHECKPOINTS if files is not None and self._is_main else None
         self._devices = devices = {p.device for p in passes.model.flat.tensors}
         self._parts = {
-            "generators": StatePart(
+            "generators": StateAccessor(
                 partial(generator_states, devices), partial(load_generator_states, devices=devices)
             ),
-            "buffers": StatePart(partial(small_buffers, model), partial(load_buffers, model=model)),
+            "buffers": StateAccessor(partial(small_buffers, model), partial(load_buffers, model=model)),
         }
         self._large: dict[str, Any] = {}  # see `keep_object`
         self._phase = StepPhase.ELSEWHERE
         self._moment: ScriptMoment | None = None  # of the present step, or of a worker that leaves
         self._terms: CheckpointTerms | None = None  # for the checkpoint of a worker that leaves
-        self._writing: CheckpointWrite | None = None
+        self._writing: PendingWrite | None = None
         self._waits_at_once = False  # whether the script changes its tensors while it computes a step
         self._spent: list[Ticket] = []  # see `ClockedWorker.ask_checkpoint`
         self._joins: int | None = None  # the worker's `joins` at its first shared step
@@ -165,7 +167,7 @@ class CheckpointManager:
     def keep_counters(self, name: str, get: Callable[[], Any]) -> Any:
         """Let checkpoints have the small state that ``get`` returns, as a copy. Returns that of the checkpoint from which
         this process continues, or None."""
-        self._parts[name] = StatePart(get, lambda state: None)
+        self._parts[name] = StateAccessor(get, lambda state: None)
         pending = self._pending if self._is_exact else None
         return pending.state(name) if pending is not None and pending.has(name) else None
 
@@ -175,13 +177,13 @@ class CheckpointManager:
             states["scaler"] = self.scaler.state_dict()
         return ScriptMoment(self._passes.position - (not is_between), states, self._objects.states(), is_between)
 
-    def _draft(self, moment: ScriptMoment, terms: CheckpointTerms) -> Draft:
+    def _draft(self, moment: ScriptMoment, terms: CheckpointTerms) -> CheckpointDraft:
         """Also plans the next checkpoint. This one has the interval, so that a host can tell whether it is old."""
         assert self._files is not None
         passes, frozen = self._passes, self._passes.model.buffers.frozen
         states = moment.states | self._files.states() | {"changed": [] if frozen is None else changes_of(frozen)}
         states |= {name: state for name, kept in self._large.items() if (state := kept.state_dict())}
-        draft, lapse = Draft(passes.model.flat.tensors), passes.lapse
+        draft, lapse = CheckpointDraft(passes.model.flat.tensors), passes.lapse
         for name, state in states.items():
             try:
                 draft.add(name, state)
@@ -364,10 +366,10 @@ class CheckpointManager:
 
     # writing
 
-    def _begin_writing(self, terms: CheckpointTerms, moment: ScriptMoment) -> CheckpointWrite:
+    def _begin_writing(self, terms: CheckpointTerms, moment: ScriptMoment) -> PendingWrite:
         assert self._folder is not None
         path = path_of(self._folder, terms.name)
-        self._writing = CheckpointWrite(self._draft(moment, terms), path, terms, moment.position, self._worker)
+        self._writing = PendingWrite(self._draft(moment, terms), path, terms, moment.position, self._worker)
         return self._writing
 
     def _await_reading(self) -> None:
@@ -386,7 +388,7 @@ class CheckpointManager:
         if writing.error is None:
             self._newest = writing.terms.name
             self._saves.note_saved(writing.ended - writing.began)
-        elif not isinstance(writing.error, Torn):
+        elif not isinstance(writing.error, TornWrite):
             self._warn_of(writing, getattr(writing.error, "strerror", None) or repr(writing.error))
         elif writing.draft.is_wanted and (self._waits_at_once or self._worker.left):
             self._warn_of(writing, "the script has changed its tensors meanwhile")
@@ -394,7 +396,7 @@ class CheckpointManager:
             self._waits_at_once = True
             self._saves.hurry()
 
-    def _warn_of(self, writing: CheckpointWrite, cause: str) -> None:
+    def _warn_of(self, writing: PendingWrite, cause: str) -> None:
         fallback = f"lack {LACKING}"
         if self._newest:
             fallback = (

@@ -29,7 +29,7 @@ BUFFER_INTERVAL = 60.0
 """Seconds between two looks at the buffers, which are compared with the run's for that."""
 
 
-class Moment(NamedTuple):
+class TimedSnapshot(NamedTuple):
     """The run as it was at one time."""
 
     content: dict[str, Any]  # of a snapshot
@@ -38,10 +38,10 @@ class Moment(NamedTuple):
 
 
 class RunCopy:
-    """The newest `Moment` of a run. Another thread may read its public attributes."""
+    """The newest `TimedSnapshot` of a run. Another thread may read its public attributes."""
 
     def __init__(self) -> None:
-        self.moment: Moment | None = None
+        self.moment: TimedSnapshot | None = None
         self.state: dict[str, Any] | None = None
         """The `ModelState.content` of the frozen parameters and buffers, until it is written."""
         self.has_left: Callable[[], bool] = lambda: False
@@ -104,7 +104,7 @@ class RunCopy:
         now, self._last = self._host.network.now(), None
         if self._frozen is not None and now >= self._looked + BUFFER_INTERVAL:
             self._changed, self._looked = changes_of(self._frozen), now
-        self.moment = Moment(outline_of(self._entries) | {"x": x, "changed": self._changed}, now, driver.joins)
+        self.moment = TimedSnapshot(outline_of(self._entries) | {"x": x, "changed": self._changed}, now, driver.joins)
 
 
 def changes_of(frozen: FrozenState) -> list[Any]:

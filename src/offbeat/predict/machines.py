@@ -17,9 +17,9 @@ from ..core.problem import Problem
 from ..core.rates import local_rule, rate_of
 from ..errors import Failure
 from ..names import read
-from ..shared_steps.buckets import BUCKETS, Buckets
+from ..shared_steps.buckets import BUCKETS, BucketLayout
 from ..shared_steps.choice import Prospect
-from ..shared_steps.codings import Packers
+from ..shared_steps.codings import PackerPair
 from ..shared_steps.plan import BACKWARD, FORWARD, WorkerSpeed
 from ..simulator.cluster import Cluster
 from ..simulator.simulation import Simulation, against_alone
@@ -93,7 +93,7 @@ def sharing_prospect(fit: Fit, micro_batches: int, workers: int, preset: Preset 
     """That of shared steps of ``micro_batches`` parts, in lockstep."""
     network = machines_like(fit, workers, preset).network
     shapes = [(math.ceil(fit.parameters / BUCKETS),)] * BUCKETS  # a record does not have the real ones
-    coding = Packers.of(Buckets(shapes, [torch.float32] * BUCKETS)).codings()[-1]
+    coding = PackerPair.of(BucketLayout(shapes, [torch.float32] * BUCKETS)).codings()[-1]
     down, up = (size / network.bandwidth for size in (coding.move_bytes, coding.gradient_bytes))
     pace = fit.alone / micro_batches
     helper = WorkerSpeed(pace, 0.0, 2 * network.latency, down, up, FORWARD, BACKWARD, coding.pieces)

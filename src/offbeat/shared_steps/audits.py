@@ -79,7 +79,7 @@ class OpenAudit:
 
 
 @dataclass
-class AuditRecord:
+class AuditHistory:
     """When a helper's next audit is due, and what the earlier ones have measured."""
 
     parts: int = 1  # in which it computes a micro-batch
@@ -98,7 +98,7 @@ class Auditor:
     results of both workers, in any order. What follows from that for a helper is up to its caller."""
 
     def __init__(self, names: Sequence[str]) -> None:
-        self.records: dict[int, AuditRecord] = {}
+        self.records: dict[int, AuditHistory] = {}
         self.warnings: dict[int, str] = {}
         """By helper: how it differs. The engine removes what it has told the user."""
         self.is_random = False
@@ -232,7 +232,7 @@ class Auditor:
         )
 
 
-def _put_off(record: AuditRecord) -> None:
+def _put_off(record: AuditHistory) -> None:
     record.due += record.gap - FIRST_GAP
     record.gap = min(GROWTH * record.gap, LONGEST_GAP)
 

@@ -67,7 +67,7 @@ class Bucket(NamedTuple):
         return [parts[k] for k in self.order]
 
 
-class Buckets(Sequence[Bucket]):
+class BucketLayout(Sequence[Bucket]):
     """The buckets of a model whose tensors have these ``shapes`` and ``dtypes``."""
 
     def __init__(self, shapes: Sequence[Sequence[int]], dtypes: Sequence[torch.dtype]) -> None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from .buckets import Buckets
+from .buckets import BucketLayout
 from .codecs import Bits
 from .pieces import Packer
 
@@ -40,18 +40,18 @@ class Coding(NamedTuple):
         return f"{self.gradient} gradients and {self.move} moves"
 
 
-class Packers(NamedTuple):
+class PackerPair(NamedTuple):
     """All that a process needs to code the messages of a model."""
 
     moves: Packer
     gradients: Packer
 
     @classmethod
-    def of(cls, buckets: Buckets) -> Packers:
+    def of(cls, buckets: BucketLayout) -> PackerPair:
         return cls(Packer(buckets, is_gradient=False), Packer(buckets, is_gradient=True))
 
     @property
-    def buckets(self) -> Buckets:
+    def buckets(self) -> BucketLayout:
         return self.moves.buckets
 
     def codings(self, bits: float | None = None) -> list[Coding]:

@@ -18,7 +18,7 @@ from functools import partial
 from statistics import median_low
 from typing import NamedTuple
 
-from .audits import Audit, Auditor, AuditRecord, AuditResult, AuditVerdict
+from .audits import Audit, AuditHistory, Auditor, AuditResult, AuditVerdict
 from .backoff import Backoff
 from .choice import Judge, StepChoice, Wish
 from .codecs import Bits
@@ -143,7 +143,7 @@ class Dealer:
         self._break.recover()
         self._chosen = -math.inf
         if self.auditor is not None:
-            self.auditor.records[worker] = AuditRecord(parts)
+            self.auditor.records[worker] = AuditHistory(parts)
         return self.helpers[worker]
 
     def leave(self, worker: int, stays_in_run: bool = False) -> None:

@@ -19,7 +19,7 @@ from ..kernels.compiler import compiler, tile_kernels
 from ..kernels.devices import download, upload
 from ..kernels.vector import Vector, is_large
 from ..model.block_parameters import fingerprint
-from .buckets import Bucket, Buckets, Tile
+from .buckets import Bucket, BucketLayout, Tile
 from .codecs import Bits, PieceFormat, TileFormat, join, piece_format
 
 Tensors = Sequence[Tensor | None]
@@ -37,7 +37,7 @@ class PackedPiece(NamedTuple):
 class Packer:
     """Codes the moves of a model with these ``buckets``, or with ``is_gradient`` its gradients."""
 
-    def __init__(self, buckets: Buckets, is_gradient: bool) -> None:
+    def __init__(self, buckets: BucketLayout, is_gradient: bool) -> None:
         self.buckets = buckets
         self._is_gradient = is_gradient
         self._formats = {bits: [self._format(bucket, bits) for bucket in buckets] for bits in Bits}

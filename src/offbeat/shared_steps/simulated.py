@@ -31,10 +31,10 @@ from ..simulator.recorder import Recorder
 from ..simulator.transport import Transport
 from ..simulator.workers import Computed, SimulatedWorker
 from ..trace import Notice
-from .buckets import Buckets
+from .buckets import BucketLayout
 from .choice import StepChoice, Wish
 from .codecs import Bits
-from .codings import Packers
+from .codings import PackerPair
 from .dealer import Add, Compute, Deal, DealAhead, Dealer, Wait
 from .lag import lag_wish
 from .messages import BucketPiece, GradientSum, Mirror, Remainder, devices_of
@@ -75,7 +75,7 @@ class SimulatedChoice:
 
     def __init__(self, stage: JobStage, x: Tensor, bits: float | None, is_forced: bool, ahead: Wish | None) -> None:
         shapes = list(shapes_of(stage.problem).values()) or [x.shape]
-        self.packers = Packers.of(Buckets(shapes, [x.dtype] * len(shapes)))
+        self.packers = PackerPair.of(BucketLayout(shapes, [x.dtype] * len(shapes)))
         self.dealer = Dealer(
             self.packers.codings(bits), is_forced, ahead=lag_wish(ahead, is_forced or bits is not None)
         )
@@ -137,7 +137,7 @@ class SimulatedJob(NamedTuple):
     measures: bool = False  # the gap
 
 
-class SharedStepsEngine:
+class SimulatedSharing:
     """The steps of the ``main`` worker, which alone has joined the ``server``, with these first ``helpers``."""
 
     def __init__(

@@ -51,7 +51,7 @@ from ..core.values import refuse
 from ..errors import Deadlock, Failure, WorkerLost
 from ..shared_steps.choice import Wish, checked_wish
 from ..shared_steps.plan import MAIN
-from ..shared_steps.simulated import JobStage, SharedStepsEngine, SimulatedChoice, shareable
+from ..shared_steps.simulated import JobStage, SimulatedChoice, SimulatedSharing, shareable
 from ..trace import Event, Incident, Trace, Traffic
 from .clock import Clock
 from .clocked_visits import ClockedVisits, Surroundings
@@ -222,7 +222,7 @@ class Simulation:
         self.is_sharing_forced = checked_wish("share_steps", share_steps) == "always"
         self.ahead = None if ahead is None else checked_wish("ahead", ahead)
         self.accumulated = shareable(method, problem, share_steps, ahead) if changes or cluster.workers > 1 else None
-        self.shared: SharedStepsEngine | None = None  # while the workers share their steps
+        self.shared: SimulatedSharing | None = None  # while the workers share their steps
         self.choice: SimulatedChoice | None = None  # from then on
         self.called: dict[int, Node] = {}  # the workers that hand in their whole steps, to share again
         size = getattr(problem, "parameters", None)  # of a problem that only takes time: x0 represents them
@@ -433,7 +433,7 @@ class Simulation:
         self.choice = self.choice or SimulatedChoice(
             stage, server.x(), self.method.most_bits, self.is_sharing_forced, self.ahead
         )
-        self.shared = SharedStepsEngine(stage, self.choice, server, self._new_worker(main), helpers)
+        self.shared = SimulatedSharing(stage, self.choice, server, self._new_worker(main), helpers)
 
     def _call_back(self) -> None:
         """Let all workers hand in their whole steps, so that they can share again."""
@@ -471,7 +471,7 @@ class Simulation:
             self.clock.at(event.at, 0, self._on_member, event)
         return True
 
-    def _on_helper(self, shared: SharedStepsEngine, event: MemberEvent) -> None:
+    def _on_helper(self, shared: SimulatedSharing, event: MemberEvent) -> None:
         what = {Join: "joined", Leave: "left", Crash: "crashed"}[type(event)]
         self.trace.note(Incident(self.clock.now, event.worker, what))
         (shared.join if isinstance(event, Join) else shared.leave)(event.worker)

@@ -10,9 +10,9 @@ from offbeat.runtime.protocol.accounts.minibatches import Lease
 from offbeat.runtime.protocol.wire.frames import MovePiece
 from offbeat.shared_steps import buckets
 from offbeat.shared_steps.codecs import Bits
-from offbeat.shared_steps.codings import Packers
+from offbeat.shared_steps.codings import PackerPair
 from offbeat.shared_steps.worker import engine
-from offbeat.shared_steps.worker.helping import Helping
+from offbeat.shared_steps.worker.helping import HelperEngine
 from offbeat.shared_steps.worker.placement import Placement
 
 pytestmark = pytest.mark.quick
@@ -21,11 +21,11 @@ pytestmark = pytest.mark.quick
 @pytest.mark.parametrize("job_comes_after", range(5))
 def test_a_dense_move_replaces_one_that_the_host_has_left_incomplete(monkeypatch, job_comes_after):
     monkeypatch.setattr(buckets, "SMALLEST", 4)
-    packers, weights = Packers.of(buckets.Buckets([(4,)] * 3, [torch.float32] * 3)), list(torch.zeros(3, 4))
+    packers, weights = PackerPair.of(buckets.BucketLayout([(4,)] * 3, [torch.float32] * 3)), list(torch.zeros(3, 4))
     coder, worker = Mock(), MagicMock()
     coder.later = lambda work, after=None: work()
-    monkeypatch.setattr(engine, "Coder", lambda system, devices: coder)
-    helping = Helping(worker, packers, Placement(packers.buckets, [torch.device("cpu")] * 3), torch.zeros(12), 0)
+    monkeypatch.setattr(engine, "CodingThread", lambda system, devices: coder)
+    helping = HelperEngine(worker, packers, Placement(packers.buckets, [torch.device("cpu")] * 3), torch.zeros(12), 0)
     for k, (version, bucket) in enumerate([(1, 0), (1, 1), (2, 0), (2, 1), (2, 2)]):
         if k == job_comes_after:
             helping.begin(HelperJob(1, Lease(0, 0, 0), 1, [0], version=2), weights)

@@ -38,7 +38,7 @@ from .checkpoints import (
 )
 from .flow import RunFlow
 from .logs import RunLogs
-from .sharing import SharedStep
+from .sharing import TrainerStep
 from .sums import TrainerSums
 
 USE_EVALUATION = "measure it in an evaluation. The logged loss covers all workers"
@@ -60,7 +60,7 @@ class TrainerRun(LibraryWorker):
         self.checkpoints: RunCheckpoints | None = None  # None if the script runs alone
         self.copies: EvaluatedCopies | None = None  # None unless the best model is needed, and the worker has a folder
         self.plan = PassPlan()
-        self.shared_step: SharedStep | None = None  # the present step, if the workers share it
+        self.shared_step: TrainerStep | None = None  # the present step, if the workers share it
         self.sums: TrainerSums | None = None  # None unless the run has several workers
         self.is_computing = False  # inside of `computing`
         self.step_length = 0  # the minibatches of the present step
@@ -91,7 +91,7 @@ class TrainerRun(LibraryWorker):
 
     @contextlib.contextmanager
     def computing(self) -> Iterator[None]:
-        """The context of a micro-batch. What TRL gathers in it goes into its metrics, which a `SharedStep` completes."""
+        """The context of a micro-batch. What TRL gathers in it goes into its metrics, which a `TrainerStep` completes."""
         is_trl = hasattr(self.trainer, "_metrics")  # unsloth copies its trainers into other modules
         if is_trl and self.shared_step is None and self.harness.others.steps:
             self.process.note_own_minibatches("with whole steps, each metric that TRL gathers", USE_EVALUATION)

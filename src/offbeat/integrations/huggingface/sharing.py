@@ -39,7 +39,7 @@ def can_tell_last(trainer: Any) -> bool:
     return any(vars(each).keys() & {"training_step", "compute_loss"} for each in (trainer, *own))
 
 
-class SharedStep:
+class TrainerStep:
     """A ``step`` of a ``trainer``, whose ``get_batch_samples`` has made these ``inputs`` of it."""
 
     def __init__(self, trainer: Any, step: MicroBatches[Any], inputs: list[Any]) -> None:

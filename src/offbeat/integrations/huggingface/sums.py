@@ -30,7 +30,7 @@ FOR_LOGS = "_total_train_tokens", "_tkps_total_acc", "_tkps_trainable_acc", "sta
 STATE = "state"
 """The attribute that the trainer reads all the time."""
 APART = "_metrics"
-"""TRL's lists, which a `SharedStep` carries."""
+"""TRL's lists, which a `TrainerStep` carries."""
 LIBRARIES = "torch", "accelerate", "transformers", "datasets", "offbeat"
 """The packages whose objects are not searched, except for the trainer's state."""
 MOVES, SHARE = 4, 0.75

@@ -46,7 +46,7 @@ from .checkpoints import (
     start_at,
 )
 from .flow import RunHandler
-from .sharing import STATE_CURE, SharedStep, can_tell_last, obstacle
+from .sharing import STATE_CURE, TrainerStep, can_tell_last, obstacle
 
 try:
     import transformers
@@ -386,7 +386,7 @@ class _Distributed(TrainerBase):
         with run.process.complete():
             minibatches, items = super().get_batch_samples(iter(step.all), len(step), device)
         is_shared = step.part.is_shared and len(minibatches) == len(step)
-        run.shared_step = SharedStep(self, step, minibatches) if is_shared else None
+        run.shared_step = TrainerStep(self, step, minibatches) if is_shared else None
         run.step_length = len(minibatches)
         run.flow.is_rest_of_stream = is_rest = position < steps.first + steps.done  # see `SHORT_STEP`
         run.flow.fillers = run.flow.lacking = 0 if is_rest else num_batches - len(minibatches)

@@ -21,7 +21,7 @@ from ...runtime.protocol.accounts.requests import AskMainPass, AskPlace, EndPass
 from ...runtime.worker.lease_book import Share, Stage, Ticket
 from ...shared_steps.script.helped_pass import HelpedPass, JobSource
 from ...shared_steps.script.packing import Destination
-from ...shared_steps.worker.participant import StepParticipant
+from ...shared_steps.worker.participant import SharingParticipant
 from .dummy_steps import rehearsal
 from .orders import preserved
 from .pass_order import PassOrder
@@ -239,7 +239,7 @@ class LeasedPass:
         self.job = None
         self._exhausted = None
 
-    def _ask_job(self, participant: StepParticipant) -> HelperJob | None:
+    def _ask_job(self, participant: SharingParticipant) -> HelperJob | None:
         if self.worker.left:
             return None
         self.passes.remind_host()

@@ -21,7 +21,7 @@ from ...runtime.worker.clocked import ClockedWorker
 from ...runtime.worker.driver import Driver, raise_refusal
 from ...runtime.worker.lease_book import Share
 from ...runtime.worker.ranks import RankGroup
-from ...shared_steps.worker.participant import StepParticipant
+from ...shared_steps.worker.participant import SharingParticipant
 from ..exit import ExitGuard
 from ..model_sync import ModelSync
 from .attendance import Attendance
@@ -86,7 +86,9 @@ class Passes:
     ) -> None:
         """``alone``: the run has no host, and ends with this process."""
         self.worker = worker
-        self.participant = StepParticipant(worker) if isinstance(worker, ClockedWorker) and worker.can_share else None
+        self.participant = (
+            SharingParticipant(worker) if isinstance(worker, ClockedWorker) and worker.can_share else None
+        )
         """None unless the worker could share steps."""
         self.ranks = ranks
         self.guard = guard

@@ -1,7 +1,7 @@
 """The host of an automatic run, whose steps are whole or shared.
 
 With shared steps, the method's server has no workers. The main worker owns the model, and the server's is a copy that
-takes each complete move. `SharedHost` handles the frames of such a run.
+takes each complete move. `StepFrameHandler` handles the frames of such a run.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from ...core.method import Message
 from ...core.server import NotFinite
 from ...kernels.vector import is_large
 from ...shared_steps.codecs import Bits
-from ...shared_steps.host.handler import ArrivedMove, MethodServer, SharedHost
+from ...shared_steps.host.handler import CompleteMove, MethodServer, StepFrameHandler
 from ...shared_steps.times import Transit
 from ...whole_steps.host import SHORT_ROUND, ClockedServerMachine
 from .accounts.jobs import Role
@@ -42,7 +42,9 @@ class AutomaticServerMachine(ClockedServerMachine):
             self._adopt,
             self._outline_now,
         )
-        self.shared = SharedHost(self.records, self.sessions, self.admission, server, self._emit, lambda: self.now)
+        self.shared = StepFrameHandler(
+            self.records, self.sessions, self.admission, server, self._emit, lambda: self.now
+        )
 
     def _first_reply(self, session: WorkerSession, version: int | None) -> Message:
         if self.shared.admits_as_helper(session):
@@ -65,7 +67,7 @@ class AutomaticServerMachine(ClockedServerMachine):
     def _note_exchange(self, session: WorkerSession, report: f.Progress, size: int, wire: float) -> None:
         super()._note_exchange(session, report, size, wire)
         latency = max(0.0, session.reported_at - session.replied_at - report.since_reply - report.wire)
-        self.shared.sharing.note_round(session.worker, report, Transit(size, min(max(0.0, wire), 1e9)), latency)
+        self.shared.broker.note_round(session.worker, report, Transit(size, min(max(0.0, wire), 1e9)), latency)
 
     # shared steps
 
@@ -82,7 +84,7 @@ class AutomaticServerMachine(ClockedServerMachine):
     def _collects(self) -> bool:
         return self.shared.is_leading or super()._collects
 
-    def _adopt(self, session: WorkerSession, move: ArrivedMove) -> None:
+    def _adopt(self, session: WorkerSession, move: CompleteMove) -> None:
         """Let the server's model follow the main worker's ``move``, and record its steps. Raises `Refusal`."""
         server, publish, report = self.started, move.publish, move.report
         if move.x is None:

@@ -15,7 +15,7 @@ from torch import Tensor
 
 from ..._base.cpus import memory, memory_in_use
 from ..._base.log import WORKER
-from ...checkpoints.line import Standing
+from ...checkpoints.line import ScriptStanding
 from ...checkpoints.run_copy import RunCopy
 from ...core.method import Method
 from ...core.rates import local_rule
@@ -53,7 +53,7 @@ class Applicant:
     def __post_init__(self) -> None:
         self.worker = self.run.worker  # its number, once the launcher or a host has given it one
         self.process = secrets.token_hex(8)
-        self.standing: Standing = "new"
+        self.standing: ScriptStanding = "new"
         self._has_room = False
 
     def hello(self, shard: tuple[int, int], **more: Any) -> f.Hello:

@@ -1,4 +1,4 @@
-"""`SharedHost`: handles the frames of shared steps, and moves workers out of the method's server and back.
+"""`StepFrameHandler`: handles the frames of shared steps, and moves workers out of the method's server and back.
 
 A helper's `AskJob` is answered when there is something to do. The main worker *leads* from its `Lead` on: it then owns
 the model, and its moves reach the helpers by the `MoveRelay`. The host's own copy follows afterwards.
@@ -19,7 +19,7 @@ from ...core.clocked import ClockedMethod
 from ...core.method import Message
 from ...core.server import ParameterServer
 from ...runtime.protocol.accounts.jobs import Role
-from ...runtime.protocol.accounts.requests import AddPart, AskJob, AskMove, Assignment, Lead, ShareSteps
+from ...runtime.protocol.accounts.requests import AddPart, AskJob, AskMove, Assignment, DeclareSharing, Lead
 from ...runtime.protocol.hosting.admission import Admission
 from ...runtime.protocol.hosting.outlines import OLD_COPY
 from ...runtime.protocol.hosting.records import Records
@@ -28,18 +28,18 @@ from ...runtime.protocol.tensors.description import STATE_DTYPES
 from ...runtime.protocol.tensors.parcel import Payload
 from ...runtime.protocol.wire import frames as f
 from ...runtime.protocol.wire.events import Effect, Transmit
-from ..buckets import Buckets
-from ..codings import Packers
+from ..buckets import BucketLayout
+from ..codings import PackerPair
 from ..plan import MAIN
 from ..times import TransitMeter
 from .relay import FollowingHelper, RelayedMove
-from .roles import HostedHelper, Sharing
+from .roles import HostedHelper, JobBroker
 
 HOLD = 0.5
 """The most seconds for which an `AskJob` waits. Its helper can then see whether it was asked to stop."""
 
 
-class ArrivedMove(NamedTuple):
+class CompleteMove(NamedTuple):
     """A move that is complete."""
 
     publish: f.Publish
@@ -55,11 +55,11 @@ class MethodServer(NamedTuple):
     join: Callable[[Any, int | None], Message]  # a worker that holds this version; returns its first reply
     leave: Callable[[Any, bool], None]  # with whether it keeps what compression has held back
     send_reply: Callable[[Any, Message], None]
-    adopt: Callable[[Any, ArrivedMove], None]
+    adopt: Callable[[Any, CompleteMove], None]
     send_outline: Callable[[Any], None]  # if one is due
 
 
-class Asking(NamedTuple):
+class HeldJobRequest(NamedTuple):
     """An `AskJob` that waits for its answer."""
 
     request: AskJob
@@ -68,7 +68,7 @@ class Asking(NamedTuple):
 
 
 @dataclass
-class ArrivingMove:
+class PartialMove:
     """The move of a `Publish`, until its last piece."""
 
     publish: f.Publish
@@ -77,14 +77,14 @@ class ArrivingMove:
     meter: TransitMeter = field(default_factory=TransitMeter)
 
 
-def packers_for(layout: Any, dtypes: Any, dtype: torch.dtype) -> Packers:
+def packers_for(layout: Any, dtypes: Any, dtype: torch.dtype) -> PackerPair:
     """Those of a model with this ``layout``. Its tensors have the ``dtypes`` of its description, or else ``dtype``."""
-    return Packers.of(
-        Buckets([shape for _, shape in layout], [STATE_DTYPES[name] for name in dtypes] or [dtype] * len(layout))
+    return PackerPair.of(
+        BucketLayout([shape for _, shape in layout], [STATE_DTYPES[name] for name in dtypes] or [dtype] * len(layout))
     )
 
 
-class SharedHost:
+class StepFrameHandler:
     """Of a run with these ``records``, ``sessions`` and ``admission``. ``emit`` takes effects, and ``now`` returns the time."""
 
     def __init__(
@@ -96,21 +96,21 @@ class SharedHost:
         emit: Callable[[Effect], None],
         now: Callable[[], float],
     ) -> None:
-        self.sharing = Sharing(records, sessions, emit, now)
-        self._moves = self.sharing.moves
+        self.broker = JobBroker(records, sessions, emit, now)
+        self._moves = self.broker.moves
         self._records = records
         self._sessions = sessions
         self._admission = admission
         self._method = method
         self._emit = emit
         self._now = now
-        self._asking: dict[Session, Asking] = {}
-        self._arriving: ArrivingMove | None = None
-        records.dispatcher.role_of = self.sharing.role
-        records.leases.helpers = self.sharing.helpers.keys()
+        self._asking: dict[Session, HeldJobRequest] = {}
+        self._arriving: PartialMove | None = None
+        records.dispatcher.role_of = self.broker.role
+        records.leases.helpers = self.broker.helpers.keys()
 
     @cached_property
-    def _packers(self) -> Packers:
+    def _packers(self) -> PackerPair:
         admission = self._admission
         return packers_for(admission.layout, admission.description.dtypes, admission.dtype)
 
@@ -128,40 +128,37 @@ class SharedHost:
 
     def admits_as_helper(self, session: Session) -> bool:
         """Whether a worker that joins is a helper from the start."""
-        if self.sharing.role(session.worker) is not Role.CALLED:
+        if self.broker.role(session.worker) is not Role.CALLED:
             return False
-        self.sharing.helpers[session.worker] = HostedHelper()
+        self.broker.helpers[session.worker] = HostedHelper()
         self._moves.followers[session.worker] = FollowingHelper(self._version)
         return True
 
     def remove(self, session: Session) -> None:
         """Forget a worker that leaves."""
         self._asking.pop(session, None)
-        self.sharing.remove(session.worker, stays=False)
+        self.broker.remove(session.worker, stays=False)
         if session.worker == MAIN:
             self._arriving = None
 
     def _make_helper(self, session: Session) -> None:
         self._method.leave(session, False)
-        self.sharing.helpers[session.worker] = HostedHelper()
+        self.broker.helpers[session.worker] = HostedHelper()
 
-    def _on_share_steps(self, request: ShareSteps) -> None:
-        self.sharing.lead(request, self._admission.automatic is not None)
+    def _on_declare_sharing(self, request: DeclareSharing) -> None:
+        self.broker.lead(request, self._admission.automatic is not None)
         for worker, session in self._sessions.items():
             has_begun = session.moments or self._records.leases.roster.stay(worker).current is not None
-            if self.sharing.role(worker) is Role.CALLED and not has_begun:
+            if self.broker.role(worker) is Role.CALLED and not has_begun:
                 self._make_helper(session)
 
     def _on_lead(self, session: Session, request: Lead) -> None:
         answer, reply = self._records.answer(session, request), None
-        if request.leads and self.sharing.is_ready and not self.is_leading:
+        if request.leads and self.broker.is_ready and not self.is_leading:
             self._method.leave(session, True)
             reply = self._method.server().model_since(request.version)
             for other, asking in list(self._asking.items()):  # while the method still has the updates that they lack
-                if (
-                    other.worker in self.sharing.helpers
-                    and self._moves.followers[other.worker].version != self._version
-                ):
+                if other.worker in self.broker.helpers and self._moves.followers[other.worker].version != self._version:
                     self._answer(other, asking.answer, needs_model=True)
         elif not request.leads and self.is_leading:
             reply = self._method.join(session, request.version)
@@ -181,12 +178,12 @@ class SharedHost:
         """Handle a frame, as far as it concerns shared steps. Returns whether that is all of it."""
         is_main = session.worker == MAIN
         match frame:
-            case f.AskHost(ShareSteps() as request):
-                session.require(is_main and bool(request.micro_batches or not self.is_leading), "sends ShareSteps")
-                self._on_share_steps(request)
+            case f.AskHost(DeclareSharing() as request):
+                session.require(is_main and bool(request.micro_batches or not self.is_leading), "sends DeclareSharing")
+                self._on_declare_sharing(request)
                 return False
             case f.AskHost(AddPart(part)) if is_main:
-                self.sharing.note_sum(part.key)
+                self.broker.note_sum(part.key)
                 return False
             case f.AskHost(Lead() as request):
                 session.require(is_main, "sends Lead")
@@ -204,9 +201,9 @@ class SharedHost:
                 self._moves.confirm(session.worker)
             case f.Jobs():
                 session.require(is_main and self.is_leading, "sends Jobs")
-                self.sharing.offer(frame)
+                self.broker.offer(frame)
             case f.GradientPiece() | f.JobDone():
-                self.sharing.pass_on(session, frame, cast(Tensor, payload))
+                self.broker.pass_on(session, frame, cast(Tensor, payload))
             case _:
                 return False
         return True
@@ -216,9 +213,9 @@ class SharedHost:
     def _on_publish(self, session: Session, publish: f.Publish) -> None:
         is_due = session.worker == MAIN and self.is_leading
         session.require(is_due and publish.step == self._records.steps.get(MAIN, 0), "sends Publish")
-        self._arriving = ArrivingMove(publish, session.take_report(), RelayedMove(self._version + 1, publish.bits))
+        self._arriving = PartialMove(publish, session.take_report(), RelayedMove(self._version + 1, publish.bits))
         self._moves.begin(self._arriving.move, len(self._packers.buckets), publish.audience)
-        self.sharing.drop_offers(self._arriving.move.version)
+        self.broker.drop_offers(self._arriving.move.version)
         session.state = State.PUBLISHING
 
     def _on_move_piece(self, session: Session, frame: f.MovePiece, piece: Tensor) -> None:
@@ -228,19 +225,19 @@ class SharedHost:
         due = move.version, len(move.pieces), move.bits
         session.require((frame.version, frame.bucket, frame.bits) == due, "sends a MovePiece out of turn")
         if not frame.is_finite:
-            self._method.adopt(session, ArrivedMove(arriving.publish, arriving.report, None, 0))
+            self._method.adopt(session, CompleteMove(arriving.publish, arriving.report, None, 0))
         arriving.meter.add(frame.sent, self._now(), session.wire, len(piece))
         self._moves.add(piece)
         if len(move.pieces) < len(packer.buckets):
             return
-        self._arriving, session.state, self.sharing.main_out = None, State.COMPUTING, arriving.meter.take()
+        self._arriving, session.state, self.broker.main_out = None, State.COMPUTING, arriving.meter.take()
         x = packer.moved(self._method.server().x(), move.bits, move.pieces)
-        self._method.adopt(session, ArrivedMove(arriving.publish, arriving.report, x, packer.bytes(move.bits)))
+        self._method.adopt(session, CompleteMove(arriving.publish, arriving.report, x, packer.bytes(move.bits)))
         self._moves.trim(x.nbytes)
         self._emit(Transmit(session.link, f.HostAnswer(self._records.answer(session, arriving.publish.leases))))
 
     def _on_ask_move(self, session: Session, request: AskMove) -> None:
-        answer, is_helper = self._records.answer(session, request), session.worker in self.sharing.helpers
+        answer, is_helper = self._records.answer(session, request), session.worker in self.broker.helpers
         if is_follower := is_helper and session.worker in self._moves.followers:
             self._moves.flush(session.worker)
         answer.is_over = not (is_follower and self.is_leading and self._moves.will_update(session.worker))
@@ -254,43 +251,43 @@ class SharedHost:
         if answer.bulletin.waits or answer.bulletin.refused:
             self._send(session, answer, None)
             return
-        if self.sharing.role(session.worker) is Role.CALLED:
+        if self.broker.role(session.worker) is Role.CALLED:
             self._make_helper(session)
         self._moves.followers.setdefault(session.worker, FollowingHelper(request.version))
         session.state = State.WAITING
-        self._asking[session] = Asking(request, answer, self._now() + HOLD)
+        self._asking[session] = HeldJobRequest(request, answer, self._now() + HOLD)
 
     @property
     def deadline(self) -> float:
         return min((asking.until for asking in self._asking.values()), default=math.inf)
 
     def after_event(self) -> None:
-        self.sharing.watch_main(self._now())
-        self._records.leases.shares_steps = self.sharing.is_on and MAIN not in self._records.lifecycle.finished
+        self.broker.watch_main(self._now())
+        self._records.leases.shares_steps = self.broker.is_on and MAIN not in self._records.lifecycle.finished
         for session, asking in list(self._asking.items()):
             self._answer_if_due(session, asking)
-        self.sharing.push_early()
+        self.broker.push_early()
 
-    def _answer_if_due(self, session: Session, asking: Asking) -> None:
-        sharing, worker = self.sharing, session.worker
+    def _answer_if_due(self, session: Session, asking: HeldJobRequest) -> None:
+        broker, worker = self.broker, session.worker
         request, answer, until = asking
-        if not sharing.is_on or worker not in sharing.helpers:
+        if not broker.is_on or worker not in broker.helpers:
             self._release(session, answer)
             return
         try:
-            if parts := sharing.parts_of(worker, request):
+            if parts := broker.parts_of(worker, request):
                 main = self._sessions.get(MAIN, session)
                 are_near = all(is_near(each, self._records.config) for each in (session, main))
-                sharing.introduce(worker, are_near, parts, request.has_other_data)
+                broker.introduce(worker, are_near, parts, request.has_other_data)
         except ValueError as error:
             answer.bulletin.refused = str(error)
             self._records.tell(session, f"it is refused: {error}")
             self._answer(session, answer, needs_model=False)
             return
         key = request.opening.key
-        answer.job = sharing.take_job(worker, request)
-        answer.is_over = answer.job is None and sharing.is_over(key)
-        answer.is_led = not answer.is_over and sharing.is_led_in(key)
+        answer.job = broker.take_job(worker, request)
+        answer.is_over = answer.job is None and broker.is_over(key)
+        answer.is_led = not answer.is_over and broker.is_led_in(key)
         if answer.job is not None:
             self._records.dispatcher.sums.note_taker(key, worker)
         if answer.job is not None or answer.is_over or self._now() >= until:
@@ -301,7 +298,7 @@ class SharedHost:
         """Let a helper join the method's server anew."""
         self._moves.flush(session.worker)
         version = self._moves.followers[session.worker].version
-        self.sharing.remove(session.worker, stays=True)
+        self.broker.remove(session.worker, stays=True)
         self._method.leave(session, False)
         self._send(session, answer, self._method.join(session, version))
 

@@ -1,4 +1,4 @@
-"""`Sharing`: the host's part in shared steps. It knows each worker's `Role`, and passes jobs and gradients on.
+"""`JobBroker`: the host's part in shared steps. It knows each worker's `Role`, and passes jobs and gradients on.
 
 The main worker says whether steps are shared, and makes all plans: see `shared_steps`. The host guarantees it one answer
 to each job: the helper's `JobDone`, or a `JobDropped`, or a `HelperLeft`. No job is in the run's accounts, since the
@@ -19,7 +19,7 @@ from ...runtime.protocol.accounts.jobs import HelperJob, Role
 from ...runtime.protocol.accounts.minibatches import PassKey
 from ...runtime.protocol.accounts.note_table import FORCED_SHARING, SHARING
 from ...runtime.protocol.accounts.note_values import Unshared
-from ...runtime.protocol.accounts.requests import AskJob, ShareSteps
+from ...runtime.protocol.accounts.requests import AskJob, DeclareSharing
 from ...runtime.protocol.hosting.records import Records
 from ...runtime.protocol.hosting.sessions import Session
 from ...runtime.protocol.wire import frames as f
@@ -53,7 +53,7 @@ class HostedHelper:
     meter: TransitMeter = field(default_factory=TransitMeter)  # of its gradient
 
 
-class Sharing:
+class JobBroker:
     """Of a run with these ``records`` and ``sessions``. ``emit`` takes effects, and ``now`` returns the time."""
 
     def __init__(
@@ -74,7 +74,7 @@ class Sharing:
         self._leases = records.leases
         self._notes = records.dispatcher.notes
         self._is_led = False  # whether the main worker has said since it joined that it shares its steps
-        self._may_return = False  # see `ShareSteps`
+        self._may_return = False  # see `DeclareSharing`
         self._away_since = math.inf  # of the main worker
         self._is_suspended = False  # because that has lasted too long
         self._serial = 0  # of the last job
@@ -102,7 +102,7 @@ class Sharing:
             return Role.STEPS
         return Role.LEADS if worker == MAIN else Role.CALLED
 
-    def lead(self, request: ShareSteps, is_automatic: bool) -> None:
+    def lead(self, request: DeclareSharing, is_automatic: bool) -> None:
         """Follow the main worker's choice."""
         self._notes.set(FORCED_SHARING, request.is_forced)
         if not (request.is_forced or is_automatic):

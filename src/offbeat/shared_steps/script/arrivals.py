@@ -1,4 +1,4 @@
-"""`Arrivals`: lets a helper's forward pass begin before all of its weights have arrived.
+"""`WeightArrivals`: lets a helper's forward pass begin before all of its weights have arrived.
 
 Each weight that is still missing is an `AwaitedWeight`, whose first use waits for its bucket. That does not cover code
 which goes around Python's side of torch, so a job waits for a weight before it begins if there is a sign of such code:
@@ -8,7 +8,7 @@ which goes around Python's side of torch, so a job waits for a weight before it 
 - it has got a gradient without such a use, or C++ has held it before the first one. The next job then counts its
   module's attribute as a use too, and only if that does not help is the weight given up.
 
-A job looks for those signs with the weight in place, before a later one relies on its `Watch`. If a sign shows only later,
+A job looks for those signs with the weight in place, before a later one relies on its `UseSignal`. If a sign shows only later,
 that job is given up.
 """
 
@@ -26,7 +26,7 @@ from torch import Tensor, nn
 from .awaited import BeforeCompiling, has_compiled, hold, is_only_way_in, release
 
 
-class Watch(IntEnum):
+class UseSignal(IntEnum):
     """What shows the first use of a weight. If one fails, the next takes its place."""
 
     CALLS = 0  # of torch
@@ -34,7 +34,7 @@ class Watch(IntEnum):
     NOTHING = 2
 
 
-class Arrivals:
+class WeightArrivals:
     """Of the ``weights`` of a helper's ``model``. ``last_of`` has the last bucket of each. ``now`` returns the time."""
 
     def __init__(
@@ -48,7 +48,7 @@ class Arrivals:
         self._weights = weights
         self._last_of = last_of
         self._now = now
-        self._watches = [Watch.NOTHING if has_compiled() else Watch.CALLS] * len(weights)
+        self._watches = [UseSignal.NOTHING if has_compiled() else UseSignal.CALLS] * len(weights)
         self._tried: set[int] = set()  # the weights whose watch a job has tried
         self._await: Callable[[int], bool] = lambda buckets: True
         self._catch_up: Callable[[int], None] = lambda buckets: None
@@ -69,7 +69,7 @@ class Arrivals:
         device if some of them are missing: a wait counts only once the device has nothing left to compute."""
         self._catch_up = catch_up
         self._await, self._is_sound, self.waited, self._ready = await_buckets, True, 0.0, 0
-        watched = (k for k, watch in enumerate(self._watches) if may_overlap and watch is not Watch.NOTHING)
+        watched = (k for k, watch in enumerate(self._watches) if may_overlap and watch is not UseSignal.NOTHING)
         plain = {k for k in watched if is_only_way_in(self._weights[k])}
         early = set(range(len(self._weights))) - (plain & self._tried)
         torch.autograd.graph.increment_version(self._weights)  # as an optimizer's step does
@@ -78,7 +78,7 @@ class Arrivals:
         self._at_start, self.last_wait = self._ready, self._now() - self.waited
         for k in plain:
             self._holders[k] = _holders(self._weights[k])
-            modules = self._modules[k] if self._watches[k] is Watch.ATTRIBUTE else ()
+            modules = self._modules[k] if self._watches[k] is UseSignal.ATTRIBUTE else ()
             hold(self._weights[k], partial(self._first_use, k), modules)
         self._tried |= plain
         if self._holders:
@@ -103,7 +103,7 @@ class Arrivals:
         return self._holders.pop(k)
 
     def _note_unseen(self, k: int, is_read: bool) -> None:
-        self._watches[k] = Watch(self._watches[k] + 1)
+        self._watches[k] = UseSignal(self._watches[k] + 1)
         self._tried.discard(k)
         self._is_sound &= self._last_of[k] < (self._at_start if is_read else self._ready)
 
@@ -111,7 +111,7 @@ class Arrivals:
         held = list(self._holders)
         self._release_all()
         for k in held:
-            self._watches[k] = Watch.NOTHING
+            self._watches[k] = UseSignal.NOTHING
 
     def _release_all(self) -> None:
         for k in list(self._holders):

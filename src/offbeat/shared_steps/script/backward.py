@@ -2,7 +2,7 @@
 
 Nothing says when a gradient is final. Reentrant checkpoints add to it more than once, and a script may call ``backward``
 several times. So a bucket leaves in the job's last micro-batch, once each of its gradients has grown as often as it ever
-has in one. That is a guess, which `Helping.send_rest` checks: a bucket that has changed since is sent again.
+has in one. That is a guess, which `HelperEngine.send_rest` checks: a bucket that has changed since is sent again.
 """
 
 from __future__ import annotations
@@ -14,13 +14,13 @@ import torch
 from torch import Tensor
 from torch.utils.hooks import RemovableHandle
 
-from ..buckets import Buckets
+from ..buckets import BucketLayout
 
 
 class BackwardWatch:
     """Of the ``weights`` of a helper, with these ``buckets``."""
 
-    def __init__(self, weights: Sequence[Tensor], buckets: Buckets) -> None:
+    def __init__(self, weights: Sequence[Tensor], buckets: BucketLayout) -> None:
         self.may_send = True
         """False once the script has changed a gradient after its backward passes."""
         self._weights = weights

@@ -1,4 +1,4 @@
-"""`EarlyJobs`: what the main worker's script adds to the jobs that its dealer gives out a step ahead.
+"""`EarlyJobSender`: what the main worker's script adds to the jobs that its dealer gives out a step ahead.
 
 They carry their micro-batches, so its loader runs one step ahead. They count only if that step comes as expected.
 """
@@ -12,7 +12,7 @@ from ...replica.data.passes import Passes
 from ...runtime.protocol.accounts.jobs import HelperJob
 from ...runtime.protocol.accounts.minibatches import Lease
 from ..dealer import DealAhead, Dealer
-from ..worker.leading import Leading
+from ..worker.leading import LeaderEngine
 from .inputs import JobInputs
 from .micro_batches import sizes_of
 
@@ -31,13 +31,13 @@ class FollowingStep(NamedTuple):
 class JobBasis(NamedTuple):
     """What early jobs rely on when their step begins."""
 
-    engine: Leading
+    engine: LeaderEngine
     version: int
     scale: float | None
     trained: list[bool]  # whether each parameter requires a gradient
 
 
-class EarlyJobs:
+class EarlyJobSender:
     """Of the main worker with this ``dealer``. `prepare` must come before each of its steps."""
 
     def __init__(self, dealer: Dealer, inputs: JobInputs, passes: Passes) -> None:
@@ -75,17 +75,17 @@ class EarlyJobs:
             return "the script changes its weights between steps"
         return "" if self._inputs.all_are_carried else "one of them loads its own micro-batches"
 
-    def check(self, engine: Leading | None, scale: float | None) -> None:
+    def check(self, engine: LeaderEngine | None, scale: float | None) -> None:
         """Drop the early jobs of the present step unless exactly one move has led to it, and nothing else has changed."""
         if self._dealer.early_helpers and (engine is None or self._basis != self._basis_at(engine, 0, scale)):
             self._dealer.drop_early()
         self._basis = None
 
-    def _basis_at(self, engine: Leading, moves: int, scale: float | None) -> JobBasis:
+    def _basis_at(self, engine: LeaderEngine, moves: int, scale: float | None) -> JobBasis:
         trained = [p.requires_grad for p in self._passes.model.flat.tensors]
         return JobBasis(engine, engine.version + moves, scale, trained)
 
-    def give_out(self, deal: DealAhead, present: HelperJob, engine: Leading) -> None:
+    def give_out(self, deal: DealAhead, present: HelperJob, engine: LeaderEngine) -> None:
         """Send the jobs of a ``deal``, which are like one of the ``present`` step."""
         step, position = self._following, present.position + 1
         assert step is not None

@@ -15,24 +15,24 @@ from ...runtime.protocol.wire.frames import JobDone
 from ..audits import Audit
 from ..gaps import gap_between
 from ..times import INSTANT, Timing
-from ..worker.helping import Helping
+from ..worker.helping import HelperEngine
 from .after_step import AfterStep
-from .arrivals import Arrivals
+from .arrivals import WeightArrivals
 from .backward import BackwardWatch
 from .micro_batches import StepPart
-from .probe import Probe, devices_in, seed_streams
-from .watchers import Watchers
+from .probe import AuditProbe, devices_in, seed_streams
+from .watchers import ScriptMonitors
 
 
 class ScriptHabits(NamedTuple):
     """What a helper learns about its script from job to job."""
 
-    arrivals: Arrivals
+    arrivals: WeightArrivals
     backward: BackwardWatch
     after_step: AfterStep
 
 
-class Rehearsal(StepPart):
+class RehearsalPart(StepPart):
     """The micro-batches of a ``job`` whose gradient nobody needs."""
 
     is_shared = True
@@ -59,20 +59,20 @@ class HelperPart(StepPart):
         job: HelperJob,
         micro_batches: Sequence[Any],
         scale: float,
-        engine: Helping,
+        engine: HelperEngine,
         sync: ModelSync,
-        watchers: Watchers,
+        watchers: ScriptMonitors,
         habits: ScriptHabits,
     ) -> None:
         super().__init__(0)
         self._model, self._statistics, self._state = watchers
         self._arrivals, self._backward, self._after_step = habits
-        self._probe: Probe | None = None
+        self._probe: AuditProbe | None = None
         indices, parts = list(job.indices), job.parts
         audit = Audit(indices[0], job.seed % (1 << 32), times=2) if job.measures else job.audit
         self._probed = 0  # how many of the first micro-batches the probe sees
         if audit is not None and (audit.micro_batch + 1) * parts <= len(micro_batches):
-            self._probe = Probe(audit, self._model, sync.flat, scale)
+            self._probe = AuditProbe(audit, self._model, sync.flat, scale)
             extra = audit.times - 1 if audit.micro_batch == indices[0] else audit.times
             self._probed, self.audited = audit.times * parts, extra * parts
             indices[:0] = [audit.micro_batch] * extra
@@ -88,7 +88,7 @@ class HelperPart(StepPart):
         self._skipped: dict[int, dict[str, range]] = {}  # those without a backward pass: where their records are
         self._recorded: dict[str, int] = {}  # the lengths of the records before the present one
         self._timing = Timing({}, is_early=job.is_early and not job.measures)
-        self._began = self._waited = 0.0  # of the present micro-batch, and `Arrivals.waited` then
+        self._began = self._waited = 0.0  # of the present micro-batch, and `WeightArrivals.waited` then
         self._is_sound = True
         self._is_closed = False
         start = partial(engine.begin, job, sync.flat.tensors)

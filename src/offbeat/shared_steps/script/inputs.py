@@ -33,7 +33,7 @@ KEPT_STEPS = 8
 
 
 @dataclass
-class StepInputs:
+class LoadedStep:
     """The micro-batches of one step, as they were before the script has had them."""
 
     seed: int
@@ -53,7 +53,7 @@ class JobInputs:
         self._dealer = dealer
         self._passes = passes
         self._may_send = may_send
-        self._steps: dict[int, StepInputs] = {}  # by `Dealer.step`; only the last one has its bytes
+        self._steps: dict[int, LoadedStep] = {}  # by `Dealer.step`; only the last one has its bytes
         self._sizes = Recent()  # of the last steps that were packed
         self._packed_at = 0  # the step of the last attempt
         self._can_travel = False  # whether that has succeeded
@@ -71,7 +71,7 @@ class JobInputs:
         """Prepare for the dealer's next step. An audit may replace its ``micro_batches`` by ones with other random
         numbers."""
         number = self._dealer.step + 1
-        step = StepInputs(self.seed_at(self._passes.position), reload)
+        step = LoadedStep(self.seed_at(self._passes.position), reload)
         for earlier in self._steps.values():
             earlier.packed = b""
         self._steps = {k: each for k, each in self._steps.items() if k > number - KEPT_STEPS} | {number: step}

@@ -13,16 +13,16 @@ from ..audits import Audit
 from ..codecs import Bits
 from ..dealer import Add, Compute, Deal, DealAhead, Dealer, Wait
 from ..helpers import FAULTS
-from ..worker.leading import Leading
-from ..worker.participant import StepParticipant
-from .early import EarlyJobs
+from ..worker.leading import LeaderEngine
+from ..worker.participant import SharingParticipant
+from .early import EarlyJobSender
 from .inputs import JobInputs
 from .micro_batches import StepPart
-from .probe import Probe
-from .watchers import Watchers
+from .probe import AuditProbe
+from .watchers import ScriptMonitors
 
 
-def take_news(participant: StepParticipant, dealer: Dealer, inputs: JobInputs) -> None:
+def take_news(participant: SharingParticipant, dealer: Dealer, inputs: JobInputs) -> None:
     """Tell the ``dealer`` what has arrived about the other workers. The engine keeps the answers that it needs."""
     host = participant.host
     while host.whole_steps:
@@ -48,7 +48,7 @@ def take_news(participant: StepParticipant, dealer: Dealer, inputs: JobInputs) -
                     inputs.examine(frame.worker, step, frame.problem)
 
 
-def publish(engine: Leading, dealer: Dealer, passes: Passes, audience: Sequence[int]) -> None:
+def publish(engine: LeaderEngine, dealer: Dealer, passes: Passes, audience: Sequence[int]) -> None:
     """Send the move to the weights that the script's model has."""
     worker = passes.worker
     sync, joins, began, steps = passes.model, worker.joins, worker.now(), len(worker.report.losses)
@@ -84,10 +84,10 @@ class LeaderPart(StepPart):
         scale: float | None,
         dealer: Dealer,
         inputs: JobInputs,
-        early: EarlyJobs,
-        participant: StepParticipant,
+        early: EarlyJobSender,
+        participant: SharingParticipant,
         passes: Passes,
-        watchers: Watchers,
+        watchers: ScriptMonitors,
     ) -> None:
         super().__init__(0)
         self._count = count
@@ -106,8 +106,8 @@ class LeaderPart(StepPart):
         self._flat = passes.model.flat
         self._model, self._statistics, self._state = watchers
         self._audit: Audit | None = None  # of the present micro-batch, or of the next one
-        self._probe: Probe | None = None
-        self._engine: Leading | None = None  # from the first deal on
+        self._probe: AuditProbe | None = None
+        self._engine: LeaderEngine | None = None  # from the first deal on
         self._accepted: dict[int, f.JobDone] = {}  # by helper
         self._own_length = cache(self._flat.gradient_length)
         self._present: int | None = None  # the micro-batch that the script has
@@ -134,7 +134,7 @@ class LeaderPart(StepPart):
         if self.has_queued or not self.taken:  # a step's last one may run what a script does once for each step
             self._state.before()
         if self._audit is not None and self._audit.micro_batch == index:
-            self._probe = Probe(self._audit, self._model, self._flat, self._scale or 1.0)
+            self._probe = AuditProbe(self._audit, self._model, self._flat, self._scale or 1.0)
             self._probe.begin(adds=self.taken > 0)
 
     def _end_audit(self) -> None:
@@ -182,14 +182,14 @@ class LeaderPart(StepPart):
         if dealer.early_helpers or dealer.has_following:
             self._early.check(self._engine_for(dealer.early_helpers), self._scale)
 
-    def _engine_for(self, helpers: Sequence[int]) -> Leading | None:
+    def _engine_for(self, helpers: Sequence[int]) -> LeaderEngine | None:
         """The engine, once these ``helpers`` can have the present model. None: the worker does not lead."""
         with self._worker.waiting():
             if self._engine is None:
                 self._lead(helpers)
         return self._engine if self._engine is self._worker.engine else None
 
-    def _job(self, engine: Leading) -> HelperJob:
+    def _job(self, engine: LeaderEngine) -> HelperJob:
         """What all jobs of the step have in common."""
         dealer = self._dealer
         job = HelperJob(

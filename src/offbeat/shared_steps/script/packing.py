@@ -70,7 +70,7 @@ class Scalars(PackedNode):
     items: list[bool | int | float | str | None]
 
 
-class Collection(PackedNode):
+class ItemList(PackedNode):
     kind: Literal["list", "tuple", "set", "frozenset", "Size"]
     items: list[Value]
 
@@ -84,7 +84,7 @@ class Instance(PackedNode):
     """A named tuple, a dataclass, a ``SimpleNamespace``, or a subclass of ``dict`` or ``UserDict``."""
 
     kind: ClassName
-    items: Collection | Dictionary | None
+    items: ItemList | Dictionary | None
     attributes: dict[str, Value]
 
 
@@ -124,7 +124,7 @@ class NumpyArray(PackedNode):
     is_scalar: bool
 
 
-class Image(PackedNode):
+class PilImage(PackedNode):
     """Of PIL."""
 
     mode: str
@@ -139,7 +139,7 @@ class Repeat(PackedNode):
 
 
 Value = (
-    Scalars | Collection | Dictionary | Instance | EnumMember | Spelled | Bytes | DenseTensor | NumpyArray | Image | Repeat
+    Scalars | ItemList | Dictionary | Instance | EnumMember | Spelled | Bytes | DenseTensor | NumpyArray | PilImage | Repeat
     | bool | int | float | str | None
 )  # fmt: skip
 _decoder = msgspec.msgpack.Decoder(list[Value])
@@ -222,7 +222,7 @@ class _NodeWriter:
         if kind in (list, tuple) and all(map(_is_scalar, item)):
             return Scalars(cast(Any, kind.__name__), item)
         if kind in COLLECTIONS.values():
-            return Collection(cast(Any, kind.__name__), self.nodes(item, depth))
+            return ItemList(cast(Any, kind.__name__), self.nodes(item, depth))
         if kind is dict:
             return self._dictionary(item, depth)
         if kind is bytes:
@@ -245,9 +245,9 @@ class _NodeWriter:
         return Dictionary(self.nodes(base.keys(item), depth), self.nodes(base.values(item), depth))
 
     def _instance(self, item: Any, depth: int) -> Instance:
-        items: Collection | Dictionary | None = None
+        items: ItemList | Dictionary | None = None
         if isinstance(item, tuple):
-            items = Collection("tuple", self.nodes(item, depth))
+            items = ItemList("tuple", self.nodes(item, depth))
         elif isinstance(item, dict):
             items = self._dictionary(item, depth)
         attributes = dict(getattr(item, "__dict__", {}))
@@ -280,7 +280,7 @@ class _NodeWriter:
             return NumpyArray(item.dtype.str, list(item.shape), item.tobytes(), kind is not numpy.ndarray)  # type: ignore[union-attr]
         if isinstance(item, _loaded("PIL.Image", "Image") or ()) and item.mode in IMAGE_MODES:
             self.reserve(math.prod(item.size) * IMAGE_MODES[item.mode])
-            return Image(item.mode, item.size, item.tobytes())
+            return PilImage(item.mode, item.size, item.tobytes())
         if kind is _loaded("tokenizers", "Encoding"):
             return Spelled("encoding", item.__getstate__().decode())
         raise CannotTravel(f"an object of the class {kind.__qualname__}")
@@ -319,7 +319,7 @@ class _NodeReader:
         match node:
             case Scalars(kind, items):
                 return COLLECTIONS[kind](items)
-            case Collection(kind, items):
+            case ItemList(kind, items):
                 return COLLECTIONS[kind](self.values(items, depth))
             case Dictionary(keys, values):
                 return dict(zip(self.values(keys, depth), self.values(values, depth), strict=True))
@@ -336,7 +336,7 @@ class _NodeReader:
             case DenseTensor() | NumpyArray():
                 self._repeatable.append(self._tensor(node) if isinstance(node, DenseTensor) else _array(node))
                 return self._repeatable[-1]
-            case Image(mode, size, data):
+            case PilImage(mode, size, data):
                 if min(size) < 0 or math.prod(size) * IMAGE_MODES[mode] != len(data):
                     raise ValueError("an image of another size than its data")
                 return _module("PIL.Image").frombytes(mode, size, data)

@@ -1,4 +1,4 @@
-"""`Probe`: a worker's part in an audit. `shared_steps.audits` has the idea."""
+"""`AuditProbe`: a worker's part in an audit. `shared_steps.audits` has the idea."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ AT_ONCE = 1 << 22
 """The most numbers of a gradient that are converted to float32 at a time."""
 
 
-class Probe:
+class AuditProbe:
     """Watches how the script computes the micro-batch of an ``audit``. Its gradient goes into ``flat``, the
     parameters of the ``model``, with this ``scale``."""
 

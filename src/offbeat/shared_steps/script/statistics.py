@@ -14,7 +14,7 @@ import torch
 from torch import Tensor, nn
 
 
-class Statistics:
+class BatchNormMerger:
     """The running statistics of ``model``. Its vectors have each layer's count, mean and variance, as float64 [n]."""
 
     def __init__(self, model: nn.Module) -> None:

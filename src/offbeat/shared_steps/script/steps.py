@@ -13,7 +13,7 @@ from ...replica.data.passes import Passes
 from ...replica.model_sync import ModelSync
 from ...runtime.protocol.accounts.jobs import HelperJob, Role
 from ...runtime.protocol.accounts.note_table import SENDS_DATA, TAKES_TURNS
-from ...runtime.protocol.accounts.requests import ShareSteps
+from ...runtime.protocol.accounts.requests import DeclareSharing
 from ...runtime.rendezvous import Rendezvous
 from ...runtime.worker.lease_book import Share, Stage
 from ..audits import Auditor
@@ -22,20 +22,20 @@ from ..dealer import Dealer
 from ..lag import lag_wish
 from ..open_step import Ends, First
 from ..plan import MAIN
-from ..worker.participant import StepParticipant
+from ..worker.participant import SharingParticipant
 from .after_step import AfterStep
-from .arrivals import Arrivals
+from .arrivals import WeightArrivals
 from .backward import BackwardWatch
-from .early import EarlyJobs, Peek
+from .early import EarlyJobSender, Peek
 from .helped_pass import destination_of
-from .helper import HelperPart, Rehearsal, ScriptHabits
+from .helper import HelperPart, RehearsalPart, ScriptHabits
 from .inputs import JobInputs, Reload
 from .leader import LeaderPart, publish, take_news, tell_of_helpers
 from .micro_batches import MicroBatches, StepPart, sizes_of
 from .packing import Destination
 from .state import StateWatch
-from .statistics import Statistics
-from .watchers import Watchers
+from .statistics import BatchNormMerger
+from .watchers import ScriptMonitors
 
 T = TypeVar("T")
 NO_SCALER = (
@@ -74,14 +74,14 @@ class SharedSteps:
         self._worker = worker = passes.worker
         self._participant = passes.participant if worker.terms.has_several else None
         self._is_main = worker.terms.worker == MAIN
-        self._watchers = Watchers(model, Statistics(model), self.state)
+        self._watchers = ScriptMonitors(model, BatchNormMerger(model), self.state)
         self._showings = 0  # `ModelSync.showings` at the last step
         self._scaler: Any = None
         self._obstacle = "--share-steps never says so" if wish == "never" and self._is_main else ""
         self._micro_batches = 0  # in a step of the last pass
         self._dealer: Dealer | None = None
         self._inputs: JobInputs | None = None  # of that dealer
-        self._early: EarlyJobs | None = None  # likewise
+        self._early: EarlyJobSender | None = None  # likewise
         self._declared: tuple[int, bool] | None = None  # the worker's `joins`, and whether it has then asked to share
         self._habits: ScriptHabits | None = None  # of a helper
         self._has_told_batch = False
@@ -178,14 +178,14 @@ class SharedSteps:
             auditor = Auditor(self._passes.model.flat.names)
             self._dealer = Dealer(participant.codings, is_forced, auditor, self._lag_wish())
             self._inputs = JobInputs(self._dealer, self._passes, may_send=not self._local_data)
-            self._early = EarlyJobs(self._dealer, self._inputs, self._passes)
+            self._early = EarlyJobSender(self._dealer, self._inputs, self._passes)
         shares = self._is_shareable and self._dealer is not None and self._dealer.judge.shares
         if not shares and participant.leading is not None:
             self._passes.model.change_engine(participant.resign)
         if not (self._is_shareable or self._is_exact):
             text = whole_steps(self._obstacle or "a step now has only one micro-batch")
         self._passes.request(
-            ShareSteps(self._micro_batches * shares, is_forced, text, self._is_shareable and not shares)
+            DeclareSharing(self._micro_batches * shares, is_forced, text, self._is_shareable and not shares)
         )
         if self._dealer is not None and self._declared and self._declared[0] != worker.joins:
             for helper in list(self._dealer.measures.helpers):  # a new connection knows none
@@ -215,7 +215,7 @@ class SharedSteps:
             part.close()
             if self._habits is not None:
                 self._habits.after_step.end()
-            if isinstance(part, Rehearsal):
+            if isinstance(part, RehearsalPart):
                 share.strays += 1
             elif part.is_shared:
                 share.minibatches += part.taken / len(micro_batches) - (job is None)  # a lease has counted as a whole
@@ -283,12 +283,12 @@ class SharedSteps:
         if job.scale is not None and self._scaler is not None:
             self._scaler.load_state_dict(self._scaler.state_dict() | {"scale": job.scale})
         if not job.number or (engine := participant.helping) is None:  # a job is lost with its connection
-            return Rehearsal(job)
+            return RehearsalPart(job)
         if self._habits is None:
             weights, buckets, now = sync.flat.tensors, engine.buckets, self._worker.now
             tell = partial(self._passes.warn_host, "no state")
             self._habits = ScriptHabits(
-                Arrivals(self._watchers.model, weights, buckets.last_of, now),
+                WeightArrivals(self._watchers.model, weights, buckets.last_of, now),
                 BackwardWatch(weights, buckets),
                 AfterStep(weights, sync.binding.all_given, partial(_follow_step, participant, sync), tell),
             )
@@ -314,12 +314,12 @@ class SharedSteps:
         if self._wish == "always" and self._is_main and self._dealer is None and not self._obstacle:
             self._passes.warn_host("share steps", NO_EFFECT)
         if participant is None or not worker.is_to_help:
-            return not isinstance(part, Rehearsal)
+            return not isinstance(part, RehearsalPart)
         if part is None and (opening := worker.book.current_pass) is not None:  # its step cannot be shared
             worker.book.advance(Stage.BEGUN, Stage.VOID)
             self._passes.model.follow(lambda: participant.ask_job(opening, 0))
             return False
-        return worker.role is Role.CALLED and not isinstance(part, Rehearsal)
+        return worker.role is Role.CALLED and not isinstance(part, RehearsalPart)
 
     def figures(self) -> dict[str, float]:
         """Of the present step, for the trace."""
@@ -336,7 +336,7 @@ class SharedSteps:
         return {} if has_batch_norm else {"batch": float(self.batch)}  # from which the host advises to split it
 
 
-def _follow_step(participant: StepParticipant, sync: ModelSync) -> None:
+def _follow_step(participant: SharingParticipant, sync: ModelSync) -> None:
     if (engine := participant.helping) is not None:
         engine.follow_step(sync.flat.tensors)
     sync.end_job()

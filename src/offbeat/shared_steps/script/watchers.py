@@ -1,4 +1,4 @@
-"""`Watchers`: what follows a script through the micro-batches of its shared steps."""
+"""`ScriptMonitors`: what follows a script through the micro-batches of its shared steps."""
 
 from __future__ import annotations
 
@@ -7,10 +7,10 @@ from typing import NamedTuple
 from torch import nn
 
 from .state import StateWatch
-from .statistics import Statistics
+from .statistics import BatchNormMerger
 
 
-class Watchers(NamedTuple):
+class ScriptMonitors(NamedTuple):
     model: nn.Module
-    statistics: Statistics
+    statistics: BatchNormMerger
     state: StateWatch

@@ -1,4 +1,4 @@
-"""`Coder`: the thread that makes and reads the pieces of shared steps, while the script computes."""
+"""`CodingThread`: the thread that makes and reads the pieces of shared steps, while the script computes."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from ..pieces import Tensors
 T = TypeVar("T")
 
 
-class Coder:
+class CodingThread:
     """Does work for a model that is coded on these ``devices``, one at a time and in the order in which it is given.
 
     Its thread has streams of its own, so that a piece does not queue behind the script's kernels. Three rules keep that safe:

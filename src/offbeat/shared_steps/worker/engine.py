@@ -9,9 +9,9 @@ from ...core.method import Message
 from ...kernels import pages
 from ...runtime.worker.clocked import ClockedWorker, Engine
 from ...runtime.worker.exchange import own_copy
-from ..codings import Coding, Packers
+from ..codings import Coding, PackerPair
 from ..messages import Mirror, ModelCopy
-from .coder import Coder
+from .coder import CodingThread
 from .placement import Placement
 
 
@@ -19,7 +19,7 @@ class MirrorEngine(Engine):
     """An engine that has the run's model in a `Mirror` by some ``placement``, from the host's ``x`` [d] on. Making one ends the
     worker's loop, and the method's state gives up its vectors. Steps stay with the worker until the engine sends them."""
 
-    def __init__(self, worker: ClockedWorker, packers: Packers, placement: Placement, x: Tensor) -> None:
+    def __init__(self, worker: ClockedWorker, packers: PackerPair, placement: Placement, x: Tensor) -> None:
         super().__init__(worker)
         worker.loop.close()
         worker.stand_at(worker.method.detached(worker.node.state))
@@ -29,7 +29,7 @@ class MirrorEngine(Engine):
         self._placement = placement
         self._packers = packers
         self._host = worker.remote.host
-        self._coder = Coder(worker.conduct.system, placement.devices)
+        self._coder = CodingThread(worker.conduct.system, placement.devices)
 
     def _choose_devices(self, gradients: ModelCopy) -> list[torch.device]:
         """After a step or a job: where the mirror and the copy for the ``gradients`` are to be. The user learns why they
@@ -65,7 +65,7 @@ class MirrorEngine(Engine):
         return x
 
 
-def codings_of(worker: ClockedWorker, packers: Packers) -> list[Coding]:
+def codings_of(worker: ClockedWorker, packers: PackerPair) -> list[Coding]:
     """Those that the run of a ``worker`` allows, the finest first."""
     return packers.codings()[:1] if worker.terms.is_exact else packers.codings(worker.method.most_bits)
 

@@ -1,6 +1,6 @@
-"""`Helping`: the engine of a helper. It follows the main worker's moves, and sends the gradients of its jobs.
+"""`HelperEngine`: the engine of a helper. It follows the main worker's moves, and sends the gradients of its jobs.
 
-Its `Coder` alone touches the mirror. That takes a move when it is complete, or when a job needs it: the host then has
+Its `CodingThread` alone touches the mirror. That takes a move when it is complete, or when a job needs it: the host then has
 all of it. So a main worker that dies while it publishes leaves no half move. After a job, it stops at the move of
 that job's step, because the script may read the weights as they are then.
 
@@ -25,7 +25,7 @@ from ...runtime.protocol.wire import frames as f
 from ...runtime.worker.clocked import ClockedWorker
 from ...runtime.worker.exchange import own_copy
 from ..codecs import Bits
-from ..codings import Packers
+from ..codings import PackerPair
 from ..messages import BucketPiece, Remainder
 from ..pieces import Tensors
 from ..times import TransitMeter
@@ -41,7 +41,7 @@ MOST_MOVES = 64
 
 
 @dataclass(eq=False)
-class JobState:
+class RunningJob:
     """A job, from its first weights to its last piece."""
 
     job: HelperJob
@@ -52,12 +52,12 @@ class JobState:
     is_void: bool = False  # whether they cannot become those of its version
 
 
-class Helping(MirrorEngine):
+class HelperEngine(MirrorEngine):
     """Begins at ``x`` [d], which is this ``version`` of the host's model, or with None none of them. It writes the script's
     weights from `begin` to `end` of a job, and in `follow_step`. It holds nothing that the run needs."""
 
     def __init__(
-        self, worker: ClockedWorker, packers: Packers, placement: Placement, x: Tensor, version: int | None
+        self, worker: ClockedWorker, packers: PackerPair, placement: Placement, x: Tensor, version: int | None
     ) -> None:
         super().__init__(worker, packers, placement, x)
         self.buckets = packers.buckets
@@ -70,7 +70,7 @@ class Helping(MirrorEngine):
         self._remainder = Remainder(packers.gradients, self.mirror.devices)
         self._moves: dict[int, list[BucketPiece]] = {}  # by version, as far as they have arrived
         self._taking, self._taken = -1, 0  # a version, and how many buckets of its move the mirror has
-        self._state: JobState | None = None
+        self._state: RunningJob | None = None
         self._last_version = math.inf  # that the mirror may take
         self._works_ahead = False  # whether it has had an early job
         self._meter = TransitMeter()
@@ -217,7 +217,7 @@ class Helping(MirrorEngine):
     def begin(self, job: HelperJob, weights: Tensors) -> None:
         """Write the model for a ``job`` into the script's ``weights``, bucket by bucket: see `await_weights`."""
         self.first_sent = None
-        self._state = JobState(job, weights, self._coder.reaches(weights), self._coder.fence())
+        self._state = RunningJob(job, weights, self._coder.reaches(weights), self._coder.fence())
         self._coder.later(self._advance)
 
     def has_weights(self, buckets: int) -> bool:
@@ -248,7 +248,7 @@ class Helping(MirrorEngine):
         else:
             self._coder.call(partial(self._send, state, index, gradients))
 
-    def _send(self, state: JobState, index: int, gradients: Tensors) -> None:
+    def _send(self, state: RunningJob, index: int, gradients: Tensors) -> None:
         job = state.job
         piece = self._remainder.pack(index, job.bits, gradients)
         if self.first_sent is None:

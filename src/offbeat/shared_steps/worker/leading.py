@@ -1,4 +1,4 @@
-"""`Leading`: the engine of a main worker that owns the run's model. It publishes moves, and collects gradients."""
+"""`LeaderEngine`: the engine of a main worker that owns the run's model. It publishes moves, and collects gradients."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from ...runtime.protocol.wire import frames as f
 from ...runtime.worker.clocked import ClockedWorker
 from ...runtime.worker.lease_book import Stage
 from ..codecs import Bits
-from ..codings import Packers
+from ..codings import PackerPair
 from ..messages import BucketPiece, GradientSum
 from ..pieces import Tensors
 from ..times import Transit, TransitMeter
@@ -28,13 +28,15 @@ RESERVE = 3
 """The steps for which a worker that leads has minibatches. So it need not wait for the answer to its last move."""
 
 
-class Leading(MirrorEngine):
+class LeaderEngine(MirrorEngine):
     """Begins at ``x`` [d], which is this ``version`` of the host's model. The worker's steps reach the run only with
     `publish`, and a helper's gradient counts only with `end_step`."""
 
     owns_model = True
 
-    def __init__(self, worker: ClockedWorker, packers: Packers, placement: Placement, x: Tensor, version: int) -> None:
+    def __init__(
+        self, worker: ClockedWorker, packers: PackerPair, placement: Placement, x: Tensor, version: int
+    ) -> None:
         placement.has_stepped |= worker.node.step > worker.terms.step
         super().__init__(worker, packers, placement, x)
         self.version = version

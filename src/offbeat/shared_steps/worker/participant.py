@@ -1,4 +1,4 @@
-"""`StepParticipant`: gives a worker the engine of its role in shared steps, and takes it away again."""
+"""`SharingParticipant`: gives a worker the engine of its role in shared steps, and takes it away again."""
 
 from __future__ import annotations
 
@@ -17,17 +17,17 @@ from ...runtime.worker.clocked import ClockedWorker
 from ...runtime.worker.driver import raise_refusal
 from ...runtime.worker.host_link import HostLink
 from ...runtime.worker.lease_book import Stage
-from ..codings import Coding, Packers
+from ..codings import Coding, PackerPair
 from ..host.handler import packers_for
 from ..messages import devices_of
 from ..times import Timing
 from .engine import codings_of, model_in
-from .helping import Helping
-from .leading import Leading
+from .helping import HelperEngine
+from .leading import LeaderEngine
 from .placement import Placement
 
 
-class StepParticipant:
+class SharingParticipant:
     """A ``worker`` whose host is another process, as shared steps see it.
 
     Any request may find the connection lost. The worker then joins again and has its first engine, so a caller must read
@@ -40,19 +40,19 @@ class StepParticipant:
         """Returns what a helper computes after an answer at some time, if that may be more than the answer's job."""
 
     @property
-    def leading(self) -> Leading | None:
-        return engine if isinstance(engine := self.worker.engine, Leading) else None
+    def leading(self) -> LeaderEngine | None:
+        return engine if isinstance(engine := self.worker.engine, LeaderEngine) else None
 
     @property
-    def helping(self) -> Helping | None:
-        return engine if isinstance(engine := self.worker.engine, Helping) else None
+    def helping(self) -> HelperEngine | None:
+        return engine if isinstance(engine := self.worker.engine, HelperEngine) else None
 
     @property
     def host(self) -> HostLink:
         return self.worker.remote.host
 
     @cached_property
-    def packers(self) -> Packers:
+    def packers(self) -> PackerPair:
         worker = self.worker
         return packers_for(worker.remote.applicant.introduction["layout"], worker.terms.dtypes, worker.x.dtype)
 
@@ -78,7 +78,7 @@ class StepParticipant:
     # the main worker
 
     def lead(self) -> None:
-        """Take the engine `Leading`, if the host grants that. The steps of the present round go into its first move."""
+        """Take the engine `LeaderEngine`, if the host grants that. The steps of the present round go into its first move."""
         worker = self.worker
 
         def ask() -> None:
@@ -90,13 +90,13 @@ class StepParticipant:
             version, x = model_in(worker, reply)
             if version != held[0]:  # others have handed in their last steps
                 worker.node.state = worker.method.arrived(worker.node.state, reply)
-            worker.engine = Leading(worker, self.packers, self.placement, x, version)
+            worker.engine = LeaderEngine(worker, self.packers, self.placement, x, version)
 
         worker.after_reply(ask)
         pages.trim()
 
     def resign(self) -> None:
-        """Give up the engine `Leading`. What its moves have dropped goes into the next round."""
+        """Give up the engine `LeaderEngine`. What its moves have dropped goes into the next round."""
         worker = self.worker
 
         def ask() -> None:
@@ -169,16 +169,16 @@ class StepParticipant:
             return None
         return Assignment(job=job)
 
-    def _become_helper(self) -> Helping:
+    def _become_helper(self) -> HelperEngine:
         worker = self.worker
         version, x = worker.held() or (None, worker.x)
-        worker.engine = engine = Helping(worker, self.packers, self.placement, x, version)
+        worker.engine = engine = HelperEngine(worker, self.packers, self.placement, x, version)
         del x
         worker.stand_at(worker.method.moved(worker.node.state, engine.mirror.vector(), True))
         pages.trim()
         return engine
 
-    def _follow(self, engine: Helping, answer: Assignment) -> None:
+    def _follow(self, engine: HelperEngine, answer: Assignment) -> None:
         """Take the model that comes with an ``answer``. A helper that is released takes whole steps from there."""
         worker = self.worker
         if answer.has_model and worker.role is not Role.HELPS:

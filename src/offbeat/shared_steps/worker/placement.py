@@ -13,7 +13,7 @@ from typing import NamedTuple
 import torch
 
 from ...kernels.blocks import CPU
-from ..buckets import Buckets
+from ..buckets import BucketLayout
 
 COPIES = 2
 """A `Mirror`, and a `Remainder` or a `GradientSum`."""
@@ -46,7 +46,7 @@ def memory_use(device: torch.device) -> MemoryUse | None:
 class Placement:
     """For one process, whose ``buckets`` would be coded on these ``devices``."""
 
-    def __init__(self, buckets: Buckets, devices: Sequence[torch.device]) -> None:
+    def __init__(self, buckets: BucketLayout, devices: Sequence[torch.device]) -> None:
         self.devices = list(devices)
         self.main_memory = [CPU] * len(devices)
         self.has_stepped = False

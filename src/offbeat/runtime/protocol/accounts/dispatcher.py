@@ -218,7 +218,7 @@ class Dispatcher:
                 return r.Assignment()
             case r.AskMove() | r.Lead():
                 return r.Assignment()
-            case r.CheckIn() | r.AskStandby() | r.Tell() | r.ShareSteps():
+            case r.CheckIn() | r.AskStandby() | r.Tell() | r.DeclareSharing():
                 pass
             case _:
                 assert_never(request)

@@ -1,4 +1,4 @@
-"""How workers and their host name the parts of a shared step. `hosting.sharing` has the rules."""
+"""How workers and their host name the parts of a shared step. `shared_steps.host.roles` has the rules."""
 
 from __future__ import annotations
 

@@ -69,7 +69,7 @@ class Leases:
         self.passes = PassTable()
         self.roster = Roster()
         self.workers = workers  # that were launched
-        self.helpers: Set[int] = frozenset()  # a view of `Sharing.helpers`
+        self.helpers: Set[int] = frozenset()  # a view of `JobBroker.helpers`
         self.shares_steps = False  # whether worker 0 is to get all minibatches for training, in their order
         self.stopped = False  # whether a worker has ended the run for all: then nothing is leased
 

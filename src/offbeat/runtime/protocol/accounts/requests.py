@@ -197,7 +197,7 @@ class CompareData(PassRequest[Noted]):
 # shared steps
 
 
-class ShareSteps(HostRequest[Noted]):
+class DeclareSharing(HostRequest[Noted]):
     """Says whether the main worker shares its steps. The `Bulletin.role` of the answer says whether it may."""
 
     micro_batches: Count
@@ -418,7 +418,7 @@ class AskTally(HostRequest[OwnTally]):
 
 AnyRequest = (
     CheckIn | LeaseRequest | AskPlace | EndPass | SkipFirst | KeepLast | CompareData | AskEpoch | StopRun | AskDone
-    | ContinueFrom | ReadNote | WriteNote | ShareRates | AddPart | AskTally | AskStandby | Tell | ShareSteps | AskJob
+    | ContinueFrom | ReadNote | WriteNote | ShareRates | AddPart | AskTally | AskStandby | Tell | DeclareSharing | AskJob
     | StayNear | Lead | AskMove | AskOrigin | AskCheckpoint | AskMainPass
 )  # fmt: skip
 AnyResponse = (

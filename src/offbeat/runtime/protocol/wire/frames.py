@@ -25,7 +25,7 @@ from msgspec import Meta
 
 from ...._base.hash_seed import DEFAULT_SEED, SEED_PATTERN
 from ...._base.log import printable
-from ....checkpoints.line import CheckpointName, Standing
+from ....checkpoints.line import CheckpointName, ScriptStanding
 from ....model.layout import ParameterEntry
 from ....shared_steps.audits import AuditResult
 from ....shared_steps.codecs import Bits
@@ -118,7 +118,7 @@ class Hello(Frame, tag=1):
     """Whether the worker keeps a copy of the run, for which it needs `Outline` frames."""
     is_adapter: bool = False
     """Whether the worker trains adapters of a pretrained model, whose frozen parameters are not a part of the result."""
-    standing: Standing = "new"
+    standing: ScriptStanding = "new"
     """Of the main worker: by this the host decides whether the run goes back to a checkpoint."""
 
 
