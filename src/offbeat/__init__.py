@@ -1,4 +1,4 @@
-"""offbeat trains PyTorch models without lockstep: with asynchronous, gossiping and rarely synchronised workers.
+"""offbeat trains one PyTorch model on several unequal PCs, and simulates asynchronous, gossip and local SGD methods.
 
 import offbeat as ob
 

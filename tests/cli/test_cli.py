@@ -158,7 +158,7 @@ def test_help_of_launch_begins_with_the_default_route_and_ends_with_a_method_and
 ) -> None:
     text = " ".join(output(capsys, "launch", "--help").split())
     parts = (
-        "trains in the automatic mode",
+        "the workers divide each step's micro-batches",
         "--workers INT",
         "--invite,",
         "Only with --method",

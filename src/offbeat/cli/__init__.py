@@ -70,7 +70,7 @@ COMMANDS = {
         "Work",
         "Run one worker: offbeat worker --server HOST:PORT SCRIPT [ARGUMENTS], or -m MODULE, or --task TASK.",
     ),
-    "pause": CommandEntry("pause", "Pause", "Take this machine's GPUs back from a run, which continues on the others."),
+    "pause": CommandEntry("pause", "Pause", "Pause this machine's workers and free its GPUs, until offbeat unpause."),
     "unpause": CommandEntry("pause", "Unpause", "Return this machine's GPUs to its run."),
     "attach": CommandEntry(
         "attach",
@@ -153,6 +153,6 @@ def _run(argv: Sequence[str]) -> int:
 
 def _overview() -> None:
     out.print("usage: offbeat COMMAND [OPTIONS]\n")
-    out.print("Train neural networks without lockstep, on real and simulated clusters.\n")
+    out.print("Train one PyTorch model on several PCs, or simulate distributed training methods.\n")
     out.print(table(["command", ""], [[name, entry.about] for name, entry in COMMANDS.items()], right=()))
     out.print("offbeat COMMAND --help lists the options of a command.")

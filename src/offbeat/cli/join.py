@@ -49,8 +49,8 @@ class JoinCommand(Command):
     gpus: Annotated[float, arg(default_help="(default: one, shared if there are more workers)")] = 0.0
     """GPUs per worker, which then sees only its own. Use a fraction to let workers share a GPU."""
     trainer: bool = False
-    """Distribute the Hugging Face Trainer of a program that has no line for offbeat. The program may then also be an
-    installed command, as in --trainer trl sft --config sft.yaml."""
+    """Run an unchanged program that uses a Hugging Face Trainer. It may also be an installed command, as in
+    --trainer trl sft --config sft.yaml."""
     name: Annotated[str | None, arg(metavar="NAME", default_help="(default: its host name)")] = None
     """The name of this machine in the run."""
     own: Annotated[str, arg(metavar="FLAG,FLAG", default_help="(default: none)")] = ""
@@ -61,7 +61,8 @@ class JoinCommand(Command):
     copy: bool = True
     """Keep a recent checkpoint of the run in --out, from which this machine can continue it if the host is lost."""
     use_all: bool = False
-    """Let this machine's workers train even if they are expected to slow the run down. Otherwise they then stand by."""
+    """With whole steps (local SGD): train even if this machine is expected to slow the run down, instead of standing by
+    idle. It has no effect on shared steps, where a slow machine gets only the micro-batches that save time."""
     patience: Annotated[
         float | None, arg(metavar="SECONDS", default_help="(default: no limit at a terminal, else 3600)")
     ] = None

@@ -56,9 +56,12 @@ class LaunchCommand(Command):
     """Train with several workers: offbeat launch [OPTIONS] SCRIPT [ARGUMENTS], or -m MODULE, or --task TASK."""
 
     DETAILS: ClassVar = (
-        "By default, a script that passes its optimizer to ob.Replica trains in the automatic mode: each worker steps "
-        "with that optimizer at its own pace, and the run merges their updates in rounds whose length it chooses. Try "
-        "offbeat launch --workers 2 train.py, and add --invite to let other machines join.\n\n"
+        "With gradient accumulation, the workers divide each step's micro-batches, and the main worker (rank 0) runs "
+        "the optimizer. These shared steps are data parallel: synchronous where that is fast, and at most one step "
+        "stale where waiting costs. On very slow links, and for most scripts without accumulation, each worker takes "
+        "whole steps of its own (local SGD).\n\n"
+        "Try offbeat launch --workers 2 train.py. Add --invite to let other machines join, and --trainer for an "
+        "unchanged program with a Hugging Face Trainer.\n\n"
         "The last two groups of flags are only for --method and --task. Name one before --help to see its own."
     )
     GROUPS: ClassVar = {
@@ -84,18 +87,21 @@ class LaunchCommand(Command):
     workers: Annotated[int, arg(default_help="(default: 2; with --invite, one per GPU, or 1)")] = 2
     """Number of workers to start."""
     trainer: bool = False
-    """Distribute the Hugging Face Trainer of a program that has no line for offbeat. The program may then also be an
-    installed command, as in --trainer trl sft --config sft.yaml."""
+    """Run an unchanged program that uses a Hugging Face Trainer. It may also be an installed command, as in
+    --trainer trl sft --config sft.yaml."""
     share_steps: Wish = "auto"
-    """Whether the workers share the micro-batches of each step, in a program that accumulates gradients. That gives the
-    model of one machine. With auto, they take whole steps and add their updates if the links are too slow."""
-    ahead: Annotated[Wish | None, arg(default_help="(default: auto; never with --share-steps always)")] = None
-    """Whether the helpers of shared steps begin the next step at an estimate of its weights, instead of waiting. That is
-    faster with many PCs or slow links, and changes the model a little. With auto, they do so while it clearly pays and
-    their gradients stay close to the true ones."""
+    """Whether the workers divide the micro-batches of each step (data parallelism), or take whole steps of their own
+    (local SGD), which gives another model. With auto, they share unless whole steps are clearly faster."""
+    ahead: Annotated[
+        Wish | None,
+        arg(metavar="{auto,always,never}", default_help="(default: auto; never with --share-steps always or --exact)"),
+    ] = None
+    """Whether the other workers begin the next shared step at predicted weights, instead of waiting. Their gradients are
+    then one step stale, which is faster with many PCs or slow links and changes the model a little. With auto, they do
+    so while it clearly pays and their gradients stay close to the true ones."""
     exact: bool = False
-    """Train the model of the script alone, up to rounding and random numbers: share every step, in lockstep and without
-    compression. A script whose steps cannot be shared is refused."""
+    """Train the model of the script alone, up to rounding and random numbers: share every step, synchronously and without
+    quantization. A script whose steps cannot be shared is refused."""
     local_data: bool = False
     """Do not send micro-batches to other workers. Each then loads its own, and needs the same data. A run keeps this
     setting when it is resumed."""
@@ -135,7 +141,8 @@ class LaunchCommand(Command):
     ranks: int = 1
     """Number of processes (ranks) per worker of a script. They are started with torchrun."""
     restarts: int = 10
-    """Maximum restarts per hour for each process. If a worker fails more often, the run continues without it."""
+    """Maximum restarts per hour for each process. If a worker fails more often, the run continues without it. A run
+    with shared steps cannot do without worker 0: it stops, and --resume continues it."""
     timeout: Annotated[float, arg(metavar="SECONDS")] = 30.0
     """Consider a process dead if it has not responded for this long."""
     every: Annotated[float | None, arg(metavar="SECONDS", default_help="(default: 30, or longer)")] = None

@@ -6,6 +6,7 @@ import time
 from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
+from typing import ClassVar
 
 from ..launcher.pausing import PauseRequest
 from .arguments import Positional
@@ -30,7 +31,13 @@ def _ask(folder: Path, pauses: bool) -> None:
 
 @dataclass(frozen=True)
 class Pause(Command):
-    """Take this machine's GPUs back from a run, which continues on the others."""
+    """Pause this machine's workers and free its GPUs, until offbeat unpause."""
+
+    DETAILS: ClassVar = (
+        "If you pause a guest, the run continues without it. If you pause the first machine of a run with shared steps, "
+        "the others wait. By default they do so for ten minutes, and then take whole steps (local SGD), which changes "
+        "the result."
+    )
 
     folder: Positional[Path]
     """The --out of `offbeat launch` or `offbeat join`, such as runs/launch or runs/join."""

@@ -117,11 +117,11 @@ class Serve(Command):
     again: bool = False
     """Resume after only the server has stopped. Workers that are still training reconnect by themselves."""
     go_back: GoBack = "auto"
-    """With shared steps: whether a resume or a restart goes back to the main worker's last checkpoint, which makes the
-    result exact. Otherwise the run keeps its newest weights, without the optimizer's state. With auto, it goes back by
-    at most three intervals between checkpoints."""
+    """With shared steps: whether a resume or a restart restores the main worker's last checkpoint, which makes the
+    result exact. Otherwise the run keeps its newest weights, without the optimizer's state. With auto, it restores a
+    checkpoint that is at most three checkpoint intervals old."""
     exact: bool = False
-    """Train the model of worker 0 alone: share every step, in lockstep and without compression."""
+    """Train the model of worker 0 alone: share every step, synchronously and without quantization."""
     stay: bool = False
     """When the run is over, keep running until SIGTERM. Use this in a Kubernetes StatefulSet, which restarts a server
     that exits."""
