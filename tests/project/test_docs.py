@@ -190,10 +190,10 @@ def test_commands_on_a_page_are_valid(page: str, tmp_path: Path, monkeypatch: py
     text = (ROOT / page).read_text("utf-8")
     targets = re.findall(r"^([a-z-]+):", (ROOT / "Makefile").read_text("utf-8"), re.M)
     for block in blocks(ROOT / page):
-        if block.title:  # a later command may import it
+        if block.title.endswith(".py"):  # a later command may import it
             Path(block.title).write_text(block.code, encoding="utf-8")
         if block.language != "bash":
-            assert block.language in ("python", "text", "toml", "yaml", "diff", "sbatch"), (
+            assert block.language in ("python", "text", "toml", "yaml", "json", "diff", "sbatch"), (
                 f"{page}:{block.line}: {block.language!r}"
             )
             continue
