@@ -17,7 +17,8 @@ pytestmark = pytest.mark.quick
 def test_a_short_run_with_delays_says_that_its_loss_will_be_higher(steps, latency, is_told):
     cluster = ob.Cluster(2, network=ob.Network(latency=latency))
     run = ob.simulate(ob.Automatic(ob.SGD(0.01)), ob.tasks.Quadratic(), cluster, gradients=steps)
-    assert (f"In a run of only {steps:,} steps, expect a higher loss" in run.trace.notices[0].text) == is_told
+    words = f"expect a higher loss than on one machine, since the run has only {steps:,} steps"
+    assert any(words in notice.text for notice in run.trace.notices) == is_told
 
 
 @pytest.mark.parametrize(

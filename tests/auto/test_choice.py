@@ -12,6 +12,7 @@ import offbeat as ob
 from offbeat.auto.outlook import Outlook
 from offbeat.core.rates import rate_of
 from offbeat.methods.added_moves.times import Bottleneck
+from tests.support.sentences import sentences
 
 MOMENTUM, ADAM = ob.SGD(0.05, momentum=0.9), ob.Adam(0.01)
 PROBLEM = ob.tasks.Quadratic(d=50, noise=0.1)
@@ -26,6 +27,15 @@ def timed(cluster, gradients):
 
 def said(cluster, gradients=2000):
     return timed(cluster, gradients).trace.notices
+
+
+def last_forecast(notices):
+    """The texts of the notices that came last, after one gradient."""
+    return "\n".join(notice.text for notice in notices if notice.seconds == notices[-1].seconds)
+
+
+def forecast(outlook, events):
+    return "\n".join(text for event in events for text in outlook.observe(event, None, None))
 
 
 def linked(seconds, *faults, speeds=(1.0,) * 2):
@@ -62,14 +72,14 @@ def test_the_throughput_that_a_run_announces_is_the_one_that_it_has(cluster):
 
 def test_the_first_notice_has_the_measured_exchange():
     """A ternary message takes 1.03 s each way. The run would be about as fast with a sparser one."""
-    assert re.match(r"an exchange takes [1-5](\.\d+)? s", said(linked(20))[0].text)
+    assert re.search(r"An exchange takes [1-5](\.\d+)? s", said(linked(20))[0].text)
 
 
 @pytest.mark.parametrize("far", [0, 1])
 def test_the_notice_has_the_exchange_of_the_slowest_link(far):
     """The other worker stands for that of the host's own machine."""
     cluster = ob.Cluster(2, ob.Fixed(1.0), network=ob.Network(links=(ob.Link(far, bandwidth=MODEL / 20),)))
-    assert re.match(r"an exchange takes (\d{3} ms|[1-5](\.\d+)? s)", said(cluster, 200)[-1].text)
+    assert re.search(r"An exchange takes (\d{3} ms|[1-5](\.\d+)? s)", last_forecast(said(cluster, 200)))
 
 
 @pytest.mark.parametrize(
@@ -84,7 +94,7 @@ def test_the_notice_has_the_exchange_of_the_slowest_link(far):
 )
 def test_the_advice_names_the_bottleneck_and_its_cure(network, machines, cause, cure):
     network, machines = ob.Network(**{"bandwidth": 1e8} | network), ob.Machines(workers=1, **machines)
-    text = said(ob.Cluster(2, ob.Fixed(0.2), network=network, machines=machines), 1500)[-1].text
+    text = last_forecast(said(ob.Cluster(2, ob.Fixed(0.2), network=network, machines=machines), 1500))
     assert f"mostly because of {cause}" in text
     assert cure in text
 
@@ -105,7 +115,8 @@ def test_a_run_does_not_end_during_an_exchange(gradients):
 
 
 def test_a_run_speaks_again_when_its_gain_is_gone():
-    first, second = said(linked(0.01, ob.Straggler(1, 30.0, start=100.0)), 1500)
+    first, why_whole, second = said(linked(0.01, ob.Straggler(1, 30.0, start=100.0)), 1500)
+    assert "take whole steps" in why_whole.text
     assert "times the throughput" in first.text
     assert "no faster" in second.text
 
@@ -124,11 +135,9 @@ def test_a_verdict_that_wavers_does_not_put_off_the_first_notice():
 def test_a_run_says_if_its_workers_share_cores(crowding):
     figures = {"planned": 2, "size": 2.0, "exchange": 0.01, "round": 0.1, "bits": 32, "throughput": 2.0, "worth": 1.9}
     outlook, extras = Outlook(2), (figures | {"cost_crowding": crowding * (k == 0)} for k in range(20))
-    text = "".join(
-        outlook.observe(SimpleNamespace(worker=0, seconds=0, compute=0.01, extra=e), None, None) for e in extras
-    )
+    text = forecast(outlook, (SimpleNamespace(worker=0, seconds=0, compute=0.01, extra=e) for e in extras))
     assert "times the throughput" in text
-    assert ("they share cores" in text) == (crowding > 0.5)
+    assert ("the workers share cores" in text) == (crowding > 0.5)
 
 
 @pytest.mark.parametrize(
@@ -138,13 +147,26 @@ def test_waits_for_a_core_are_not_taken_for_distance(crowding, cure):
     figures = {"planned": 2, "size": 2.0, "exchange": 0.1, "round": 0.2, "bits": 32, "throughput": 1.0, "worth": 0.8}
     figures |= {"bottleneck": Bottleneck.LATENCY, "cost_crowding": crowding}
     outlook, event = Outlook(2), SimpleNamespace(worker=0, seconds=0, compute=0.01, extra=figures)
-    assert f"To fix it, {cure}" in "".join(outlook.observe(event, None, None) for _ in range(20))
+    assert f"To fix it, {cure}" in forecast(outlook, [event] * 20)
+
+
+@pytest.mark.parametrize("crowding", [0.1, 0.75])
+@pytest.mark.parametrize("worth", [0.8, 1.4])
+def test_a_forecast_with_much_to_say_has_the_result_first_and_is_split_into_short_notices(worth, crowding):
+    figures = {"planned": 2, "size": 2.0, "exchange": 0.02, "round": 0.1, "bits": 32, "throughput": 2.0, "batch": 8}
+    figures |= {"worth": worth, "bottleneck": Bottleneck.HOST, "cost_crowding": crowding}
+    outlook, event = Outlook(2), SimpleNamespace(worker=0, seconds=0, compute=0.019, extra=figures)
+    texts = [text for _ in range(20) for text in outlook.observe(event, 500, None)]
+    assert texts[0].startswith("the 2 workers")
+    assert len(texts) == (4 if worth > 1 else 3)
+    assert max(map(sentences, texts)) == 3
 
 
 def test_a_worker_that_joins_late_is_not_judged_by_its_first_step():
     joins, warms_up = ob.Join(1, at=30.0), ob.Straggler(1, 20.0, start=30.0, end=30.1)
     network = ob.Network(bandwidth=MODEL / 0.001)
-    (notice,) = said(ob.Cluster(1, ob.Fixed(0.1), network=network, events=(joins,), faults=(warms_up,)), 1000)
+    notice, why_whole = said(ob.Cluster(1, ob.Fixed(0.1), network=network, events=(joins,), faults=(warms_up,)), 1000)
+    assert "take whole steps" in why_whole.text
     assert "the 2 workers have 2.0 times the throughput" in notice.text
 
 

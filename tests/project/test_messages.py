@@ -1,4 +1,7 @@
-"""A program with a Trainer, with Lightning or with accelerate never calls ``shard``, so no message for it may name that."""
+"""Messages are short, and use words that their readers know.
+
+A program with a Trainer, with Lightning or with accelerate never calls ``shard``, so no message for it may name that.
+"""
 
 from __future__ import annotations
 
@@ -10,6 +13,7 @@ from pathlib import Path
 import pytest
 
 import offbeat
+from tests.support.sentences import sentences
 
 pytestmark = pytest.mark.quick
 SOURCE = Path(offbeat.__file__).parent
@@ -57,3 +61,36 @@ def test_only_messages_for_a_scripts_own_loop_speak_of_shard() -> None:
                 if " " in text and METHOD.search(text):
                     found.setdefault(name, set()).add(owner)
     assert found == {name: set(owners) for name, owners in ONLY_FOR_OWN_LOOPS.items()}
+
+
+NO_MESSAGES = "reproduce/", "tasks/"
+"""Their texts describe studies and data sets."""
+PRIVATE_WORDS = re.compile(r"\b(dense messages|dealing|held back|cure|alike)\b")
+
+
+def messages_in(node: ast.AST) -> Iterator[tuple[int, str]]:
+    """The line and the text of each string that is no docstring and no help, with an X for each value in it."""
+    for child in ast.iter_child_nodes(node):
+        if isinstance(child, ast.Expr) and isinstance(child.value, ast.Constant):
+            continue
+        if isinstance(child, ast.AnnAssign) and ast.unparse(child.target) == "DETAILS":
+            continue
+        if isinstance(child, ast.JoinedStr):
+            parts = (str(part.value) if isinstance(part, ast.Constant) else "X" for part in child.values)
+            yield child.lineno, "".join(parts)
+        elif isinstance(child, ast.Constant) and isinstance(child.value, str):
+            yield child.lineno, child.value
+        else:
+            yield from messages_in(child)
+
+
+def test_a_message_has_at_most_three_sentences_and_no_private_word() -> None:
+    """Notices that are put together from several strings have tests of their own, in the two test_choice.py."""
+    faulty = []
+    for path in SOURCE.rglob("*.py"):
+        name = path.relative_to(SOURCE).as_posix()
+        if not name.startswith(NO_MESSAGES):
+            for line, text in messages_in(ast.parse(path.read_text("utf-8"))):
+                if " " in text and (sentences(text) > 3 or PRIVATE_WORDS.search(text)):
+                    faulty.append(f"{name}:{line}: {text}")
+    assert faulty == []

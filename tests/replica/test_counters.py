@@ -202,7 +202,7 @@ def test_registered_objects_come_back_when_the_run_is_resumed(clock):
 @pytest.mark.parametrize(
     ("call", "text"),
     [
-        (lambda replica: replica.register_for_checkpointing(0.5), "put the value into a dictionary"),
+        (lambda replica: replica.register_for_checkpointing(0.5), "or a dictionary of numbers"),
         (lambda replica: replica.register_for_checkpointing({"a": range}), "has other things than numbers"),
         (lambda replica: replica.register_for_checkpointing({"a": torch.ones(10**5)}), "save it to a file of your own"),
         (lambda replica: replica.every(0), "steps = 0"),

@@ -162,7 +162,7 @@ def test_lockstep_gives_the_model_of_the_script_alone(clock, options):
 def test_an_exact_run_stays_in_lockstep_and_dense(clock):
     fleet = Fleet(clock, bits=4, is_exact=True)
     assert distance(fleet, fleet.train()) < 1e-12
-    assert "with dense messages. The script trains as it would alone" in fleet.terminal
+    assert "with uncompressed messages. The script trains as it would alone" in fleet.terminal
 
 
 def test_the_terminal_promises_nothing_before_the_gap_is_known(clock):

@@ -34,12 +34,12 @@ def measured(mbit=1000.0, main_mbit=1e9, pace=1.0, count=4, loading=0.0, latency
 @pytest.mark.parametrize(
     ("links", "words"),
     [
-        ({"mbit": 25_000}, "dense messages"),
+        ({"mbit": 25_000}, "uncompressed messages"),
         ({"mbit": 5000}, "16-bit messages"),
         ({"mbit": 2500}, "8-bit messages"),
-        ({"mbit": 1100}, "8-bit gradients and 4-bit moves"),
-        ({"mbit": 500}, "4-bit gradients and ternary moves"),
-        ({"mbit": 25_000, "main_mbit": 500}, "4-bit gradients and ternary moves"),
+        ({"mbit": 1100}, "8-bit gradients and 4-bit weight deltas"),
+        ({"mbit": 500}, "4-bit gradients and ternary weight deltas"),
+        ({"mbit": 25_000, "main_mbit": 500}, "4-bit gradients and ternary weight deltas"),
     ],
 )
 def test_the_coding_is_the_finest_that_the_passes_hide_on_both_links(links, words):

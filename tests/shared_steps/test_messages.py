@@ -135,7 +135,8 @@ def test_bfloat16_travels_as_bfloat16_and_no_coding_is_longer_than_a_finer_one()
     assert others[0].gradient is Bits.EIGHT
     assert packers.codings(16) == [dense_coding]
     assert [str(Model().packers.codings(bits)[0]) for bits in (32, 16, 8, 5, 2)] == [
-        "dense messages", "16-bit messages", "8-bit messages", "4-bit messages", "4-bit gradients and ternary moves"
+        "uncompressed messages", "16-bit messages", "8-bit messages", "4-bit messages",
+        "4-bit gradients and ternary weight deltas",
     ]  # fmt: skip
 
 

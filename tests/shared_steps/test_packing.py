@@ -139,7 +139,7 @@ def circle():
         (lambda: defaultdict(list), "class defaultdict"),
         (lambda: namedtuple("Local", "x")(1), "not defined at the top of a module"),
         (lambda: numpy.array([None]), "class ndarray"),
-        (lambda: TABLE.to_sparse(), "not dense"),
+        (lambda: TABLE.to_sparse(), "is sparse"),
         (lambda: torch.nn.Parameter(TABLE) * 2, "trained weights"),
         (lambda: "\ud800", "Unicode"),
         (lambda: nested(40), "nested more than 32"),

@@ -202,7 +202,7 @@ def test_a_micro_batch_that_a_helper_skips_is_computed_elsewhere(clock, fails_in
 def test_a_run_without_micro_batches_to_share_says_so(clock, script):
     team = Team(clock)
     clock.map(lambda worker: team.train(worker, **script, data=DATA.repeat(2, 1, 1)), range(2))
-    assert team.has_said("They take whole steps, because shared ones need gradient accumulation")
+    assert team.has_said("the workers take whole steps (local SGD), because shared ones need gradient accumulation")
     assert team.has_said("turn the batch of 4 into 1 x 4") == ("accumulate" in script)
 
 
@@ -210,7 +210,7 @@ def test_a_model_with_batch_norm_is_not_advised_to_split_its_batch(clock):
     team = Team(clock)
     team.layer = lambda *sizes: nn.Sequential(nn.Flatten(0, -2), nn.BatchNorm1d(40), nn.Linear(*sizes))
     clock.map(lambda worker: team.train(worker, accumulate=1, data=DATA.repeat(2, 1, 1)), range(2))
-    assert team.has_said("They take whole steps, because shared ones need gradient accumulation")
+    assert team.has_said("the workers take whole steps (local SGD), because shared ones need gradient accumulation")
     assert not any("turn the batch" in text for text in team.run.notices())
 
 

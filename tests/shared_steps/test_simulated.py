@@ -60,7 +60,8 @@ def test_the_weights_are_those_of_one_machine(trouble):
 
 
 @pytest.mark.parametrize(
-    ("link", "words"), [(0.002, "dense messages"), (0.06, "16-bit"), (0.12, "8-bit"), (0.5, "ternary moves")]
+    ("link", "words"),
+    [(0.002, "uncompressed messages"), (0.06, "16-bit"), (0.12, "8-bit"), (0.5, "ternary weight deltas")],
 )
 def test_the_link_decides_the_coding(link, words):
     run = on_link(link)

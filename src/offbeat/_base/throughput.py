@@ -226,7 +226,7 @@ class Throughput:
         names = names or Names()
         figures, shares, said = self.figures(), self.waiting, {}
         if "relative_work" in figures:
-            exact = "in lockstep and with dense messages" if self._lagged else "with dense messages"
+            exact = "in lockstep and without compression" if self._lagged else "without compression"
             said["throughput"] = (
                 f"{times(figures['relative_work'])} times",
                 f"the steps per second of the fastest worker alone ({exact}, that is the speed-up)"

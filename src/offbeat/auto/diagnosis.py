@@ -27,7 +27,7 @@ def diagnosis(finding: Symptom, method: Method) -> str:
     cause, cure = _cause(finding, method)
     if finding.what == "rise":
         on_purpose = "This is expected if the script has changed its loss, its data or its learning rate"
-        return f"{finding.evidence}. {on_purpose}. Otherwise the likely cause is {cause}. To fix it, {cure}"
+        return f"{finding.evidence}. {on_purpose}. Otherwise the likely cause is {cause}: to fix it, {cure}"
     return f"{happened(finding)}. Likely cause: {cause}. To fix it, {cure}"
 
 

@@ -30,18 +30,21 @@ HELD_BACK = 0.75
 """A forecast of a gain also names the bottleneck if exchanges leave less than this share of the workers' speed."""
 SLOW_STEPS = 2.0
 """A worker whose steps take this many times as long as the fastest one's is told that it stands by because of them."""
-THE_REST = "The speed-up at the same loss is usually lower: to measure it, compare with shorter runs of one worker"
+THE_REST = "The speed-up at the same loss is usually lower"
 COSTLY_DELAY = 1.05
 """A run of fewer than `SHORT_RUN` steps is told of its loss if the planner expects its delays to raise the number of
 minibatches by this factor. In such a run, the loss is still falling fast at the end."""
 TOO_SHORT = (
-    "In a run of only {:,} steps, expect a higher loss than on one machine, because each worker learns of the others' "
-    "updates late: to make up for it, train for more epochs"
+    "expect a higher loss than on one machine, since the run has only {:,} steps. Each worker gets the others' updates "
+    "late. To make up for that, train for more epochs"
 )
-WHY_WHOLE = "They take whole steps, because shared ones need gradient accumulation, and in your own loop share_steps()"
+WHY_WHOLE = (
+    "the workers take whole steps (local SGD), because shared ones need gradient accumulation, and in your own loop "
+    "share_steps()"
+)
 SHORTEST = 1.65, 4.1
 """The bits for each parameter in the shortest move and gradient of a shared step."""
-SHARED = ", but they share cores, so one alone would be faster than it is here"
+SHARED = "the workers share cores, so one alone would be faster than it is here"
 OWN_CORES = "give each worker a core of its own"
 ADVICE = {
     Bottleneck.UNKNOWN: ("", ["use a faster link", FEWER, LARGER]),
@@ -68,8 +71,8 @@ class Outlook:
         self._crowding = 0.0  # the last `Costs.crowding` that was known
         self._began: dict[int, float] = {}  # when each worker's first exchange began
 
-    def observe(self, event: Event, total: int | None, in_pass: int | None) -> str:
-        """The message to show after a gradient; empty if there is none. The run has ``total`` minibatches and its
+    def observe(self, event: Event, total: int | None, in_pass: int | None) -> list[str]:
+        """The messages to show after a gradient, usually none. The run has ``total`` minibatches and its
         current pass ``in_pass``, if these are known. A pass ends with an exchange that does not overlap with steps."""
         figures, overall = event.extra, event.extra.get("worth", 0.0)
         self._may_share |= "micro_batches" in figures
@@ -80,7 +83,7 @@ class Outlook:
         if figures.get("cost_crowding", 0.0) > 0:
             self._crowding = figures["cost_crowding"]
         if not overall > 0 or figures["planned"] < 2:
-            return ""
+            return []
         workers = self.workers - figures.get("standby", 0)
         if (costs := Costs.of(figures)) is not None:
             self._costs.pop(event.worker, None)
@@ -96,18 +99,18 @@ class Outlook:
         self._seen, self._messages = seen, self._messages + 1 if holds else 1
         is_early = event.seconds - max(self._began.values(), default=0.0) < SECONDS
         if is_first and is_early and (seen[0] < workers or self._messages < ROUNDS * seen[0]):
-            return ""
+            return []
         is_news = seen[1] != self._gains or figures["exchange"] > SLOWER * self._forecast_exchange
         if not is_first and (not is_news or self._messages < ROUNDS * seen[0]):
-            return ""
+            return []
         self._gains, self._forecast_exchange = seen[1], max(figures["exchange"], QUICK)
         figures["crowding"] = self._crowding
-        text = f"{_facts(figures)}; {_verdict(figures, overall, shortest, event.compute, *self._advice(figures))}"
+        texts = _verdict(figures, overall, shortest, event.compute, *self._advice(figures))
         if total and total < SHORT_RUN and figures["throughput"] > COSTLY_DELAY * figures["worth"]:
-            text = f"{text}. {TOO_SHORT.format(total)}"
-        if not is_first or self._may_share:
-            return text
-        return ". ".join(filter(None, [text, WHY_WHOLE, self._how_to_share(figures, event.compute)]))
+            texts.append(TOO_SHORT.format(total))
+        if is_first and not self._may_share:
+            texts.append(". ".join(filter(None, [WHY_WHOLE, self._how_to_share(figures, event.compute)])))
+        return texts
 
     def _how_to_share(self, figures: Mapping[str, float], step: float) -> str:
         """How to divide the script's batch, if shared steps of these seconds would pay; else empty."""
@@ -149,8 +152,7 @@ def why_standing_by(standby: Standby) -> str:
         cause += name and f", mostly because of {name}"
     others = "one worker" if standby.workers == 1 else f"{standby.workers} workers"
     return (
-        f"the run is expected to reach the same loss sooner with {others}, since {cause}. A worker that stands by takes "
-        f"over when another one leaves, and may be called later, when delays cost less. To make it useful, "
+        f"the run is expected to reach the same loss sooner with {others}, since {cause}. To make such a worker useful, "
         f"{_one_of(*cures)}"
     )
 
@@ -162,23 +164,24 @@ def _one_of(*cures: str) -> str:
 
 def _facts(figures: Mapping[str, float]) -> str:
     bits = figures["bits"]
-    messages = "dense messages" if bits >= 32 else f"{bits:.2g} bits per parameter in a message"
-    return f"an exchange takes {_time(figures['exchange'])}, and a round {_time(figures['round'])}, with {messages}"
+    messages = "uncompressed messages" if bits >= 32 else f"{bits:.2g} bits per parameter in a message"
+    return f"An exchange takes {_time(figures['exchange'])}, and a round {_time(figures['round'])}, with {messages}"
 
 
 def _verdict(
     figures: Mapping[str, float], overall: float, shortest: str, step: float, why: str, cures: list[str]
-) -> str:
-    """``why`` and ``cures`` are the advice on exchanges. A step takes ``step`` seconds."""
+) -> list[str]:
+    """A message on the gain, and another on what holds it back. ``why`` and ``cures`` are the advice on exchanges. A step
+    takes ``step`` seconds."""
     workers = f"{figures['planned']:.0f} workers"
     if overall >= NO_GAIN:
         gain = f"the {workers} have {figures['throughput']:.1f} times the throughput of the fastest one"
+        gain = f"{gain}. {THE_REST}. {_facts(figures)}"
         if figures["crowding"] > CROWDED:
-            return f"{gain}{SHARED}. To gain more, {OWN_CORES}. {THE_REST}"
-        gain = f"{gain}. {THE_REST}"
+            return [gain, f"{SHARED}. To gain more, {OWN_CORES}"]
         if why and figures["worth"] < HELD_BACK * figures["size"] and figures["exchange"] > step:
-            return f"{gain}. Exchanges hold them back{why}. To gain more, {_one_of(*cures)}"
-        return gain
+            return [gain, f"exchanges slow the workers down{why}. To gain more, {_one_of(*cures)}"]
+        return [gain]
     others = f"the others add only {100 * (figures['size'] - 1):.0f} % to its steps"
     if figures["worth"] >= NO_GAIN:
         cause = f"{shortest} is too short for exchanges that take this long{why}"
@@ -189,7 +192,9 @@ def _verdict(
         cause, cure = f"{others}, as their exchanges are slow{why}", _one_of(*cures, "use that machine alone")
     else:
         cause, cure = f"{others}, as their steps are slow", "add faster machines, or use that machine alone"
-    return f"the {workers} will be no faster than the fastest one alone: {cause}. To fix it, {cure}"
+    return [
+        f"the {workers} will be no faster than the fastest one alone: {cause}. {_facts(figures)}. To fix it, {cure}"
+    ]
 
 
 def _time(seconds: float) -> str:

@@ -82,10 +82,12 @@ class Pilot:
         is_checkable = not (math.isnan(self.watchdog.loss()) or self.was_mistaken)
         return finding.what == "explosion" or (finding.what in ("collapse", "oscillation") and is_checkable)
 
-    def forecast(self, event: Event, total: int | None, in_pass: int | None = None) -> Notice | None:
+    def forecast(self, event: Event, total: int | None, in_pass: int | None = None) -> list[Notice]:
         """The throughput and its bottleneck, if they should be shown after this gradient: see `Outlook.observe`."""
-        text = isinstance(self.method, AddedMoves) and self.outlook.observe(event, total, in_pass)
-        return Notice(event.seconds, self.watchdog.gradients, "choice", text) if text else None
+        if not isinstance(self.method, AddedMoves):
+            return []
+        texts = self.outlook.observe(event, total, in_pass)
+        return [Notice(event.seconds, self.watchdog.gradients, "choice", text) for text in texts]
 
     def retreat(self, reason: str, trial: Trial | None = None) -> bool:
         """Decide to roll back to a good model for this ``reason``, if the run may. Returns whether it does."""

@@ -56,7 +56,7 @@ def summary(folder: Path) -> str:
     if checkpoint is not None:
         return f"{text}. A takeover continues from {described(point, checkpoint, point.lost_steps)}"
     if line_of(content).number:
-        return f"{text}. No checkpoint has arrived, so after a takeover the optimizer begins anew"
+        return f"{text}. No checkpoint has arrived, so after a takeover the optimizer is reset"
     return text
 
 

@@ -179,7 +179,7 @@ class GuestLauncher(Process):
             try:
                 self._address_file.write(address, "")
             except OSError as error:
-                raise ValueError(f"the host has moved to {address}, and {error}: cure that, and join again") from None
+                raise ValueError(f"the host has moved to {address}, and {error}: fix that, and join again") from None
             self.address = address
             self.logger.warning(f"the host's address is now {address}")
 

@@ -134,10 +134,10 @@ class ParameterGuard:
         if strange := [name for name, p in named.items() if p.requires_grad and id(p) not in self._chosen]:
             raise RuntimeError(
                 f"{kind} has trainable parameters that were missing or frozen when the training began "
-                f"({', '.join(strange)}), and would not be trained. Add or replace parameters before that. To unfreeze "
-                "some later, leave them trainable until the training has begun, and freeze them then: inside of the "
-                "loop over accelerator.epochs, in a Trainer's on_train_begin, in Lightning's on_train_start, or after "
-                "you make a Replica. To load a state, leave out assign=True"
+                f"({', '.join(strange)}), and would not be trained. Add or replace parameters before that, and "
+                "load states without assign=True. To unfreeze some later, freeze them only after the training has begun: "
+                "inside of the loop over accelerator.epochs, in a Trainer's on_train_begin, in Lightning's "
+                "on_train_start, or after you make a Replica"
             )
         if gone := len(self._chosen - {id(p) for p in named.values()}):
             raise RuntimeError(

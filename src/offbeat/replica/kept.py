@@ -52,7 +52,7 @@ class KeptObjects:
         ):
             raise ValueError(
                 f"register_for_checkpointing: {excerpt(kept)} cannot be restored in place: pass an "
-                "object with state_dict and load_state_dict, or put the value into a dictionary and pass that"
+                "object with state_dict and load_state_dict, or a dictionary of numbers, text and tensors"
             )
         if self._registered == MOST:
             raise ValueError(f"register_for_checkpointing: a run keeps {MOST} objects: put values into one dictionary")

@@ -223,7 +223,7 @@ class Auditor:
         each = len(right) // len(self._names)
         parts = [math.dist(right[k : k + each], wrong[k : k + each]) for k in range(0, len(right), each)]
         ratio = math.hypot(*wrong) / max(math.hypot(*right), 1e-30)
-        length = "" if 0.8 < ratio < 1.25 else f", and is {ratio:.2g} times as long"
+        length = "" if 0.8 < ratio < 1.25 else f", and has {ratio:.2g} times the norm"
         return (
             f"the gradient of worker {worker} differs from its own by {_percent(distance)} on the same "
             f"micro-batch, most in {self._names[parts.index(max(parts))]}{length}. So that worker no longer helps. Look "

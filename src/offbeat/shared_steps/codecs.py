@@ -44,7 +44,7 @@ class Bits(IntEnum):
     DENSE = 32
 
     def __str__(self) -> str:
-        return self.name.lower() if self in (Bits.TERNARY, Bits.DENSE) else f"{self.value}-bit"
+        return {Bits.TERNARY: "ternary", Bits.DENSE: "uncompressed"}.get(self, f"{self.value}-bit")
 
 
 DIGITS = {Bits.TERNARY: (3, 5), Bits.FOUR: (16, 2)}

@@ -37,7 +37,7 @@ class Coding(NamedTuple):
     def __str__(self) -> str:
         if self.gradient is self.move:
             return f"{self.move} messages"
-        return f"{self.gradient} gradients and {self.move} moves"
+        return f"{self.gradient} gradients and {self.move} weight deltas"
 
 
 class PackerPair(NamedTuple):

@@ -74,7 +74,7 @@ class Recorder:
         weights = math.nan if len(self.trace) % vitals.EVERY else vitals.size_of(x)
         if alarm := pilot.observe(event, Vitals(event.loss, event.lag, weights), "fixed", self.kept.standing):
             self.trace.note(alarm)
-        if outlook := pilot.forecast(event, self.trace.header["gradients"]):
+        for outlook in pilot.forecast(event, self.trace.header["gradients"]):
             self.trace.note(outlook)
         if pilot.watchdog.is_between_windows:
             self.kept.judge(pilot.watchdog)

@@ -100,8 +100,8 @@ class ClockedServerMachine(ServerMachine):
         holds_back = self.method.applied(self.started.own[session.worker]) == "part" and not keeps_rest
         if holds_back and self.change is None and not session.is_refused:
             text = (
-                f"{self.dispatcher.name_of(session.worker)} is gone before it has sent what compression had held back: "
-                f"the model has only a part of its last updates, of about {session.last_steps:,} minibatches. That is "
+                f"{self.dispatcher.name_of(session.worker)} is gone before it has sent its error-feedback residual. "
+                f"The model has only a part of its last updates, of about {session.last_steps:,} minibatches. That is "
                 "harmless in a run that trains on"
             )
             self.records.announce(Notice(self.seconds, self.gradients, "incomplete", text))

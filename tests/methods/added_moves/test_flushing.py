@@ -119,7 +119,7 @@ def test_a_worker_that_is_cut_off_before_it_has_flushed_is_reported(clock, monke
     replica.leave()
     run.join()
     (text,) = run.trace().shortfalls
-    assert text.startswith("worker 0 is gone before it has sent what compression had held back")
+    assert text.startswith("worker 0 is gone before it has sent its error-feedback residual")
 
 
 @pytest.mark.parametrize("overlap", [False, True])

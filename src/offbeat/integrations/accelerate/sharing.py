@@ -21,8 +21,8 @@ OWN_LOSS = (
     "is too low: log accelerator.step_loss, which is the mean of all"
 )
 STATE_CURE = (
-    "The index of enumerate(loader) counts only this worker's micro-batches: use accelerator.global_step. For the loss of "
-    "a step, log accelerator.step_loss"
+    "Use accelerator.global_step in place of the index of enumerate(loader), and accelerator.step_loss for the loss of "
+    "a step"
 )
 
 

@@ -69,8 +69,8 @@ NO_STEP = (
 ACCUMULATES = (
     "the script takes a step for {0} minibatches, and the Accelerator has gradient_accumulation_steps={1}, so the run "
     "cannot count its steps. Create it as Accelerator(gradient_accumulation_steps={0}), and put the work on each "
-    "minibatch inside of `with accelerator.accumulate(model):`. There, call backward with the undivided loss, and step "
-    "the optimizer without a condition. Replace the script's own condition by `if accelerator.sync_gradients:`"
+    "minibatch inside of `with accelerator.accumulate(model):`. There, call backward with the undivided loss, always "
+    "step the optimizer, and replace the script's own condition by `if accelerator.sync_gradients:`"
 )
 USE_EPOCHS = "replace `for epoch in range(...):` by `for epoch in accelerator.epochs(...):`"
 WILL_REPEAT = (

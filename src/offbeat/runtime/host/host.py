@@ -79,11 +79,11 @@ MODEL_PATIENCE = 2.0
 """Seconds for which a coordinator that is asked to stop waits for the models of its peers, or its grace if longer."""
 NO_CHECKPOINT = (
     "{} has no intact checkpoint of the run's last steps, so worker 0 continues from the host's model, and its "
-    "optimizer begins anew"
+    "optimizer is reset"
 )
 NONE_COPIED = (
-    "no checkpoint had reached this machine's copy of the run. So that has the model as the helpers had it, but not the "
-    "state of the optimizer, which begins anew"
+    "no checkpoint had reached this machine's copy of the run. The run continues from the helpers' weights, and the "
+    "optimizer is reset"
 )
 UNSEEN = (
     "no checkpoint of worker 0 has appeared in {}, so a crash would cost its optimizer's state, and the result would not "

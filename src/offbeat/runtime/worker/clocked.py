@@ -315,7 +315,7 @@ class ClockedWorker(Worker):
 
     def _push_last(self, msg: Message, report: Progress) -> None:
         if not report.losses and (size := sum(t.nbytes for t in leaves(msg))) >= LONG:
-            self.log.info(f"worker {self.terms.worker} sends what compression has held back: {size / 1e6:,.0f} MB")
+            self.log.info(f"worker {self.terms.worker} sends its error-feedback residual: {size / 1e6:,.0f} MB")
         super()._push_last(msg, report)
 
     # checkpoints, and going back

@@ -256,7 +256,7 @@ class LeaderPart(StepPart):
         elif helper in self._dealer.helpers and self._dealer.helpers[helper].faults == FAULTS:
             self._passes.warn_host(
                 f"bad helper {helper}",
-                f"it has dropped {FAULTS} gradients of worker {helper} in a row, which were not finite or far too large, "
+                f"it has dropped {FAULTS} gradients of worker {helper} in a row, which had NaN, Inf or a huge norm, "
                 "and has computed them itself: test that worker's card and its memory",
             )
 

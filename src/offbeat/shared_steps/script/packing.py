@@ -259,7 +259,7 @@ class _NodeWriter:
     def _tensor(self, tensor: Tensor) -> DenseTensor:
         is_dense = tensor.layout is torch.strided and not (tensor.is_nested or tensor.is_meta)
         if not is_dense or tensor.dtype not in DTYPES.values() or tensor.dim() > 16:
-            raise CannotTravel(f"a tensor that is not dense, or has an unusual dtype ({tensor.dtype})")
+            raise CannotTravel(f"a tensor that is sparse, or has an unusual dtype ({tensor.dtype})")
         if tensor.grad_fn is not None:
             raise CannotTravel("a tensor that was computed from trained weights")
         self.reserve(tensor.numel())  # before any copy

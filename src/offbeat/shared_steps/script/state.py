@@ -56,9 +56,9 @@ class StateWatch:
     @property
     def warning(self) -> str:
         return (
-            f"each micro-batch changes {self.advancing}. With shared steps, such a count, sum, metric or average covers only "
-            "one worker's micro-batches, so results that depend on it differ from those of the script alone. Derive it from "
-            f"the number of the step, or change it once for each step. {self.cure}"
+            f"each micro-batch changes {self.advancing}, which therefore covers only one worker's share of a step. Results "
+            "that depend on it differ from those of the script alone, unless you derive it from the step's number or "
+            f"change it once per step. {self.cure}"
         )
 
     def before(self) -> None:

@@ -244,6 +244,6 @@ def mismatch(opening: Opening, pass_: Pass) -> str:
         )
     return (
         f"{name} begins with other minibatches at this worker than at others. {SET_SEED}. A sampler of your own may draw "
-        "only from the global generators of torch, Python and numpy, and from those that it has as attributes. Its order "
-        "must not depend on time, process, worker or earlier passes"
+        "only from the global generators of torch, Python and numpy or from its attributes, and must not depend on time, "
+        "process, worker or earlier passes"
     )

@@ -241,7 +241,7 @@ class Records:
                     entry, vitals, report.objective, self.kept.standing if self.kept.best else None
                 ):
                     self.announce(alarm)
-                if outlook := self.pilot.forecast(entry, total, in_pass):
+                for outlook in self.pilot.forecast(entry, total, in_pass):
                     self.announce(outlook)
                 self.kept.judge(self.pilot.watchdog)
         if report.load is not None and (load := checked_load(report.load, now, session.worker)):
