@@ -166,7 +166,7 @@ class Dealer:
             return False
         owner = self._open_step(step)
         if (later := helper.jobs.get(step + 1)) is not None:
-            later.expected = max(later.expected if later.audits else 0.0, now + later.computing)
+            later.note_start(now if timing is None else now - timing.up.lag - timing.main_in.lag)
         if timing is not None:
             self._note_sizes(worker, job, timing)
         if self.auditor is not None and not job.is_early:
@@ -351,9 +351,13 @@ class Dealer:
         return Compute(step.queue.pop(0))
 
     def _deadline(self, job: OpenJob) -> float:
-        """A job may be late for as long as the main worker would need for it. That at most doubles what it costs."""
+        """A job may be late for as long as the main worker would need for it. That at most doubles what it costs. An early
+        job may also take twice as long on the link, since its loss would hold up the helper's next one too."""
         sizes = [*job.sizes.values(), *list(job.audited.values()) * job.audits]
-        return max(self._free, job.expected) + max(self._own_time(sizes), LEAST_PATIENCE)
+        patience = max(self._own_time(sizes), LEAST_PATIENCE)
+        if job.is_early:
+            patience += job.transfer
+        return max(self._free, job.expected) + patience
 
     def _own_time(self, sizes: Iterable[float]) -> float:
         return total_computing(self.measures.speeds((), self.coding)[MAIN], [list(sizes)])
@@ -421,7 +425,7 @@ class Dealer:
         if speed is not None:
             job.expected += speed.seconds(list(sizes.values()), len(jobs))
             job.computing = total_computing(speed, [list(sizes.values())])
-            job.sending = speed.sending(sizes[indices[-1]], len(jobs))
+            job.sending, job.transfer = speed.sending(sizes[indices[-1]], len(jobs)), len(jobs) * speed.up
             helper.rest.recover()
             helper.rest.pause(step.number)  # in case that the next plans leave it out
             step.has_planned = True
@@ -524,16 +528,17 @@ class Dealer:
         self._choose_coding()
         is_allowed, measurer = self.lag.allows(step.number), None
         ready = list(filter(self._is_ready, self.helpers))
-        if (
-            is_allowed
-        ):  # an audit needs the true weights. It goes after the first measurements, which are in lockstep too.
+        # An audit needs the true weights. It goes after the first measurements, which are in lockstep too.
+        if is_allowed:
             ready = [worker for worker in ready if not self._awaits_audit(worker, step.number)]
         speeds, begin = self.measures.speeds(ready, self.coding), self._next_begin(now)
+        earliest = {worker: now + self._rest_of_move(speeds[worker]) for worker in ready}
+        starts = {worker: max(earliest[worker], self._free_at(worker, now)) for worker in ready}
         if ready and self.lag.measures(step.number):
-            measurer = min(ready, key=lambda worker: self._start_of(worker, speeds[worker], now))
+            measurer = min(ready, key=starts.__getitem__)
         for worker in ready:
             if is_allowed and worker != measurer:
-                speeds[worker] = speeds[worker].starting_at(self._start_of(worker, speeds[worker], now) - begin)
+                speeds[worker] = speeds[worker].starting_at(starts[worker] - begin)
         shares = split_ahead(step.queued, speeds, self._kept(step)).shares
         if measurer is not None and measurer not in shares:
             shares[measurer] = self._take_spare(step, [shares.pop(MAIN), *shares.values()], measurer)
@@ -541,7 +546,7 @@ class Dealer:
         jobs = {w: share for w, share in shares.items() if share and w != MAIN and (is_allowed or w == measurer)}
         for worker, indices in jobs.items():
             job = step.awaited[worker] = self._open_job(step, worker, indices, speeds[worker], jobs, begin)
-            job.is_early = True
+            job.is_early, job.earliest = True, earliest[worker]
             if worker == measurer:
                 job.audited, job.audits = {indices[0]: step.sizes[indices[0]]}, 1
                 self.lag.guard.order(step.number)
@@ -562,10 +567,13 @@ class Dealer:
         end = max([now + self._own_time(step.queued.values()), *awaited])
         return end + measures.serial.usual() + measures.loading.usual() + measures.coding.usual()
 
-    def _start_of(self, worker: int, speed: WorkerSpeed, now: float) -> float:
-        """When a helper can begin an early job: after its present one, and with most of the last move."""
-        free = max((job.computed for job in self.helpers[worker].jobs.values()), default=now)
-        return max(now + max(0.0, len(self._followers) * speed.down - speed.head_start), free)
+    def _rest_of_move(self, speed: WorkerSpeed) -> float:
+        """The seconds for which a helper's early job waits for the last move."""
+        return max(0.0, len(self._followers) * speed.down - speed.head_start)
+
+    def _free_at(self, worker: int, now: float) -> float:
+        """When a helper is expected to be done with the jobs that it has."""
+        return max((job.computed for job in self.helpers[worker].jobs.values()), default=now)
 
     def _choose_coding(self) -> None:
         is_settled = all(times.jobs > EVIDENCE for times in self.measures.helpers.values())

@@ -28,7 +28,8 @@ class HelperState(Enum):
 
 @dataclass
 class OpenJob:
-    """Some micro-batches that a ``helper`` has. Their gradient may still count after that has left."""
+    """Some micro-batches that a ``helper`` has, and when their gradient is expected. Only the `Dealer` changes it. It is open
+    until the helper reports, even if it is overdue by then, and a complete gradient still counts after the helper has left."""
 
     helper: Helper
     sizes: dict[int, float]  # by index
@@ -44,11 +45,18 @@ class OpenJob:
     is_shadow: bool = False  # whether it repeats a micro-batch of the main worker, so that nobody awaits it
     computing: float = 0.0  # the seconds that the helper is expected to need for its micro-batches
     sending: float = 0.0  # and after them, until its gradient is there
+    transfer: float = 0.0  # for which its whole gradient is on the link
+    earliest: float = 0.0  # when the helper has the weights for an early job
 
     @property
     def computed(self) -> float:
         """When the helper is expected to be free for another job."""
         return self.expected - self.sending
+
+    def note_start(self, free: float) -> None:
+        """Correct the expectation of an early job, now that it is known when the helper was done with the one before."""
+        expected = max(free, self.earliest) + self.computing + self.sending
+        self.expected = max(self.expected, expected) if self.audits else expected
 
 
 class Helper:
@@ -93,7 +101,7 @@ class Helper:
 
     def note_fault(self, is_grave: bool = False) -> None:
         """Record a job without a usable gradient. If that ``is_grave``, it counts as the last one of `FAULTS`."""
-        self.faults += FAULTS - self.faults % FAULTS if is_grave else 1
+        self.faults += (FAULTS - self.faults % FAULTS) if is_grave else 1
         if self.faults >= FAULTS and self.is_planned:
             self.state = HelperState.RESTING if self.counts else HelperState.SUSPENDED
 

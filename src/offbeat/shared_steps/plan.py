@@ -12,15 +12,16 @@ SEARCHED, STARTS = 12, 2
 """Up to `SEARCHED` micro-batches, the best `STARTS` splits are improved by trying changes. With more, there is little to gain."""
 FORWARD, BACKWARD = 1 / 3, 2 / 3
 """The usual shares of a micro-batch's two passes."""
-IDLE_COST = 0.25
-"""In a plan for a step ahead, what a second for which the main worker waits counts beside one by which the step is longer. The
-time that it spares a helper goes into the step after."""
+URGENCY = 0.3
+"""In a plan for a step ahead, what a second of that step counts beside one for which all workers are idle. Without it, helpers
+would work up to the last moment, and each small delay would stall the main worker."""
 Shares = dict[int, list[int]]
 """The indices of each worker's micro-batches."""
 
 
 class WorkerSpeed(NamedTuple):
-    """How long a worker takes for its part of a step. Times are seconds."""
+    """Predicts how long a worker takes for its part of a step: it computes, and a helper also receives the move and sends its
+    gradient. Times are seconds, and count from the moment at which the main worker begins the step."""
 
     pace: float  # for each unit of size
     floor: float = 0.0  # for a micro-batch of any size: a GPU cannot launch its kernels faster
@@ -32,6 +33,7 @@ class WorkerSpeed(NamedTuple):
     pieces: int = 1  # in a message. The first of a move and the last of a gradient are never hidden.
     head_start: float = 0.0  # of its move before its job
     limit: float = math.inf  # it can compute only smaller sizes
+    start: float = 0.0  # of an early job; usually negative
 
     def computing(self, size: float) -> float:
         return max(self.floor, size * self.pace)
@@ -41,7 +43,7 @@ class WorkerSpeed(NamedTuple):
         ``helpers`` use the host's link."""
         down = helpers * self.down
         waits = max(down / self.pieces, down - self.forward * self.computing(first)) - self.head_start
-        return self.delay + max(0.0, waits) + self.sending(last, helpers)
+        return self.start + self.delay + max(0.0, waits) + self.sending(last, helpers)
 
     def sending(self, last: float, helpers: int) -> float:
         """The part of that for its gradient."""
@@ -50,17 +52,20 @@ class WorkerSpeed(NamedTuple):
 
     def seconds(self, sizes: Sequence[float], helpers: int) -> float:
         """Until the main worker has its gradient for micro-batches of these ``sizes``, in this order."""
-        if not sizes or max(sizes) >= self.limit:
-            return math.inf if sizes else 0.0
+        if not sizes:
+            return 0.0
+        if max(sizes) >= self.limit:
+            return math.inf
         return sum(map(self.computing, sizes)) + self.exchange(sizes[0], sizes[-1], helpers)
 
     def starting_at(self, start: float) -> WorkerSpeed:
         """For a helper that has its weights, and begins this many seconds after the main worker; usually before it."""
-        return self._replace(delay=self.delay + start, head_start=math.inf)
+        return self._replace(start=start, head_start=math.inf)
 
 
 class Split(NamedTuple):
-    """Each worker's micro-batches in their order, and the seconds until all gradients are there."""
+    """A plan for one step. Its ``shares`` have each micro-batch once, in the order in which its worker computes them, and
+    leave out idle helpers. All gradients are expected after these ``seconds``."""
 
     shares: Shares
     seconds: float
@@ -84,19 +89,29 @@ def split(sizes: Mapping[int, float], speeds: Mapping[int, WorkerSpeed], kept: S
 
 def split_ahead(sizes: Mapping[int, float], speeds: Mapping[int, WorkerSpeed], kept: Set[int] = frozenset()) -> Split:
     """`split` for helpers that are `WorkerSpeed.starting_at` their own times. The only micro-batch of a step may go to one
-    of them, unless it is ``kept``."""
+    of them, unless it is ``kept``.
+
+    The shortest step is not the best one here, because a helper that is done early goes on with the next. So the plan
+    wastes the least time: it makes all workers ready for their next share as soon as possible, and the faster ones count more.
+    """
+    mean, helpers = sum(sizes.values()) / len(sizes), speeds.keys() - {MAIN}
+    rates = {worker: 1 / speed.computing(mean) for worker, speed in speeds.items()}
+
+    def ready(helper: int, share: Sequence[int]) -> float:
+        """Its next job comes when this step begins, and needs the move."""
+        speed = speeds[helper]
+        return max(speed.start + sum(speed.computing(sizes[index]) for index in share), len(helpers) * speed.down)
 
     def cost(shares: Shares) -> tuple[float, list[float]]:
-        ends = _ends(shares, sizes, speeds)
-        own = next(end for end, worker in ends if worker == MAIN)
-        return ends[0][0] + IDLE_COST * (ends[0][0] - own), [end for end, _ in ends]
+        ends = [end for end, _ in _ends(shares, sizes, speeds)]
+        weighted = rates[MAIN] * ends[0] + sum(rates[helper] * ready(helper, shares[helper]) for helper in helpers)
+        return round(weighted / sum(rates.values()) + URGENCY * ends[0], 9), ends  # rounding must not break a tie
 
     idle: Shares = {worker: [] for worker in speeds}
     if len(sizes) == 1:
         shares = min((idle | {worker: list(sizes)} for worker in ([MAIN] if kept else speeds)), key=cost)
-        return Split(
-            {w: share for w, share in shares.items() if share or w == MAIN}, _ends(shares, sizes, speeds)[0][0]
-        )
+        busy = {worker: share for worker, share in shares.items() if share}
+        return Split({MAIN: []} | busy, _ends(shares, sizes, speeds)[0][0])
     shares = idle | _longest_first(sizes, speeds, kept)
     while len(sizes) <= SEARCHED:
         givers = (worker for worker, share in shares.items() if share)
@@ -141,10 +156,11 @@ def _rank(each: Split) -> tuple[float, int]:
 
 def _ordered(worker: int, share: Sequence[int], sizes: Mapping[int, float]) -> list[int]:
     """A helper ends with its largest micro-batch, and begins with the next one, since these two hide its messages."""
-    if worker == MAIN:
+    if worker == MAIN or not share:
         return sorted(share)
     largest, *rest = sorted(share, key=lambda index: (-sizes[index], index))
-    return sorted(share) if sizes[largest] == sizes[share[0]] == min(sizes[k] for k in share) else [*rest, largest]
+    are_equal = all(sizes[index] == sizes[largest] for index in rest)
+    return sorted(share) if are_equal else [*rest, largest]
 
 
 def _ends(shares: Shares, sizes: Mapping[int, float], speeds: Mapping[int, WorkerSpeed]) -> list[tuple[float, int]]:
@@ -194,4 +210,4 @@ def _changes(shares: Shares, last: int, sizes: Mapping[int, float]) -> Iterator[
             for back in ([], *([index] for index in shares[other] if sizes[index] != sizes[given])):
                 own, theirs = kept + back, [given, *(index for index in shares[other] if index not in back)]
                 if own or last != MAIN:
-                    yield shares | {last: own and _ordered(last, own, sizes), other: _ordered(other, theirs, sizes)}
+                    yield shares | {last: _ordered(last, own, sizes), other: _ordered(other, theirs, sizes)}
