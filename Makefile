@@ -86,7 +86,7 @@ bench: install
 	$(BIN)/python -m benchmarks
 
 # Measures the tables of docs/performance.md again.
-PUBLISHED := median ahead shared_cost checkpoint codings kernels
+PUBLISHED := median ahead whole_steps shared_cost checkpoint codings kernels
 performance: install
 	$(BIN)/python -m benchmarks $(PUBLISHED)
 	$(BIN)/python -m benchmarks.support.page $(PUBLISHED)

@@ -3,20 +3,24 @@
     python -m benchmarks.median [--row NAME ...] [--way NAME ...] [--steps N] [--seed N] [--cores N] [--keep FOLDER]
 
 The job is an unchanged program for a Hugging Face Trainer. It trains 42 M parameters, and a step has four micro-batches of
-two texts. The texts are as long as Alpaca's, or packed to 1,024 tokens. Each layer sleeps for as long as a home GPU is
-assumed to need for the padded micro-batch, so a step alone takes two to three seconds.
+two texts. The texts are as long as Alpaca's, or packed to 1,024 tokens. Without accumulation, it trains 21 M parameters on
+eight texts at once. Each layer sleeps for as long as a home GPU is assumed to need for the padded micro-batch, so a step
+alone takes two to three seconds.
 
-Each PC is a network namespace behind a link of a real rate. The first runs `offbeat launch --invite --trainer`, the others
-`offbeat join --trainer`, and no method is named. All PCs share this machine's cores. `--cores 8`, the default, therefore
-divides the size of the model and the rate of the link by 8. That hides most of the processor time of an exchange, which
-`shared_cost` measures at the full size.
+Each PC is a network namespace behind a link of a real rate: see `support/links.py` for Wi-Fi and separate homes. The first
+runs `offbeat launch --invite --trainer`, the others `offbeat join --trainer`. The way `default` has no further flag, and
+`lockstep` has `--ahead never`. All PCs share this machine's cores. `--cores 8`, the default, therefore divides the size of
+the model and the rate of the link by 8. That hides most of the processor time of an exchange, which `shared_cost` measures
+at the full size.
 
 The *speed-up* is the time of the program alone on the fastest PC, divided by the run's time. Both are measured, on the same
-texts, and leave out the first six steps. A run that changes to whole steps trains another model, so its figure is called
+texts, and leave out the first eight steps. A run that changes to whole steps trains another model, so its figure is called
 a *throughput*.
 
-The rival is a plain loop with DDP and its hook for 16-bit gradients. It divides the texts of a step by the PCs' speeds, and
-sends small buckets during its last backward pass.
+The rival is a plain loop with DDP and its hook for 16-bit gradients. It divides the texts of a step and of an evaluation by
+the PCs' speeds, and sends small buckets during its last backward pass.
+
+The picture shows when each of four PCs has computed, in the same steps of both ways.
 
 This benchmark needs root, `ip` and `tc`, and the extra `trainers`.
 """
@@ -25,44 +29,63 @@ from __future__ import annotations
 
 import argparse
 import math
-from collections.abc import Collection, Sequence
+from collections.abc import Callable, Collection, Sequence
+from contextlib import AbstractContextManager
 from dataclasses import dataclass
 from functools import partial
+from itertools import pairwise
 from pathlib import Path
+from statistics import fmean
 from typing import Any, NamedTuple
 
+from matplotlib.figure import Figure
+
+from offbeat.report import COLOURS, PAPER, canvas
+
+from .support import links
 from .support.fleet import FAILURES, fleet
-from .support.measure import Row
-from .support.median_job import ACCUMULATION, PARAMETERS, TEXTS
+from .support.measure import Curve, Row
+from .support.median_job import WORKLOADS
 from .support.record import Record
 
 SCRIPT = Path(__file__).parent / "peers" / "median_trainer.py"
-WARM_UP = 6
-"""The steps that are not timed. A run makes its first choice in them."""
-WAYS = {"alone": "alone", "offbeat": "offbeat", "ddp": "DDP"}
+WARM_UP = 8
+"""The steps that are not timed. A run makes its first choices in them."""
+WAYS = {"alone": "alone", "ddp": "DDP", "lockstep": "lockstep", "default": "default"}
 """Each with its title."""
+FLAGS = {"lockstep": ("--ahead", "never"), "default": ()}
+"""The ways of offbeat."""
+PICTURED, PICTURED_STEPS = "four", range(13, 19)
 
 
 class Case(NamedTuple):
     """One row of the benchmark."""
 
-    pcs: str
-    texts: str
+    title: str
     speeds: tuple[float, ...]
+    workload: str = "alpaca"
     megabits: float = 1000.0
+    link: Callable[[int, float, Path], AbstractContextManager[None]] = links.cable
+    evaluations: int = 0
+    without: tuple[str, ...] = ()  # the ways that it does not run
 
-    @property
-    def title(self) -> str:
-        return f"{self.pcs}, {TEXTS[self.texts].about}, {self.megabits:,.0f} Mbit/s"
 
-
-CASES = {
-    "two": Case("two equal PCs", "alpaca", (1.0, 1.0)),
-    "uneven": Case("two PCs, one 0.4 times as fast", "alpaca", (1.0, 0.4)),
-    "four": Case("four equal PCs", "alpaca", (1.0,) * 4),
-    "packed": Case("four equal PCs", "packed", (1.0,) * 4),
-    "wifi": Case("two equal PCs", "alpaca", (1.0, 1.0), 200.0),
+TWO, FOUR = (1.0,) * 2, (1.0,) * 4
+GAINS = {
+    "two": Case("two equal PCs", TWO),
+    "uneven": Case("two PCs, one 0.4 times as fast", (1.0, 0.4)),
+    "four": Case("four equal PCs", FOUR),
+    "packed": Case("four equal PCs, packed texts", FOUR, "packed"),
+    "wifi": Case("two equal PCs, Wi-Fi of 300 Mbit/s that fades", TWO, megabits=300.0, link=links.wifi),
+    "plain": Case("two equal PCs, no accumulation", TWO, "plain", without=("lockstep",)),  # which has nothing to share
 }
+LIMITS = {
+    "evaluations": Case("four equal PCs, an evaluation every five steps", FOUR, evaluations=4),
+    "homes": Case(  # DDP would need half a minute for each step
+        "two homes with uplinks of 20 Mbit/s", TWO, megabits=100.0, link=links.homes, without=("ddp", "lockstep")
+    ),
+}
+CASES = GAINS | LIMITS
 
 
 class Result(NamedTuple):
@@ -71,50 +94,53 @@ class Result(NamedTuple):
     step: float  # the mean seconds of one
     loss: float  # on held-out texts, at the end
     took_all: bool  # whether the first PC took every step of the run
-    helped: float  # the share of the micro-batches that the first PC did not compute
+    passes: list[list[list[float]]]  # for each PC: the begin, the end and the step of each micro-batch
+    early: float = 0.0  # the share of the steps with an early gradient
     choices: tuple[str, ...] = ()  # what a run of offbeat has said of its way to train
 
     @classmethod
-    def of(cls, results: Sequence[dict[str, Any]], steps: int) -> Result:
-        """From what the scripts of a run with this many ``steps`` have handed in."""
-        first, timed = results[0], steps - WARM_UP
-        took_all = len(first["ends"]) == steps
-        ends = first["ends"] if took_all else sorted(end for each in results for end in each["ends"])
-        began, ended = ends[-1 - timed], ends[-1]
-        own = sum(began < moment < ended for moment in first["passes"])
-        return cls((ended - began) / timed, first["loss"], took_all, 1 - own / (timed * ACCUMULATION))
+    def of(cls, results: Sequence[dict[str, Any]], took_all: bool = True) -> Result:
+        """From what the scripts of a run have handed in."""
+        ends = results[0]["ends"][WARM_UP - 1 :]
+        passes = [[each for each in result["passes"] if each[2] > WARM_UP] for result in results]
+        return cls((ends[-1] - ends[0]) / (len(ends) - 1), results[0]["loss"], took_all, passes)
 
     @property
-    def is_shared(self) -> bool:
-        return self.took_all and self.helped > 0
+    def helped(self) -> float:
+        """The share of the computed micro-batches that were not at the first PC."""
+        return 1 - len(self.passes[0]) / sum(map(len, self.passes))
 
 
 @dataclass(frozen=True)
 class Settings:
     """What all runs have in common."""
 
-    steps: int = 22
+    steps: int = 28
     seed: int = 0
     cores: float = 8.0
 
     def train(self, case: Case, way: str, keep: Path | None = None) -> Result:
         speeds = (max(case.speeds),) if way == "alone" else case.speeds
-        script = [str(SCRIPT), case.texts, *map(str, (self.steps, self.seed, PARAMETERS / self.cores, *speeds))]
-        rate, patience = f"{1000 * case.megabits / self.cores:.0f}kbit", 300 + 20 * self.steps
-        with fleet(len(speeds), rate, patience, keep) as machines:
-            if way != "offbeat":
-                results = machines.plainly(script) if way == "alone" else machines.with_gloo([*script, "--ddp"])
-                return Result.of(results, self.steps)
-            result = Result.of(machines.with_offbeat(["--trainer", *script]), self.steps)
-            choices = (notice.text for notice in machines.trace().notices if notice.what == "choice")
-            return result._replace(choices=tuple(" ".join(text.split()) for text in choices))
+        parameters, megabits = round(WORKLOADS[case.workload].parameters / self.cores), case.megabits / self.cores
+        numbers = self.steps, WARM_UP, case.evaluations, self.seed, parameters, *speeds
+        script = [str(SCRIPT), case.workload, *map(str, numbers)]
+        with (
+            fleet(len(speeds), links.rate_of(megabits), 300 + 20 * self.steps, keep) as machines,
+            case.link(len(speeds), megabits, machines.folder),
+        ):
+            if way not in FLAGS:
+                return Result.of(machines.plainly(script) if way == "alone" else machines.with_gloo([*script, "--ddp"]))
+            results, trace = machines.with_offbeat(["--trainer", *script], FLAGS[way]), machines.trace()
+        early = fmean(event.extra.get("early", 0.0) > 0 for event in list(trace)[WARM_UP:])
+        choices = tuple(" ".join(notice.text.split()) for notice in trace.notices if notice.what == "choice")
+        return Result.of(results, not trace.column("worker").any())._replace(early=early, choices=choices)
 
 
 def rows_of(results: dict[str, Result], group: str) -> list[Row]:
     """The figures of one case, from the ``results`` of its ways. A ratio needs both of its ways."""
-    rows, alone, ours, ddp = list[Row](), results.get("alone"), results.get("offbeat"), results.get("ddp")
+    rows, alone = list[Row](), results.get("alone")
     for way, result in results.items():
-        name, row = WAYS[way], partial(Row, group=group, peer=way != "offbeat")
+        name, row = WAYS[way], partial(Row, group=group, peer=way not in FLAGS)
         is_compared = alone is not None and way != "alone"
         if is_compared:
             figure = "speed-up" if result.took_all else "throughput of whole steps"
@@ -122,24 +148,36 @@ def rows_of(results: dict[str, Result], group: str) -> list[Row]:
         note = f"{result.loss:.4f}, and {alone.loss:.4f} alone" if is_compared else f"{result.loss:.4f}"
         rows.append(row(f"{name}: a step", "s", (result.step,), less=True))
         rows.append(row(f"{name}: held-out loss", "loss", (result.loss,), note=note, less=True))
-    if ours is not None:
-        choices = " Then: ".join(ours.choices) or "the run has named no choice"
-        rows.append(Row("offbeat: steps are shared", "1 or 0", (float(ours.is_shared),), group, choices, aim=1.0))
-        rows.append(Row("offbeat: micro-batches at other PCs", "%", (100 * ours.helped,), group))
-        if ddp is not None:
-            note = "" if ours.took_all else "with whole steps"
-            rows.append(Row("offbeat / DDP", "x", (ddp.step / ours.step,), group, note, aim=1.12))
+        if way in FLAGS:
+            choices = " Then: ".join(result.choices) or "the run has named no choice"
+            rows.append(row(f"{name}: micro-batches at other PCs", "%", (100 * result.helped,), note=choices))
+            rows.append(row(f"{name}: steps ahead", "%", (100 * result.early,)))
+    return rows
+
+
+def timelines(way: str, result: Result, group: str) -> list[Row]:
+    """For each PC, the share of the timed steps for which it computes. Its curve has the step on which it works during
+    `PICTURED_STEPS`, or 0."""
+    rows, steps = [], {step for *_, step in result.passes[0]}
+    pictured = [[each for each in passes if each[2] in PICTURED_STEPS] for passes in result.passes]
+    origin = min((begin for begin, _, step in pictured[0] if step == PICTURED_STEPS[0]), default=0.0)
+    for pc, passes in enumerate(result.passes):
+        busy = sum(end - begin for begin, end, _ in passes) / (len(steps) * result.step)
+        points = (((begin, step), (end, 0)) for begin, end, step in pictured[pc])
+        curve: Curve = tuple((round(moment - origin, 3), step) for pair in points for moment, step in pair)
+        rows.append(Row(f"{WAYS[way]}: PC {pc} computes", "%", (100 * busy,), group, curve=curve))
     return rows
 
 
 def measure(names: Sequence[str], ways: Collection[str], settings: Settings, keep: Path | None = None) -> list[Row]:
     """The rows of the cases with these ``names``. A run that fails has a row with the reason."""
-    rows, lone = list[Row](), dict[str, Result]()
+    rows, lone = list[Row](), dict[tuple[str, int], Result]()
     for name in names:
         case, results, failures = CASES[name], dict[str, Result](), list[Row]()
-        for way in (way for way in WAYS if way in ways):
-            if way == "alone" and case.texts in lone:
-                results[way] = lone[case.texts]
+        job = case.workload, case.evaluations
+        for way in (way for way in WAYS if way in ways and way not in case.without):
+            if way == "alone" and job in lone:
+                results[way] = lone[job]
                 continue
             try:
                 results[way] = settings.train(case, way, keep and keep / f"{name}-{way}")
@@ -149,8 +187,10 @@ def measure(names: Sequence[str], ways: Collection[str], settings: Settings, kee
             else:
                 print(f"{case.title}: {WAYS[way]} takes {results[way].step:.2f} s for a step", flush=True)
         if "alone" in results:
-            lone[case.texts] = results["alone"]
+            lone[job] = results["alone"]
         rows += [*rows_of(results, case.title), *failures]
+        if name == PICTURED:
+            rows += [row for way in FLAGS if way in results for row in timelines(way, results[way], case.title)]
     return rows
 
 
@@ -158,13 +198,42 @@ def run() -> list[Row]:
     return measure(list(CASES), WAYS, Settings())
 
 
-def summary(record: Record) -> list[Sequence[str]]:
+def _table(record: Record, cases: dict[str, Case]) -> list[Sequence[str]]:
     figures = {(row.group, row.what): f"{row.median:.2f}" for row in record.rows}
-    lines = [("PCs, texts and link", "offbeat", "DDP with 16-bit gradients")]
-    for case in CASES.values():
-        ours, ddp = (figures.get((case.title, f"{way}: speed-up"), "-") for way in ("offbeat", "DDP"))
-        lines.append((case.title, f"**{ours}**", ddp))
-    return list(lines)
+    lines: list[Sequence[str]] = [("PCs and job", "DDP", "lockstep", "working ahead")]
+    for case in cases.values():
+        ways = ("ddp", "lockstep", "default")
+        lines.append((case.title, *(figures.get((case.title, f"{WAYS[way]}: speed-up"), "-") for way in ways)))
+    return lines
+
+
+def summary(record: Record) -> list[Sequence[str]]:
+    return _table(record, GAINS)
+
+
+def limits(record: Record) -> list[Sequence[str]]:
+    return _table(record, LIMITS)
+
+
+def draw(record: Record) -> Figure:
+    """A bar for each micro-batch of `PICTURED_STEPS`, in the colour of its step."""
+    figure = canvas(8.5, 3.9)
+    panels = figure.subplots(len(FLAGS), 1, sharex=True)
+    for axes, way, title in zip(panels, FLAGS, ("Lockstep", "Working ahead"), strict=True):
+        pcs = [row for row in record.rows if row.what.startswith(f"{WAYS[way]}: PC ")]
+        for pc, row in enumerate(pcs):
+            for (begin, step), (end, _) in pairwise(row.curve):
+                if step:
+                    colour = COLOURS[PICTURED_STEPS.index(int(step))]
+                    axes.barh(pc, end - begin, 0.8, begin, color=colour, edgecolor=PAPER)
+                    axes.text((begin + end) / 2, pc, f"{step:.0f}", color=PAPER, size=8, ha="center", va="center")
+        axes.set_title(title, loc="left")
+        axes.set_yticks(range(len(pcs)), [f"helper {pc}" if pc else "main worker" for pc in range(len(pcs))])
+        axes.invert_yaxis()
+        axes.tick_params(axis="y", length=0)
+        axes.spines["left"].set_visible(False)
+    panels[-1].set_xlabel(f"seconds since the main worker began step {PICTURED_STEPS[0]}")
+    return figure
 
 
 def main(argv: Sequence[str] | None = None) -> None:
@@ -185,7 +254,7 @@ def main(argv: Sequence[str] | None = None) -> None:
         parser.error(f"--cores {args.cores}: must be from 1 to 1000")
     end_on_sigterm()
     measured = partial(measure, args.row, args.way, Settings(args.steps, args.seed, args.cores), args.keep)
-    report("median", __doc__, measured, vars(args) | {"keep": None} == vars(parser.parse_args([])))
+    report("median", __doc__, measured, vars(args) | {"keep": None} == vars(parser.parse_args([])), draw)
 
 
 if __name__ == "__main__":

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import argparse
+import math
 import time
 from contextlib import nullcontext
 from typing import Any
@@ -13,31 +14,52 @@ from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import fp16_compr
 
 from benchmarks.peers.starting_line import FOLDER, RANK, SIZE, hand_in, report_ready, wait_for_all
 from benchmarks.support.divided import share_of
-from benchmarks.support.median_job import ACCUMULATION, BATCH, CLIP, RATE, TEXTS, Example, SleepingModel, collate
+from benchmarks.support.links import TIMED
+from benchmarks.support.median_job import CLIP, PADDING, RATE, WORKLOADS, Example, SleepingModel, collate
 
 BUCKETS = 16
-"""About a given number of pieces has a gradient that DDP sends."""
-HELD_OUT = 8
-"""The held-out texts are as many as those of a given number of steps."""
+"""The pieces of a gradient that DDP sends."""
+EVALUATED = 0.1
+"""An evaluation has this share of the texts that the run trains on."""
 
 
 class Tally:
-    """When this PC began each of its micro-batches, and when it ended each step in which it computed one."""
+    """When this PC has computed each micro-batch, and when it has seen each step end."""
 
-    def __init__(self, model: nn.Module) -> None:
-        self.passes, self.ends = list[float](), list[float]()
-        model.register_forward_pre_hook(self._begin_pass)
+    def __init__(self, model: SleepingModel, examples: list[Example], warm_up: int) -> None:
+        size = model.workload.batch * model.workload.accumulation
+        self.passes = list[list[float]]()  # the begin, the end and the step of each
+        self.ends = list[float]()
+        self._steps = {tuple(example["input_ids"]): k // size + 1 for k, example in enumerate(examples)}
+        self._warm_up = warm_up
+        model.register_forward_pre_hook(self._begin_pass, with_kwargs=True)
+        model.layers[0].up.weight.register_hook(self._end_pass)
 
-    def _begin_pass(self, *_: Any) -> None:
+    def _begin_pass(self, _: nn.Module, __: Any, inputs: dict[str, Any]) -> None:
         if torch.is_grad_enabled():
-            self.passes.append(time.perf_counter())
+            text, now = inputs["input_ids"][0], time.perf_counter()
+            self.passes.append([now, now, self._steps[tuple(text[text != PADDING].tolist())]])
+
+    def _end_pass(self, _: torch.Tensor) -> None:
+        self.passes[-1][1] = time.perf_counter()
 
     def end_step(self) -> None:
-        if self.passes and (not self.ends or self.passes[-1] > self.ends[-1]):  # callbacks also see the steps of others
-            self.ends.append(time.perf_counter())
+        self.ends.append(time.perf_counter())
+        if RANK == 0 and len(self.ends) == self._warm_up:
+            (FOLDER / TIMED).touch()
 
 
-def with_trainer(model: nn.Module, examples: list[Example], tally: Tally, args: argparse.Namespace) -> None:
+def evaluated_steps(args: argparse.Namespace) -> list[int]:
+    """The steps after which the run evaluates, evenly spread over the timed ones."""
+    timed, count = args.steps - args.warm_up, args.evaluations
+    return [args.warm_up + timed * (2 * k + 1) // (2 * count) for k in range(count)]
+
+
+def held_out(model: SleepingModel, args: argparse.Namespace) -> list[Example]:
+    return model.workload.examples(math.ceil(EVALUATED * args.steps), args.seed + 1)
+
+
+def with_trainer(model: SleepingModel, examples: list[Example], tally: Tally, args: argparse.Namespace) -> None:
     from transformers import Trainer, TrainerCallback, TrainingArguments
 
     class Stopwatch(TrainerCallback):
@@ -49,56 +71,65 @@ def with_trainer(model: nn.Module, examples: list[Example], tally: Tally, args: 
             if not tally.passes:
                 wait_for_all()
 
-        def on_step_end(self, *_: Any, **__: Any) -> None:
+        def on_step_end(self, _: Any, state: Any, control: Any, **__: Any) -> None:
             tally.end_step()
+            control.should_evaluate = state.global_step in evaluated_steps(args)
 
     schedule = {"max_steps": args.steps, "learning_rate": RATE, "max_grad_norm": CLIP}
-    data = {"per_device_train_batch_size": BATCH, "gradient_accumulation_steps": ACCUMULATION}
-    data |= {"train_sampling_strategy": "sequential"}
+    data = dict.fromkeys(("per_device_train_batch_size", "per_device_eval_batch_size"), model.workload.batch)
+    data |= {"gradient_accumulation_steps": model.workload.accumulation, "train_sampling_strategy": "sequential"}
     quiet = {"save_strategy": "no", "report_to": [], "disable_tqdm": True}
     settings = TrainingArguments(str(FOLDER / f"out-{RANK}"), use_cpu=True, **schedule, **data, **quiet)
-    Trainer(model, settings, collate, train_dataset=examples, callbacks=[Stopwatch()]).train()
+    Trainer(model, settings, collate, examples, held_out(model, args), callbacks=[Stopwatch()]).train()
 
 
-def with_ddp(model: nn.Module, examples: list[Example], tally: Tally, args: argparse.Namespace) -> None:
+def with_ddp(model: SleepingModel, examples: list[Example], tally: Tally, args: argparse.Namespace) -> None:
     """Take the Trainer's steps. A Trainer's own DDP would be slower: it needs equal shares, and has larger buckets."""
     distributed.init_process_group("gloo")
     megabytes = 4 * args.parameters / BUCKETS / 2**20
     wrapped = nn.parallel.DistributedDataParallel(model, bucket_cap_mb=megabytes, init_sync=False)
     wrapped.register_comm_hook(None, fp16_compress_hook)
     trained = [weight for weight in model.parameters() if weight.requires_grad]
-    optimizer, size = torch.optim.AdamW(trained, weight_decay=0.0, fused=True), BATCH * ACCUMULATION
+    optimizer, batch = torch.optim.AdamW(trained, weight_decay=0.0, fused=True), model.workload.batch
+    size, evaluated = batch * model.workload.accumulation, held_out(model, args)
     wait_for_all()
     for step in range(args.steps):
         texts = examples[step * size : (step + 1) * size]
         own = [texts[k] for k in share_of(RANK, size, args.speeds)]
         tokens = sum(len(text["input_ids"]) for text in texts) / SIZE  # DDP averages over the PCs
-        for first in range(0, len(own), BATCH):
-            with wrapped.no_sync() if first + BATCH < len(own) else nullcontext():
-                wrapped(**collate(own[first : first + BATCH]), num_items_in_batch=tokens)["loss"].backward()
+        for first in range(0, len(own), batch):
+            with wrapped.no_sync() if first + batch < len(own) else nullcontext():
+                wrapped(**collate(own[first : first + batch]), num_items_in_batch=tokens)["loss"].backward()
         nn.utils.clip_grad_norm_(trained, CLIP)
         optimizer.param_groups[0]["lr"] = RATE * (1 - step / args.steps)
         optimizer.step()
         optimizer.zero_grad()
         tally.end_step()
+        if step + 1 in evaluated_steps(args):
+            with torch.no_grad():
+                for k in share_of(RANK, len(evaluated) // batch, args.speeds):
+                    model(**collate(evaluated[k * batch : (k + 1) * batch]))
+            distributed.barrier()
     distributed.destroy_process_group()
 
 
 def main() -> None:
     parser = argparse.ArgumentParser()
-    for name, kind in {"texts": str, "steps": int, "seed": int, "parameters": float}.items():
-        parser.add_argument(name, type=kind)
+    parser.add_argument("workload", choices=WORKLOADS)
+    for name in "steps", "warm_up", "evaluations", "seed", "parameters":
+        parser.add_argument(name, type=int)
     parser.add_argument("speeds", type=float, nargs="+")
     parser.add_argument("--ddp", action="store_true")
     args = parser.parse_args()
 
     torch.manual_seed(args.seed)
-    texts = TEXTS[args.texts]
-    model = SleepingModel(texts, args.parameters, args.speeds[RANK])
-    tally = Tally(model)
-    (with_ddp if args.ddp else with_trainer)(model, texts.examples(args.steps, args.seed), tally, args)
+    model = SleepingModel(WORKLOADS[args.workload], args.parameters, args.speeds[RANK])
+    examples = model.workload.examples(args.steps, args.seed)
+    tally = Tally(model, examples, args.warm_up)
+    (with_ddp if args.ddp else with_trainer)(model, examples, tally, args)
+    model.speed = math.inf
     with torch.no_grad():
-        loss = None if RANK else float(model(**collate(texts.examples(HELD_OUT, args.seed + 1)))["loss"])
+        loss = None if RANK else float(model(**collate(held_out(model, args)))["loss"])
     hand_in(ends=tally.ends, passes=tally.passes, loss=loss)
 
 

@@ -22,5 +22,5 @@ def wait_for_all() -> float:
     return time.perf_counter()
 
 
-def hand_in(**result: float | list[float] | None) -> None:
+def hand_in(**result: object) -> None:
     (FOLDER / f"result-{RANK}.json").write_text(json.dumps(result))

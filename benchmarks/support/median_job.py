@@ -21,12 +21,15 @@ FORWARD = 1 / 3
 Example = dict[str, list[int]]
 
 
-class Texts(NamedTuple):
-    """A kind of training data."""
+class Workload(NamedTuple):
+    """A kind of training data, and how a run trains on it."""
 
     about: str
     quantiles: dict[float, int]  # of the tokens in a text, from 0 to 1
     tokens_per_second: float  # on the fastest PC, with padding
+    batch: int = BATCH
+    accumulation: int = ACCUMULATION
+    parameters: float = PARAMETERS
 
     def length_at(self, share: float) -> int:
         """The quantile for a ``share`` between 0 and 1."""
@@ -36,7 +39,7 @@ class Texts(NamedTuple):
 
     def examples(self, steps: int, seed: int) -> list[Example]:
         """The texts of a run, in its order. Their lengths are evenly spaced quantiles, so each seed has the same ones."""
-        draw, count = random.Random(seed), steps * ACCUMULATION * BATCH
+        draw, count = random.Random(seed), steps * self.accumulation * self.batch
         lengths = draw.sample([self.length_at((k + 0.5) / count) for k in range(count)], count)
         # Each text has only the first few tokens of the vocabulary, so there is something to learn.
         return [{"input_ids": draw.choices(range(1, draw.randrange(4, VOCABULARY)), k=n)} for n in lengths]
@@ -57,9 +60,10 @@ ALPACA = {
     1: 839,
 }
 """Quantiles of the 999 texts of LLaMA-Factory's ``alpaca_en_demo``, in tokens of GPT-2, plus 30 for a prompt's template."""
-TEXTS = {
-    "alpaca": Texts("texts of uneven length", ALPACA, 1000),
-    "packed": Texts("packed texts", {0: 1024, 1: 1024}, 3000),
+WORKLOADS = {
+    "alpaca": Workload("texts of uneven length", ALPACA, 1000),
+    "packed": Workload("packed texts", {0: 1024, 1: 1024}, 3000),
+    "plain": Workload("no accumulation", ALPACA, 1500, batch=8, accumulation=1, parameters=21e6),
 }
 
 
@@ -98,8 +102,8 @@ class SleepingLayer(nn.Module):
         began = time.thread_time()
         change = self.down(self.up(x).tanh())
         rest = FORWARD * seconds - (time.thread_time() - began)
+        self._sleeper.sleep(rest)
         if change.requires_grad:
-            self._sleeper.sleep(rest)
             change.register_hook(lambda _: self._sleeper.sleep(rest * (1 - FORWARD) / FORWARD))
         return x + change / LAYERS
 
@@ -107,19 +111,19 @@ class SleepingLayer(nn.Module):
 class SleepingModel(nn.Module):
     """Predicts the tokens of a text from their mean embedding. It is called like a model of transformers.
 
-    It sleeps only while it trains. ``speed`` is that of its PC, relative to the fastest.
+    ``speed`` is that of its PC, relative to the fastest.
     """
 
-    def __init__(self, texts: Texts, parameters: float, speed: float) -> None:
+    def __init__(self, workload: Workload, parameters: float, speed: float) -> None:
         super().__init__()
-        self.texts, self.speed = texts, speed
+        self.workload, self.speed = workload, speed
         self.embedding = nn.Embedding(VOCABULARY, WIDTH, padding_idx=PADDING).requires_grad_(False)
         self.layers = nn.ModuleList(SleepingLayer(parameters / LAYERS) for _ in range(LAYERS))
 
     def forward(
         self, input_ids: Tensor, labels: Tensor, num_items_in_batch: Tensor | float | None = None, **_: Any
     ) -> dict[str, Tensor]:
-        seconds = max(SHORTEST_PASS, input_ids.numel() / self.texts.tokens_per_second / self.speed)
+        seconds = max(SHORTEST_PASS, input_ids.numel() / self.workload.tokens_per_second / self.speed)
         counts = labels != IGNORED
         x = self.embedding(input_ids).sum(1) / counts.sum(1, keepdim=True)
         for layer in self.layers:

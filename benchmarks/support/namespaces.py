@@ -31,9 +31,7 @@ def machines(rates: Sequence[str]) -> Iterator[None]:
             command("ip", "-n", name, "address", "add", f"{HOST.format(r + 1)}/24", "dev", "wire")
             for device in ("lo", "wire"):
                 command("ip", "-n", name, "link", "set", device, "up")
-            slow = ["root", "tbf", "rate", rates[r], "burst", "32kb", "latency", "400ms"]
-            command("tc", "qdisc", "add", "dev", end, *slow)
-            command("tc", "-n", name, "qdisc", "add", "dev", "wire", *slow)
+            set_rates(r, rates[r], rates[r])
         yield
     finally:
         for name in names:
@@ -41,6 +39,13 @@ def machines(rates: Sequence[str]) -> Iterator[None]:
                 command("ip", "netns", "delete", name)
         with suppress(subprocess.CalledProcessError):
             command("ip", "link", "delete", BRIDGE)
+
+
+def set_rates(machine: int, down: str, up: str) -> None:
+    """Limit the link of a ``machine``, also while it is in use."""
+    for place, device, rate in ((), f"{BRIDGE}{machine}", down), (("-n", f"{BRIDGE}-{machine}"), "wire", up):
+        limit = "tbf", "rate", rate, "burst", "32kb", "latency", "400ms"
+        command("tc", *place, "qdisc", "replace", "dev", device, "root", *limit)
 
 
 def admit_only(machine: int, port: str) -> None:

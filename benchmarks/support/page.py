@@ -3,7 +3,7 @@
 The record of each named benchmark is first copied from ``runs/bench`` to ``benchmarks/results``. A page asks for a table with
 the line ``<!-- results: NAME -->``, and everything from there to ``<!-- end -->`` is replaced. ``NAME, brief`` leaves out
 how it was measured. A benchmark may have a function ``summary`` that returns the titles and lines of a shorter table.
-``NAME.FUNCTION`` asks for that of another such function.
+``NAME.FUNCTION`` asks for that of another such function. `PICTURES` are copied to the manual with their records.
 """
 
 from __future__ import annotations
@@ -23,6 +23,7 @@ from .record import OUT, Record
 ROOT = Path(__file__).parents[2]
 RESULTS = ROOT / "benchmarks/results"
 PAGES = ROOT / "README.md", ROOT / "docs/performance.md", ROOT / "docs/papers/dana.md"
+PICTURES = {"median": ROOT / "docs/images/ahead.png"}
 PLACE = re.compile(r"(?s)(<!-- results: (\w+)(?:\.(\w+))?(, brief)? -->\n).*?(<!-- end -->)")
 
 
@@ -69,6 +70,8 @@ def main(names: Sequence[str]) -> None:
         if not (path := OUT / f"{name}.json").exists():
             raise SystemExit(f"there is no {path}: run python -m benchmarks {name} first")
         shutil.copy(path, RESULTS)
+        if name in PICTURES:
+            shutil.copy(path.with_suffix(".png"), PICTURES[name])
     for page in PAGES:
         page.write_text(filled(page.read_text("utf-8")), "utf-8")
 

@@ -19,7 +19,7 @@ from benchmarks.support.alone import needed_alone, seconds_alone, speed_up
 from benchmarks.support.divided import derived_speed_up, share_of
 from benchmarks.support.jobs import JOBS, Characters, Job, Material
 from benchmarks.support.measure import Row, over
-from benchmarks.support.median_job import TEXTS
+from benchmarks.support.median_job import WORKLOADS
 from benchmarks.support.picture import draw
 from benchmarks.support.record import Record
 from offbeat.report import png
@@ -238,28 +238,39 @@ def test_workers_train_a_job_that_accumulates_on_the_examples_of_one_machine(tmp
 
 
 def test_the_median_texts_are_as_long_as_alpacas_with_any_seed() -> None:
-    first, second = ([len(text["input_ids"]) for text in TEXTS["alpaca"].examples(100, seed)] for seed in (0, 1))
+    first, second = ([len(text["input_ids"]) for text in WORKLOADS["alpaca"].examples(100, seed)] for seed in (0, 1))
     assert first != second
     assert sorted(first) == sorted(second)
     assert sum(first) / len(first) == pytest.approx(200, rel=0.02)
 
 
+def median_result(seconds, *counts, took_all=True):
+    """A run of 20 steps of these ``seconds``, in which each PC computes one of these ``counts`` of micro-batches."""
+    ends = [100.0 * min(step, median.WARM_UP) + seconds * step for step in range(1, 21)]
+    passes = [
+        [[end - seconds + k, end - seconds + k + 1, step] for step, end in enumerate(ends, 1) for k in range(n)]
+        for n in counts
+    ]
+    return median.Result.of([{"ends": ends, "passes": each, "loss": 3.0} for each in passes], took_all)
+
+
 def test_the_median_job_has_a_speed_up_only_if_the_first_pc_takes_every_step() -> None:
-    def result(*pcs: tuple[range, int]) -> median.Result:
-        """Each PC has the ends of its steps, and its micro-batches in each."""
-        handed_in = [{"ends": [*ends], "passes": [end - 0.5 for end in ends] * n, "loss": 3.0} for ends, n in pcs]
-        return median.Result.of(handed_in, steps=10)
+    def figures(ours):
+        results = {"alone": median_result(6, 4), "default": ours, "ddp": median_result(4, 2, 2)}
+        return {row.what.removeprefix("default: "): row.median for row in median.rows_of(results, "")}
 
-    def figures(ours: median.Result) -> dict[str, float]:
-        results = {"alone": result((range(0, 60, 6), 4)), "offbeat": ours, "ddp": result((range(0, 40, 4), 2))}
-        return {row.what.removeprefix("offbeat: "): row.median for row in median.rows_of(results, "")}
+    shared = figures(median_result(3, 3, 1))
+    assert [shared[what] for what in ("speed-up", "DDP: speed-up", "micro-batches at other PCs")] == [2, 1.5, 25]
+    whole = figures(median_result(3, 4, 4, took_all=False))
+    assert ("speed-up" in whole, whole["throughput of whole steps"]) == (False, 2)
 
-    shared = figures(result((range(0, 30, 3), 3), (range(0, 30, 3), 1)))
-    assert [shared[what] for what in ("speed-up", "steps are shared", "micro-batches at other PCs")] == [2, 1, 25]
-    assert shared["offbeat / DDP"] == pytest.approx(4 / 3)
-    whole = figures(result((range(0, 30, 6), 4), (range(3, 30, 6), 4)))
-    assert ("speed-up" in whole, whole["throughput of whole steps"], whole["steps are shared"]) == (False, 2, 0)
-    assert figures(result((range(0, 60, 6), 4), (range(0), 0)))["steps are shared"] == 0
+
+def test_the_picture_of_the_median_job_has_each_micro_batch_of_its_steps() -> None:
+    rows = [row for way in median.FLAGS for row in median.timelines(way, median_result(4, 3, 1), "")]
+    assert [row.median for row in rows[:2]] == [75, 25]
+    assert rows[1].curve[:4] == ((0, 13), (1, 0), (4, 14), (5, 0))
+    panels = median.draw(replace(RECORD, rows=tuple(rows))).axes
+    assert [len(axes.patches) for axes in panels] == [4 * len(median.PICTURED_STEPS)] * 2
 
 
 def test_the_scripts_own_arithmetic_is_no_part_of_an_exchange() -> None:
