@@ -24,9 +24,11 @@ import io
 import pkgutil
 import re
 import shutil
+import signal
 import subprocess
 import sys
 import tempfile
+import time
 import tomllib
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
@@ -38,7 +40,7 @@ import offbeat as ob
 from offbeat import cli
 
 RELEASES = sorted(path.parent for path in (Path(__file__).parents[1] / "releases").glob("*/stored.toml"))
-KEPT = ("*.json", "*.jsonl", "*.pt", "snapshots/*", "traces/*")
+KEPT = ("*.json", "*.jsonl", "*.pt", "snapshots/*", "traces/*", "workers/0/checkpoints/*")
 """The files of a run that are stored. Logs and pages are not: no later release reads them."""
 
 
@@ -60,7 +62,10 @@ class Stored:
     """How far a resumed model may be from the release's own, as a fraction of the way that it has moved since the
     snapshot. None: it depends on the order of events, and the replay of the trace is the check."""
     uninterrupted: bool = False
-    """Whether the release's own model is that of one longer run, because it could not continue a complete one."""
+    """Whether the release's own model is that of one longer run, because it could not continue a complete one, or
+    because a stop must change nothing."""
+    is_stopped: bool = False
+    """Whether the command gets a Ctrl-C when its script has made the file ``halfway``."""
 
     @property
     def folder(self) -> Path:
@@ -134,6 +139,15 @@ def _with_arguments(name: str, value: Any) -> Iterator[str]:
             yield f"{name}({position}: {p.name})"
 
 
+def _stop_halfway(command: list[str], folder: Path) -> None:
+    with subprocess.Popen(command, cwd=folder) as process:
+        while not (folder / "halfway").exists():
+            if process.poll() is not None:
+                raise SystemExit(f"{' '.join(command)} has ended before its script made the file halfway")
+            time.sleep(0.02)
+        process.send_signal(signal.SIGINT)
+
+
 def record(release: Path) -> None:
     """Write the recorded files of a release, with the offbeat that this process has imported."""
     names = public_names((release / "imports.txt").read_text("utf-8").split(), inherited=False)
@@ -144,7 +158,10 @@ def record(release: Path) -> None:
         with tempfile.TemporaryDirectory() as scratch:
             shutil.copy(release / "train.py", scratch)
             run, offbeat = Path(scratch, "run"), [sys.executable, "-m", "offbeat"]
-            subprocess.run([*offbeat, *stored.words(*stored.first)], cwd=scratch, check=True)
+            if stored.is_stopped:
+                _stop_halfway([*offbeat, *stored.words(*stored.first)], Path(scratch))
+            else:
+                subprocess.run([*offbeat, *stored.words(*stored.first)], cwd=scratch, check=True)
             for path in (path for pattern in KEPT for path in run.glob(pattern)):
                 (copy := stored.folder / path.relative_to(run)).parent.mkdir(parents=True, exist_ok=True)
                 shutil.copy(path, copy)

@@ -29,7 +29,8 @@ from tests.support.runs import Processes
 STORED = [stored for release in RELEASES for stored in stored_by(release)]
 PROGRAMS = [program for release in RELEASES for program in sorted(release.glob("programs/*.py"))]
 LAUNCHED = [stored for stored in STORED if stored.command[0] == "launch"]
-OF_SCRIPTS = [stored for stored in LAUNCHED if "--task" not in stored.command]
+OF_SCRIPTS = [stored for stored in LAUNCHED if "--task" not in stored.command and not stored.is_stopped]
+STOPPED = [stored for stored in LAUNCHED if stored.is_stopped]
 OF_TASKS = [stored for stored in LAUNCHED if "--task" in stored.command]
 OF_INSTANCES = {"ob.Replica.param_groups"}
 """Members that a class has no longer, because its instances have them. A program of the release uses each."""
@@ -142,6 +143,20 @@ def test_the_run_of_a_script_goes_on_as_it_did_in_its_release(stored: Stored, pr
     if "1.num_batches_tracked" in then:  # its release began to count anew
         then["1.num_batches_tracked"] += before["1.num_batches_tracked"]
     assert (joined(now) - joined(then)).norm() < stored.tolerance * (joined(then) - joined(before)).norm()
+
+
+@pytest.mark.parametrize("stored", STOPPED, ids=str)
+def test_a_shared_run_that_was_stopped_halfway_ends_as_without_the_stop(stored: Stored, processes: Processes) -> None:
+    """Its optimizer has moments and a schedule, and its data are shuffled."""
+    before = ob.Trace.read(stored.folder / "trace.jsonl")
+    assert 0.4 < len(before) / stored.gradients < 0.6
+    assert any(event.extra.get("share_1", 0) > 0 for event in before)
+    run = resume(processes, stored, stored.then)
+    after = ob.Trace.read(run / "trace.jsonl")
+    assert len(after) == stored.gradients
+    assert after.column("seconds")[: len(before)].tolist() == before.column("seconds").tolist(), "steps were repeated"
+    now, then, stopped = (joined(load(path)) for path in (run / "model.pt", stored.resumed, stored.folder / "model.pt"))
+    assert (now - then).norm() < stored.tolerance * (then - stopped).norm()
 
 
 @pytest.mark.matrix(shown="base/test_formats.py::test_resume_refuses_a_snapshot_of_another_version")
