@@ -2,6 +2,7 @@
 
 import io
 import json
+import sys
 from types import SimpleNamespace
 
 import numpy as np
@@ -72,7 +73,7 @@ def test_a_tensor_that_changes_before_it_is_written_leaves_no_file(tmp_path, k):
 @pytest.mark.parametrize("is_on_windows", [False, True])
 def test_a_paged_state_is_read_only_when_it_is_written(tmp_path, monkeypatch, is_on_windows):
     monkeypatch.setattr(file, "is_wsl", lambda: is_on_windows)
-    monkeypatch.setattr(file, "sys", SimpleNamespace(platform="linux"))
+    monkeypatch.setattr(file, "sys", SimpleNamespace(platform="linux", modules={}))
     state, draft = torch.zeros(40), CheckpointDraft(weights())
     assert not draft.needs_script_thread
     state.is_paged = True
@@ -80,6 +81,22 @@ def test_a_paged_state_is_read_only_when_it_is_written(tmp_path, monkeypatch, is
     assert draft.needs_script_thread == is_on_windows
     path = write(tmp_path, draft=draft, meanwhile=lambda: state.fill_(1))  # which a checksum would have noticed
     assert Checkpoint(path).state("optimizer")["state1"].tolist() == [1] * 40
+
+
+def test_each_paged_tensor_goes_back_to_its_card_before_the_next_one_is_read(tmp_path, monkeypatch):
+    def prefetch_tensor(t):
+        returned.append(t.page_deviceid)
+        for each in state.values():
+            each += 1
+
+    state, returned, draft = {name: torch.zeros(40) for name in ("state1", "state2")}, [], CheckpointDraft(weights())
+    for card, t in enumerate(state.values()):
+        t.is_paged, t.page_deviceid = True, card
+    monkeypatch.setitem(sys.modules, "bitsandbytes.functional", SimpleNamespace(prefetch_tensor=prefetch_tensor))
+    draft.add("optimizer", state)
+    found = Checkpoint(write(tmp_path, draft=draft)).state("optimizer")
+    assert returned == [0, 1]
+    assert [set(t.tolist()) for t in found.values()] == [{0}, {1}]
 
 
 def test_a_long_log_is_not_read_back_entry_by_entry(tmp_path):

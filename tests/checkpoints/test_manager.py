@@ -98,7 +98,7 @@ def test_a_crash_costs_only_the_steps_since_the_last_checkpoint(clock, event, at
 def test_only_the_scripts_thread_reads_a_device_that_allows_no_other(clock, monkeypatch, is_like_mps):
     threads, start = [], Process.thread
     monkeypatch.setattr(Process, "thread", lambda own, name, run: (threads.append(name), start(own, name, run))[1])
-    monkeypatch.setattr(file, "ENCODED_ON_CPU", {"cpu"} if is_like_mps else set())
+    monkeypatch.setattr("offbeat.kernels.devices.SINGLE_THREADED", {"cpu"} if is_like_mps else set())
     run = Restarts(clock)
     run.events[29] = run.kill
     assert_as_alone(run, Script())
@@ -143,7 +143,8 @@ def test_a_stop_or_an_error_in_a_step_repeats_no_earlier_one(clock, event, guest
     assert not (run.folder / "workers/0/optimizer.pt").exists()
 
 
-def test_a_stop_that_cannot_wait_for_the_end_of_a_long_step_keeps_its_start(clock):
+@pytest.mark.parametrize("is_large", [False, True])
+def test_a_stop_that_cannot_wait_for_the_end_of_a_long_step_keeps_its_start(clock, monkeypatch, is_large):
     def leave_at_once():
         (guard,) = run.processes[0]._guards()
         run.stop()
@@ -151,7 +152,10 @@ def test_a_stop_that_cannot_wait_for_the_end_of_a_long_step_keeps_its_start(cloc
 
     run = Restarts(clock, guests=0, every=1000.0)
     run.events[23] = leave_at_once
-    assert_as_alone(run, Script(after_step=clamp))
+    if is_large:  # only a sample of its weights shows that they are still those of the last step
+        monkeypatch.setattr("offbeat.model.witness.WHOLE", 0)
+    with small_blocks(128) if is_large else nullcontext():
+        assert_as_alone(run, Script() if is_large else Script(after_step=clamp))
     assert not repeated(run)
 
 

@@ -37,6 +37,8 @@ def test_a_sample_counts_only_if_it_has_seen_the_last_step(monkeypatch, is_dense
     p[1 : None if is_dense else 2] += 1
     watching.look()
     assert watching.vouches() == is_dense
+    watching.look(has_stepped=False)
+    assert watching.vouches() == is_dense
     p.data = torch.zeros(1000)
     assert not watching.vouches()
 

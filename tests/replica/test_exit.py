@@ -10,8 +10,11 @@ import signal
 import socket
 import subprocess
 import sys
+import threading
+import time
 import weakref
 from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from typing import Any, NoReturn
 
 import pytest
@@ -22,6 +25,7 @@ from torch.utils.data import DataLoader, TensorDataset
 import offbeat as ob
 from offbeat import cli
 from offbeat._base.stopping import Request, Requests
+from offbeat.replica.departure import Departure
 from offbeat.replica.exit import ScriptEnd, _on_sigterm, _process, failed
 from offbeat.replica.model_sync import ModelSync
 from offbeat.runtime.protocol.config import RunConfig
@@ -580,6 +584,61 @@ def test_a_worker_that_takes_no_steps_leaves_after_sigterm(processes: Processes,
     assert processes.wait(process) == -signal.SIGTERM
     assert done_after_leaving(run) == 0
     assert "it has taken no step within 5 s" in processes.output(process)
+
+
+@pytest.fixture
+def on_one_thread(monkeypatch: pytest.MonkeyPatch) -> Iterator[list[str]]:
+    """Makes the CPU count as a device that allows only one thread. Returns a log, in which the leaving takes a while."""
+
+    def may_hand_in(sync: ModelSync, done: bool) -> bool:
+        log.append("reads")
+        return own(sync, done)
+
+    def save_files(*args: Any) -> None:
+        time.sleep(0.05)
+        log.append("has saved")
+
+    log, own = list[str](), ModelSync.may_hand_in
+    monkeypatch.setattr("offbeat.kernels.devices.SINGLE_THREADED", {"cpu"})
+    monkeypatch.setattr(ModelSync, "may_hand_in", may_hand_in)
+    monkeypatch.setattr(Departure, "save_files", save_files)
+    yield log
+    signal.signal(signal.SIGTERM, signal.SIG_DFL)  # which the thread that has left cannot do
+
+
+def stepped_replica() -> ob.Replica:
+    replica = ob.Replica(model := nn.Linear(2, 1), ob.methods.ASGD())
+    model(torch.ones(2)).sum().backward()
+    replica.step()
+    return replica
+
+
+@pytest.mark.skipif(sys.platform == "win32", reason="only Macs have such a device")
+def test_a_script_is_held_still_while_a_stop_reads_a_device_that_allows_one_thread(on_one_thread: list[str]) -> None:
+    log, replica = on_one_thread, stepped_replica()
+    (stop := threading.Thread(target=_process._leave, args=(replica._guard, TEST_TIMEOUT))).start()
+    while stop.is_alive():
+        log.append("computes")
+        time.sleep(0.001)
+    assert log[log.index("reads") + 1] == "has saved"
+    assert replica.worker.left
+
+
+def test_a_stop_reads_no_such_device_if_the_script_cannot_be_held(
+    on_one_thread: list[str], caplog: pytest.LogCaptureFixture
+) -> None:
+    with ThreadPoolExecutor(1) as script:  # only the main thread runs signal handlers
+        replica = script.submit(stepped_replica).result()
+        _process._leave(replica._guard, TEST_TIMEOUT)
+    assert on_one_thread == []
+    assert replica.worker.left
+    assert "worker 0 sends and saves nothing more" in caplog.text
+
+
+def test_a_script_that_drops_its_replica_waits_until_such_a_device_is_free(on_one_thread: list[str]) -> None:
+    stepped_replica()
+    gc.collect()
+    assert on_one_thread == ["reads", "has saved"]
 
 
 SLOW_START = """

@@ -11,6 +11,7 @@ from torch.utils._pytree import tree_leaves
 
 import offbeat as ob
 from offbeat.core.memory import is_out_of_memory
+from offbeat.replica.exit import ExitGuard
 from offbeat.runtime.protocol.config import RunConfig
 from offbeat.shared_steps.buckets import BucketLayout
 from offbeat.shared_steps.codecs import Bits
@@ -42,7 +43,7 @@ class Filling(TorchDispatchMode):
         result = function(*args, **kwargs or {})
         is_new = not any(each.alias_info for each in function._schema.returns)
         for t in tree_leaves(result) if is_new else ():
-            if isinstance(t, torch.Tensor) and t.device == DEVICE:
+            if isinstance(t, torch.Tensor) and t.device == DEVICE and t.nbytes:
                 if len(self.sizes) == self.granted:
                     self.has_refused = True
                     raise torch.OutOfMemoryError
@@ -124,7 +125,7 @@ def test_the_copies_move_to_the_device_and_back_during_a_run(clock, monkeypatch,
     assert sum("that shared steps need in main memory, because" in text for text in run.notices()) == 1
 
 
-def test_leaving_allocates_nothing_on_the_device(clock, monkeypatch):
+def test_the_last_moves_allocate_nothing_on_the_device(clock, monkeypatch):
     def hand_in(engine):
         assert engine.mirror.devices[0] == DEVICE
         with device:
@@ -134,6 +135,48 @@ def test_leaving_allocates_nothing_on_the_device(clock, monkeypatch):
     monkeypatch.setattr(LeaderEngine, "hand_in", hand_in)
     twins(clock, RunConfig(ob.AddedMoves(bits=5), has_invitation=True), (DEVICE, CPU))
     assert device.sizes == []
+
+
+@pytest.mark.parametrize(
+    ("event", "shares"), [("stop", True), ("fail", True), ("leave", True), ("none", True), ("leave", False)]
+)
+def test_a_worker_loses_nothing_if_its_device_is_full_when_it_leaves(clock, monkeypatch, event, shares):
+    def leave(guard, *args, **named):
+        is_main = guard.driver is not None and not guard.driver.terms.worker
+        with full if is_main else nullcontext():
+            own(guard, *args, **named)
+
+    def program(rendezvous, paced=lambda model: model):
+        torch.manual_seed(0)
+        device = CPU if rendezvous is None or rendezvous.worker else DEVICE
+        model = paced(nn.Sequential(nn.Linear(WIDTH, WIDTH), nn.Linear(WIDTH, WIDTH).requires_grad_(False)))
+        model.register_buffer("small", torch.ones(3))
+        momentum = 0.9 if shares else 0.0  # whole steps keep it by torch.save, which refuses the fake device
+        optimizer = torch.optim.SGD(model.to(device)[0].parameters(), 0.02, momentum, foreach=False)
+        with ob.Replica(model, optimizer=optimizer, rendezvous=rendezvous, watchdog=False) as replica:
+            if shares:
+                replica.share_steps()
+            for micro_batches in replica.shard(data, accumulate=4):
+                for x in micro_batches:
+                    model(x.to(device)).square().mean().backward()
+                replica.step()
+                if event == "leave" and device == DEVICE and run.starts == 1 and replica.global_step == 4:
+                    replica.leave(done=False)
+                    raise RuntimeError("the script fails")
+            replica.finish()
+        return model[0].weight.detach().cpu()
+
+    own, full = ExitGuard.leave, Filling(granted=0)
+    monkeypatch.setattr(ExitGuard, "leave", leave)
+    monkeypatch.setattr("offbeat.runtime.worker.frozen.SAMPLE", 16)
+    monkeypatch.setattr("offbeat.model.witness.WHOLE", 16)
+    run, data = Restarts(clock, ob.AddedMoves(bits=32), guests=int(shares), every=1000.0), torch.randn(24, 2, WIDTH)
+    if event in ("stop", "fail"):
+        run.events[10] = getattr(run, event)
+    torch.testing.assert_close(run.train(program), program(None))
+    assert full.has_refused
+    assert run.starts == (1 if event == "none" else 2)
+    assert not run.setbacks.all
 
 
 @pytest.mark.parametrize(

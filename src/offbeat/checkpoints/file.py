@@ -5,11 +5,12 @@ of the rest, the length of a description in 8 bytes, the description as ``torch.
 all tensors. The first tensors are the weights. The description has the host's outline, and the script's states by name,
 of which the host reads only two small ones.
 
-A `CheckpointDraft` copies no tensor. It is written while the step is computed, in which the weights and the optimizer's state stay
-as they are. A checksum of each tensor shows if they have not.
+A `CheckpointDraft` copies no tensor. It is written while the step is computed, in which the weights and the optimizer's
+state stay as they are. A checksum of each tensor shows if they have not.
 
 The *paged* state of an optimizer of bitsandbytes looks like main memory, but reading it pulls it off the card. Only the
-optimizer's step changes it, so it has no checksum, and is read once.
+optimizer's step changes it, so it has no checksum, and is read once. Each tensor is sent back as soon as it is written, so
+main memory need not have room for the whole state.
 """
 
 from __future__ import annotations
@@ -32,9 +33,9 @@ from xxhash import xxh3_128
 from .._base import formats
 from .._base.files import whole_file
 from .._base.wsl import is_wsl
-from ..core.compression import ENCODED_ON_CPU
+from ..core.memory import Fetch, read_even_if_full
 from ..kernels import blocks, pages
-from ..kernels.devices import beside_script
+from ..kernels.devices import are_single_threaded, beside_script
 from ..kernels.home import views
 from ..kernels.vector import Vector, is_large
 from ..runtime.host.snapshot import LONGEST_LINE, Damaged, begin_file
@@ -111,8 +112,8 @@ class CheckpointDraft:
         self._tensors = [t.detach() for t in weights]
         self._weights = len(self._tensors)
         self._states: dict[str, Tensor] = {}
-        self._paged: set[int] = set()  # indices of tensors
-        self._checksums: list[int | None] = []
+        self._paged: dict[int, Tensor] = {}  # by index: the optimizer's own, whose attributes bitsandbytes reads
+        self._checksums: dict[int, int] = {}  # by index, of all other tensors
 
     @property
     def size(self) -> int:
@@ -124,16 +125,16 @@ class CheckpointDraft:
         """Whether it must not be written while the script computes. Two threads may crash MPS, and Windows forbids the
         processor to read paged memory while a kernel runs."""
         is_on_windows = sys.platform == "win32" or is_wsl()
-        return any(t.device.type in ENCODED_ON_CPU for t in self._tensors) or (is_on_windows and bool(self._paged))
+        return are_single_threaded(self._tensors) or (is_on_windows and bool(self._paged))
 
     def add(self, name: str, state: Any) -> None:
         """Add a ``state``. Raises ``ValueError`` unless it can be read back without running code."""
-        tensors, paged = list(self._tensors), set(self._paged)
+        tensors, paged = list(self._tensors), dict(self._paged)
 
         def described(value: Any) -> Any:
             if _is_plain(value):
                 if getattr(value, "is_paged", False):
-                    paged.add(len(tensors))
+                    paged[len(tensors)] = value
                 tensors.append(value.detach())
                 return {PLACE: len(tensors) - 1}
             if _is_long(value):
@@ -152,8 +153,12 @@ class CheckpointDraft:
 
     def seal(self) -> None:
         """Make the tensors as they are now those of the checkpoint. It waits for their devices."""
-        sums = [None if k in self._paged else _checksum(t) for k, t in enumerate(self._tensors)]
-        self._checksums = [None if each is None else int(each) for each in sums]
+        self._checksums = read_even_if_full(self._take_checksums)
+
+    def _take_checksums(self, fetch: Fetch) -> dict[int, int]:
+        """All sums are launched before the first one is read, so that the device need not wait in between."""
+        sums = {k: _checksum(fetch(t)) for k, t in enumerate(self._tensors) if k not in self._paged}
+        return {k: int(total) for k, total in sums.items()}
 
     def write(self, path: Path, outline: bytes, position: int, on_read: Callable[[], None]) -> None:
         """Write the file, for the step after ``position``. ``on_read`` is called when the tensors may change again, before
@@ -176,9 +181,10 @@ class CheckpointDraft:
     def _read(self) -> Iterator[memoryview]:
         """The bytes of all tensors, in one buffer that is used again."""
         tensors, self._tensors = self._tensors, []
+        paged, self._paged = self._paged, {}
         buffer = torch.empty(AT_ONCE, dtype=torch.uint8, device="cpu")
         with beside_script({t.device for t in tensors}):
-            for t, checksum in zip(tensors, self._checksums, strict=True):
+            for k, t in enumerate(tensors):
                 found = 0
                 for piece in _pieces(t):
                     if not self.is_wanted:
@@ -186,7 +192,9 @@ class CheckpointDraft:
                     data = buffer[: piece.nbytes]
                     found += int(_checksum(data.view(t.dtype).view(piece.shape).copy_(piece)))
                     yield view(data)
-                if checksum is not None and (checksum - found) % 256**t.itemsize:
+                if k in paged:
+                    _send_back(paged[k])
+                elif (self._checksums[k] - found) % 256**t.itemsize:
                     raise TornWrite
 
 
@@ -226,7 +234,8 @@ class Checkpoint:
         return name in self._states
 
     def state(self, name: str, devices: Collection[torch.device] = ()) -> Any:
-        """What `CheckpointDraft.add` was given. A tensor is where it was if that is one of these ``devices``, else in main memory."""
+        """What `CheckpointDraft.add` was given. A tensor is on its old device if that is one of these ``devices``, and
+        otherwise in main memory."""
         state = torch.load(io.BytesIO(view(self._states[name])), "cpu", weights_only=True)
         places = set(map(str, devices))
         with open(self.path, "rb") as file:
@@ -290,6 +299,12 @@ def require_intact(file: BinaryIO, path: Path) -> None:
         raise Damaged(f"{path} is not a checkpoint")
     if hashlib.file_digest(file, xxh3_128).hexdigest().encode() + b"\n" != digest:  # type: ignore[arg-type]
         raise Damaged(f"{path} does not match its hash: it was cut short or changed")
+
+
+def _send_back(paged: Tensor) -> None:
+    """Start moving a ``paged`` tensor to its card, as its optimizer does before a step."""
+    if (functional := sys.modules.get("bitsandbytes.functional")) is not None:
+        functional.prefetch_tensor(paged)
 
 
 def _is_plain(value: Any) -> bool:

@@ -13,7 +13,7 @@ import threading
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
-from functools import cache
+from functools import cache, partial
 from typing import Any
 
 import torch
@@ -21,6 +21,7 @@ from torch import Tensor
 
 from .._base.switches import is_on
 from .._base.wsl import is_wsl
+from ..core.memory import Fetch, read_even_if_full
 from . import blocks as b
 from .blocks import Block
 
@@ -29,6 +30,8 @@ PIECE = 64
 KEPT = 4
 """The maximum number of pieces that one `Downloads` holds. A pass needs two, and two passes may overlap."""
 PIN = "OFFBEAT_PIN_MEMORY"
+SINGLE_THREADED = {"mps"}
+"""The types of devices that crash the process if two threads use them at once."""
 
 Parts = Callable[[int, int], Iterable[Tensor]]
 """Returns the views of tensors that make up the elements of a vector from ``start`` to ``stop``."""
@@ -43,6 +46,11 @@ def ranges(size: int, width: int = 0) -> list[tuple[int, int]]:
     """Where each piece of a vector [size] starts and stops. ``width``: another length than `piece_size`."""
     width = width or piece_size()
     return [(start, min(start + width, size)) for start in range(0, size, width)]
+
+
+def are_single_threaded(tensors: Iterable[Tensor]) -> bool:
+    """Whether one of these ``tensors`` is on a `SINGLE_THREADED` device."""
+    return any(t.device.type in SINGLE_THREADED for t in tensors)
 
 
 def _streams(device: torch.device) -> Any:
@@ -87,9 +95,14 @@ def _downloadable(parts: Iterable[Tensor], buffer: Tensor) -> list[Tensor]:
     parts, address = list(parts), buffer.data_ptr()
     for part in parts:
         if not part.is_cpu and (address % 4 or part.dtype is not buffer.dtype):
-            return [b.concatenated(parts, buffer.dtype, part.device)]
+            return [read_even_if_full(partial(_joined, parts, part, buffer.dtype))]
         address += part.numel() * buffer.itemsize
     return parts
+
+
+def _joined(parts: Sequence[Tensor], beside: Tensor, dtype: torch.dtype, fetch: Fetch) -> Tensor:
+    """The numbers of ``parts`` [n], on the device to which one of them is fetched."""
+    return b.concatenated(list(map(fetch, parts)), dtype, fetch(beside).device)
 
 
 class _OwnStreams(threading.local):

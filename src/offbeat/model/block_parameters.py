@@ -9,6 +9,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+from ..core.memory import Fetch, read_even_if_full
 from ..kernels.blocks import CPU
 from ..kernels.home import Home
 from ..kernels.vector import Vector, is_large
@@ -103,12 +104,15 @@ class BlockParameters(Parameters):
 
     def touched(self) -> list[str]:
         self.home.sync()
-        if self._fingerprints is None:
+        if (before := self._fingerprints) is None:
             return []
         self._check_places()
-        now = self._take_fingerprints()
-        changed = (now != self._fingerprints).any(1).tolist()
-        return list(compress(self.names, changed))
+
+        def compare(fetch: Fetch) -> list[bool]:
+            now = self._take_fingerprints(fetch)
+            return (now != before.to(now.device)).any(1).tolist()
+
+        return list(compress(self.names, read_even_if_full(compare)))
 
     def parts(self, x: Tensor) -> list[Tensor]:
         pieces = zip(torch.split(x, self.sizes), self._places, self._shapes, strict=True)
@@ -158,13 +162,13 @@ class BlockParameters(Parameters):
         self._watch(True)
 
     def _watch(self, watch: bool) -> None:
-        self._fingerprints = self._take_fingerprints() if watch else None
+        self._fingerprints = read_even_if_full(self._take_fingerprints) if watch else None
 
-    def _take_fingerprints(self) -> Tensor:
+    def _take_fingerprints(self, fetch: Fetch) -> Tensor:
         """int64 [parameters, COLUMNS]. Many small tensors that outlive a step would fragment the gradients' heap."""
-        rows = torch.zeros(len(self.tensors), COLUMNS, dtype=torch.int64, device=self._tensor(0).device)
+        rows = torch.zeros(len(self.tensors), COLUMNS, dtype=torch.int64, device=fetch(self._tensor(0)).device)
         for k in range(len(rows)):
-            rows[k] = fingerprint(self._tensor(k))
+            rows[k] = fingerprint(fetch(self._tensor(k)))
         return rows
 
     def _tensor(self, k: int) -> Tensor:

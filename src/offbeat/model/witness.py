@@ -4,10 +4,12 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Sequence
+from functools import partial
 
 import torch
 from torch import Tensor
 
+from ..core.memory import Fetch, read_even_if_full
 from .layout import local
 
 WHOLE = 1 << 21
@@ -36,11 +38,14 @@ class Witness:
         self._before: list[Tensor] = []
 
     @torch.no_grad()
-    def look(self) -> None:
-        """Remember the parameters as they are now."""
+    def look(self, has_stepped: bool = True) -> None:
+        """Remember the parameters as they are now. Unless the script ``has_stepped`` since the last look, the sample from
+        before its last step is kept too."""
         self._versions = [p._version for p in self._tensors]
         if not self._is_whole:
-            self._before, self._seen = self._seen, self._watched()
+            if has_stepped:
+                self._before = self._seen
+            self._seen = self._watched()
         elif self._seen:
             torch._foreach_copy_(self._seen, self._watched())
         else:
@@ -57,19 +62,21 @@ class Witness:
 
     def sees_change(self) -> bool:
         """Whether the numbers that it watches have changed since the last `look`."""
-        return not _equal(self._watched(), self._seen)
+        return not read_even_if_full(lambda fetch: _equal(self._watched(fetch), self._seen, fetch))
 
     def vouches(self) -> bool:
         """Whether the parameters are still those of the last `look`. False if that is not known."""
         if not self._is_whole:
             written = [p._version != version for p, version in zip(self._tensors, self._versions, strict=False)]
             # a script that writes only some tensors edits them, perhaps outside of the sample
-            if not self._before or _equal(self._before, self._seen) or any(written) != all(written):
+            if not self._before or any(written) != all(written):
+                return False
+            if read_even_if_full(partial(_equal, self._before, self._seen)):
                 return False
         return not self.sees_change()
 
     @torch.no_grad()
-    def _watched(self) -> list[Tensor]:
+    def _watched(self, fetch: Fetch = lambda t: t) -> list[Tensor]:
         """The tensors themselves, or a copy of the sample for each device and dtype."""
         if self._is_whole:
             return list(map(local, self._tensors))
@@ -78,10 +85,11 @@ class Witness:
         for t in map(local, self._sampled):
             width = neighbours if (size := t.numel()) >= neighbours else 1
             stride = max(width, int(size * width * spread) | 1)
-            samples[t.device, t.dtype, width].append(t.as_strided(((size - width) // stride + 1, width), (stride, 1)))
+            sample = fetch(t).as_strided(((size - width) // stride + 1, width), (stride, 1))
+            samples[t.device, t.dtype, width].append(sample)
         return [torch.cat(parts) for parts in samples.values()]
 
 
-def _equal(first: list[Tensor], second: list[Tensor]) -> bool:
-    pairs = zip(first, second, strict=True)
+def _equal(first: list[Tensor], second: list[Tensor], fetch: Fetch) -> bool:
+    pairs = zip(map(fetch, first), map(fetch, second), strict=True)
     return len(first) == len(second) and all(a.device == b.device and torch.equal(a, b) for a, b in pairs)

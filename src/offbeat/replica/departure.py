@@ -6,6 +6,7 @@ from dataclasses import dataclass
 
 from ..checkpoints.manager import CheckpointManager
 from ..core.memory import is_out_of_memory
+from ..kernels.devices import are_single_threaded
 from ..runtime.protocol.tensors.values import Values
 from .data.passes import Passes
 from .exit import Duties
@@ -34,6 +35,10 @@ class Departure(Duties):
     files: WorkerFiles | None
     checkpoints: CheckpointManager
 
+    @property
+    def needs_still_script(self) -> bool:
+        return are_single_threaded(self.sync.flat.tensors)
+
     def note_error(self, error: BaseException | None) -> None:
         participant = self.passes.participant
         if is_out_of_memory(error) and participant is not None and participant.uses_device_memory:
@@ -43,6 +48,10 @@ class Departure(Duties):
 
     def may_hand_in(self, done: bool) -> bool:
         return self.sync.may_hand_in(done)
+
+    def withhold(self) -> None:
+        if self.sync.buffers.frozen is not None:
+            self.sync.buffers.frozen.disown()
 
     def save_objects(self, done: bool, is_interrupted: bool) -> None:
         if is_interrupted:

@@ -12,6 +12,8 @@ An `ExitGuard` is registered with the process before the worker joins, until it 
 - *The replica is garbage-collected.* A thread makes the worker leave, because leaving can take long, and the
   collector can run anywhere.
 
+If the model is on a device that allows only one thread, the script waits while such a thread works: see `script_pause`.
+
 Python does not show the status of ``raise SystemExit(1)`` to anything that runs at exit, so it looks like a ``break``. A
 worker whose script ends so, with epochs left, sends its last update, but the run stays open for its restart. A launcher
 decides by the exit status. Without one, the run ends after its `RunConfig.linger`.
@@ -44,6 +46,7 @@ from ..errors import LinkLost, MustRestart
 from ..runtime.io.system import SYSTEM, System
 from ..runtime.shutdown import GRACE, SAME_SIGNAL, grace, stop_status
 from .loader_signals import DeferredSigterm
+from .script_pause import LONGEST, ScriptPause
 
 if TYPE_CHECKING:
     from ..runtime.protocol.tensors.values import Values
@@ -87,12 +90,20 @@ class ScriptEnd:
 class Duties:
     """What has to be done around a worker's leaving, in this order. This base has nothing to do, and nothing to send."""
 
+    @property
+    def needs_still_script(self) -> bool:
+        """Whether they use a device that the script must not use at the same time."""
+        return False
+
     def note_error(self, error: BaseException | None) -> None:
         """Record the ``error`` that ends the script, if one does."""
 
     def may_hand_in(self, done: bool) -> bool:
         """Pass on the script's edits if its work is ``done``. Returns whether the worker may send its state."""
         return False
+
+    def withhold(self) -> None:
+        """Is called instead of `may_hand_in` if nothing of the model may be read."""
 
     def save_objects(self, done: bool, is_interrupted: bool) -> None:
         """Give the run the objects that the script keeps there. It ``is_interrupted`` if it has not chosen where to end."""
@@ -138,6 +149,8 @@ class ExitGuard:
         """Whether this is a copy in a child process."""
         self._duties = Duties()
         self._has_read = _thread.allocate_lock()  # held while a thread has yet to read the model of a dropped replica
+        self._script = threading.get_ident()  # the thread that has taken the last step
+        self._is_script_waiting = False  # for the end of the leaving, since it has dropped its replica
         self._left: Any = None  # a byte in shared memory for the loader's processes
         self._owner: weakref.ref[Any] | None = None
         self._membership: Hashable = None
@@ -207,6 +220,7 @@ class ExitGuard:
     def stepped(self) -> None:
         """Count a step. Errors and exit statuses from before it did not end the script, and are forgotten."""
         self.steps += 1
+        self._script = threading.get_ident()
         self._seen, _process.status = _last_error(), None
 
     def leave(
@@ -229,13 +243,40 @@ class ExitGuard:
                         if not (driver.left or (is_interrupted and self.has_ranks)):
                             sends = self._duties.may_hand_in(done)
                     finally:
-                        self._note_read()
+                        if not self._is_script_waiting:
+                            self._note_read()
                         if sends and not self.has_ranks:  # ranks leave one by one
                             self._save(done, is_interrupted)
                         if not driver.left:
                             self._depart(driver, done, sends, may_return)
         finally:
             self.forget()
+
+    def leave_beside_script(self, patience: float) -> None:
+        """Leave for a script that is still running in another thread. If that has to be held still, and cannot be within
+        ``patience`` seconds, the worker sends and saves nothing."""
+        with self._holding_script(patience) as may_read:
+            if not may_read and self.driver is not None and not self.driver.left:
+                self.log.warning(
+                    f"worker {self.driver.terms.worker} sends and saves nothing more, because its script is still using "
+                    "the GPU. The run repeats those steps. Raise OFFBEAT_GRACE to give the script more time"
+                )
+                self._duties.withhold()
+                self.driver.leave(done=False, sends=False)
+            self.leave(done=False, is_interrupted=True)
+
+    @contextlib.contextmanager
+    def _holding_script(self, patience: float) -> Iterator[bool]:
+        """Inside of ``with``, the script is held still if that is needed. Yields whether this thread may use its device."""
+        if self.driver is None or self._is_script_waiting or not self._duties.needs_still_script:
+            yield True
+            return
+        with self.driver.lock:  # first, or the script might be held with it
+            if self._script == threading.main_thread().ident and signal.getsignal(signal.SIGTERM) is _on_sigterm:
+                with _process.pause.holding(patience) as is_held:
+                    yield is_held
+            else:
+                yield False
 
     def _depart(self, driver: Driver, done: bool, sends: bool, may_return: bool) -> None:
         duties = self._duties
@@ -309,8 +350,10 @@ class ExitGuard:
             key = object()
             _process.orphans[key] = self
             self._has_read.acquire(blocking=False)
+            self._is_script_waiting = self._duties.needs_still_script and threading.get_ident() == self._script
             _thread.start_new_thread(_process.release, (key,))  # takes no lock: the collector may run while any is held
-            self._has_read.acquire(timeout=READING)  # what the script does to its model from now on is not the run's
+            # what the script does to its model from now on is not the run's
+            self._has_read.acquire(timeout=LONGEST if self._is_script_waiting else READING)
 
 
 class _Process:
@@ -325,6 +368,7 @@ class _Process:
 
     def reset(self) -> None:
         self.guards: list[ExitGuard] = []
+        self.pause = ScriptPause()
         self.status: Any = None
         """The argument of the last ``sys.exit``."""
         self.asked: float | None = None
@@ -372,7 +416,8 @@ class _Process:
         guard, self.orphans[key] = self.orphans[key], None
         assert guard is not None
         try:
-            guard._exit()
+            with guard._holding_script(READING):  # its work may be done, so it is sent even if that fails
+                guard._exit()
         finally:
             guard._note_read()
             del guard
@@ -420,7 +465,7 @@ class _Process:
             worker = "a worker" if driver is None else f"worker {driver.terms.worker}"
             what = "it has taken no step" if driver is None or driver.may_leave else "its round has not ended"
             guard.log.warning(f"{worker} leaves because it was asked to stop: {what} within {seconds:g} s")
-        guard.leave(done=False, is_interrupted=True)
+        guard.leave_beside_script(patience=seconds / 2)
 
 
 def failed() -> bool:
@@ -456,6 +501,8 @@ def _on_request(request: Request) -> None:
 
 
 def _on_sigterm(number: int, frame: FrameType | None) -> None:
+    if _process.pause.on_signal():
+        return
     if _process.guards and not _process.ending:
         now = time.perf_counter()
         _process.sigterm = _process.sigterm or now

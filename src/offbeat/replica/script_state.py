@@ -12,6 +12,7 @@ import torch
 from torch import Tensor, nn
 from torch.utils._pytree import keystr, tree_leaves_with_path, tree_map_with_path
 
+from ..core.memory import read_even_if_full
 from .data.generators import generators_of
 from .data.rates import RunRates
 from .data.schedulers import Schedulers
@@ -46,7 +47,8 @@ def _modules_of(devices: Collection[torch.device]) -> Iterator[tuple[torch.devic
 def small_buffers(model: nn.Module) -> dict[str, Tensor]:
     """Copies of those that a forward pass may change, such as running statistics."""
     buffers = ((name, t) for name, t in model.named_buffers() if type(t) is Tensor and t.layout is torch.strided)
-    return {name: t.detach().clone() for name, t in buffers if t.nbytes <= SMALL and not t.is_meta}
+    small = {name: t.detach() for name, t in buffers if t.nbytes <= SMALL and not t.is_meta}
+    return read_even_if_full(lambda fetch: {name: fetch(t).clone() for name, t in small.items()})
 
 
 def load_buffers(saved: dict[str, Tensor], model: nn.Module) -> None:

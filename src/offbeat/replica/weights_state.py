@@ -43,6 +43,7 @@ class WeightsState:
         self._has_edits = False  # whether the worker's state has edits of the script that no step has followed
         self._witness = Witness(flat.tensors)
         self._thread = threading.get_ident()  # of the script
+        self._step = -1  # the worker's steps at the last `record`
 
     @property
     def contents(self) -> Contents:
@@ -66,7 +67,8 @@ class WeightsState:
         if self._flat.is_watched or not self._sends:
             self._witness.forget()
         else:
-            self._witness.look()
+            self._witness.look(has_stepped=self._worker.node.step != self._step)
+        self._step = self._worker.node.step
 
     def record_edits(self, are_training: bool) -> None:
         """Record that the worker's state has the script's edits. They ``are_training`` once a step follows them, or the

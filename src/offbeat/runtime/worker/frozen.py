@@ -20,6 +20,7 @@ from torch import Tensor, nn
 from torch.nn.parameter import is_lazy
 from torch.optim.swa_utils import AveragedModel
 
+from ...core.memory import read_even_if_full
 from ...model.layout import local, unwrapped_name
 from ..protocol.tensors.description import AVERAGE, STATE_DTYPES, StateAccount, StateEntry, TensorChange
 from ..protocol.tensors.digests import digest, digest_and_sum
@@ -233,4 +234,4 @@ def _codes(t: Any) -> Tensor:
 
 
 def _sample_digest(t: Tensor) -> int:
-    return digest(t.reshape(-1)[:: t.numel() // SAMPLE | 1])
+    return read_even_if_full(lambda fetch: digest(fetch(t).reshape(-1)[:: t.numel() // SAMPLE | 1]))
