@@ -6,6 +6,7 @@ import random
 import re
 import shutil
 from contextlib import nullcontext
+from dataclasses import replace
 from functools import partial
 
 import numpy as np
@@ -104,6 +105,19 @@ def test_only_the_scripts_thread_reads_a_device_that_allows_no_other(clock, monk
     assert_as_alone(run, Script())
     assert repeated(run)[0] <= 6
     assert ("offbeat's checkpoint" in threads) != is_like_mps
+
+
+@pytest.mark.parametrize("stays_exact", [False, True])
+def test_a_resume_says_so_if_it_has_left_out_exact(clock, stays_exact):
+    def resume():
+        run.config = replace(run.config, is_exact=stays_exact)
+        run.cut_power()
+
+    run = Restarts(clock, is_exact=True)
+    run.events[19] = resume
+    run.train(Script(epochs=1))
+    assert run.starts == 2
+    assert len(run.said("launched with --exact, and now continues without it")) == (0 if stays_exact else 1)
 
 
 class CopyingAdamW(torch.optim.AdamW):

@@ -106,6 +106,8 @@ class JoinCommand(Command):
         flags["--workers"] = None if self.workers == default_workers() else self.workers
         flags["--gpus"] = f"{self.gpus:g}" if self.gpus else None
         words = [str(word) for flag in flags.items() if flag[1] for word in flag]
+        if status.get("exact"):
+            words.append("--exact")
         if self.trainer:
             words.append("--trainer")
         script = [Path(self.script[0]).as_posix(), *self.script[1:]]

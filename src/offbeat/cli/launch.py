@@ -406,7 +406,8 @@ class LaunchCommand(Command):
             show_model(folder)
             show_own_files(last, self.script)
         else:
-            err.print(f"offbeat: the model was not written; resume the run with --resume --out {shown(folder)}")
+            resume = "--resume --exact" if self.exact else "--resume"
+            err.print(f"offbeat: the model was not written; resume the run with {resume} --out {shown(folder)}")
         if unfinished and all(worker.refusal for worker in end.workers):
             err.print(f"offbeat: the run is incomplete: {unfinished}. First make the change that the error above names")
         elif unfinished:

@@ -942,6 +942,7 @@ class Host(Actor[ServerMachine | CoordinatorMachine]):
                 "gradients": machine.gradients,
                 "minibatches": machine.leases.used,
                 "bound": self.config.gradients,
+                "exact": self.config.is_exact,
                 "total": machine.leases.foreseen,
                 "launched": self.config.workers,
                 "refused": machine.records.refused,

@@ -13,6 +13,7 @@ pytestmark = pytest.mark.quick
 STORED = {
     "sharing of steps": ["8", "whole"],
     "forced sharing of steps": ["true", "false"],
+    "launched as exact": ["true", "false"],
     "workers may take turns": ["true"],
     "steps of the run": ["60"],
     "epochs of the run": ["[0, 3]"],

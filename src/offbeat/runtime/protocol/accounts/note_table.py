@@ -18,6 +18,8 @@ SHARING: Note[int | v.Unshared] = Note(
 """The micro-batches in a step that the workers share."""
 FORCED_SHARING = Note("forced sharing of steps", bool, Writer.HOST, Lifetime.LAUNCH)
 """Whether the user has asked for that, by ``--share-steps always``."""
+WAS_EXACT = Note("launched as exact", bool, Writer.HOST)
+"""Whether the last launch that shared steps had ``--exact``."""
 TAKES_TURNS = Note("workers may take turns", bool, Writer.MAIN, Lifetime.LAUNCH)
 """Whether even steps of one micro-batch are shared, by helpers that work ahead."""
 MAX_STEPS = Note("steps of the run", int, Writer.MAIN, Lifetime.LAUNCH)
