@@ -4,7 +4,7 @@ import pytest
 import torch
 
 from offbeat.shared_steps.buckets import BucketLayout
-from offbeat.shared_steps.choice import LASTING_STEPS, Judge, accumulation_advice
+from offbeat.shared_steps.choice import LASTING_STEPS, ModeSelector, accumulation_advice
 from offbeat.shared_steps.codings import PackerPair
 from offbeat.shared_steps.measures import Measures
 from offbeat.shared_steps.plan import WorkerSpeed
@@ -82,32 +82,32 @@ def choices(judge, phases, steps_left=10_000, seconds=2.0):
 
 def test_whole_steps_need_lasting_evidence_of_a_clear_gain_in_a_long_run():
     bad, good = measured(mbit=50), measured()
-    assert choices(Judge(False), [(100, bad)]) == [(LASTING_STEPS + 1, False)]
-    assert not choices(Judge(False), [(20, bad), (1, good)] * 5)
-    assert not choices(Judge(False), [(100, bad)], seconds=0.1)
-    assert not choices(Judge(False), [(100, bad)], steps_left=60)
-    assert not choices(Judge(False), [(100, measured(mbit=0.05))], steps_left=1000)
-    assert not choices(Judge(True), [(100, bad)])
+    assert choices(ModeSelector(False), [(100, bad)]) == [(LASTING_STEPS + 1, False)]
+    assert not choices(ModeSelector(False), [(20, bad), (1, good)] * 5)
+    assert not choices(ModeSelector(False), [(100, bad)], seconds=0.1)
+    assert not choices(ModeSelector(False), [(100, bad)], steps_left=60)
+    assert not choices(ModeSelector(False), [(100, measured(mbit=0.05))], steps_left=1000)
+    assert not choices(ModeSelector(True), [(100, bad)])
     assert 1.25 < measured(mbit=200).evidence(SHORTEST).prospect.shared < 1.5
-    assert not choices(Judge(False), [(100, measured(mbit=200))])
+    assert not choices(ModeSelector(False), [(100, measured(mbit=200))])
 
 
 def test_a_run_returns_when_the_cause_has_gone_and_is_then_slower_to_give_up():
     bad = measured(mbit=50)
-    assert choices(Judge(False), [(40, bad), (20, measured()), (60, bad), (1, None)]) == [
+    assert choices(ModeSelector(False), [(40, bad), (20, measured()), (60, bad), (1, None)]) == [
         (25, False), (49, True), (109, False), (121, True)
     ]  # fmt: skip
 
 
 def test_a_speed_up_is_told_once_and_again_after_a_lasting_change():
-    judge, slow, fast = Judge(True), measured(pace=9).evidence(SHORTEST), measured().evidence(SHORTEST)
+    judge, slow, fast = ModeSelector(True), measured(pace=9).evidence(SHORTEST), measured().evidence(SHORTEST)
     phases = [slow] * 5 + [fast] * 3 + [slow] * 5 + [fast] * 30
     told = [choice.text for step, each in enumerate(phases, 1) if (choice := judge.judge(each, step, step, 1000))]
     assert [text[:30] for text in told] == ["worker 0 takes its steps alone", "2 workers share the 4 micro-ba"]
 
 
 def test_random_numbers_and_rounding_are_told_when_they_are_found_and_stay_in_the_promise():
-    judge, exact = Judge(True), measured().evidence(CODINGS[0])
+    judge, exact = ModeSelector(True), measured().evidence(CODINGS[0])
     phases = [exact, exact._replace(is_random=True), exact, exact._replace(coding=SHORTEST), exact] * 2
     told = [choice.text for step, each in enumerate(phases, 1) if (choice := judge.judge(each, step, step, 1000))]
     assert [text.partition("as it would alone,")[2].partition(" up to")[0] for text in told] == [
@@ -120,7 +120,7 @@ def test_no_speed_up_is_promised_if_there_is_next_to_none():
     evidence = measured().evidence(SHORTEST)
     evidence = evidence._replace(prospect=evidence.prospect._replace(serial=100.0))
     assert 1 < evidence.prospect.shared < 1.05
-    assert "hardly faster than on worker 0 alone" in Judge(True).judge(evidence, 1, 1, 1000).text
+    assert "hardly faster than on worker 0 alone" in ModeSelector(True).judge(evidence, 1, 1, 1000).text
 
 
 def test_advice_that_may_change_the_model_says_so():

@@ -9,7 +9,7 @@ import torch
 
 from offbeat.shared_steps.buckets import BucketLayout
 from offbeat.shared_steps.codings import PackerPair
-from offbeat.shared_steps.dealer import Add, Compute, Deal, Dealer, Wait
+from offbeat.shared_steps.dealer import Add, Compute, Deal, DealAhead, Dealer, Wait
 from offbeat.shared_steps.open_step import Ends
 from offbeat.shared_steps.plan import WorkerSpeed, split, timed
 from offbeat.shared_steps.times import ComputeTimes, Timing, Transit, TransitMeter
@@ -93,6 +93,39 @@ def test_a_silent_helper_costs_one_wait_as_long_as_its_share_and_gets_no_moves()
         assert not dealer.audience()
     assert now == 3 * 8 + 4
     assert dealer.verdict(now, 1000) is None
+
+
+def test_an_early_job_is_expected_by_the_end_of_the_one_before_and_may_take_twice_as_long_on_the_link():
+    dealer = with_helpers(1, ahead="always")
+    dealer.lag.guard.is_due = lambda step: False
+
+    def timing(indices, lag):
+        """A gradient needs 0.75 s on the link, and the last backward pass hides none of that."""
+        return Timing(dict.fromkeys(indices, 1.0), up=Transit(dealer.coding.gradient_bytes, 0.75, lag))
+
+    def actions(now):
+        dealer.begin([1.0] * 4, now, ends=Ends(keeps_last=False), following=[1.0] * 4)
+        while not isinstance(action := dealer.next(now), Wait | None):
+            now += isinstance(action, Compute)
+            yield action, now
+        yield action, now
+
+    def finish(indices, now, lag):
+        assert dealer.report(1, dealer.step, timing(indices, lag), now)
+        assert dealer.next(now) == Add(1)
+        assert dealer.accepts(1, 1.0, lambda: 1.0)
+        assert dealer.next(now) is None
+        dealer.end(now)
+        dealer.note_move([1], now, now)
+
+    first = next(action for action, _ in list(actions(0.0)) if isinstance(action, Deal))
+    finish(first.jobs[1], 3.75, 0.75)
+    (present, _), (ahead, _), *_ = actions(3.75)
+    assert isinstance(ahead, DealAhead)
+    finish(present.jobs[1], 9.0, 1.0)  # so the helper has begun its early job at 8.0
+    *_, (wait, free) = actions(9.0)
+    count = len(ahead.jobs[1])
+    assert wait.until == pytest.approx(max(free, 8.0 + count + 0.75) + count + 0.75)
 
 
 def test_a_helper_with_slow_first_jobs_is_tried_again_although_the_main_worker_has_nothing_to_spare():

@@ -84,13 +84,20 @@ def test_the_estimate_is_exact_for_momentum_without_a_gradient():
 
 
 def test_forced_sharing_and_fixed_bits_mean_lockstep_unless_the_user_says_otherwise():
-    assert (lag_wish(None, is_pinned=True), lag_wish("auto", is_pinned=True)) == ("never", "auto")
+    assert (lag_wish(None, "always", None), lag_wish(None, "auto", 8)) == ("never", "never")
+    assert (lag_wish(None, "auto", None), lag_wish("auto", "always", 8)) == ("auto", "auto")
 
 
 def test_a_helper_that_begins_sooner_gets_more():
     sizes, speed = dict.fromkeys(range(6), 1.0), WorkerSpeed(1.0)
     counts = [len(split_ahead(sizes, {MAIN: speed, 1: speed.starting_at(-head)}).shares[1]) for head in (0, 2, 9)]
     assert counts == [3, 4, 5]
+
+
+def test_a_helper_that_would_go_on_with_the_next_step_is_not_kept_busy_to_the_last_moment():
+    """The step is shortest if the helper gets 2.0, but the main worker then waits, and nobody does otherwise."""
+    speeds = {MAIN: WorkerSpeed(1.0), 1: WorkerSpeed(1.0, delay=0.5).starting_at(-0.7)}
+    assert split_ahead({0: 1.5, 1: 2.0}, speeds) == ({MAIN: [1], 1: [0]}, 2.0)
 
 
 def test_working_ahead_hides_the_optimizer_and_lets_two_workers_take_turns():

@@ -23,7 +23,7 @@ from ..predict.machines import (
     sharing_prospect,
     useful_machines,
 )
-from ..shared_steps.lag import CLEAR_GAIN
+from ..shared_steps.lag import CLEAR_GAIN, gain_ahead
 from ..simulator.presets import PRESETS
 from ..simulator.speedup import lengths
 from ..trace import Trace
@@ -195,12 +195,10 @@ def _with_shared_steps(record: Fit, micro_batches: int, counts: Sequence[int], p
     for count in counts:
         best = lockstep = sharing_prospect(record, micro_batches, count, preset)
         line = f"  {lockstep.shared:.1f} times as fast with {count} machines"
-        if (ahead := lockstep._replace(is_ahead=True)).shared >= CLEAR_GAIN * lockstep.shared:
-            best, note = (
-                ahead,
-                "Helpers work ahead only if the run measures a small gap. That changes the model a little. ",
-            )
-            line += f", or {ahead.shared:.1f} times if helpers work one step ahead"
+        if gain_ahead(lockstep) >= CLEAR_GAIN:
+            best = lockstep._replace(is_ahead=True)
+            note = "Helpers work ahead only if the run measures a small gap. That changes the model a little. "
+            line += f", or {best.shared:.1f} times if helpers work one step ahead"
         lines.append(f"{line}, so the automatic mode would take whole steps" if best.favours_whole() else line)
     return "\n".join([*lines, f"{note}The rest is about whole steps."])
 

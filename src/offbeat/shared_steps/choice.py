@@ -36,7 +36,8 @@ SPLIT = "changes the model only if it has batch norm, or a loss that compares th
 
 
 class StepChoice(NamedTuple):
-    """Which way the run takes, and a line that says so."""
+    """Whether the run shares its steps from now on, and the notice that tells the user. The engine must follow it before its
+    next step. The ``text`` is empty if there is nothing to tell."""
 
     shares: bool
     text: str
@@ -104,26 +105,27 @@ class Prospect(NamedTuple):
         return self._replace(speeds={worker: change(worker, speed) for worker, speed in self.speeds.items()})
 
 
-class Limit(NamedTuple):
-    """Something that may hold a run back."""
+class SpeedLimit(NamedTuple):
+    """Something that may hold a run back, and what the user can do about it, both as clauses of a notice. It is named only if
+    the run would be notably faster ``without`` it: see `worst_of`."""
 
     cause: str
     cure: str
     without: Prospect  # the run after that cure
 
 
-def limits(prospect: Prospect) -> list[Limit]:
+def limits(prospect: Prospect) -> list[SpeedLimit]:
     """Those that follow from a ``prospect`` alone. Its measurer knows the parts of each `WorkerSpeed.delay`."""
     speeds, fastest, count = prospect.speeds, prospect.fastest, len(prospect.steps[-1])
     swapped = {MAIN: speeds[fastest], fastest: speeds[MAIN]}
     halves = [[size / 2 for size in sizes for _ in range(2)] for sizes in prospect.steps]
     return [
-        Limit(
+        SpeedLimit(
             f"worker {fastest} is faster than worker 0, which computes a part of every step",
             f"launch on the machine of worker {fastest}",
             prospect.with_speeds(lambda w, s: s._replace(pace=swapped.get(w, s).pace, floor=swapped.get(w, s).floor)),
         ),
-        Limit(
+        SpeedLimit(
             f"{count} micro-batches are too few for these workers" if count > 1 else "a step has only one micro-batch",
             f"halve the batch size and double the accumulation (which {SPLIT})",
             prospect._replace(steps=halves).with_speeds(_with_lower_floor(halves)),
@@ -137,19 +139,20 @@ def _with_lower_floor(steps: Sequence[Sequence[float]]) -> Callable[[int, Worker
     return lambda _, speed: speed if speed.floor > NOTABLE * smallest * speed.pace else speed._replace(floor=0.0)
 
 
-def worst_of(prospect: Prospect, candidates: Sequence[Limit]) -> Limit | None:
+def worst_of(prospect: Prospect, candidates: Sequence[SpeedLimit]) -> SpeedLimit | None:
     """The limit whose cure gains most; None if none gains much."""
     worst = min(candidates, key=lambda limit: limit.without.seconds)
     return worst if NOTABLE * worst.without.seconds <= prospect.seconds else None
 
 
 class Evidence(NamedTuple):
-    """What the main worker knows before a step."""
+    """What the main worker knows before a step: all that `ModeSelector` chooses by, and all that limits the promise of its
+    notice. The bottleneck is a function, because finding it takes many plans, and only a notice needs it."""
 
     prospect: Prospect
     coding: Coding
     is_known: bool  # whether all helpers have had enough jobs
-    limit: Callable[[], Limit | None]
+    limit: Callable[[], SpeedLimit | None]
     advancing: str = ""  # state that follows only one worker's micro-batches
     obstacle: str = ""  # why an audit cannot tell whether the workers compute the same function
     is_random: bool = False  # whether micro-batches draw random numbers, which differ from worker to worker
@@ -197,8 +200,9 @@ def _percent(share: float) -> str:
     return f"about {100 * share:.0f} %" if share >= 0.01 else "1 % or less"
 
 
-class Told(NamedTuple):
-    """What the last line about shared steps has said."""
+class Announcement(NamedTuple):
+    """What the last notice about shared steps has said. A new one is due only if it would say something else, so that the
+    terminal stays quiet while measured times vary."""
 
     workers: int = 0
     speedup: float = 0.0
@@ -206,15 +210,19 @@ class Told(NamedTuple):
     caveat: str = ""
 
 
-class Judge:
-    """Chooses the way of a run, again at each step. If it ``is_forced``, the run shares its steps in any case."""
+class ModeSelector:
+    """Chooses between shared and whole steps, again at each step, and words the notices about that.
+
+    It changes its choice only after the other way has seemed better for a while, and waits longer after each return, so a run
+    does not flip back and forth. If it ``is_forced``, the run shares its steps in any case.
+    """
 
     def __init__(self, is_forced: bool) -> None:
         self.shares = True
         self._is_forced = is_forced
         self._patience = 1  # the factor of `LASTING_STEPS` and `LASTING_SECONDS`
         self._against: tuple[int, float] | None = None  # the step and the time since which the other way seems better
-        self._told = Told()
+        self._told = Announcement()
         self._is_random = False  # whether an audit has found random numbers; a later one may not look for them
         self._apart: set[str] = set()  # all that a line has named of `Evidence.apart`
         self._changed: int | None = None  # the step since which that speed-up seems wrong
@@ -239,18 +247,20 @@ class Judge:
         return self._news(evidence, step) if evidence.is_known else None
 
     def _has_lasted(self, holds: bool, step: int, now: float, factor: float) -> bool:
-        self._against = (self._against or (step, now)) if holds else None
-        since = self._against or (math.inf, math.inf)
-        return step - since[0] >= factor * LASTING_STEPS and now - since[1] >= factor * LASTING_SECONDS
+        if not holds:
+            self._against = None
+            return False
+        first_step, began = self._against = self._against or (step, now)
+        return step - first_step >= factor * LASTING_STEPS and now - began >= factor * LASTING_SECONDS
 
     def _turn(self, choice: StepChoice) -> StepChoice:
-        self.shares, self._against, self._told = choice.shares, None, Told()
+        self.shares, self._against, self._told = choice.shares, None, Announcement()
         return choice
 
     def _news(self, evidence: Evidence, step: int) -> StepChoice | None:
         """The line for shared steps: for each further helper, for each new caveat, and after a lasting change."""
         prospect, told = evidence.prospect, self._told
-        news = Told(len(prospect.speeds), prospect.shared, prospect.is_ahead, evidence.caveat)
+        news = Announcement(len(prospect.speeds), prospect.shared, prospect.is_ahead, evidence.caveat)
         has_changed = max(news.speedup, told.speedup) > NOTABLE**2 * min(news.speedup, told.speedup)
         self._changed = (self._changed or step) if has_changed else None
         is_told = news.workers <= told.workers and (news.is_ahead, news.caveat) == (told.is_ahead, told.caveat)
@@ -276,7 +286,7 @@ def _for_sharing(evidence: Evidence) -> str:
     return text if limit is None else f"{text}. The limit is that {limit.cause}: to gain more, {limit.cure}"
 
 
-def _against_sharing(prospect: Prospect, limit: Limit | None) -> str:
+def _against_sharing(prospect: Prospect, limit: SpeedLimit | None) -> str:
     cause = "sharing them gains little" if limit is None else limit.cause
     text = (
         f"{whole_steps(cause)}. Shared steps (--share-steps always) would give the model of one worker, "

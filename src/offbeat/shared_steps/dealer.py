@@ -20,7 +20,7 @@ from typing import NamedTuple
 
 from .audits import Audit, AuditHistory, Auditor, AuditResult, AuditVerdict
 from .backoff import Backoff
-from .choice import Judge, StepChoice, Wish
+from .choice import Evidence, ModeSelector, Prospect, StepChoice, Wish
 from .codecs import Bits
 from .codings import Coding
 from .helpers import Helper, HelperState, OpenJob
@@ -49,33 +49,38 @@ LAG_REVIEWED = 4
 
 
 class Deal(NamedTuple):
-    """Give out jobs, each with the indices of its micro-batches. Publish the model first, if it has changed."""
+    """Tells the engine to give out jobs of the present step, each with the indices of its micro-batches. It must publish the
+    model first, if that has changed, and pass each helper's answer to `Dealer.report`."""
 
     jobs: dict[int, list[int]]
     audits: dict[int, Audit]  # of some of those helpers, all on the main worker's next micro-batch
 
 
 class DealAhead(NamedTuple):
-    """Give out jobs of the following step, for the model that was published last."""
+    """Tells the engine to give out jobs of the following step, for the model that was published last. It comes at most once
+    in a step, and nothing is published for it."""
 
     jobs: dict[int, list[int]]
     measurer: int | None  # see `HelperJob.measures`
 
 
 class Compute(NamedTuple):
-    """Add the gradient of a micro-batch."""
+    """Tells the engine to add the gradient of a micro-batch to the main worker's own. The dealer counts it, and takes its
+    time, at the next call of `Dealer.next`."""
 
     micro_batch: int
 
 
 class Add(NamedTuple):
-    """Count the gradient that a helper has sent, if `Dealer.accepts` it."""
+    """Tells the engine that a helper's gradient is complete. The engine must ask `Dealer.accepts`, or call `Dealer.take_back`
+    or `Dealer.distrust`, and adds the gradient only if it is accepted."""
 
     helper: int
 
 
 class Wait(NamedTuple):
-    """Wait until a helper reports or leaves, but no longer than ``until``."""
+    """Tells the engine to wait until a helper reports or leaves, but no longer than ``until``. It may return sooner without
+    harm. At that time, the overdue job goes back to the main worker."""
 
     until: float
 
@@ -84,9 +89,11 @@ Action = Deal | DealAhead | Compute | Add | Wait
 
 
 class Dealer:
-    """Shares the steps of one main worker, with one of these ``codings``. ``is_forced``: even if whole steps are faster.
+    """Schedules the micro-batches of one main worker's steps, so that each counts exactly once, whatever the helpers do.
 
-    Helpers are audited if there is an ``auditor``. They work ``ahead`` as the user wishes: see `Lag`.
+    It has no clock, thread or lock: one thread calls it, and passes the time. Messages have one of these ``codings``. If it
+    ``is_forced``, it shares steps even where whole ones are faster. Helpers are audited if there is an ``auditor``. They work
+    ``ahead`` as the user wishes: see `Lag`.
     """
 
     def __init__(
@@ -100,7 +107,7 @@ class Dealer:
         """If not, the main worker computes the micro-batches itself for the time being."""
         self.helpers: dict[int, Helper] = {}
         self.measures = Measures(codings)
-        self.judge = Judge(is_forced)
+        self.judge = ModeSelector(is_forced)
         self.coding = codings[0]
         """That of the last move, and of the jobs that follow it."""
         self._codings = codings
@@ -240,10 +247,13 @@ class Dealer:
         job = step.awaited[worker]
         helper, count = job.helper, len(job.sizes)
         is_own_finite = True
+        is_suspect = not self._is_plausible(length / count)
         if not step.counted[MAIN]:
-            self._lacks_length |= self.step % KEPT < 2 or not self._is_plausible(length / count)
-        elif self.step % KEPT == 0 or not self._is_plausible(length / count):
-            is_own_finite = math.isfinite(own := own_length())
+            if is_suspect or self.step % KEPT < 2:  # two, since the workers take turns
+                self._lacks_length = True
+        elif is_suspect or self.step % KEPT == 0:
+            own = own_length()
+            is_own_finite = math.isfinite(own)
             if is_own_finite:
                 self._lengths.append(own)
         is_plausible = self._is_plausible(length / count)
@@ -413,8 +423,10 @@ class Dealer:
             step.awaited[worker] = self._open_job(
                 step, worker, indices, speeds[worker] if is_timed else None, jobs, now
             )
-        self._has_dealt |= bool(jobs)
-        return Deal(jobs, self._audits(jobs)) if jobs else None
+        if not jobs:
+            return None
+        self._has_dealt = True
+        return Deal(jobs, self._audits(jobs))
 
     def _open_job(
         self, step: OpenStep, worker: int, indices: list[int], speed: WorkerSpeed | None, jobs: Shares, began: float
@@ -442,9 +454,9 @@ class Dealer:
             job = self.helpers[worker].jobs[self.step]
             if not job.helper.counts:
                 self.auditor.demand(worker)
-            if size < self.measures.capacities[worker].limit and (
-                audit := self.auditor.order(worker, self.step, index)
-            ):
+            if size >= self.measures.capacities[worker].limit:
+                continue
+            if (audit := self.auditor.order(worker, self.step, index)) is not None:
                 audits[worker], job.audited = audit, {index: size}
                 job.audits = audit.times - 1 if index in job.sizes else audit.times
         return audits
@@ -481,16 +493,14 @@ class Dealer:
         """Remove a micro-batch for a helper from the ``shares`` of a ``step``: the smallest one, from the first share if
         that can spare any. Returns it as a share, which may be empty."""
         kept, limit = self._kept(step), self.measures.capacities[worker].limit
-        spare = (
-            (share is not shares[0], step.sizes[index], -index, share)
-            for share in shares
-            for index in share
-            if (len(share) > 1 or len(step.sizes) == 1) and index not in kept and step.sizes[index] < limit
-        )
-        if (best := min(spare, default=None)) is None:
-            return []
-        best[3].remove(-best[2])
-        return [-best[2]]
+        for group in shares[:1], shares[1:]:
+            owners = {index: share for share in group if len(share) > 1 or len(step.sizes) == 1 for index in share}
+            spare = [index for index in owners if index not in kept and step.sizes[index] < limit]
+            if spare:
+                smallest = min(spare, key=lambda index: (step.sizes[index], -index))
+                owners[smallest].remove(smallest)
+                return [smallest]
+        return []
 
     def _deal_shadows(self, now: float) -> Deal | None:
         """Trials for which no micro-batch is to spare, as is usual if helpers work ahead. Each repeats the main worker's
@@ -557,7 +567,8 @@ class Dealer:
         """Whether a helper can have an early job. It may still be at a shadow, which ends about when its step does."""
         helper = self.helpers[worker]
         is_able = helper.state is HelperState.WORKING and worker in self._followers
-        is_behind = any(step < (self.step - 1 if job.is_shadow else self.step) for step, job in helper.jobs.items())
+        old = ((step, job) for step, job in helper.jobs.items() if step < self.step)
+        is_behind = any(step < self.step - 1 or not job.is_shadow for step, job in old)
         return is_able and self.measures.helpers[worker].jobs > 0 and not is_behind
 
     def _next_begin(self, now: float) -> float:
@@ -576,8 +587,7 @@ class Dealer:
         return max((job.computed for job in self.helpers[worker].jobs.values()), default=now)
 
     def _choose_coding(self) -> None:
-        is_settled = all(times.jobs > EVIDENCE for times in self.measures.helpers.values())
-        if self.step >= self._chosen + (REVIEWED if is_settled else 1):
+        if self.step >= self._chosen + (REVIEWED if self.measures.is_settled else 1):
             are_near = all(helper.is_near for helper in self.helpers.values())
             self.coding, self._chosen = self.measures.coding_for(list(self.helpers), are_near), self.step
 
@@ -594,7 +604,7 @@ class Dealer:
             return []
         if self._break.is_paused(self.step):
             return [worker for worker, each in self.helpers.items() if self.step + 1 in each.jobs]
-        oldest = self.step + (not self.lag.pays)
+        oldest = self.step if self.lag.pays else self.step + 1
         current = (w for w, each in self.helpers.items() if all(step >= oldest for step in each.jobs))
         return [w for w in current if self.step < self.helpers[w].last_step + FOLLOWS or self._is_expected(w)]
 
@@ -653,7 +663,7 @@ class Dealer:
     def verdict(self, now: float, steps_left: float | None, advancing: str = "", lapse: str = "") -> StepChoice | None:
         """The way of the run, if there is something to tell. Call it before each step, also before a whole one. A run
         of unknown length is expected to last as long again. See `Evidence` for the last two."""
-        is_settled = all(times.jobs > EVIDENCE for times in self.measures.helpers.values())
+        is_settled = self.measures.is_settled
         if is_settled and self.step % REVIEWED:
             return None
         left = self.step if steps_left is None else steps_left
@@ -664,12 +674,18 @@ class Dealer:
             prospect = evidence.prospect._replace(keeps_last=self._present.ends.keeps_last)
             if not is_settled or self.step % (REVIEWED * LAG_REVIEWED) == 0:
                 self.lag.review(prospect, self.step)
-            prospect = prospect._replace(is_ahead=self.lag.is_on)
-            gap = self.lag.guard.gap if self.lag.pays and self.lag.is_possible else None
-            limit = partial(self.measures.limit_of, prospect)
-            evidence = evidence._replace(prospect=prospect, limit=limit, gap=gap, was_ahead=self._was_ahead)
-            evidence = evidence._replace(is_known=evidence.is_known and not self.lag.is_open(self.step))
-        if evidence is not None and (auditor := self.auditor) is not None:
-            evidence = evidence._replace(advancing=advancing, obstacle=auditor.obstacle(self.helpers))
-            evidence = evidence._replace(is_random=auditor.is_random, lapse=lapse)
+            evidence = self._with_lag(evidence, prospect._replace(is_ahead=self.lag.is_on))
+            if self.auditor is not None:
+                obstacle, is_random = self.auditor.obstacle(self.helpers), self.auditor.is_random
+                evidence = evidence._replace(advancing=advancing, obstacle=obstacle, is_random=is_random, lapse=lapse)
         return self.judge.judge(evidence, self.step, now, left)
+
+    def _with_lag(self, evidence: Evidence, prospect: Prospect) -> Evidence:
+        """The ``evidence`` with a ``prospect`` that has the present lag, and with what is known of that."""
+        return evidence._replace(
+            prospect=prospect,
+            limit=partial(self.measures.limit_of, prospect),
+            is_known=evidence.is_known and not self.lag.is_open(self.step),
+            gap=self.lag.guard.gap if self.lag.pays and self.lag.is_possible else None,
+            was_ahead=self._was_ahead,
+        )

@@ -47,7 +47,11 @@ def gap_between(early: Sequence[float], true: Sequence[float]) -> float | None:
 
 
 class GapGuard:
-    """Says when to measure, and whether helpers may work ahead. It allows nothing before two measurements."""
+    """Says when to measure the gap, and whether helpers may work ahead. It allows nothing before two measurements.
+
+    The dealer asks `is_due`, calls `order` if it gives out the measurement, and `add` with the result. A measurement that is
+    lost is due again a few steps later.
+    """
 
     def __init__(self) -> None:
         self.gap: float | None = None
@@ -95,15 +99,15 @@ class GapGuard:
         """Add the ``gap`` that was measured for a ``step``."""
         self._gaps.append(gap)
         self.gap = median(self._gaps)
-        if (
-            not gap <= (GROSS * LIMIT if self.is_small else LIMIT)
-            or sum(each > LIMIT for each in self._gaps) > WINDOW // 2
-        ):
+        is_tolerable = gap <= (GROSS * LIMIT if self.is_small else LIMIT)  # which NaN is not
+        are_most_large = sum(each > LIMIT for each in self._gaps) > WINDOW // 2
+        is_clear_start = not self.has_decided and self._room >= 1
+        if not is_tolerable or are_most_large:
             self.is_small, self.gap, self._count = False, max(self.gap, gap), 0
             self.has_decided = True
             self._gaps.clear()
             self._wait.pause(step)
-        elif self.is_small or len(self._gaps) >= (WINDOW if self.has_decided or self._room < 1 else 2):
+        elif self.is_small or len(self._gaps) >= (2 if is_clear_start else WINDOW):
             if gap > LIMIT or not self.is_small:
                 self._interval = FIRST_INTERVAL
             elif step >= self._due:  # else a rising rate has brought it

@@ -18,16 +18,22 @@ OPEN_STEPS = 12
 """The most steps for which the terminal's line waits for the first measurements."""
 
 
-def lag_wish(ahead: Wish | None, is_pinned: bool) -> Wish:
-    """What holds if a user has asked for ``ahead``. One who ``is_pinned`` has forced shared steps or fixed their bits, and
-    expects the model of the script alone."""
+def lag_wish(ahead: Wish | None, share_steps: Wish, bits: float | None) -> Wish:
+    """What holds if a user has asked for ``ahead``. One who has forced ``share_steps`` or fixed the ``bits`` expects the model
+    of the script alone."""
     if ahead is not None:
         return ahead
-    return "never" if is_pinned else DEFAULT
+    return "never" if share_steps == "always" or bits is not None else DEFAULT
+
+
+def gain_ahead(prospect: Prospect) -> float:
+    """The factor by which a run with this ``prospect`` is faster working ahead than in lockstep."""
+    return prospect._replace(is_ahead=False).seconds / prospect._replace(is_ahead=True).seconds
 
 
 class Lag:
-    """Follows a user's ``wish``. With "auto", helpers work ahead while that clearly pays and the gap is small."""
+    """Tells the dealer which steps get early jobs, as a user's ``wish`` says. With "auto", helpers work ahead while that
+    clearly pays and the `guard` finds the gap small. With "always" the gap is only measured, and with "never" not even that."""
 
     def __init__(self, wish: Wish) -> None:
         self.wish = wish
@@ -46,8 +52,7 @@ class Lag:
     def review(self, prospect: Prospect, step: int) -> None:
         """Decide whether it pays, from a ``prospect`` of the run at a ``step``."""
         if self.wish == "auto":
-            lockstep, ahead = (prospect._replace(is_ahead=each).seconds for each in (False, True))
-            self._gains.append(lockstep / ahead)
+            self._gains.append(gain_ahead(prospect))
             self.pays = median(self._gains) >= (LEAST_GAIN if self.pays else CLEAR_GAIN)
             if self.pays and not self._paying_since:
                 self._paying_since = step

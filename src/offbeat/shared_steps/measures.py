@@ -8,11 +8,11 @@ from functools import partial
 from statistics import fmean
 
 from .capacity import Capacity
-from .choice import FEWER, LARGER, Evidence, Limit, Prospect, limits, worst_of
+from .choice import FEWER, LARGER, Evidence, Prospect, SpeedLimit, limits, worst_of
 from .codecs import Bits
 from .codings import Coding
 from .plan import MAIN, WorkerSpeed, split, timed
-from .times import INSTANT, ComputeTimes, HelperTimes, LinkTimes, MainLink, Recent, Transit, total_computing
+from .times import INSTANT, ComputeTimes, HelperTimes, LinkTimes, MainLink, RunningMedian, Transit, total_computing
 
 NEARLY_FREE, FREE_SECONDS = 0.015, 0.002
 """A finer coding is chosen if it lengthens a step by at most this fraction, or by these seconds."""
@@ -33,15 +33,17 @@ TYPICAL = 4
 
 
 class Measures:
-    """Of a run that can use these ``codings``."""
+    """Collects the times of a run that can use these ``codings``, and predicts from them: each worker's speed, the finest
+    coding that costs no time, and the bottleneck. Only the `Dealer` and its engine add times. A prediction changes nothing,
+    and works from the first step on, since a helper that is not timed yet counts as fast as the main worker."""
 
     def __init__(self, codings: Sequence[Coding]) -> None:
         self.helpers: dict[int, HelperTimes] = {}
         self.capacities = defaultdict[int, Capacity](Capacity)
         self.own = ComputeTimes()
         self.link = MainLink(LinkTimes(), LinkTimes())
-        self.loading, self.serial, self.coding = Recent(), Recent(), Recent()  # see `Prospect`
-        self.head_start = Recent()  # see `WorkerSpeed`
+        self.loading, self.serial, self.coding = RunningMedian(), RunningMedian(), RunningMedian()  # see `Prospect`
+        self.head_start = RunningMedian()  # see `WorkerSpeed`
         self._codings = codings
         self._own_latency = 0.0  # of the main worker's last exchange in whole steps
         self._steps: deque[Sequence[float]] = deque(maxlen=TYPICAL)
@@ -55,22 +57,29 @@ class Measures:
         """Add what the host has seen of a ``worker`` that takes whole steps: their ``seconds``, and its exchange."""
         if not self._steps:
             return
-        times = self.helpers.setdefault(worker, HelperTimes()) if worker != MAIN else None
-        compute, sizes = self.own if times is None else times.compute, self._steps[-1]
-        compute.samples.clear()
-        compute.add(fmean(sizes), max(INSTANT, seconds - self.loading.usual() - self.serial.usual()) / len(sizes))
-        for link in self.link if times is None else (times.down, times.up):
-            link.add(step, transit.bytes, transit, 1 if times is None else len(self.helpers))
-        if times is None:
+        if worker == MAIN:
+            compute, links, users = self.own, tuple(self.link), 1
             self._own_latency = latency
         else:
+            times = self.helpers.setdefault(worker, HelperTimes())
+            compute, links, users = times.compute, (times.down, times.up), len(self.helpers)
             times.jobs += 1
             times.latency.append(latency + self._own_latency)
             times.late.append(min(times.late.usual(), self.loading.usual()))
+        sizes = self._steps[-1]
+        compute.samples.clear()
+        compute.add(fmean(sizes), max(INSTANT, seconds - self.loading.usual() - self.serial.usual()) / len(sizes))
+        for link in links:
+            link.add(step, transit.bytes, transit, users)
 
     @property
     def timed(self) -> list[int]:
         return [worker for worker, times in self.helpers.items() if times.jobs]
+
+    @property
+    def is_settled(self) -> bool:
+        """Whether further jobs are unlikely to change what is known of any helper."""
+        return all(times.jobs > EVIDENCE for times in self.helpers.values())
 
     def speeds(self, helpers: Iterable[int], coding: Coding, with_main_link: bool = True) -> dict[int, WorkerSpeed]:
         """Those of the main worker and these ``helpers``. One that is not timed yet is taken to be as fast."""
@@ -100,8 +109,9 @@ class Measures:
             codings = [coding for coding in codings if coding.move >= Bits.EIGHT] if is_heavy else codings[:1]
         known = [worker for worker in helpers if self.helpers[worker].jobs]
         if len(codings) == 1 or not (known and self._steps):
-            is_short = codings[0].gradient_bytes <= SHORT_MESSAGE
-            return codings[0] if is_short else [c for c in codings if c.move >= Bits.FOUR or c is codings[0]][-1]
+            if codings[0].gradient_bytes <= SHORT_MESSAGE:
+                return codings[0]
+            return next((coding for coding in reversed(codings) if coding.move >= Bits.FOUR), codings[0])
         steps, shortest = [dict(enumerate(sizes)) for sizes in self._steps], self.speeds(known, codings[-1])
         splits = [split(sizes, shortest) for sizes in steps]
         limit = sum(max((1 + NEARLY_FREE) * each.seconds, each.seconds + FREE_SECONDS) for each in splits)
@@ -125,7 +135,7 @@ class Measures:
         is_known = all(self.helpers[worker].jobs >= EVIDENCE for worker in helpers)
         return Evidence(prospect, coding, is_known, partial(self.limit_of, prospect))
 
-    def limit_of(self, prospect: Prospect) -> Limit | None:
+    def limit_of(self, prospect: Prospect) -> SpeedLimit | None:
         """What holds back a run with this ``prospect``."""
         shortest, helpers = self._codings[-1], prospect.speeds.keys() - {MAIN}
 
@@ -140,29 +150,29 @@ class Measures:
 
         slowest = max(max(self.helpers[w].down.seconds(1), self.helpers[w].up.seconds(1)) for w in helpers)
         latency, coding = (max(part(self.helpers[w]) for w in helpers) for part in (_latency, _coding))
-        with_main_link = max(self.link.back.seconds(shortest.gradient_bytes), 0.0)
+        with_main_link = self.link.back.seconds(shortest.gradient_bytes)
         candidates = [
-            Limit(
+            SpeedLimit(
                 f"worker 0 loads all micro-batches of a step, which takes {share(prospect.loading)}",
                 "add loader processes (num_workers, or dataloader_num_workers in a Trainer)",
                 sooner(lambda times: times.late.usual())._replace(loading=0.0),
             ),
-            Limit(
+            SpeedLimit(
                 f"the links of the helpers carry {_rate(slowest)}",
                 f"use faster links, or {FEWER}",
                 prospect.with_speeds(lambda w, s: s if w == MAIN else s._replace(down=0.0, up=with_main_link)),
             ),
-            Limit(
+            SpeedLimit(
                 f"the link from worker 0 to the host carries {_rate(max(link.seconds(1) for link in self.link))}",
                 "run the host on the machine of worker 0",
                 prospect._replace(speeds=self.speeds(helpers, shortest, with_main_link=False)),
             ),
-            Limit(
+            SpeedLimit(
                 f"a job and its answer take {1000 * latency:,.0f} ms on their way",
                 f"use machines that are closer to each other, or {LARGER}",
                 sooner(_latency),
             ),
-            Limit(
+            SpeedLimit(
                 f"coding the messages takes {share(prospect.coding + coding)}",
                 f"{FEWER}, or {LARGER}",
                 sooner(_coding)._replace(coding=0.0),
@@ -173,7 +183,8 @@ class Measures:
 
 def _latency(times: HelperTimes) -> float:
     """Latency also makes a helper late, because its request for a job is on its way."""
-    return (latency := times.latency.usual()) + min(latency, times.late.usual())
+    latency = times.latency.usual()
+    return latency + min(latency, times.late.usual())
 
 
 def _coding(times: HelperTimes) -> float:

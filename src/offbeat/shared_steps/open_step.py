@@ -13,7 +13,8 @@ First = Literal["free", "wanted", "needed"]
 
 
 class Ends(NamedTuple):
-    """Which ends of a step the main worker computes itself, because its script could tell otherwise."""
+    """Which ends of a step the main worker computes itself, because its script could tell otherwise: a library may wait for
+    the last micro-batch to step, or watch the first. No plan gives those to a helper."""
 
     first: First = "free"
     keeps_last: bool = True

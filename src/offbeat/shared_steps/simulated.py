@@ -45,7 +45,7 @@ from .times import Timing, Transit, TransitMeter
 
 def shareable(method: Method, problem: Problem, wish: Wish, ahead: Wish | None = None) -> Accumulated | None:
     """``problem``, if the run begins with shared steps. Raises ``ValueError`` if a user's ``wish`` cannot be met."""
-    least = 2 if lag_wish(ahead, is_pinned=wish == "always") == "never" else 1  # helpers can take turns
+    least = 2 if lag_wish(ahead, wish, bits=None) == "never" else 1  # helpers can take turns
     accumulated = problem if isinstance(problem, Accumulated) and problem.micro_batches >= least else None
     if wish != "always":
         return accumulated if wish == "auto" and isinstance(method, Automatic) else None
@@ -58,7 +58,8 @@ def shareable(method: Method, problem: Problem, wish: Wish, ahead: Wish | None =
 
 
 class JobStage(NamedTuple):
-    """What shared steps need of their simulation."""
+    """What shared steps need of the simulation around them: its problem, its network and its records, and the decisions that
+    stay with it. All random draws are behind these functions, so that a run repeats bit for bit."""
 
     problem: Accumulated
     steps: int  # of the run
@@ -71,18 +72,19 @@ class JobStage(NamedTuple):
 
 
 class SimulatedChoice:
-    """The `Dealer` of a run at the model ``x`` [d]. It also watches whole steps, to find when to share again."""
+    """Holds the `Dealer` of a simulated run at the model ``x`` [d], and notes its choices in the trace. It lasts for the whole
+    run: while the workers take whole steps, it times those, to find when to share again."""
 
     def __init__(self, stage: JobStage, x: Tensor, bits: float | None, is_forced: bool, ahead: Wish | None) -> None:
         shapes = list(shapes_of(stage.problem).values()) or [x.shape]
         self.packers = PackerPair.of(BucketLayout(shapes, [x.dtype] * len(shapes)))
-        self.dealer = Dealer(
-            self.packers.codings(bits), is_forced, ahead=lag_wish(ahead, is_forced or bits is not None)
-        )
+        wish = lag_wish(ahead, "always" if is_forced else "auto", bits)
+        self.dealer = Dealer(self.packers.codings(bits), is_forced, ahead=wish)
         self._stage = stage
 
     def begin_step(self, rate: float = 0.0) -> StepChoice | None:
-        """Begin a step of worker 0, with this learning ``rate``. Returns the way of the run if there is news of it, which the trace gets too."""
+        """Begin a step of worker 0, with this learning ``rate``. Returns the way of the run if there is news of it, which
+        the trace gets too."""
         stage = self._stage
         trace, now = stage.recorder.trace, stage.transport.clock.now
         if (verdict := self.dealer.verdict(now, stage.steps - len(trace))) is not None and verdict.text:
@@ -96,8 +98,10 @@ class SimulatedChoice:
     def favours_sharing(self, worker: int, computed: Computed) -> bool:
         """Record a whole step of a ``worker``. Returns whether the run is to share its steps."""
         if (costs := computed.costs) is not None:
-            transit = Transit(costs.bytes / self._stage.transport.scale, costs.wire) if worker != MAIN else Transit()
-            latency = 2 * self._stage.transport.traffic.latency(SERVER, worker) * (worker != MAIN)
+            transit, latency, transport = Transit(), 0.0, self._stage.transport
+            if worker != MAIN:
+                transit = Transit(costs.bytes / transport.scale, costs.wire)
+                latency = 2 * transport.traffic.latency(SERVER, worker)
             self.dealer.measures.add_whole_step(self.dealer.step, worker, computed.compute, transit, latency)
         if worker == MAIN:
             self.begin_step()
@@ -106,7 +110,8 @@ class SimulatedChoice:
 
 @dataclass(eq=False)
 class SimulatedHelper:
-    """What is under way to a helper, and from it."""
+    """One stay of a simulated helper: its jobs, and the pieces that are under way to it and from it. It has no weights of its
+    own, since all helpers follow one mirror. A worker that joins again gets a new one, so old events find theirs gone."""
 
     remainder: Remainder
     missed: int = 0  # bytes of the moves that were not sent to it
@@ -123,22 +128,25 @@ class SimulatedHelper:
 
 
 class SimulatedJob(NamedTuple):
-    """Some micro-batches of a step."""
+    """Some micro-batches of a step, with the weights at which a simulated helper computes them. The jobs of one deal share
+    their ``points``. An early job has its estimate there, and the true weights are appended when they are published."""
 
     indices: list[int]
     number: int  # the dealer's step
     step: int  # the problem's
     bits: Bits
     version: int  # of the model that was published last
-    points: list[
-        Tensor
-    ]  # its weights [d], or for an early job their estimate. The true ones are appended when they are known.
+    points: list[Tensor]  # each [d]
     is_early: bool = False
     measures: bool = False  # the gap
 
 
 class SimulatedSharing:
-    """The steps of the ``main`` worker, which alone has joined the ``server``, with these first ``helpers``."""
+    """Takes the shared steps of the ``main`` worker, which alone has joined the ``server``, with these first ``helpers``.
+
+    It runs in events of the virtual clock, from its creation until the last step or `close`. After each step the server has the
+    main worker's weights, so the run can change to whole steps between any two.
+    """
 
     def __init__(
         self,
@@ -178,11 +186,10 @@ class SimulatedSharing:
         self._clock.at(self._clock.now, 1, self._begin_step)
 
     def join(self, worker: int) -> None:
-        is_behind = len(self._stage.recorder.trace) > 0 and self._began > 0
-        missed = self._packers.moves.bytes(Bits.DENSE) * is_behind
-        self.helpers[worker] = SimulatedHelper(
-            Remainder(self._packers.gradients, self._devices), missed, self._version - is_behind
-        )
+        helper = SimulatedHelper(Remainder(self._packers.gradients, self._devices), version=self._version)
+        if len(self._stage.recorder.trace) > 0 and self._began > 0:  # it is late, and needs the whole model
+            helper.missed, helper.version = self._packers.moves.bytes(Bits.DENSE), self._version - 1
+        self.helpers[worker] = helper
         self._dealer.join(worker, is_near=False)
 
     def leave(self, worker: int) -> None:
@@ -236,9 +243,8 @@ class SimulatedSharing:
                     self._own += g
                     self._loss += loss
                     self._computed += seconds[index]
-                    self._clock.at(
-                        self._clock.now + seconds[index], 3, self._proceed
-                    )  # after gradients that arrive then
+                    done = self._clock.now + seconds[index]
+                    self._clock.at(done, 3, self._proceed)  # after gradients that arrive then
                     return
                 case Wait(until):
                     self._waits_until = until
@@ -282,7 +288,9 @@ class SimulatedSharing:
             self._points.append(self._point())
             self._points = None
         for helper in self.helpers.values():
-            helper.missed = (bits is not Bits.DENSE) * helper.missed + self._packers.moves.bytes(bits)
+            if bits is Bits.DENSE:  # which has the weights, and replaces earlier moves
+                helper.missed = 0
+            helper.missed += self._packers.moves.bytes(bits)
         self._send_moves(audience)
         self._dealer.note_move(audience, self._clock.now, self._clock.now, steps)
 

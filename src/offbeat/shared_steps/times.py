@@ -27,7 +27,8 @@ Seconds = Annotated[float, Meta(ge=0, le=1e9)]
 
 
 class Transit(NamedTuple):
-    """How some pieces have crossed one link."""
+    """How the pieces of a message have crossed one link, as a `TransitMeter` at its receiver has seen it. Without ``bytes``,
+    nothing has crossed, and it says nothing about the link."""
 
     bytes: Annotated[float, Meta(ge=0, le=1e18)] = 0.0
     busy: Seconds = 0.0  # for which they have occupied it
@@ -62,7 +63,8 @@ class TransitMeter:
 
 
 class Timing(NamedTuple):
-    """What an engine has measured of a job."""
+    """What the engines have measured of a job, from the helper to the main worker. It comes over the wire, so its numbers
+    have bounds. All are durations, which need no common clock."""
 
     computed: dict[int, Seconds]  # for each micro-batch that is in its gradient, by index
     waited: Seconds = 0.0  # by the helper, for its move
@@ -80,8 +82,9 @@ class Timing(NamedTuple):
     gap: Annotated[float, Meta(ge=0, le=1e9)] | None = None  # if the job has measured it: see `gaps`
 
 
-class Recent(deque[float]):
-    """The last measurements of one thing."""
+class RunningMedian(deque[float]):
+    """Keeps the last `KEPT` measurements of one duration or rate. Their median is its `usual` value, so a single stall
+    changes no plan, and a lasting change shows within three measurements."""
 
     def __init__(self) -> None:
         super().__init__(maxlen=KEPT)
@@ -91,7 +94,8 @@ class Recent(deque[float]):
 
 
 class ComputeTimes:
-    """The micro-batches of one worker."""
+    """Fits one worker's time for a micro-batch to its size: a floor, or a pace times the size. It keeps the last `SAMPLES`
+    micro-batches, and uses medians, so that a slow first one does not count for long."""
 
     def __init__(self) -> None:
         self.samples: deque[tuple[float, float]] = deque(maxlen=SAMPLES)  # sizes and seconds
@@ -116,13 +120,12 @@ class ComputeTimes:
 
 
 class LinkTimes:
-    """One direction of one link."""
+    """Predicts how long a message takes in one direction of one link, from the last messages there. It predicts 0 before
+    the first one, and errs on the slow side for a message that is longer than the last."""
 
     def __init__(self) -> None:
-        self._recent = Recent()  # seconds for a byte
-        self._by_size: dict[
-            float, tuple[int, float]
-        ] = {}  # the step and the seconds for a byte of each kind of message
+        self._recent = RunningMedian()  # seconds for a byte
+        self._by_size: dict[float, tuple[int, float]] = {}  # of each size: its last step, and the seconds for a byte
         self._last = 0, 0.0  # the step and the size of the last one
 
     def add(self, step: int, size: float, transit: Transit, users: int) -> None:
@@ -141,14 +144,16 @@ class LinkTimes:
 
 
 class MainLink(NamedTuple):
-    """The main worker's link to the host, which all messages cross."""
+    """The two directions of the main worker's link to the host. Each move crosses it once and each helper's gradient too, so
+    it bounds the speed of all helpers. On the host's machine it takes next to no time."""
 
     out: LinkTimes
     back: LinkTimes
 
 
 class HelperTimes:
-    """The last jobs of a helper."""
+    """What the last jobs of one helper have taken, in parts: computing, both directions of its link, and delays. `speed` puts
+    them together for any coding. They can outlast the helper's stay, while it takes whole steps."""
 
     def __init__(self) -> None:
         self.jobs = 0
@@ -158,7 +163,7 @@ class HelperTimes:
         """Let the next job decide, because the earlier ones are long ago."""
         self.compute = ComputeTimes()
         self.down, self.up = LinkTimes(), LinkTimes()
-        self.latency, self.coding, self.late = Recent(), Recent(), Recent()
+        self.latency, self.coding, self.late = RunningMedian(), RunningMedian(), RunningMedian()
         self._hidden = FORWARD, BACKWARD
 
     def add(
@@ -181,11 +186,9 @@ class HelperTimes:
     def speed(self, computing: WorkerSpeed, coding: Coding, main: MainLink | None, head_start: float) -> WorkerSpeed:
         """Its speed with this ``coding``, if it has that of ``computing``. Its job follows the move over the link of the
         ``main`` worker, so nothing hides that part."""
-        out, back = (
-            (0.0, 0.0)
-            if main is None
-            else (main.out.seconds(coding.move_bytes), main.back.seconds(coding.gradient_bytes))
-        )
+        out = back = 0.0
+        if main is not None:
+            out, back = main.out.seconds(coding.move_bytes), main.back.seconds(coding.gradient_bytes)
         delay = self.latency.usual() + self.coding.usual() + self.late.usual() + max(0.0, out - head_start)
         down, up = self.down.seconds(coding.move_bytes), max(back, self.up.seconds(coding.gradient_bytes))
         return WorkerSpeed(*computing[:2], delay, down, up, *self._hidden, coding.pieces, max(head_start, out))

@@ -20,7 +20,7 @@ from ...core.seeds import derive
 from ...replica.data.passes import Passes
 from ...runtime.protocol.accounts.jobs import MOST_PACKED, HelperJob, InputProblem, StepChecksums
 from ..dealer import Dealer
-from ..times import Recent
+from ..times import RunningMedian
 from .checksums import checksums_of, differing_fields
 from .packing import CannotTravel, TooLarge, pack, unpack
 
@@ -54,7 +54,7 @@ class JobInputs:
         self._passes = passes
         self._may_send = may_send
         self._steps: dict[int, LoadedStep] = {}  # by `Dealer.step`; only the last one has its bytes
-        self._sizes = Recent()  # of the last steps that were packed
+        self._sizes = RunningMedian()  # of the last steps that were packed
         self._packed_at = 0  # the step of the last attempt
         self._can_travel = False  # whether that has succeeded
         self._served: set[int] = set()  # the helpers whose last job has carried its micro-batches

@@ -114,7 +114,7 @@ class SharedSteps:
 
     def _lag_wish(self) -> Wish:
         assert self._participant is not None
-        return lag_wish(self._ahead, self._wish == "always" or self._participant.worker.method.most_bits is not None)
+        return lag_wish(self._ahead, self._wish, self._participant.worker.method.most_bits)
 
     def give_out_jobs(self, gives: bool) -> None:
         """See `Harness.give_out_jobs`."""
