@@ -65,7 +65,7 @@ def test_only_messages_for_a_scripts_own_loop_speak_of_shard() -> None:
 
 NO_MESSAGES = "reproduce/", "tasks/"
 """Their texts describe studies and data sets."""
-PRIVATE_WORDS = re.compile(r"\b(dense messages|dealing|held back|cure|alike)\b")
+PRIVATE_WORDS = re.compile(r"\b(dense messages|coding the|dealing|held back|cure|alike)\b")
 
 
 def messages_in(node: ast.AST) -> Iterator[tuple[int, str]]:

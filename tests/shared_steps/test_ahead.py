@@ -1,6 +1,7 @@
 """Helpers that work one step ahead, in real replicas on the virtual clock."""
 
 import math
+import re
 import statistics
 from collections import Counter
 
@@ -162,7 +163,9 @@ def test_lockstep_gives_the_model_of_the_script_alone(clock, options):
 def test_an_exact_run_stays_in_lockstep_and_dense(clock):
     fleet = Fleet(clock, bits=4, is_exact=True)
     assert distance(fleet, fleet.train()) < 1e-12
-    assert "with uncompressed messages. The script trains as it would alone" in fleet.terminal
+    assert re.search(
+        r"with uncompressed messages, [^\n]* alone[^.\n]*\. The script trains as it would alone", fleet.terminal
+    )
 
 
 def test_the_terminal_promises_nothing_before_the_gap_is_known(clock):
@@ -208,7 +211,7 @@ def test_a_small_gap_is_measured_as_small_whatever_else_varies(clock, dropout, d
     assert 2 <= len(gaps) < 12
     assert 0 < statistics.median(gaps) < 0.05
     assert len(fleet.figures("early")) > 0.6 * STEPS
-    assert "That changes a gradient by" in fleet.terminal
+    assert "which changes a gradient by" in fleet.terminal
 
 
 def test_a_large_gap_keeps_the_run_in_lockstep(clock):

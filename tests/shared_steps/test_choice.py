@@ -9,6 +9,7 @@ from offbeat.shared_steps.codings import PackerPair
 from offbeat.shared_steps.measures import Measures
 from offbeat.shared_steps.plan import WorkerSpeed
 from offbeat.shared_steps.times import HelperTimes, Timing, Transit
+from tests.support.sentences import sentences
 
 CODINGS = PackerPair.of(BucketLayout([(16, 4096)] * 640, [torch.float32] * 640)).codings()
 SHORTEST = CODINGS[-1]
@@ -58,7 +59,7 @@ def test_workers_on_one_machine_keep_at_least_eight_bits():
         ({"main_mbit": 100}, "run the host on the machine of worker 0"),
         ({"loading": 5.0}, "add loader processes"),
         ({"latency": 0.9}, "closer to each other"),
-        ({"coding": 0.5}, "coding the messages takes"),
+        ({"coding": 0.5}, "quantizing the messages takes"),
         ({"pace": 0.2, "count": 2}, "launch on the machine of worker 1"),
         ({"pace": 2.0, "count": 2}, "halve the batch size and double the accumulation"),
     ],
@@ -110,17 +111,30 @@ def test_random_numbers_and_rounding_are_told_when_they_are_found_and_stay_in_th
     judge, exact = ModeSelector(True), measured().evidence(CODINGS[0])
     phases = [exact, exact._replace(is_random=True), exact, exact._replace(coding=SHORTEST), exact] * 2
     told = [choice.text for step, each in enumerate(phases, 1) if (choice := judge.judge(each, step, step, 1000))]
-    assert [text.partition("as it would alone,")[2].partition(" up to")[0] for text in told] == [
-        "", " apart from its random numbers,", " apart from that rounding and its random numbers,"
+    assert [text.split("as it would alone")[1].partition(".")[0] for text in told] == [
+        "", ", apart from its random numbers", ", apart from quantization and its random numbers"
     ]  # fmt: skip
     assert "requested" not in "".join(told)
+
+
+@pytest.mark.parametrize("mbit", [0.05, 200])
+@pytest.mark.parametrize("is_ahead", [False, True])
+@pytest.mark.parametrize("is_forced", [False, True])
+@pytest.mark.parametrize("advancing", ["", "model.calls"])
+def test_a_notice_has_at_most_three_sentences_and_keeps_its_caveats(mbit, is_ahead, is_forced, advancing):
+    judge, evidence = ModeSelector(is_forced), measured(mbit=mbit).evidence(SHORTEST)
+    evidence = evidence._replace(prospect=evidence.prospect._replace(is_ahead=is_ahead), advancing=advancing, gap=0.02)
+    told = [choice.text for step in range(1, 40) if (choice := judge.judge(evidence, step, 2 * step, 1e9))]
+    assert max(map(sentences, told)) <= 3
+    if mbit == 200:
+        assert (advancing in told[0], "one step ahead" in told[0]) == (True, is_ahead)
 
 
 def test_no_speed_up_is_promised_if_there_is_next_to_none():
     evidence = measured().evidence(SHORTEST)
     evidence = evidence._replace(prospect=evidence.prospect._replace(serial=100.0))
     assert 1 < evidence.prospect.shared < 1.05
-    assert "hardly faster than on worker 0 alone" in ModeSelector(True).judge(evidence, 1, 1, 1000).text
+    assert "hardly faster than worker 0 alone" in ModeSelector(True).judge(evidence, 1, 1, 1000).text
 
 
 def test_advice_that_may_change_the_model_says_so():

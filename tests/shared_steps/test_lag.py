@@ -119,7 +119,7 @@ def test_a_slow_link_no_longer_holds_a_simulated_run_back():
     assert ahead.seconds < 0.9 * lockstep.seconds
     assert ahead.figures["loss"] == pytest.approx(lockstep.figures["loss"], rel=0.03)
     assert (lockstep.trace.column("lag").max(), ahead.trace.column("lag").max()) == (0, 1)
-    assert "That changes a gradient by" in ahead.trace.notices[-1].text
+    assert "which changes a gradient by" in ahead.trace.notices[-1].text
     assert torch.equal(ahead.x, simulated("auto").x)
 
 

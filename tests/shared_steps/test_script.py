@@ -105,7 +105,7 @@ def test_a_long_run_takes_whole_steps_while_its_link_is_bad(clock, in_blocks):
         team = Team(clock, latency=1.5)
         scripts = [clock.start(partial(team.train, data=DATA.repeat(9, 1, 1)), worker) for worker in range(2)]
         clock.wait_until(lambda: team.steps.get(1, 0) >= 3, "steps of the guest", seconds=1200)
-        assert team.has_said("take whole steps and add their updates, since a job and its answer take")
+        assert team.has_said("take whole steps (local SGD), since a job and its answer take")
         clock.world.random_delay = lambda: 0.0002
         main, guest = (script.result() for script in scripts)
     assert team.has_said("share their steps again")

@@ -53,7 +53,7 @@ def checked_wish(name: str, value: object) -> Wish:
 
 def whole_steps(cause: str) -> str:
     """The line that says why a run does not share its steps."""
-    return f"the workers take whole steps and add their updates, since {cause}"
+    return f"the workers take whole steps (local SGD), since {cause}"
 
 
 class Prospect(NamedTuple):
@@ -164,36 +164,33 @@ class Evidence(NamedTuple):
     def apart(self) -> list[str]:
         """In what the script differs from its lone run, although all works as it should."""
         is_exact = self.coding.move is self.coding.gradient is Bits.DENSE
-        differences = [] if is_exact else ["that rounding"]
+        differences = [] if is_exact else ["quantization"]
         return [*differences, "its random numbers"] if self.is_random else differences
 
     @property
-    def promise(self) -> str:
-        """What the user may expect of the result, as the start of a sentence that goes on with the speed-up."""
-        if caveats := " ".join(filter(None, (self._lag, self.caveat))):
-            return f"{caveats} The script trains"
+    def promise(self) -> list[str]:
+        """One or two sentences on what the user may expect of the result."""
+        if caveats := [sentence for sentence in (self._lag, self.caveat) if sentence]:
+            return caveats
         apart = " and ".join(self.apart)
-        return f"The script trains as it would alone,{apart and f' apart from {apart},'}"
+        return [f"The script trains as it would alone{apart and f', apart from {apart}'}"]
 
     @property
     def caveat(self) -> str:
         """A sentence on the gravest reason, other than a lag, not to promise the lone result; empty if there is none."""
         if self.advancing:
-            return f"The result may differ from that of the script alone, because of {self.advancing}."
+            return f"The result may differ from that of the script alone, because of {self.advancing}"
         if self.lapse:
-            return f"The result will differ from that of the script alone, since {self.lapse}."
-        return self.obstacle and f"An audit cannot tell whether they compute the same function, since {self.obstacle}."
+            return f"The result will differ from that of the script alone, since {self.lapse}"
+        return self.obstacle and f"An audit cannot tell whether they compute the same function, since {self.obstacle}"
 
     @property
     def _lag(self) -> str:
         if self.prospect.is_ahead:
-            so = "So" if self.gap is None else f"That changes a gradient by {_percent(self.gap)}, so"
-            return (
-                f"Helpers work one step ahead, at an estimate of the weights. {so} the result differs a little from that of "
-                "the script alone (see --ahead)."
-            )
+            gradient = "" if self.gap is None else f"a gradient by {_percent(self.gap)}, and "
+            return f"Helpers work one step ahead (see --ahead), which changes {gradient}the result a little"
         cause = "" if self.gap is None else f", since that would change a gradient by {_percent(self.gap)}"
-        return f"Helpers no longer work ahead{cause}." if self.was_ahead else ""
+        return f"Helpers no longer work ahead{cause}" if self.was_ahead else ""
 
 
 def _percent(share: float) -> str:
@@ -275,15 +272,17 @@ class ModeSelector:
 def _for_sharing(evidence: Evidence) -> str:
     prospect, limit = evidence.prospect, evidence.limit()
     if prospect.seconds >= prospect.alone(MAIN):
-        text = "worker 0 takes its steps alone, since sharing them would be no faster. The others are tried again later"
+        sentences = ["worker 0 takes its steps alone, since sharing them would be no faster", "It tries again later"]
     else:
-        speed = f"up to {prospect.shared:.1f} times as fast as on the fastest one"
+        speed = f"up to {prospect.shared:.1f} times as fast as the fastest alone"
         if prospect.alone(MAIN) < NO_GAIN * prospect.seconds:
-            speed = "hardly faster than on worker 0 alone, so the others get few jobs or none"
+            speed = "hardly faster than worker 0 alone, so the others get few jobs or none"
         count = len(prospect.steps[-1])
         way = f"share the {count} micro-batches of each step" if count > 1 else "take turns to compute the steps"
-        text = f"{len(prospect.speeds)} workers {way}, with {evidence.coding}. {evidence.promise} {speed}"
-    return text if limit is None else f"{text}. The limit is that {limit.cause}: to gain more, {limit.cure}"
+        sentences = [f"{len(prospect.speeds)} workers {way} with {evidence.coding}, {speed}", *evidence.promise]
+    if limit is not None and len(sentences) < 3:  # what changes the result matters more than speed
+        sentences.append(f"The bottleneck is that {limit.cause}: to gain more, {limit.cure}")
+    return ". ".join(sentences)
 
 
 def _against_sharing(prospect: Prospect, limit: SpeedLimit | None) -> str:
@@ -306,7 +305,7 @@ def accumulation_advice(batch: int, step: float, helpers: int, helper: WorkerSpe
     if prospect.shared < NOTABLE or prospect.favours_whole():
         return ""
     return (
-        f"To share its steps, up to {prospect.shared:.1f} times as fast as one worker, turn the batch of {batch} into "
+        f"To be up to {prospect.shared:.1f} times as fast as one worker, turn the batch of {batch} into "
         f"{batch // count} x {count}: a batch size of {batch // count}, and a gradient accumulation of {count}. That "
         f"{SPLIT}"
     )

@@ -173,7 +173,7 @@ class Measures:
                 sooner(_latency),
             ),
             SpeedLimit(
-                f"coding the messages takes {share(prospect.coding + coding)}",
+                f"quantizing the messages takes {share(prospect.coding + coding)}",
                 f"{FEWER}, or {LARGER}",
                 sooner(_coding)._replace(coding=0.0),
             ),
