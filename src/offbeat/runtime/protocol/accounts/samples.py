@@ -24,8 +24,8 @@ SINGLES = 16
 """The first digests are of one example each, and the others of several."""
 OTHER_AFTER_RESTART = (
     "this process has prepared other training data than the run has had so far, {}. Some examples would be used twice and "
-    "others never, and validation data could be trained on. Restore the data (their files, the seed before a shuffle or "
-    "split, any date in a chat template), or resume with --data-may-differ"
+    "others never, and validation data could be trained on. Restore the files, set a seed before any shuffle or split, "
+    "and fix any date in a chat template, or resume with --data-may-differ"
 )
 
 
