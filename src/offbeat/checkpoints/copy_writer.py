@@ -33,8 +33,13 @@ TICK = 0.2
 
 
 class CopyWriter:
-    """Writes ``copy`` into the run's ``folder``: when the last one is old, when the host is lost, and when the worker is
-    ``stopped``. It has a thread of its own, because the script may be waiting for that host."""
+    """Writes a guest's ``copy`` of the run into its ``folder``, with the checkpoints that the host sends.
+
+    It writes when the last copy is old, when the host is lost, and when the worker is ``stopped``. After `start`, all
+    of that happens in a thread of its own, because the script may be waiting for the lost host. A write that fails is
+    logged and tried again, and leaves the earlier copy intact. The thread ends when the worker has left, or at the
+    process's exit.
+    """
 
     def __init__(
         self, copy: RunCopy, folder: Path, stopped: Callable[[], bool], log: logging.Logger, system: System = SYSTEM
@@ -72,7 +77,8 @@ class CopyWriter:
         self.copy.moment = None
 
     def write_if_due(self, now: float) -> None:
-        if (moment := self.copy.moment) is None:
+        moment = self.copy.moment
+        if moment is None:
             return
         is_outdated = self._joins not in (None, moment.joins)  # the run may have gone back since that copy
         is_urgent = is_outdated or self.copy.is_cut_off or self.stopped()
@@ -104,7 +110,11 @@ class CopyWriter:
 
 
 class CheckpointAssembler:
-    """Puts a checkpoint together in the run's ``folder``, where a takeover finds it. Only the newest one stays."""
+    """Puts a checkpoint together from its parts in the run's ``folder``, where a takeover finds it.
+
+    Only the thread of a `CopyWriter` uses it. The file gets its final name once it is complete and matches its hash,
+    and only then is the previous one deleted. A failure is logged, and ends the transfer of that checkpoint.
+    """
 
     def __init__(self, folder: Path, log: logging.Logger) -> None:
         self._folder = folder / OF_RUN
@@ -167,7 +177,11 @@ def _computed(x: Tensor) -> Tensor:
             parts.append(export(block))
             yield
 
-    job = background.BackgroundJob(steps(), lambda: is_done.set() if job.is_done else None)
+    def notify() -> None:
+        if job.is_done:
+            is_done.set()
+
+    job = background.BackgroundJob(steps(), notify)
     background.submit(job)
     is_done.wait()
     if job.error is not None:

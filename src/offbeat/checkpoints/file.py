@@ -67,7 +67,7 @@ NUMBERS: dict[str, type] = {"bool": bool, "int": int, "float": float}
 
 
 class TornWrite(Exception):
-    """A tensor has changed before it was written, or the checkpoint is no longer wanted."""
+    """Ends the writing of a checkpoint: a tensor has changed before it was read, or the file is no longer wanted."""
 
 
 class StoredTensor(NamedTuple):
@@ -93,7 +93,8 @@ def names_in(folder: Path, line: int | None = None) -> list[str]:
     for path in folder.glob(f"*{SUFFIX}"):
         with suppress(ValueError):
             places[path.stem] = place_of(path.stem)
-    return [name for name in sorted(places, key=places.__getitem__, reverse=True) if line in (None, places[name][0])]
+    names = sorted(places, key=places.__getitem__, reverse=True)
+    return names if line is None else [name for name in names if places[name][0] == line]
 
 
 def prune(folder: Path, kept: Collection[str] = ()) -> None:
@@ -104,7 +105,12 @@ def prune(folder: Path, kept: Collection[str] = ()) -> None:
 
 
 class CheckpointDraft:
-    """A checkpoint that is yet to be written, of these ``weights``."""
+    """A checkpoint of these ``weights`` that is yet to be written. It refers to the script's tensors, and copies none.
+
+    The script's thread calls `add` for each state, and then `seal`. After that, any one thread may call `write` once,
+    unless the draft `needs_script_thread`. The tensors must not change from `seal` until `write` has read them. If one
+    does, no file appears.
+    """
 
     def __init__(self, weights: Sequence[Tensor]) -> None:
         self.is_wanted = True
@@ -138,14 +144,16 @@ class CheckpointDraft:
                 tensors.append(value.detach())
                 return {PLACE: len(tensors) - 1}
             if _is_long(value):
-                if (packed := _packed(value)) is None:
+                packed = _packed(value)
+                if packed is None:
                     return [tree_map(described, each, is_leaf=_is_long) for each in value]
                 tensors.append(_as_tensor(packed))
                 return {PACKED: len(tensors) - 1}
-            return value.item() if type(value).__module__ == "numpy" and getattr(value, "ndim", 1) == 0 else value
+            return value.item() if _is_numpy_scalar(value) else value
 
+        file = io.BytesIO()
         try:
-            torch.save(tree_map(described, state, is_leaf=_is_long), file := io.BytesIO())
+            torch.save(tree_map(described, state, is_leaf=_is_long), file)
             torch.load(io.BytesIO(file.getbuffer()), "meta", weights_only=True)
         except (pickle.PickleError, AttributeError, TypeError, RuntimeError):
             raise ValueError("it has other things than numbers, text, tensors, and lists and dictionaries") from None
@@ -168,7 +176,8 @@ class CheckpointDraft:
             for t in self._tensors
         ]
         content = {"outline": _as_tensor(outline), "position": position, "weights": self._weights}
-        torch.save(content | {"tensors": stored, "states": self._states}, description := io.BytesIO())
+        description = io.BytesIO()
+        torch.save(content | {"tensors": stored, "states": self._states}, description)
         with whole_file(path) as file:
             digest = begin_file(file, HEAD, description)
             for data in self._read():
@@ -199,9 +208,11 @@ class CheckpointDraft:
 
 
 class Checkpoint:
-    """The file at ``path``, whose hash is checked at once. Tensors are read only on demand, so the file must stay.
+    """Reads the checkpoint at ``path``, for a host that goes back to it or a main worker that continues from it.
 
-    Raises `Damaged` unless it is intact, `OtherVersion` for an unknown version of the format, and ``OSError``.
+    The constructor checks the hash of the whole file. It raises `Damaged` unless that is intact, `OtherVersion` for an
+    unknown version of the format, and ``OSError``. Tensors are read only on demand, so the file must stay while this
+    object is in use. It keeps no file open, and never changes.
     """
 
     def __init__(self, path: Path) -> None:
@@ -260,8 +271,9 @@ class Checkpoint:
         with open(self.path, "rb") as file:
             for k, t in enumerate(weights):
                 for piece, saved in self._paired(file, k, t.detach()):
-                    if not torch.equal(piece, saved := saved.to(piece.device)):
-                        piece.copy_(saved)
+                    on_device = saved.to(piece.device)
+                    if not torch.equal(piece, on_device):
+                        piece.copy_(on_device)
 
     def vector(self, dtype: torch.dtype) -> Tensor:
         """The weights [d]; in blocks if they are many."""
@@ -314,6 +326,10 @@ def _is_plain(value: Any) -> bool:
     return str(value.dtype) in STATE_DTYPES and value.itemsize in WORDS
 
 
+def _is_numpy_scalar(value: Any) -> bool:
+    return type(value).__module__ == "numpy" and getattr(value, "ndim", 1) == 0
+
+
 def _is_place(value: Any) -> bool:
     return isinstance(value, dict) and value.keys() in ({PLACE}, {PACKED})
 
@@ -328,11 +344,7 @@ class _ListPickler(pickle.Pickler):
     def reducer_override(self, value: Any) -> Any:
         if any(value is kind for kind in NUMBERS.values()):
             return NotImplemented
-        if (
-            type(value).__module__ == "numpy"
-            and getattr(value, "ndim", 1) == 0
-            and type(value.item()) in NUMBERS.values()
-        ):
+        if _is_numpy_scalar(value) and type(value.item()) in NUMBERS.values():
             return type(value.item()), (value.item(),)
         raise pickle.PicklingError(f"{type(value).__name__} is not a plain value")
 
@@ -348,8 +360,9 @@ class _ListUnpickler(pickle.Unpickler):
 
 def _packed(values: list[Any]) -> bytes | None:
     """The pickle of a list; None unless it has only plain values."""
+    file = io.BytesIO()
     try:
-        _ListPickler(file := io.BytesIO(), 4).dump(values)
+        _ListPickler(file, 4).dump(values)
     except pickle.PicklingError:
         return None
     return file.getvalue()

@@ -32,7 +32,11 @@ def place_of(name: str) -> tuple[int, int]:
 
 @dataclass
 class CheckpointLine:
-    """The line that a run is on. The run may go back only to a checkpoint with its `number`. Snapshots have the fields."""
+    """The line of checkpoints that a run is on. The run may go back only to a checkpoint with its `number`.
+
+    It is a part of the host's accounts, which only the host's state machine changes. Snapshots store its fields in this
+    order.
+    """
 
     number: int = 0
     """Of the present line, which no other line or run has; 0: there is none."""

@@ -47,7 +47,7 @@ NO_FOLDER = ". To keep checkpoints, set OFFBEAT_WORKER_FOLDER to workers/0 in th
 
 
 class StepPhase(Enum):
-    """Where the script of a main worker is."""
+    """Where the script of a main worker is, which decides whether a checkpoint can be taken."""
 
     ELSEWHERE = auto()  # where no checkpoint can be taken
     COMPUTING = auto()  # a shared step has begun, and its optimizer has not
@@ -65,15 +65,19 @@ class ScriptMoment(NamedTuple):
 
 
 class StateAccessor(NamedTuple):
-    """A part of the script's state."""
+    """Returns a copy of one small part of the script's state, and restores that part from such a copy."""
 
     get: Callable[[], Any]
     put: Callable[[Any], object]
 
 
 class PendingWrite:
-    """A ``draft`` on its way to ``path``, after the step at ``position``. `run` is for a thread of its own, if the draft
-    allows that."""
+    """A sealed ``draft`` on its way to ``path``, after the step at ``position``.
+
+    `run` is called once: in a thread of its own if the draft allows that, and otherwise in the caller's. It raises
+    nothing. The script's thread waits for `has_read` before it changes a tensor, and may read `error` once `ended` is
+    set.
+    """
 
     thread: threading.Thread | None = None
 
@@ -95,7 +99,8 @@ class PendingWrite:
         try:
             folder.mkdir(parents=True, exist_ok=True)
             prune(folder, [kept])
-            if (free := shutil.disk_usage(folder).free) < (size := self.draft.size):
+            size, free = self.draft.size, shutil.disk_usage(folder).free
+            if free < size:
                 raise OSError(errno.ENOSPC, f"it needs {size / 1e6:,.0f} MB, and {free / 1e6:,.0f} MB are free")
             self.draft.write(self.path, self.terms.outline, self.position, self.has_read.set)
         except Exception as error:  # it belongs to the script's thread
@@ -107,9 +112,12 @@ class PendingWrite:
 class CheckpointManager:
     """Writes and restores the checkpoints of the replica with this ``model``.
 
-    The replica calls `begin_step`, `before_step` and `after_step` around each step. The weights and the optimizer's state
-    must not change between the first two, since another thread reads them then. Without ``files`` it has no folder, and
-    keeps no checkpoints. At a worker that does not lead shared steps, it does nothing.
+    The script's thread calls `begin_step`, `before_step` and `after_step` around each step. The weights and the
+    optimizer's state must not change between the first two, since another thread reads them then. The thread that makes
+    the worker leave calls `prepare_last`, `ask_last` and `write_last`, in this order and with the worker's lock.
+
+    A write that fails or stalls costs a warning, and never the run or the previous checkpoint. Without ``files`` it has
+    no folder, and keeps no checkpoints. At a worker that does not lead shared steps, it does nothing.
     """
 
     def __init__(
@@ -168,21 +176,27 @@ class CheckpointManager:
         """Let checkpoints have the small state that ``get`` returns, as a copy. Returns that of the checkpoint from which
         this process continues, or None."""
         self._parts[name] = StateAccessor(get, lambda state: None)
-        pending = self._pending if self._is_exact else None
-        return pending.state(name) if pending is not None and pending.has(name) else None
+        if self._is_exact and self._pending is not None and self._pending.has(name):
+            return self._pending.state(name)
+        return None
 
     def _capture(self, is_between: bool) -> ScriptMoment:
         states = {name: part.get() for name, part in self._parts.items()} | {"schedule": self._schedule.state()}
         if self.scaler is not None:
             states["scaler"] = self.scaler.state_dict()
-        return ScriptMoment(self._passes.position - (not is_between), states, self._objects.states(), is_between)
+        position = self._passes.position
+        if not is_between:  # the present step has begun, and is not in the state
+            position -= 1
+        return ScriptMoment(position, states, self._objects.states(), is_between)
 
     def _draft(self, moment: ScriptMoment, terms: CheckpointTerms) -> CheckpointDraft:
         """Also plans the next checkpoint. This one has the interval, so that a host can tell whether it is old."""
         assert self._files is not None
         passes, frozen = self._passes, self._passes.model.buffers.frozen
         states = moment.states | self._files.states() | {"changed": [] if frozen is None else changes_of(frozen)}
-        states |= {name: state for name, kept in self._large.items() if (state := kept.state_dict())}
+        for name, kept in self._large.items():
+            if state := kept.state_dict():
+                states[name] = state
         draft, lapse = CheckpointDraft(passes.model.flat.tensors), passes.lapse
         for name, state in states.items():
             try:
@@ -207,7 +221,8 @@ class CheckpointManager:
             prune(self._folder)
             return None
         own = (name for name in names_in(self._folder) if place_of(name)[1] == terms.step)
-        if not (name := terms.checkpoint or next(own, "")):
+        name = terms.checkpoint or next(own, "")
+        if not name:
             return None
         path = path_of(self._folder, name)
         try:
@@ -271,7 +286,9 @@ class CheckpointManager:
             if self.loaded_step is not None:
                 binding.clear_state()
                 text += f". The optimizer of step {self.loaded_step:,} is of other weights, and is not used"
-        passes.warn_host("no checkpoint", text + NO_FOLDER * (self._files is None))
+        if self._files is None:
+            text += NO_FOLDER
+        passes.warn_host("no checkpoint", text)
 
     # a step
 
@@ -312,27 +329,36 @@ class CheckpointManager:
     def _begin_shared_step(self) -> None:
         worker, guard, now = self._worker, self._passes.guard, self._worker.now()
         self._collect()
-        is_long, self._began = now >= self._began + LONG_STEP, now
+        is_long = now >= self._began + LONG_STEP
+        self._began = now
         is_due = self._writing is None and (now >= self._saves.due or worker.wants_checkpoint)
-        if not ((is_stopped := guard.terminating()) or is_due or is_long):
+        is_stopped = guard.terminating()
+        if not (is_stopped or is_due or is_long):
             return
         self._passes.model.commit_edits()
         self._moment = moment = self._capture(is_between=False)
         if is_stopped:
             self._leave()
         if is_due:
-            self._objects.save()
-            if worker.report.losses:
-                self._passes.model.master()
-            if (terms := worker.ask_checkpoint(self._spent)).name:
-                writing = self._begin_writing(terms, moment)
-                run = partial(writing.run, self._newest)
-                if writing.draft.needs_script_thread:
-                    run()
-                else:
-                    writing.thread = worker.conduct.system.thread("offbeat's checkpoint", run)
-            if self._waits_at_once:
-                self._await_reading()
+            self._save(moment)
+
+    def _save(self, moment: ScriptMoment) -> None:
+        """Begin to write a checkpoint of the present step's start, if the host grants one."""
+        worker = self._worker
+        self._objects.save()
+        if worker.report.losses:  # the host's accounts must have all steps
+            self._passes.model.master()
+        terms = worker.ask_checkpoint(self._spent)
+        if not terms.name:
+            return
+        writing = self._begin_writing(terms, moment)
+        run = partial(writing.run, self._newest)
+        if writing.draft.needs_script_thread:
+            run()
+        else:
+            writing.thread = worker.conduct.system.thread("offbeat's checkpoint", run)
+        if self._waits_at_once:
+            self._await_reading()
 
     def _leave(self) -> NoReturn:
         guard = self._passes.guard
@@ -382,7 +408,8 @@ class CheckpointManager:
 
     def _collect(self) -> None:
         """Take the outcome of a checkpoint whose thread has ended."""
-        if (writing := self._writing) is None or writing.ended is None:
+        writing = self._writing
+        if writing is None or writing.ended is None:
             return
         self._writing = None
         if writing.error is None:

@@ -26,12 +26,14 @@ def saved_state(content: Mapping[str, Any]) -> SavedState:
 
 
 class RestoreSource(Enum):
+    """Which saved state a run continues from."""
+
     CHECKPOINT = auto()  # the main worker's, from which the run continues exactly
     MODEL = auto()  # the host's, without the optimizer's state
 
 
 class RestorePoint(NamedTuple):
-    """The result of `choose_restore_point`."""
+    """Where a run continues, and what that costs. `choose_restore_point` returns it."""
 
     source: RestoreSource
     steps: int

@@ -30,7 +30,7 @@ BUFFER_INTERVAL = 60.0
 
 
 class TimedSnapshot(NamedTuple):
-    """The run as it was at one time."""
+    """The content of a snapshot that a guest has made, and when it has made it. It never changes."""
 
     content: dict[str, Any]  # of a snapshot
     time: float  # on the network's clock
@@ -38,7 +38,12 @@ class TimedSnapshot(NamedTuple):
 
 
 class RunCopy:
-    """The newest `TimedSnapshot` of a run. Another thread may read its public attributes."""
+    """Keeps the newest `TimedSnapshot` of a run in a guest's memory, for a `CopyWriter`.
+
+    The script's thread calls `update` between two steps, which replaces `moment` as a whole. The connection's thread
+    adds the host's outlines and the parts of checkpoints. The writer's thread may read the public attributes at any
+    time, and takes `state` and `parts` away once it has written them.
+    """
 
     def __init__(self) -> None:
         self.moment: TimedSnapshot | None = None
@@ -99,7 +104,8 @@ class RunCopy:
             self._entries |= decode_changes(self._last.data)
         if self._last is None or self._host is None:
             return
-        if (x := driver.copy_of(self._last.version)) is None:
+        x = driver.copy_of(self._last.version)
+        if x is None:
             return
         now, self._last = self._host.network.now(), None
         if self._frozen is not None and now >= self._looked + BUFFER_INTERVAL:

@@ -37,8 +37,9 @@ def download_interval(size: float) -> float:
 class SaveSchedule:
     """Says when one kind of file is to be saved next. The first save is due at once, unless `plan` is called before.
 
-    Saves are ``cost_factor`` times as far apart as the median of the last writes has taken, but at most `LONGEST`. So one
-    write that stalls changes nothing, and a slow disk cannot end the saving.
+    Saves are ``cost_factor`` times as far apart as the median of the last writes has taken, but at most `LONGEST`. So
+    one write that stalls changes nothing, and a slow disk cannot end the saving. It has no clock: its owner passes the
+    time, reports each write, and compares `due` with the present.
     """
 
     def __init__(self, cost_factor: float = 0.0) -> None:

@@ -26,8 +26,11 @@ OF_HOST = "incarnation", "joins", "finished", "kept"
 
 
 class CheckpointStore:
-    """Reads the checkpoints in the ``folder`` of a run, or of a guest's copy. The main worker may add and delete files at
-    any time. Only one thread may use it."""
+    """Reads the checkpoints in the ``folder`` of a run, or of a guest's copy, for the host.
+
+    Only one thread may use it. The main worker may add and delete files at any time: a file that is missing or damaged
+    is passed over, and one that `part` has begun to read stays readable until `close`.
+    """
 
     def __init__(self, folder: Path, log: logging.Logger) -> None:
         self.folder, self.log = folder / OF_RUN, log
@@ -57,9 +60,8 @@ class CheckpointStore:
         interval = checkpoint.interval
         if is_copy(present):
             interval = max(interval, download_interval(checkpoint.path.stat().st_size))
-        return choose_restore_point(
-            saved_state(present), saved_state(checkpoint.outline), interval, go_back
-        ), checkpoint
+        point = choose_restore_point(saved_state(present), saved_state(checkpoint.outline), interval, go_back)
+        return point, checkpoint
 
     def latest(self, line: int) -> tuple[str, int]:
         """The name and the size of the newest one of a ``line``, which is not read; no name if there is none."""
@@ -73,7 +75,8 @@ class CheckpointStore:
         if name not in self._open:
             self._open[name] = open(path_of(self.folder, name), "rb")  # noqa: SIM115
         self._open[name].seek(offset)
-        if len(data := self._open[name].read(size)) != size:
+        data = self._open[name].read(size)
+        if len(data) != size:
             raise OSError(f"{name} has changed")
         return torch.frombuffer(bytearray(data), dtype=torch.uint8)
 

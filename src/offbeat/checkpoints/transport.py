@@ -25,7 +25,7 @@ EXCHANGE = 2.0
 
 @dataclass
 class GuestDelivery:
-    """The last checkpoint that one guest was to get."""
+    """How far one guest has come with the last checkpoint that it was to get."""
 
     began: float
     name: str = ""
@@ -37,8 +37,12 @@ class GuestDelivery:
 
 
 class CheckpointTransport:
-    """Paces the checkpoints that one host sends to its guests. The host shows it each frame by `observe`, and sends the
-    parts that are `due`. A guest gets a whole checkpoint before the next one. All times are seconds of the host's clock."""
+    """Paces the checkpoints that one host sends to its guests. It has no I/O, and all times are seconds of the host's
+    clock.
+
+    The host shows it each frame by `observe`, and must send each part that `due` yields. A guest has at most one part
+    under way, and gets a whole checkpoint before the next one, unless it declines the rest.
+    """
 
     def __init__(self) -> None:
         self._deliveries: dict[Session, GuestDelivery] = {}

@@ -60,7 +60,7 @@ class Audit(NamedTuple):
 
 
 class AuditResult(NamedTuple):
-    """What a worker has got in an `Audit`."""
+    """The sketches of a worker's gradient in an `Audit`, and what may explain a difference from another's."""
 
     platform: str  # the devices, the dtypes of the parameters, and the version of torch
     is_random: bool  # whether torch has drawn random numbers
@@ -70,7 +70,7 @@ class AuditResult(NamedTuple):
 
 @dataclass
 class OpenAudit:
-    """An audit, until both workers have done it."""
+    """An audit that was ordered, with the results so far. It lasts until both workers have reported."""
 
     audit: Audit
     own: AuditResult | None = None
@@ -94,8 +94,12 @@ class AuditHistory:
 
 
 class Auditor:
-    """Orders the audits for a model whose trained tensors have these ``names``, and gives a `AuditVerdict` once it has the
-    results of both workers, in any order. What follows from that for a helper is up to its caller."""
+    """Orders and judges the audits of all helpers, for a model whose trained tensors have these ``names``.
+
+    The main worker's `Dealer` owns it, and keeps an `AuditHistory` in `records` for each helper. It returns an
+    `AuditVerdict` once it has the results of both workers, in either order. A helper's first difference only raises a
+    doubt. What follows from a verdict is up to the caller. It has no clock and no I/O.
+    """
 
     def __init__(self, names: Sequence[str]) -> None:
         self.records: dict[int, AuditHistory] = {}
@@ -159,7 +163,8 @@ class Auditor:
 
     def add(self, worker: int, finding: AuditResult | None) -> AuditVerdict | None:
         """Add that of a helper, which has completed its job. Returns the verdict, if there is one yet."""
-        if (audit := self.records[worker].open) is None:
+        audit = self.records[worker].open
+        if audit is None:
             return None
         audit.theirs = finding
         return self._conclude(worker)
@@ -177,11 +182,11 @@ class Auditor:
         length = max(math.hypot(*right), FAINT * self._longest, 1e-30)
         distance, noise = math.dist(right, sketches[0]) / length, math.dist(sketches[0], sketches[-1]) / length
         is_coarse = own.is_coarse or theirs.is_coarse
-        is_fine = audit.bits is Bits.DENSE and not is_coarse
         if record.parts > 1:
-            limit = COARSE_PARTS if is_coarse else FINE if is_fine else CODED_PARTS
-            return self._judge_parts(worker, distance, limit, audit.bits, own.is_random)
-        limit = (FINE if is_fine else ALIKE) if own.platform == theirs.platform else UNLIKE
+            return self._judge_parts(
+                worker, distance, _limit_for_parts(audit.bits, is_coarse), audit.bits, own.is_random
+            )
+        limit = _limit(audit.bits, is_coarse, own.platform == theirs.platform)
         if audit.bits is Bits.DENSE and record.rounding is not None:
             limit = min(limit, max(ROUNDING, MARGIN * record.rounding))
         obstacle = "" if distance <= limit else _obstacle(own, theirs, noise >= NOISY * distance)
@@ -230,6 +235,20 @@ class Auditor:
             "for code or files that differ between the machines, and for a teacher, a loss weight or a counter that "
             "only one worker updates"
         )
+
+
+def _limit(bits: Bits, is_coarse: bool, is_same_platform: bool) -> float:
+    """The distance that rounding explains, if the helper has had the weights with these ``bits``."""
+    if not is_same_platform:
+        return UNLIKE
+    return FINE if bits is Bits.DENSE and not is_coarse else ALIKE
+
+
+def _limit_for_parts(bits: Bits, is_coarse: bool) -> float:
+    """As `_limit`, for a helper with smaller micro-batches."""
+    if is_coarse:
+        return COARSE_PARTS
+    return FINE if bits is Bits.DENSE else CODED_PARTS
 
 
 def _put_off(record: AuditHistory) -> None:

@@ -53,7 +53,7 @@ class Tile(NamedTuple):
 
 
 class Bucket(NamedTuple):
-    """Consecutive tiles."""
+    """Consecutive tiles of a model, which travel as one piece of each message."""
 
     start: int  # in the model's vector
     size: int
@@ -68,7 +68,11 @@ class Bucket(NamedTuple):
 
 
 class BucketLayout(Sequence[Bucket]):
-    """The buckets of a model whose tensors have these ``shapes`` and ``dtypes``."""
+    """Cuts a model whose tensors have these ``shapes`` and ``dtypes`` into buckets, and is the sequence of those.
+
+    Each number of the model is in exactly one bucket. The cuts depend on nothing else, so all processes of a run have
+    the same ones without sending them. It never changes, and any thread may read it.
+    """
 
     def __init__(self, shapes: Sequence[Sequence[int]], dtypes: Sequence[torch.dtype]) -> None:
         self.sizes = [math.prod(shape) for shape in shapes]

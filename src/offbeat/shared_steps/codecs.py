@@ -85,7 +85,12 @@ def _code_bytes(size: int, bits: Bits) -> int:
 
 
 class PieceFormat:
-    """The bytes of ``tiles`` with these formats, one after the other. Those of one shape should be neighbours."""
+    """Encodes and decodes one piece: the bytes of ``tiles`` with these formats, one after the other.
+
+    Tiles of one shape should be neighbours, since they then share kernels. The methods use only torch, and work on the
+    device of their arguments. `encode` returns exactly the numbers that `decode` makes of its bytes. It never changes,
+    so all buckets of these shapes and all threads share one: see `piece_format`.
+    """
 
     def __init__(self, tiles: Sequence[TileFormat], bits: Bits) -> None:
         self.tiles = tiles

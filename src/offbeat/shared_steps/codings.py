@@ -41,7 +41,7 @@ class Coding(NamedTuple):
 
 
 class PackerPair(NamedTuple):
-    """All that a process needs to code the messages of a model."""
+    """The packers of a model's moves and of its gradients: all that a process needs to code its messages."""
 
     moves: Packer
     gradients: Packer
@@ -57,11 +57,15 @@ class PackerPair(NamedTuple):
     def codings(self, bits: float | None = None) -> list[Coding]:
         """Those that are shorter than all finer ones, the finest first. ``bits`` is a user's limit, and leaves one."""
         found: list[Coding] = []
-        for up, down in PAIRS if self.buckets.size >= SMALLEST else PAIRS[:1]:
+        pairs = PAIRS if self.buckets.size >= SMALLEST else PAIRS[:1]
+        for up, down in pairs:
             coding = Coding(up, down, self.gradients.bytes(up), self.moves.bytes(down), len(self.buckets))
             if not found or coding.bytes < found[-1].bytes:
                 found.append(coding)
         if bits is None:
             return found
         dense_bits = 8 * found[0].move_bytes / self.buckets.size
-        return [found[0] if bits >= min(dense_bits, 32) else next((c for c in found if c.gradient <= bits), found[-1])]
+        if bits >= min(dense_bits, 32):
+            return found[:1]
+        fitting = [coding for coding in found if coding.gradient <= bits]
+        return fitting[:1] or found[-1:]

@@ -34,7 +34,7 @@ C = TypeVar("C", bound="ModelCopy")
 
 
 class BucketPiece(NamedTuple):
-    """A bucket of a message."""
+    """The encoded numbers of one bucket in a move or a gradient, with their codec."""
 
     bits: Bits
     data: Tensor  # uint8, in main memory
@@ -48,12 +48,18 @@ def devices_of(packer: Packer, tensors: Sequence[Tensor]) -> list[torch.device]:
 def _changed(packer: Packer, fingerprints: Mapping[int, Tensor], tensors: Tensors) -> list[int]:
     """The buckets of ``tensors`` that no longer have their ``fingerprints``. It waits for their device once."""
     differ = [(old != packer.fingerprint(index, tensors, old.device)).any() for index, old in fingerprints.items()]
-    flags = torch.stack([each.to(differ[0].device) for each in differ]).tolist() if differ else []
+    if not differ:
+        return []
+    flags = torch.stack([each.to(differ[0].device) for each in differ]).tolist()
     return [index for index, flag in zip(fingerprints, flags, strict=True) if flag]
 
 
 class ModelCopy(ABC):
-    """A vector whose buckets are on some ``devices``. Only one thread at a time may use it."""
+    """The base of the vectors that a worker keeps for its messages, with each bucket on one of some ``devices``.
+
+    Only one thread at a time may use one. If its device is full, a method moves the whole vector to main memory and
+    begins again, so the caller sees no error. `has_lacked_memory` then tells the owner.
+    """
 
     def __init__(self, devices: Sequence[torch.device]) -> None:
         self.devices = list(devices)
@@ -91,7 +97,12 @@ def _gives_way(method: Callable[Concatenate[C, P], T]) -> Callable[Concatenate[C
 
 
 class Mirror(ModelCopy):
-    """The model as the moves have made it, from ``x`` [d] on. It has the same bits at all workers and at the host."""
+    """The model as the moves have made it, from ``x`` [d] on. It has the same bits at all workers and at the host.
+
+    The main worker changes its own by `publish`, and a helper by `follow`. Both work on one bucket, so the mirror is a
+    version of the model only between two moves. The main worker's weights differ from it by what rounding has dropped,
+    which the next move carries.
+    """
 
     def __init__(self, packer: Packer, x: Tensor, devices: Sequence[torch.device]) -> None:
         super().__init__(devices)
@@ -118,7 +129,8 @@ class Mirror(ModelCopy):
         self._published.clear()  # another device has other fingerprints
         for index, device in enumerate(self.devices[: len(self._parts)]):
             self._parts[index] = self._parts[index].to(device)
-            if isinstance(kept := self._moves.get(index), Tensor):
+            kept = self._moves.get(index)
+            if isinstance(kept, Tensor):
                 self._moves[index] = kept.to(device)
 
     def vector(self) -> Tensor:
@@ -154,7 +166,8 @@ class Mirror(ModelCopy):
         part, kept = self._parts[index], self._moves[index]
         if isinstance(kept, Tensor):
             return look_ahead(part, part - kept)
-        self.packer.unpack(index, *kept, move := torch.empty_like(part), adds=False)
+        move = torch.empty_like(part)
+        self.packer.unpack(index, *kept, move, adds=False)
         return look_ahead(part, move)
 
     @_gives_way
@@ -164,12 +177,17 @@ class Mirror(ModelCopy):
         bucket, targets = self.packer.buckets[index], list(weights)
         with torch._C.DisableTorchFunctionSubclass():  # by which the script waits for them
             for k in bucket.tensors:
-                targets[k] = None if (weight := weights[k]) is None else weight.data
+                if (weight := weights[k]) is not None:
+                    targets[k] = weight.data
         scatter(bucket, self.estimate(index) if is_early else self._parts[index], targets)
 
 
 class Remainder(ModelCopy):
-    """What rounding has dropped from a helper's gradients. It takes no memory while they are dense."""
+    """A helper's error feedback: what rounding has dropped from its last gradient, which `pack` adds to the next one.
+
+    It takes no memory while the gradients are dense. It also remembers the checksum of each bucket that it has packed,
+    so that `changed` can find those that left too early. The owner clears `sent` after each job.
+    """
 
     def __init__(self, packer: Packer, devices: Sequence[torch.device]) -> None:
         super().__init__(devices)
@@ -187,7 +205,8 @@ class Remainder(ModelCopy):
     def pack(self, index: int, bits: Bits, gradients: Tensors) -> BucketPiece:
         """The piece for a bucket of ``gradients``."""
         size = 0 if bits is Bits.DENSE else self._packer.buckets[index].size
-        if (part := self._parts.get(index)) is None or len(part) != size:
+        part = self._parts.get(index)
+        if part is None or len(part) != size:
             part = self._parts[index] = torch.zeros(size, dtype=self._packer.buckets.dtype, device=self.devices[index])
         data, self.sent[index], _ = self._packer.pack(index, bits, gradients, part)
         return BucketPiece(bits, data)
@@ -202,8 +221,9 @@ class Remainder(ModelCopy):
 class GradientSum(ModelCopy):
     """The helpers' gradients for one step, in one vector however many they are.
 
-    Each piece is added when it arrives, and is also kept as it came. If a helper fails, or sends a bucket again, the sums
-    that had its pieces are made anew from those that count.
+    Each piece is added when it arrives, and is also kept as it came. If a helper fails, or sends a bucket again, the
+    sums that had its pieces are made anew from those that count. So `add_to` gives exactly the gradients of the jobs
+    that it is told, and nothing reaches the script before that call.
     """
 
     def __init__(self, packer: Packer, devices: Sequence[torch.device]) -> None:
@@ -238,12 +258,15 @@ class GradientSum(ModelCopy):
     def length(self, job: object) -> float:
         """The Euclidean length of a job's gradient."""
         squares = [each for _, each in self._pieces.get(job, {}).values()]
-        return float(torch.stack([each.to(squares[0].device) for each in squares]).sum().sqrt()) if squares else 0.0
+        if not squares:
+            return 0.0
+        return float(torch.stack([each.to(squares[0].device) for each in squares]).sum().sqrt())
 
     def add_to(self, gradients: Tensors, jobs: Collection[object]) -> None:
         """Add the gradients of these ``jobs`` to ``gradients``."""
         for index in self._added:
-            if due := [self._pieces[job][index][0] for job in jobs if index in self._pieces.get(job, ())]:
+            due = [self._pieces[job][index][0] for job in jobs if index in self._pieces.get(job, ())]
+            if due:
                 scatter(self._packer.buckets[index], self._sum_of(index, due), gradients, adds=True)
 
     @_gives_way

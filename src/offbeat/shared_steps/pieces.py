@@ -27,7 +27,7 @@ Tensors = Sequence[Tensor | None]
 
 
 class PackedPiece(NamedTuple):
-    """The result of `Packer.pack`."""
+    """The bytes that `Packer.pack` has made of a bucket, and what it has learnt about their source."""
 
     data: Tensor  # uint8, in main memory
     fingerprint: Tensor  # of the tensors as they were read, or from just before
@@ -35,7 +35,12 @@ class PackedPiece(NamedTuple):
 
 
 class Packer:
-    """Codes the moves of a model with these ``buckets``, or with ``is_gradient`` its gradients."""
+    """Codes the moves of a model with these ``buckets``, or with ``is_gradient`` its gradients.
+
+    It keeps no state between calls, so several threads may use one: the caller passes the mirror or the remainder. Each
+    method works on the device of that state, on the calling thread's stream. A move decodes to the same bits on every
+    device.
+    """
 
     def __init__(self, buckets: BucketLayout, is_gradient: bool) -> None:
         self.buckets = buckets
@@ -75,10 +80,13 @@ class Packer:
         """
         bucket, form = self.buckets[index], self._formats[bits][index]
         piece = pages.empty(form.bytes, torch.uint8)
-        if (kernels := self.kernels(state.device)) is None:
+        kernels = self.kernels(state.device)
+        if kernels is None:
             x = _gather(bucket.tiles, tensors, state.new_empty(bucket.size))
-            mark, data = fingerprint(x), piece if x.is_cpu else x.new_empty(form.bytes, dtype=torch.uint8)
-            (_encode_gradient if self._is_gradient else _encode_move)(bucket, form, x, state, data)
+            mark = fingerprint(x)
+            data = piece if x.is_cpu else x.new_empty(form.bytes, dtype=torch.uint8)
+            encode = _encode_gradient if self._is_gradient else _encode_move
+            encode(bucket, form, x, state, data)
             if not data.is_cpu:
                 download(data, piece)
         elif bits is Bits.DENSE:  # without a copy in between
@@ -120,14 +128,15 @@ class Packer:
             squares, calls = torch.zeros((), dtype=torch.float64, device=CPU), list[int]()
             for form, tile, at in self._tiles(index, bits):
                 to = target.data_ptr() + 4 * tile.offset
-                calls += kernels["unpack"], 11, to, to * adds, piece.data_ptr() + at, *_words(form)
+                base = to if adds else 0  # the address of the numbers to which it adds, if any
+                calls += kernels["unpack"], 11, to, base, piece.data_ptr() + at, *_words(form)
                 calls += 0, form.shape.size, squares.data_ptr()
             _run(calls)
             return squares
         decoded = self._formats[bits][index].decode(piece if target.is_cpu else upload(piece, target.device))
         tiles = _as(target.dtype, decoded)
         squares = torch.stack(torch._foreach_norm(tiles)).square_().sum() if self._is_gradient else target.new_zeros(())
-        (torch._foreach_add_ if adds else torch._foreach_copy_)(self.buckets[index].split(target), tiles)
+        _write(self.buckets[index].split(target), tiles, adds)
         return squares
 
     def moved(self, x: Tensor, bits: Bits, pieces: Sequence[Tensor]) -> Tensor:
@@ -177,10 +186,12 @@ def coding_device(tensor: Tensor) -> torch.device:
 def scatter(bucket: Bucket, numbers: Tensor, tensors: Tensors, adds: bool = False) -> None:
     """Write the ``numbers`` [size] of a bucket into the ``tensors`` that are not None, or add them."""
     targets, sources = [], []
-    for tile, own in zip(
-        bucket.tiles, numbers.split_with_sizes([tile.shape.size for tile in bucket.tiles]), strict=True
-    ):
-        for part, source in () if (tensor := tensors[tile.tensor]) is None else beside(tile.parts(tensor), own):
+    by_tile = numbers.split_with_sizes([tile.shape.size for tile in bucket.tiles])
+    for tile, own in zip(bucket.tiles, by_tile, strict=True):
+        tensor = tensors[tile.tensor]
+        if tensor is None:
+            continue
+        for part, source in beside(tile.parts(tensor), own):
             if part.device == source.device:
                 targets.append(part)
                 sources.append(source)
@@ -189,7 +200,14 @@ def scatter(bucket: Bucket, numbers: Tensor, tensors: Tensors, adds: bool = Fals
             else:
                 part.copy_(source.to(part.dtype))
     if targets:
-        (torch._foreach_add_ if adds else torch._foreach_copy_)(targets, sources)
+        _write(targets, sources, adds)
+
+
+def _write(targets: list[Tensor], sources: list[Tensor], adds: bool) -> None:
+    if adds:
+        torch._foreach_add_(targets, sources)
+    else:
+        torch._foreach_copy_(targets, sources)
 
 
 def _gather(tiles: Sequence[Tile], tensors: Tensors, into: Tensor) -> Tensor:
@@ -215,9 +233,8 @@ def _encode_gradient(bucket: Bucket, form: PieceFormat, x: Tensor, remainder: Te
         form.encode(bucket.split(x), data)
         return
     sizes = [tile.shape.size for tile in bucket.tiles]
-    new, old = torch.stack(torch._foreach_norm([*x.split_with_sizes(sizes), *remainder.split_with_sizes(sizes)])).view(
-        2, -1
-    )
+    lengths = torch._foreach_norm([*x.split_with_sizes(sizes), *remainder.split_with_sizes(sizes)])
+    new, old = torch.stack(lengths).view(2, -1)
     kept = new.div_(old).clamp_(max=1).nan_to_num_()
     by_number = torch.cat([factor.expand(size) for factor, size in zip(kept, sizes, strict=True)])
     tiles = bucket.split(torch.addcmul(x, remainder.nan_to_num_(0, 0, 0), by_number, out=remainder))
@@ -249,4 +266,7 @@ def _words(form: TileFormat) -> tuple[int, ...]:
 
 def _run(calls: Sequence[int]) -> bool:
     """See `Compiler.run`."""
-    return not calls or (own := compiler()) is None or own.run(calls)
+    if not calls:
+        return True
+    own = compiler()
+    return own is None or own.run(calls)

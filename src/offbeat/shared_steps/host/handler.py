@@ -40,7 +40,7 @@ HOLD = 0.5
 
 
 class CompleteMove(NamedTuple):
-    """A move that is complete."""
+    """A move whose last piece has reached the host, which the host's own model is to follow."""
 
     publish: f.Publish
     report: f.Progress
@@ -60,7 +60,7 @@ class MethodServer(NamedTuple):
 
 
 class HeldJobRequest(NamedTuple):
-    """An `AskJob` that waits for its answer."""
+    """An `AskJob` that the host has not answered yet. It gets its ``answer`` at the time ``until`` at the latest."""
 
     request: AskJob
     answer: Assignment
@@ -69,7 +69,7 @@ class HeldJobRequest(NamedTuple):
 
 @dataclass
 class PartialMove:
-    """The move of a `Publish`, until its last piece."""
+    """The move that a `Publish` has announced, until its last piece has arrived."""
 
     publish: f.Publish
     report: f.Progress
@@ -85,7 +85,12 @@ def packers_for(layout: Any, dtypes: Any, dtype: torch.dtype) -> PackerPair:
 
 
 class StepFrameHandler:
-    """Of a run with these ``records``, ``sessions`` and ``admission``. ``emit`` takes effects, and ``now`` returns the time."""
+    """Handles the frames of shared steps for a run with these ``records``, ``sessions`` and ``admission``.
+
+    It is a part of the host's state machine, and has no I/O: ``emit`` takes effects, and ``now`` returns the time. The
+    machine offers it each frame by `handles`, and calls `after_event` after every event and at the `deadline`. Each
+    `AskJob` is then answered within `HOLD` seconds. The host's model takes a move only once that is complete.
+    """
 
     def __init__(
         self,
@@ -158,7 +163,8 @@ class StepFrameHandler:
             self._method.leave(session, True)
             reply = self._method.server().model_since(request.version)
             for other, asking in list(self._asking.items()):  # while the method still has the updates that they lack
-                if other.worker in self.broker.helpers and self._moves.followers[other.worker].version != self._version:
+                is_helper = other.worker in self.broker.helpers
+                if is_helper and self._moves.followers[other.worker].version != self._version:
                     self._answer(other, asking.answer, needs_model=True)
         elif not request.leads and self.is_leading:
             reply = self._method.join(session, request.version)
@@ -230,15 +236,18 @@ class StepFrameHandler:
         self._moves.add(piece)
         if len(move.pieces) < len(packer.buckets):
             return
-        self._arriving, session.state, self.broker.main_out = None, State.COMPUTING, arriving.meter.take()
+        self._arriving = None
+        session.state = State.COMPUTING
+        self.broker.main_out = arriving.meter.take()
         x = packer.moved(self._method.server().x(), move.bits, move.pieces)
         self._method.adopt(session, CompleteMove(arriving.publish, arriving.report, x, packer.bytes(move.bits)))
         self._moves.trim(x.nbytes)
         self._emit(Transmit(session.link, f.HostAnswer(self._records.answer(session, arriving.publish.leases))))
 
     def _on_ask_move(self, session: Session, request: AskMove) -> None:
-        answer, is_helper = self._records.answer(session, request), session.worker in self.broker.helpers
-        if is_follower := is_helper and session.worker in self._moves.followers:
+        answer = self._records.answer(session, request)
+        is_follower = session.worker in self.broker.helpers and session.worker in self._moves.followers
+        if is_follower:
             self._moves.flush(session.worker)
         answer.is_over = not (is_follower and self.is_leading and self._moves.will_update(session.worker))
         self._emit(Transmit(session.link, f.HostAnswer(answer)))
@@ -306,12 +315,13 @@ class StepFrameHandler:
         """Answer an `AskJob`. If the helper ``needs_model``, the moves that it lacks follow, or else the model does."""
         worker, reply = session.worker, None
         follower = self._moves.followers[worker]
-        if needs_model and answer.job is None:  # it takes what has arrived before the answer
-            self._moves.flush(worker)
-        if needs_model and follower.version != self._version and not (answer.job and self._moves.can_update(worker)):
-            reply = self._method.server().model_since(follower.version)
-            follower.version, follower.move = self._version, None
         if needs_model:
+            if answer.job is None:  # it takes what has arrived before the answer
+                self._moves.flush(worker)
+            will_catch_up = answer.job is not None and self._moves.can_update(worker)
+            if follower.version != self._version and not will_catch_up:
+                reply = self._method.server().model_since(follower.version)
+                follower.version, follower.move = self._version, None
             self._method.send_outline(session)
         self._send(session, answer, reply)
         if answer.job is not None:

@@ -21,7 +21,7 @@ WINDOW = 2
 
 @dataclass
 class RelayedMove:
-    """A move, as far as it has arrived."""
+    """The pieces of a move that have reached the host so far, in their order."""
 
     version: int  # of the model after it
     bits: Bits
@@ -30,7 +30,7 @@ class RelayedMove:
 
 @dataclass
 class FollowingHelper:
-    """What was sent to a helper."""
+    """Which moves and pieces the host has sent to a helper, and which it is to send."""
 
     version: int | None  # of its model once it has all that; None: it has none of the host's
     goal: int = -1  # the version up to which it is to get moves
@@ -40,7 +40,12 @@ class FollowingHelper:
 
 
 class MoveRelay:
-    """``send`` takes a helper's number, a frame and a piece. ``now`` returns the time."""
+    """Passes the main worker's moves on to its `followers`, as a part of the host's state machine.
+
+    ``send`` takes a helper's number, a frame and a piece, and ``now`` returns the time. A helper gets the pieces of a
+    move in their order, and a move only if it can apply it: if it has the version before, or the move is dense. If
+    `can_update` is false for a helper that is behind, the caller must send it the model.
+    """
 
     def __init__(self, send: Callable[[int, f.MovePiece, Tensor], None], now: Callable[[], float]) -> None:
         self.followers: dict[int, FollowingHelper] = {}
@@ -102,8 +107,11 @@ class MoveRelay:
         """The move that a helper needs next. A dense one is the model itself, so it needs none before that."""
         lacking = [move for move in self._moves if follower.version is None or move.version > follower.version]
         dense = [move for move in lacking if move.bits is Bits.DENSE]
-        follows = lacking and lacking[0].version - 1 == follower.version
-        return dense[-1] if dense else lacking[0] if follows else None
+        if dense:
+            return dense[-1]
+        if lacking and lacking[0].version - 1 == follower.version:
+            return lacking[0]
+        return None
 
     def _pump(self, worker: int, is_paced: bool) -> None:
         follower = self.followers[worker]
@@ -115,6 +123,7 @@ class MoveRelay:
             frame = f.MovePiece(move.version, follower.pieces, move.bits, self._now(), wants_receipt=is_paced)
             self._send(worker, frame, move.pieces[follower.pieces])
             follower.pieces += 1
-            follower.unconfirmed += is_paced
+            if is_paced:
+                follower.unconfirmed += 1
             if follower.pieces == self._count:
                 follower.version, follower.move = move.version, None

@@ -44,7 +44,7 @@ NO_LONGER_EXACT = (
 
 @dataclass
 class HostedHelper:
-    """A worker with `Role.HELPS`."""
+    """What the host knows of a worker with `Role.HELPS`, and the jobs that it holds for it."""
 
     is_introduced: bool = False  # whether the main worker knows it
     parts: int = 1  # see `HelperJoined`
@@ -58,7 +58,12 @@ class HostedHelper:
 
 
 class JobBroker:
-    """Of a run with these ``records`` and ``sessions``. ``emit`` takes effects, and ``now`` returns the time."""
+    """Knows each worker's `Role` in a run with these ``records`` and ``sessions``, and passes jobs and gradients on.
+
+    Only the `StepFrameHandler` calls it, inside of the host's state machine. ``emit`` takes effects, and ``now``
+    returns the time. While the main worker is connected, it gets one answer to each job. When it leaves, all jobs are
+    forgotten, and the helpers are introduced anew after its return.
+    """
 
     def __init__(
         self,
@@ -182,12 +187,15 @@ class JobBroker:
             self.moves.abort()
             return
         self.moves.followers.pop(worker, None)
-        if self.helpers.pop(worker, HostedHelper()).is_introduced or (self._may_return and not stays):
+        helper = self.helpers.pop(worker, None)
+        is_known = helper is not None and helper.is_introduced
+        if is_known or (self._may_return and not stays):
             self._tell_main(f.HelperLeft(worker, stays))
 
     def note_round(self, worker: int, report: f.Progress, transit: Transit, latency: float) -> None:
         """Tell the main worker the times of a round of whole steps, if it may return to shared ones."""
-        if self._may_return and (seconds := [each for each in report.compute if 0 < each < 1e9]):
+        seconds = [each for each in report.compute if 0 < each < 1e9]
+        if self._may_return and seconds:
             self._tell_main(f.WholeSteps(worker, median_low(seconds), transit, min(latency, 1e9)))
 
     # jobs
@@ -209,7 +217,8 @@ class JobBroker:
     def offer(self, frame: f.Jobs) -> None:
         """Keep the main worker's jobs until their helpers ask."""
         for worker, job in frame.jobs.items():
-            if (helper := self.helpers.get(worker)) and helper.is_introduced:  # else a `HelperLeft` is on its way
+            helper = self.helpers.get(worker)
+            if helper is not None and helper.is_introduced:  # else a `HelperLeft` is on its way
                 self._drop_offers(worker, helper.offered[:-1])
                 self._serial += 1
                 helper.offered.append(job._replace(packed=b"" if job.checksums else frame.packed, serial=self._serial))
@@ -218,7 +227,7 @@ class JobBroker:
     def drop_offers(self, version: int) -> None:
         """Drop the jobs that nobody has taken, and that the move to this ``version`` makes out of date."""
         for worker, helper in self.helpers.items():
-            self._drop_offers(worker, [job for job in helper.offered if job.version + job.is_early < version])
+            self._drop_offers(worker, [job for job in helper.offered if job.step_version < version])
 
     def push_early(self) -> None:
         """Give each helper that computes its early job, and the moves that this needs."""

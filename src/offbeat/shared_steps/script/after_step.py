@@ -39,8 +39,13 @@ class NoState(dict[str, Any]):
 
 
 class AfterStep:
-    """Of a helper with these ``weights`` and ``optimizers``. ``follow`` waits for the step, and writes its weights.
-    ``warn`` takes a warning about the helper."""
+    """Lets a helper's script read the ``weights`` of after a step, and explains why its ``optimizers`` have no state.
+
+    The script's thread calls `begin` after the step and `end` before the next job. In between, its first read of a
+    weight calls ``follow``, which waits for the main worker's step and writes all weights. Other threads and processes
+    get the old numbers. ``warn`` takes a warning about the helper. After `end`, the weights and the optimizers are
+    ordinary objects again.
+    """
 
     def __init__(
         self,
@@ -95,9 +100,10 @@ class AfterStep:
             self._follow()
 
     def _release(self) -> None:
-        for weight in self._weights if self._is_held else ():
-            release(weight)
-        self._is_held = False
+        if self._is_held:
+            self._is_held = False
+            for weight in self._weights:
+                release(weight)
 
     def end(self) -> None:
         """The script asks for its next step."""

@@ -8,8 +8,8 @@ which goes around Python's side of torch, so a job waits for a weight before it 
 - it has got a gradient without such a use, or C++ has held it before the first one. The next job then counts its
   module's attribute as a use too, and only if that does not help is the weight given up.
 
-A job looks for those signs with the weight in place, before a later one relies on its `UseSignal`. If a sign shows only later,
-that job is given up.
+A job looks for those signs with the weight in place, before a later one relies on its `UseSignal`. If a sign shows only
+later, that job is given up.
 """
 
 from __future__ import annotations
@@ -35,7 +35,13 @@ class UseSignal(IntEnum):
 
 
 class WeightArrivals:
-    """Of the ``weights`` of a helper's ``model``. ``last_of`` has the last bucket of each. ``now`` returns the time."""
+    """Makes each of the ``weights`` of a helper's ``model`` wait for its bucket when a job first uses it.
+
+    ``last_of`` has the last bucket of each weight, and ``now`` returns the time. The script's thread calls `begin`
+    before a job, and `end` after its first micro-batch. All weights are then there, and plain parameters again. If one
+    may have been read before it had arrived, `end` says so, and the job must not count. It remembers from job to job
+    which `UseSignal` each weight needs.
+    """
 
     def __init__(
         self, model: nn.Module, weights: Sequence[Tensor], last_of: Sequence[int], now: Callable[[], float]
@@ -48,8 +54,8 @@ class WeightArrivals:
         self._weights = weights
         self._last_of = last_of
         self._now = now
-        self._watches = [UseSignal.NOTHING if has_compiled() else UseSignal.CALLS] * len(weights)
-        self._tried: set[int] = set()  # the weights whose watch a job has tried
+        self._signals = [UseSignal.NOTHING if has_compiled() else UseSignal.CALLS] * len(weights)
+        self._tried: set[int] = set()  # the weights whose signal a job has tried
         self._await: Callable[[int], bool] = lambda buckets: True
         self._catch_up: Callable[[int], None] = lambda buckets: None
         self._ready = self._at_start = 0  # the buckets that are known to be there
@@ -69,7 +75,7 @@ class WeightArrivals:
         device if some of them are missing: a wait counts only once the device has nothing left to compute."""
         self._catch_up = catch_up
         self._await, self._is_sound, self.waited, self._ready = await_buckets, True, 0.0, 0
-        watched = (k for k, watch in enumerate(self._watches) if may_overlap and watch is not UseSignal.NOTHING)
+        watched = (k for k, signal in enumerate(self._signals) if may_overlap and signal is not UseSignal.NOTHING)
         plain = {k for k in watched if is_only_way_in(self._weights[k])}
         early = set(range(len(self._weights))) - (plain & self._tried)
         torch.autograd.graph.increment_version(self._weights)  # as an optimizer's step does
@@ -78,7 +84,7 @@ class WeightArrivals:
         self._at_start, self.last_wait = self._ready, self._now() - self.waited
         for k in plain:
             self._holders[k] = _holders(self._weights[k])
-            modules = self._modules[k] if self._watches[k] is UseSignal.ATTRIBUTE else ()
+            modules = self._modules[k] if self._signals[k] is UseSignal.ATTRIBUTE else ()
             hold(self._weights[k], partial(self._first_use, k), modules)
         self._tried |= plain
         if self._holders:
@@ -103,7 +109,7 @@ class WeightArrivals:
         return self._holders.pop(k)
 
     def _note_unseen(self, k: int, is_read: bool) -> None:
-        self._watches[k] = UseSignal(self._watches[k] + 1)
+        self._signals[k] = UseSignal(self._signals[k] + 1)
         self._tried.discard(k)
         self._is_sound &= self._last_of[k] < (self._at_start if is_read else self._ready)
 
@@ -111,7 +117,7 @@ class WeightArrivals:
         held = list(self._holders)
         self._release_all()
         for k in held:
-            self._watches[k] = UseSignal.NOTHING
+            self._signals[k] = UseSignal.NOTHING
 
     def _release_all(self) -> None:
         for k in list(self._holders):

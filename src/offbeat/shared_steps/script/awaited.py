@@ -28,7 +28,8 @@ _holds: dict[int, tuple[Callable[[], None], Sequence[nn.Module]]] = {}
 
 
 class AwaitedWeight(nn.Parameter):
-    """A parameter whose numbers may not have arrived."""
+    """The class of a parameter from `hold` to `release`. Any call of torch that needs its numbers waits for them
+    first."""
 
     @classmethod
     def __torch_function__(

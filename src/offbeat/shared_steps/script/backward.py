@@ -18,7 +18,12 @@ from ..buckets import BucketLayout
 
 
 class BackwardWatch:
-    """Of the ``weights`` of a helper, with these ``buckets``."""
+    """Counts how often the gradient of each of a helper's ``weights`` grows, to tell when one of these ``buckets`` is
+    final.
+
+    The script's thread calls `begin` and `end` around each micro-batch. In between, its hooks run in autograd's thread,
+    and so does the function that sends a bucket. It changes no gradient. The hooks stay on the weights until `close`.
+    """
 
     def __init__(self, weights: Sequence[Tensor], buckets: BucketLayout) -> None:
         self.may_send = True
@@ -48,11 +53,14 @@ class BackwardWatch:
             self._lacking = {i: sum(self._usual[k] > 0 for k in b.tensors) for i, b in enumerate(self._buckets)}
 
     def _on_gradient(self, k: int, _: Tensor) -> None:
-        if (task := torch._C._current_graph_task_id()) not in self._open:
+        task = torch._C._current_graph_task_id()
+        if task not in self._open:
             self._open.add(task)
             torch.autograd.Variable._execution_engine.queue_callback(partial(self._open.discard, task))
         self._counts[k] += 1
-        for index in self._buckets_of[k] if self._lacking and self._counts[k] == self._usual[k] else ():
+        if not self._lacking or self._counts[k] != self._usual[k]:
+            return
+        for index in self._buckets_of[k]:
             self._lacking[index] -= 1
             if not self._lacking[index]:
                 self._send(index)

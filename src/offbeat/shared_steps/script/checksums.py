@@ -59,10 +59,12 @@ def differing_fields(expected: StepChecksums, found: StepChecksums) -> list[int]
     """The numbers of the fields that differ in any micro-batch. One that is ``expected`` as None may be anything."""
     if [len(fields) for fields in expected] != [len(fields) for fields in found]:
         return list(range(MOST_FIELDS))
-    pairs = (
-        pair for ours, theirs in zip(expected, found, strict=True) for pair in enumerate(zip(ours, theirs, strict=True))
-    )
-    return sorted({number for number, (ours, theirs) in pairs if ours is not None and not _agree(ours, theirs)})
+    differing = set()
+    for our_fields, their_fields in zip(expected, found, strict=True):
+        for number, (ours, theirs) in enumerate(zip(our_fields, their_fields, strict=True)):
+            if ours is not None and not _agree(ours, theirs):
+                differing.add(number)
+    return sorted(differing)
 
 
 def _agree(ours: Checksum, theirs: Checksum | None) -> bool:

@@ -21,7 +21,7 @@ Peek = Callable[[], tuple[list[Any], Lease] | None]
 
 
 class FollowingStep(NamedTuple):
-    """The step after the present one."""
+    """The micro-batches of the step after the present one, loaded and packed for early jobs."""
 
     micro_batches: list[Any]
     lease: Lease
@@ -38,7 +38,12 @@ class JobBasis(NamedTuple):
 
 
 class EarlyJobSender:
-    """Of the main worker with this ``dealer``. `prepare` must come before each of its steps."""
+    """Loads the following step and sends its jobs, for the main worker with this ``dealer``.
+
+    The script's thread calls `prepare` before each step, and `check` before an early job counts or is given out.
+    Together they make the dealer drop its early jobs if the step has other micro-batches, weights, scale or trained
+    parameters than those jobs expected. The micro-batches of such jobs are then dealt again.
+    """
 
     def __init__(self, dealer: Dealer, inputs: JobInputs, passes: Passes) -> None:
         self._dealer = dealer
@@ -58,15 +63,19 @@ class EarlyJobSender:
             return None
         groups = (group for optimizer in sync.binding.all_given for group in optimizer.param_groups)
         dealer.lag.guard.note_rates([group["lr"] for group in groups if isinstance(group.get("lr"), float)])
-        dealer.lag.is_possible = not (obstacle := self._obstacle())
+        obstacle = self._obstacle()
+        dealer.lag.is_possible = not obstacle
         if obstacle and dealer.lag.wish == "always" and dealer.helpers:
             self._passes.warn_host("ahead", f"helpers do not work ahead while {obstacle}, despite --ahead always")
-        if not dealer.wants_following() or (loaded := peek()) is None:
+        loaded = peek() if dealer.wants_following() else None
+        if loaded is None:
             return None
-        if not (packed := self._inputs.pack(loaded[0])):
+        following, lease = loaded
+        packed = self._inputs.pack(following)
+        if not packed:
             return None
-        self._following = FollowingStep(*loaded, packed)
-        return sizes_of(loaded[0])
+        self._following = FollowingStep(following, lease, packed)
+        return sizes_of(following)
 
     def _obstacle(self) -> str:
         if any(helper.is_reader for helper in self._dealer.helpers.values()):

@@ -32,7 +32,7 @@ JobStep = tuple[HelperJob, list[Any]]
 
 
 class JobSource(NamedTuple):
-    """What a helper does with its host."""
+    """The functions by which a helper's pass asks for a job, gives one back, and reads the time."""
 
     ask: Callable[[], HelperJob | None]
     decline: Callable[[HelperJob, InputProblem | None], None]
@@ -48,10 +48,12 @@ def destination_of(model: nn.Module) -> Destination:
 
 
 class HelpedPass:
-    """Yields a `JobStep` for each of the ``jobs`` before the first None, except those that it gives back. A job's
-    micro-batches are always the main worker's, apart from random numbers.
+    """A helper's pass: yields a `JobStep` for each of the ``jobs`` before the first None, except those that it gives
+    back.
 
-    ``indices_of`` returns the indices of a step in ``source``, or a number beyond the end of the pass.
+    The script's thread iterates over it once. A job's micro-batches are always the main worker's, apart from random
+    numbers: it carries them, or they come from ``source`` and match its checksums. ``indices_of`` returns the indices
+    of a step in that source, or a number beyond the end of the pass.
     """
 
     def __init__(
@@ -103,15 +105,15 @@ class HelpedPass:
     def _loads_to_device(self) -> bool:
         """Whether this worker's loader makes its tensors on a device. A main worker without one cannot show that."""
         indices = self._indices_of(0)
-        own = [] if isinstance(indices, int) else self._source.reload(indices, 0) or next(self._source.load([indices]))
+        if isinstance(indices, int):
+            return False
+        own = self._source.reload(indices, 0) or next(self._source.load([indices]))
         return any(isinstance(leaf, Tensor) and not leaf.is_cpu for leaf in leaves_of(own))
 
     def _loaded(self, first: HelperJob) -> Generator[JobStep, None, HelperJob | None]:
         """Run the loader from the step of the ``first`` job on, for as long as it suits the jobs. Returns the next job."""
         jobs = self._jobs
-        drawn: deque[tuple[int, list[Any]]] = (
-            deque()
-        )  # the steps that the loader has drawn and not yielded, with indices
+        drawn: deque[tuple[int, list[Any]]] = deque()  # the loader's steps with their indices, until it yields them
         following = first.lease.minibatch  # the one that it draws next
 
         def guesses() -> Iterator[list[Any]]:
@@ -124,7 +126,9 @@ class HelpedPass:
         job: HelperJob | None = first
         computing, began = 0.0, jobs.now()
         for micro_batches in self._source.load(guesses()):
-            (loaded, indices), loading, was_awaited = drawn.popleft(), jobs.now() - began, job is not None
+            loaded, indices = drawn.popleft()
+            loading = jobs.now() - began
+            was_awaited = job is not None
             job = job or jobs.ask()
             is_slow = loading > max(SLOW, computing)
             while is_slow and job is not None and job.checksums and job.lease.minibatch + 1 == loaded:
@@ -164,7 +168,8 @@ class HelpedPass:
         if job.is_seeded:
             own = self._source.reload(indices, job.seed) or own
             whole = (self._source.reload(joined, job.seed) or whole) if joined else own
-        if job.number and (fields := differing_fields(job.checksums, checksums_of(whole))):
+        fields = differing_fields(job.checksums, checksums_of(whole)) if job.number else []
+        if fields:
             may_be_random = not (job.is_seeded or job.has_other_data)
             seeded = self._source.reload(joined or indices, job.seed) if may_be_random else None
             self._jobs.decline(job, InputProblem(fields, checksums_of(seeded or [])))

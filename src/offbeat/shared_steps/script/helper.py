@@ -33,7 +33,8 @@ class ScriptHabits(NamedTuple):
 
 
 class RehearsalPart(StepPart):
-    """The micro-batches of a ``job`` whose gradient nobody needs."""
+    """A helper's part of a step whose gradient nobody needs. The script gets the micro-batches of a ``job``, and
+    nothing is sent."""
 
     is_shared = True
 
@@ -43,11 +44,14 @@ class RehearsalPart(StepPart):
 
 
 class HelperPart(StepPart):
-    """Those of a step's ``micro_batches`` that a ``job`` names, after that of its audit. It begins without a gradient, and
-    must be closed. ``scale`` is that of this worker's scaler, or 1.
+    """A helper's part of a step: those of its ``micro_batches`` that a ``job`` names, after that of its audit.
 
-    An audit or a measurement of the job's own first micro-batch uses the pass that counts as its last one. A measurement has
-    the estimate in its first pass, and the true weights from then on.
+    It begins without a gradient, and the weights start to arrive when it is made. ``scale`` is that of this worker's
+    scaler, or 1. It must be closed. The main worker then gets exactly one `JobDone`, which names only micro-batches
+    whose gradients were all sent.
+
+    An audit or a measurement of the job's own first micro-batch uses the pass that counts as its last one. A
+    measurement has the estimate in its first pass, and the true weights from then on.
 
     The job and its answer use the main worker's indices. Each stands for `HelperJob.parts` of the ``micro_batches``.
     """
@@ -140,7 +144,8 @@ class HelperPart(StepPart):
             self._is_sound &= arrivals.end()
         backward = (now - (self._engine.first_sent or now)) / seconds
         self._timing = self._timing._replace(backward=min(max(0.0, backward), 1.0) / parts)
-        self._failed += [index] * (not has_backward)
+        if not has_backward:
+            self._failed.append(index)
         self._is_sound &= bool(has_backward) or parts == 1  # the other parts cannot be taken out of the gradient
         if self.is_audit:
             if self.taken % parts == 0:
@@ -184,14 +189,7 @@ class HelperPart(StepPart):
                 torch._foreach_mul_([p.grad for p in flat.tensors if p.grad is not None], self._factor)
         with self._sync.guard.driving():
             self._backward.note_changes(self._engine.send_rest(flat.gradients_of(range(len(flat.tensors)))))
-        records = {
-            name: [
-                float(x)
-                for k, x in enumerate(numbers)
-                if not any(k in each.get(name, ()) for each in self._skipped.values())
-            ]
-            for name, numbers in self.records.items()
-        }
+        records = {name: self._counted_records(name) for name in self.records}
         computed = {index: seconds for index, seconds in self._seconds.items() if index not in self._skipped}
         timing = self._timing._replace(
             computed=computed,
@@ -207,8 +205,14 @@ class HelperPart(StepPart):
             timing, finding = timing._replace(gap=gap_between(*finding.sketches)), None
         self._end(JobDone(self._job.number, timing, absent, records, traces, frozen, finding))
 
+    def _counted_records(self, name: str) -> list[float]:
+        """The numbers that were recorded as ``name``, without those of micro-batches that the main worker will repeat."""
+        skipped = {k for places in self._skipped.values() for k in places.get(name, ())}
+        return [float(number) for k, number in enumerate(self.records[name]) if k not in skipped]
+
     def give_up(self) -> bool:
-        self._failed += [] if self._present is None else [self._present]
+        if self._present is not None:
+            self._failed.append(self._present)
         self._present = None
         self.close()
         self._queue.clear()

@@ -46,7 +46,9 @@ class LoadedStep:
 class JobInputs:
     """Decides for each job whether it carries its micro-batches, and examines the differences that helpers report.
 
-    If the run ``may_send`` none, all helpers load their own. `begin` must come before each step that may have jobs.
+    The main worker's script thread calls `begin` before each step that may have jobs, and `complete` for each job.
+    Micro-batches are packed or summed up in `begin`, so helpers get them as they were before the script could change
+    them. Unless the run ``may_send`` them, no job carries any, and all helpers load their own.
     """
 
     def __init__(self, dealer: Dealer, passes: Passes, may_send: bool) -> None:
@@ -75,7 +77,8 @@ class JobInputs:
         for earlier in self._steps.values():
             earlier.packed = b""
         self._steps = {k: each for k, each in self._steps.items() if k > number - KEPT_STEPS} | {number: step}
-        if self._wants_seed and (seeded := reload(step.seed)) is not None:
+        seeded = reload(step.seed) if self._wants_seed else None
+        if seeded is not None:
             micro_batches[:] = seeded
             step.is_seeded = True
             self._dealer.drop_early()
@@ -123,9 +126,9 @@ class JobInputs:
         helper = self._dealer.helpers[worker]
         if helper.parts > 1 or worker in self._unreadable:
             return False
-        return helper.has_other_data or self._dealer.measures.is_light(
-            self._sizes.usual(), worker, worker in self._served
-        )
+        if helper.has_other_data:
+            return True
+        return self._dealer.measures.is_light(self._sizes.usual(), worker, worker in self._served)
 
     def complete(self, job: HelperJob, worker: int) -> HelperJob:
         """The ``job`` of a helper in the present step, with all that concerns its inputs."""

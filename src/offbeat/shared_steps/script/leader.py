@@ -73,8 +73,13 @@ def tell_of_helpers(dealer: Dealer, passes: Passes) -> None:
 
 
 class LeaderPart(StepPart):
-    """The main worker's part of the step of ``count`` micro-batches that its ``dealer`` has begun. ``scale`` is that of
-    its scaler, if it has one."""
+    """The main worker's part of the step of ``count`` micro-batches that its ``dealer`` has begun.
+
+    Whenever the script asks for a micro-batch, it carries out the dealer's decisions in the script's thread: it gives
+    out jobs, waits for helpers and checks their gradients. When the loop ends, the model's gradients have each
+    micro-batch once, unless the connection was lost and the step is void. ``scale`` is that of the script's scaler, if
+    it has one.
+    """
 
     is_shared = True
 
@@ -233,11 +238,13 @@ class LeaderPart(StepPart):
 
     def _add(self, helper: int) -> None:
         engine = self._engine
-        if engine is None or (frame := engine.answers.pop((self._dealer.step, helper), None)) is None:
+        frame = None if engine is None else engine.answers.pop((self._dealer.step, helper), None)
+        if engine is None or frame is None:
             self._dealer.take_back(helper)  # the connection was lost meanwhile
             return
         self._state.note(frame.advancing)
-        if differing := set(frame.frozen) ^ {k for k, p in enumerate(self._flat.tensors) if not p.requires_grad}:
+        frozen = {k for k, p in enumerate(self._flat.tensors) if not p.requires_grad}
+        if differing := frozen ^ set(frame.frozen):
             self._dealer.distrust(helper)
             self._passes.warn_host(
                 f"frozen {helper}",
@@ -261,7 +268,8 @@ class LeaderPart(StepPart):
             )
 
     def _end(self) -> None:
-        if (engine := self._engine) is not None and engine is self._worker.engine:  # else the step is void
+        engine = self._engine
+        if engine is not None and engine is self._worker.engine:  # else the step is void
             absent = [set(frame.absent) for frame in self._accepted.values()]
             unused = set.intersection(*absent) if absent else range(len(self._flat.tensors))
             with self._worker.waiting(), self._flat.adding_gradients(unused) as gradients:

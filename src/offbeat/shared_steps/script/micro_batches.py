@@ -12,7 +12,13 @@ T = TypeVar("T")
 
 
 class StepPart:
-    """A worker's part of a step of ``count`` micro-batches. In this class that is all of them."""
+    """Yields the indices of the micro-batches that a worker computes in a step of ``count``. In this class that is all
+    of them.
+
+    The script's thread calls `next` until that returns None, and each call means that the previous micro-batch has had
+    its backward pass. The owner calls `close` however the step ends. Subclasses share the step: they override `_next`
+    and `_begin`, and may wait in them.
+    """
 
     is_shared = False
     """Whether other workers may compute some of them."""

@@ -66,16 +66,22 @@ class PackedNode(msgspec.Struct, array_like=True, tag=True):
 
 
 class Scalars(PackedNode):
+    """A list or a tuple of plain values, which needs no node for each."""
+
     kind: Literal["list", "tuple"]
     items: list[bool | int | float | str | None]
 
 
 class ItemList(PackedNode):
+    """A list, a tuple, a set or a ``torch.Size`` with any values."""
+
     kind: Literal["list", "tuple", "set", "frozenset", "Size"]
     items: list[Value]
 
 
 class Dictionary(PackedNode):
+    """A ``dict`` with any keys, in its order."""
+
     keys: list[Value]
     values: list[Value]
 
@@ -89,7 +95,7 @@ class Instance(PackedNode):
 
 
 class EnumMember(PackedNode):
-    """Of an ``Enum``."""
+    """A member of an ``Enum``, by its class and its name."""
 
     kind: ClassName
     name: str
@@ -103,10 +109,14 @@ class Spelled(PackedNode):
 
 
 class Bytes(PackedNode):
+    """A ``bytes`` object, as it is."""
+
     data: bytes
 
 
 class DenseTensor(PackedNode):
+    """A tensor with its elements in row-major order. Integers may be stored with fewer bits."""
+
     dtype: str
     stored: str  # the dtype of the data
     shape: Shape
@@ -116,7 +126,7 @@ class DenseTensor(PackedNode):
 
 
 class NumpyArray(PackedNode):
-    """Of NumPy, or one of its scalars."""
+    """An array or a scalar of NumPy, without Python objects."""
 
     dtype: Annotated[str, Meta(pattern=r"\A[<>|][biufcSUMm][0-9]{1,7}(\[\w{1,8}\])?\Z")]
     shape: Shape
@@ -125,7 +135,7 @@ class NumpyArray(PackedNode):
 
 
 class PilImage(PackedNode):
-    """Of PIL."""
+    """An image of PIL, in one of the `IMAGE_MODES`."""
 
     mode: str
     size: tuple[int, int]
@@ -196,7 +206,8 @@ def _is_container(kind: type) -> bool:
 
 
 class _NodeWriter:
-    """Makes the nodes of one step."""
+    """Makes the nodes of one step's micro-batches, for one call of `pack`. It counts their bytes as it goes, and
+    raises `TooLarge` before it copies more than the limit."""
 
     def __init__(self) -> None:
         self.packed = 0  # bytes so far
@@ -305,7 +316,8 @@ def _narrowed(tensor: Tensor) -> Tensor:
 
 
 class _NodeReader:
-    """Makes the values of one step's nodes. Another machine may have written anything into them."""
+    """Makes the values of one step's nodes, for one call of `unpack`. Another machine may have written anything into
+    them, so it checks each size, and calls no constructor of the script's classes."""
 
     def __init__(self, destination: Destination) -> None:
         self._destination = destination

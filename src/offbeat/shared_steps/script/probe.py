@@ -22,8 +22,12 @@ AT_ONCE = 1 << 22
 
 
 class AuditProbe:
-    """Watches how the script computes the micro-batch of an ``audit``. Its gradient goes into ``flat``, the
-    parameters of the ``model``, with this ``scale``."""
+    """Watches how the script computes the micro-batch of an ``audit``, and sketches its gradient.
+
+    That gradient goes into ``flat``, the parameters of the ``model``, with this ``scale``. The script's thread calls
+    `begin` and `end` around each pass. In between, the global random streams have the audit's seed, and dropout may be
+    off. `end` and `close` restore both, so the script draws the same numbers afterwards as it would have next.
+    """
 
     def __init__(self, audit: Audit, model: nn.Module, flat: Parameters, scale: float) -> None:
         self._audit = audit
@@ -41,11 +45,15 @@ class AuditProbe:
         """Seed the global random streams. With ``adds``, the model has the gradients of earlier micro-batches."""
         self._before = sketch(self._flat) if adds else 0.0
         self._restorers = seed_streams(self._audit.seed, self._devices)
-        for module in () if self._audit.has_dropout else self._model.modules():
+        if not self._audit.has_dropout:
+            self._turn_off_dropout()
+        self._seeded = [get_state() for _, get_state, _ in _streams(self._devices)]
+
+    def _turn_off_dropout(self) -> None:
+        for module in self._model.modules():
             if isinstance(module, nn.modules.dropout._DropoutNd):
                 self._restorers.append(partial(setattr, module, "p", module.p))
                 module.p = 0.0
-        self._seeded = [get_state() for _, get_state, _ in _streams(self._devices)]
 
     def end(self) -> None:
         """After the micro-batch's backward passes, sketch its gradient."""
@@ -118,9 +126,8 @@ def sketch(flat: Parameters) -> Tensor:
         if (gradient := flat.gradients_of(range(k, k + 1))[k]) is not None:
             left, right, step = left.to(p.device), right.to(p.device), max(1, AT_ONCE // max(1, len(right)))
             with torch.autocast(p.device.type, enabled=False) if p.is_cpu or p.is_cuda else torch.no_grad():
-                for some, own in zip(
-                    torch.split(left, step, 1), torch.split(gradient.reshape(rows, -1), step), strict=True
-                ):
+                matrix = gradient.reshape(rows, -1)
+                for some, own in zip(torch.split(left, step, 1), torch.split(matrix, step), strict=True):
                     part += some @ (own.float() @ right)
         parts.append(part.flatten().to(flat.tensors[0].device))
     return torch.cat(parts).cpu().double()

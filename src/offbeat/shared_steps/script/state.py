@@ -31,7 +31,11 @@ _MODULE_PARTS = frozenset(vars(nn.Module()))
 
 
 class StateWatch:
-    """Of a ``model``, and of the objects that are added."""
+    """Looks for state that each micro-batch advances, in a ``model`` and in the objects that are added.
+
+    The script's thread calls `before` and `after` around a micro-batch. It only reads, and stops after `WATCHED` of
+    them or once it has found something. From then on, `advancing` does not change, except by `note` while it is empty.
+    """
 
     def __init__(self, model: nn.Module) -> None:
         self.advancing = ""
@@ -74,9 +78,11 @@ class StateWatch:
         ways = {name: now > before.get(name, 0.0) for name, now in after.items() if now != before.get(name, 0.0)}
         ways |= {name: True for name in ways if name.startswith(UNSAVED)}
         self._count += 1
-        self._ways = dict(ways.items() & (ways if self._ways is None else self._ways).items())
+        self._ways = ways if self._ways is None else dict(ways.items() & self._ways.items())
         tensors = (name for name in ways if name in before and name.startswith((BUFFER, FROZEN)))
-        self.advancing = next(tensors, "") or min(self._ways if self._count == WATCHED else (), default="")
+        self.advancing = next(tensors, "")
+        if not self.advancing and self._count == WATCHED:
+            self.advancing = min(self._ways, default="")
 
     @torch.no_grad()
     def _read(self) -> dict[str, float]:

@@ -15,7 +15,12 @@ from torch import Tensor, nn
 
 
 class BatchNormMerger:
-    """The running statistics of ``model``. Its vectors have each layer's count, mean and variance, as float64 [n]."""
+    """Merges what the micro-batches of all workers add to the running statistics of a ``model``.
+
+    Each worker calls `begin` before its first micro-batch of a step, and `note` after each. A helper sends its `packed`
+    traces. The main worker passes those to `add`, and only its `end` writes the model's buffers. Its vectors have each
+    layer's count, mean and variance, as float64 [n]. For a model without batch norm, it does nothing.
+    """
 
     def __init__(self, model: nn.Module) -> None:
         norms: list[Any] = [each for each in model.modules() if isinstance(each, nn.modules.batchnorm._BatchNorm)]
@@ -36,9 +41,8 @@ class BatchNormMerger:
             return
         before, self._last = self._last, self._read()
         self._traces[index] = trace = self._last.clone()
-        for layer, old, new in zip(
-            self._layers, torch.split(before, self._sizes), torch.split(trace, self._sizes), strict=True
-        ):
+        olds, news = torch.split(before, self._sizes), torch.split(trace, self._sizes)
+        for layer, old, new in zip(self._layers, olds, news, strict=True):
             new[0] -= old[0]
             kept, divisor = _factors(layer.momentum, float(old[0]), float(new[0]))
             new[1:] = divisor * new[1:] - kept * old[1:]

@@ -11,6 +11,8 @@ from .statistics import BatchNormMerger
 
 
 class ScriptMonitors(NamedTuple):
+    """A script's model, with the objects that follow it through the micro-batches of all its shared steps."""
+
     model: nn.Module
     statistics: BatchNormMerger
     state: StateWatch

@@ -16,8 +16,12 @@ from .placement import Placement
 
 
 class MirrorEngine(Engine):
-    """An engine that has the run's model in a `Mirror` by some ``placement``, from the host's ``x`` [d] on. Making one ends the
-    worker's loop, and the method's state gives up its vectors. Steps stay with the worker until the engine sends them."""
+    """The base of both engines of shared steps. It has the run's model in a `Mirror`, from the host's ``x`` [d] on.
+
+    Making one ends the worker's loop, and the method's state gives up its vectors. Steps stay with the worker until the
+    engine sends them. The ``placement`` says on which devices the mirror is. An engine lasts for one connection, and
+    `close` ends its `CodingThread`.
+    """
 
     def __init__(self, worker: ClockedWorker, packers: PackerPair, placement: Placement, x: Tensor) -> None:
         super().__init__(worker)

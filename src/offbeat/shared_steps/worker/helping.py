@@ -1,7 +1,7 @@
 """`HelperEngine`: the engine of a helper. It follows the main worker's moves, and sends the gradients of its jobs.
 
-Its `CodingThread` alone touches the mirror. That takes a move when it is complete, or when a job needs it: the host then has
-all of it. So a main worker that dies while it publishes leaves no half move. After a job, it stops at the move of
+Only its `CodingThread` touches the mirror. That takes a move when it is complete, or when a job needs it: the host then
+has all of it. So a main worker that dies while it publishes leaves no half move. After a job, it stops at the move of
 that job's step, because the script may read the weights as they are then.
 
 An early job gets an estimate of its weights, unless the true ones have come. The mirror never has that estimate.
@@ -42,7 +42,7 @@ MOST_MOVES = 64
 
 @dataclass(eq=False)
 class RunningJob:
-    """A job, from its first weights to its last piece."""
+    """A helper's job, from its first weights to its last piece. The script's thread and the coding thread share it."""
 
     job: HelperJob
     weights: Tensors  # of the script
@@ -53,8 +53,13 @@ class RunningJob:
 
 
 class HelperEngine(MirrorEngine):
-    """Begins at ``x`` [d], which is this ``version`` of the host's model, or with None none of them. It writes the script's
-    weights from `begin` to `end` of a job, and in `follow_step`. It holds nothing that the run needs."""
+    """A helper's engine. It begins at ``x`` [d], which is this ``version`` of the host's model, or with None none of
+    them.
+
+    The connection's thread calls `piece_size` and `take_piece`, autograd's may call `send_early`, and the script's
+    calls the rest. It writes the script's weights only from `begin` to `end` of a job, and in `follow_step`. It holds
+    nothing that the run needs, so it may end at any time.
+    """
 
     def __init__(
         self, worker: ClockedWorker, packers: PackerPair, placement: Placement, x: Tensor, version: int | None
@@ -104,7 +109,8 @@ class HelperEngine(MirrorEngine):
     def _add(self, frame: f.MovePiece, data: Tensor) -> None:
         if not frame.bucket:
             self._moves[frame.version] = []
-        if len(pieces := self._moves.get(frame.version, [])) == frame.bucket:
+        pieces = self._moves.get(frame.version, [])
+        if len(pieces) == frame.bucket:
             pieces.append(BucketPiece(frame.bits, data))
         self._advance()
 
@@ -112,13 +118,12 @@ class HelperEngine(MirrorEngine):
         """That of the move which the mirror takes next, if a job needs the version ``goal``. A dense one needs none before
         it, so the host may have left an earlier one incomplete."""
         following = None if self.version is None else self.version + 1
-        usable = (
-            version
-            for version, pieces in self._moves.items()
-            if (version <= goal or len(pieces) == len(self.buckets))
-            and version <= self._last_version
-            and (version == following or (pieces[0].bits is Bits.DENSE and version >= (following or 0)))
-        )
+        usable = []
+        for version, pieces in self._moves.items():
+            is_complete = version <= goal or len(pieces) == len(self.buckets)  # at the host, or here
+            is_dense_and_newer = pieces[0].bits is Bits.DENSE and version >= (following or 0)
+            if is_complete and version <= self._last_version and (version == following or is_dense_and_newer):
+                usable.append(version)
         return max(usable, default=None)
 
     def _advance(self, in_script: bool = False) -> None:
@@ -151,9 +156,9 @@ class HelperEngine(MirrorEngine):
             self._progress.set()
             return
         job = state.job
-        state.is_void |= version > job.version or (
-            job.is_early and version == job.version and not self.mirror.has_move(buckets)
-        )
+        lacks_estimate = job.is_early and version == job.version and not self.mirror.has_move(buckets)
+        if version > job.version or lacks_estimate:
+            state.is_void = True
         while version == job.version and state.written < buckets and not state.is_void:
             state.begun.follow()
             self.mirror.write(state.written, state.weights, job.is_early)
@@ -202,15 +207,14 @@ class HelperEngine(MirrorEngine):
 
         def work() -> HelperJob | None:
             self._works_ahead = True
-            if (
-                self.version is None
-                or self.version < job.version
-                or (self.version == job.version and self.mirror.has_move(len(self.buckets)))
-            ):
+            is_behind = self.version is None or self.version < job.version
+            can_estimate = self.version == job.version and self.mirror.has_move(len(self.buckets))
+            if is_behind or can_estimate:
                 self._last_version = job.version
                 return job
-            is_due = self.version == job.version + 1
-            return job._replace(version=self.version, is_early=False, measures=False) if is_due else None
+            if self.version == job.step_version:
+                return job._replace(version=job.step_version, is_early=False, measures=False)
+            return None
 
         return self._coder.call(work)
 
@@ -222,7 +226,8 @@ class HelperEngine(MirrorEngine):
 
     def has_weights(self, buckets: int) -> bool:
         """Whether `await_weights` would return at once."""
-        return (state := self._state) is None or state.written >= buckets or state.is_void
+        state = self._state
+        return state is None or state.written >= buckets or state.is_void
 
     def await_weights(self, buckets: int) -> bool:
         """Wait until the script has the first ``buckets`` of its job's model. False: they will not come, because the
@@ -265,7 +270,8 @@ class HelperEngine(MirrorEngine):
             for index, bucket in reversed(list(enumerate(self.buckets))):
                 if index not in early and any(gradients[k] is not None for k in bucket.tensors):
                     self._send(state, index, gradients)
-            for index in (changed := self._remainder.changed(early, gradients)):
+            changed = self._remainder.changed(early, gradients)
+            for index in changed:
                 self._send(state, index, gradients)
             return changed
 
@@ -276,7 +282,7 @@ class HelperEngine(MirrorEngine):
         if self._state is not None:
             self._state.is_void = True
             self._coder.drain()
-            self._last_version = self._state.job.version + 1 + self._state.job.is_early
+            self._last_version = self._state.job.step_version + 1
         self._state = None
         self._remainder.sent.clear()
         done.timing = done.timing._replace(down=self._meter.take(), waited=done.timing.waited + self.downloaded)
@@ -321,9 +327,9 @@ class HelperEngine(MirrorEngine):
     def _await_step(self, seconds: float) -> bool:
         """Wait up to these ``seconds`` for the move of the last job's step. Returns whether the mirror has it."""
         self._progress.clear()
-        return self._coder.call(self._has_stepped) or (
-            self._progress.wait(seconds) and self._coder.call(self._has_stepped)
-        )
+        if self._coder.call(self._has_stepped):
+            return True
+        return self._progress.wait(seconds) and self._coder.call(self._has_stepped)
 
     def _has_stepped(self) -> bool:
         if (self.version or 0) < self._last_version:  # the host leaves a move out if a dense one overtakes it

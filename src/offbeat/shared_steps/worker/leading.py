@@ -29,8 +29,12 @@ RESERVE = 3
 
 
 class LeaderEngine(MirrorEngine):
-    """Begins at ``x`` [d], which is this ``version`` of the host's model. The worker's steps reach the run only with
-    `publish`, and a helper's gradient counts only with `end_step`."""
+    """The main worker's engine. It begins at ``x`` [d], which is this ``version`` of the host's model.
+
+    The connection's thread calls `piece_size` and `take_piece`, and whoever holds the worker's lock calls the rest. The
+    worker's steps reach the run only with `publish`. A helper's gradient is decoded in the background as it arrives,
+    but changes the script's gradients only in `end_step`. It never writes the script's weights.
+    """
 
     owns_model = True
 
@@ -103,8 +107,12 @@ class LeaderEngine(MirrorEngine):
     def publish(self, bits: Bits, audience: Sequence[int] = (), weights: Tensors | None = None) -> None:
         """Send the move since the last one, and wait for no answer. The script's ``weights`` spare a look at the worker's
         vector. Nothing is sent if the worker has to join again."""
-        worker = self.worker
-        worker.after_reply(lambda: self._publish(bits, audience, weights) if worker.engine is self else None)
+
+        def send() -> None:
+            if self.worker.engine is self:
+                self._publish(bits, audience, weights)
+
+        self.worker.after_reply(send)
 
     def _publish(self, bits: Bits, audience: Sequence[int] = (), weights: Tensors | None = None) -> None:
         worker, book = self.worker, self.worker.book

@@ -28,10 +28,11 @@ from .placement import Placement
 
 
 class SharingParticipant:
-    """A ``worker`` whose host is another process, as shared steps see it.
+    """Lets a ``worker`` whose host is another process lead or help, by giving it the engine of that role.
 
-    Any request may find the connection lost. The worker then joins again and has its first engine, so a caller must read
-    `leading` or `helping` anew after each.
+    It outlasts the worker's connections and engines. Only the script's thread calls it. Any request may find the
+    connection lost. The worker then joins again and has its first engine, so a caller must read `leading` or `helping`
+    anew after each.
     """
 
     def __init__(self, worker: ClockedWorker) -> None:
@@ -41,11 +42,13 @@ class SharingParticipant:
 
     @property
     def leading(self) -> LeaderEngine | None:
-        return engine if isinstance(engine := self.worker.engine, LeaderEngine) else None
+        engine = self.worker.engine
+        return engine if isinstance(engine, LeaderEngine) else None
 
     @property
     def helping(self) -> HelperEngine | None:
-        return engine if isinstance(engine := self.worker.engine, HelperEngine) else None
+        engine = self.worker.engine
+        return engine if isinstance(engine, HelperEngine) else None
 
     @property
     def host(self) -> HostLink:
@@ -83,7 +86,8 @@ class SharingParticipant:
 
         def ask() -> None:
             worker.use_early_reply()
-            if (held := worker.held()) is None or not worker.ask_now(Lead(True, held[0])).has_model:
+            held = worker.held()
+            if held is None or not worker.ask_now(Lead(True, held[0])).has_model:
                 worker.run_loop(loop(worker.method, worker.node))
                 return
             reply = worker.remote.receive_model()(held[1])
@@ -100,7 +104,8 @@ class SharingParticipant:
         worker = self.worker
 
         def ask() -> None:
-            if (engine := self.leading) is not None and worker.ask_now(Lead(False, engine.version)).has_model:
+            engine = self.leading
+            if engine is not None and worker.ask_now(Lead(False, engine.version)).has_model:
                 completed, x = worker.remote.receive_model(), worker.x
                 state = worker.method.following(worker.node.state, completed(engine.step_down()))
                 worker.node.state = worker.method.moved(state, x, True)
@@ -140,7 +145,8 @@ class SharingParticipant:
         engine = self.helping or self._become_helper()
         engine.go_on()
         while True:
-            if (answer := self._early_answer(opening)) is None:
+            answer = self._early_answer(opening)
+            if answer is None:
                 request = AskJob(opening, micro_batches, engine.version, worker.has_other_data, self.host.last_job)
                 answer = worker.ask_now(request)
                 worker.learn(answer.bulletin)

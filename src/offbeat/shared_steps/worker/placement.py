@@ -25,7 +25,7 @@ BEFORE_PEAK = 0.05
 
 
 class MemoryUse(NamedTuple):
-    """Of a device, in bytes."""
+    """How much of a device's memory this process has needed, and how much it could have, in bytes."""
 
     peak: int  # of this process's tensors
     capacity: int  # without what other processes have
@@ -44,7 +44,11 @@ def memory_use(device: torch.device) -> MemoryUse | None:
 
 
 class Placement:
-    """For one process, whose ``buckets`` would be coded on these ``devices``."""
+    """Chooses the devices for the copies of one process, whose ``buckets`` would be coded on these ``devices``.
+
+    The engines ask it in the script's thread, between two steps or jobs, and move the copies themselves. It outlasts
+    them, so copies that have had to `leave` never return to the GPU in this process.
+    """
 
     def __init__(self, buckets: BucketLayout, devices: Sequence[torch.device]) -> None:
         self.devices = list(devices)
@@ -61,12 +65,17 @@ class Placement:
 
     def choose(self, present: Sequence[torch.device] = ()) -> list[torch.device]:
         """Where each bucket is to be from now on, if the copies are on the ``present`` devices."""
-        for device, size in () if self._has_left else self._bytes.items():
-            if (use := memory_use(device)) is None:
+        if self._has_left:
+            return self.main_memory
+        for device, size in self._bytes.items():
+            use = memory_use(device)
+            if use is None:
                 continue
-            spare = use.capacity - use.peak - (0 if device in present else size)
-            if not self.has_stepped and size > BEFORE_PEAK * (use.capacity - use.peak):
+            spare = use.capacity - use.peak
+            if not self.has_stepped and size > BEFORE_PEAK * spare:
                 return self.main_memory
+            if device not in present:
+                spare -= size
             if spare < min(size, MARGIN * use.capacity):
                 self.leave(f"{device} has had {use.peak / 1e9:.1f} of its {use.capacity / 1e9:.1f} GB in use")
         return self.main_memory if self._has_left else self.devices

@@ -71,3 +71,8 @@ class HelperJob(NamedTuple):
     is_early: bool = False  # whether it is for the step after that of its version, and is computed at an estimate
     measures: bool = False  # whether its first micro-batch measures the gap, after which it has the true weights
     serial: Count = 0  # among all jobs that the host has passed on, from 1 on
+
+    @property
+    def step_version(self) -> int:
+        """The version of the model that the main worker has in the job's step."""
+        return self.version + 1 if self.is_early else self.version
