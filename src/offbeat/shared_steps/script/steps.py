@@ -56,7 +56,13 @@ NOT_EXACT = (
 
 
 class SharedSteps:
-    """The shared steps of one replica with this ``model``. Only the main worker's ``wishes`` count."""
+    """Makes one replica with this ``model`` lead, help or take whole steps. Only the main worker's ``wishes`` count.
+
+    The script's thread calls `begin_pass` before a pass for training, enters `step` for each of its steps, and calls
+    `takes_step` and `after_step` around the optimizer. Each step gets the `StepPart` of the worker's present role,
+    which is closed however the step ends. At the main worker, this object owns the `Dealer`, and tells the host whether
+    steps are shared. That can change between any two steps.
+    """
 
     def __init__(self, passes: Passes, model: nn.Module, wishes: Rendezvous) -> None:
         self.is_enabled = False
@@ -68,8 +74,9 @@ class SharedSteps:
         self.state = StateWatch(model)
         self._passes = passes
         self._is_exact = passes.worker.terms.is_exact and passes.worker.terms.has_several
-        self._wish = wish = "always" if self._is_exact else wishes.share_steps
-        self._ahead = "never" if self._is_exact else wishes.ahead
+        self._wish, self._ahead = wishes.share_steps, wishes.ahead
+        if self._is_exact:
+            self._wish, self._ahead = "always", "never"
         self._local_data = wishes.local_data
         self._worker = worker = passes.worker
         self._participant = passes.participant if worker.terms.has_several else None
@@ -77,7 +84,7 @@ class SharedSteps:
         self._watchers = ScriptMonitors(model, BatchNormMerger(model), self.state)
         self._showings = 0  # `ModelSync.showings` at the last step
         self._scaler: Any = None
-        self._obstacle = "--share-steps never says so" if wish == "never" and self._is_main else ""
+        self._obstacle = "--share-steps never says so" if self._wish == "never" and self._is_main else ""
         self._micro_batches = 0  # in a step of the last pass
         self._dealer: Dealer | None = None
         self._inputs: JobInputs | None = None  # of that dealer
@@ -184,9 +191,8 @@ class SharedSteps:
             self._passes.model.change_engine(participant.resign)
         if not (self._is_shareable or self._is_exact):
             text = whole_steps(self._obstacle or "a step now has only one micro-batch")
-        self._passes.request(
-            DeclareSharing(self._micro_batches * shares, is_forced, text, self._is_shareable and not shares)
-        )
+        may_return = self._is_shareable and not shares
+        self._passes.request(DeclareSharing(self._micro_batches if shares else 0, is_forced, text, may_return))
         if self._dealer is not None and self._declared and self._declared[0] != worker.joins:
             for helper in list(self._dealer.measures.helpers):  # a new connection knows none
                 self._dealer.leave(helper)
@@ -200,11 +206,11 @@ class SharedSteps:
     ) -> Iterator[MicroBatches[T]]:
         """Inside of ``with``, the script has this step of the pass of ``share``, which has taken ``loading`` seconds to
         come. At a helper it has a ``job``."""
-        part = self._part = (
-            self._leader_part(micro_batches, loading, reload, peek)
-            if job is None
-            else self._helper_part(micro_batches, job)
-        )
+        if job is None:
+            part = self._leader_part(micro_batches, loading, reload, peek)
+        else:
+            part = self._helper_part(micro_batches, job)
+        self._part = part
         self._passes.guard.on_error = part.close  # a traceback may keep this context open until the worker has left
         try:
             yield MicroBatches(micro_batches, part)
@@ -218,7 +224,8 @@ class SharedSteps:
             if isinstance(part, RehearsalPart):
                 share.strays += 1
             elif part.is_shared:
-                share.minibatches += part.taken / len(micro_batches) - (job is None)  # a lease has counted as a whole
+                counted = 1 if job is None else 0  # the main worker's lease has counted as a whole
+                share.minibatches += part.taken / len(micro_batches) - counted
                 share.audited += min(part.taken, part.audited) / len(micro_batches)
 
     def _leader_part(self, micro_batches: list[Any], loading: float, reload: Reload, peek: Peek) -> StepPart:
@@ -232,12 +239,10 @@ class SharedSteps:
             self._declare()
         take_news(participant, dealer, inputs)
         assert dealer.auditor is not None
-        caveats = self.state.advancing, self._passes.lapse
-        if (
-            self._is_shareable
-            and (verdict := dealer.verdict(worker.now(), worker.minibatches_left, *caveats)) is not None
-        ):
-            self._declare(verdict.text)
+        if self._is_shareable:
+            verdict = dealer.verdict(worker.now(), worker.minibatches_left, self.state.advancing, self._passes.lapse)
+            if verdict is not None:
+                self._declare(verdict.text)
         leads = worker.role is Role.LEADS and worker.book.last_begun is not None
         self._has_inputs = leads and bool(dealer.helpers or not dealer.step)  # a newcomer can wait for the next step
         self.give_out_jobs(self._may_deal)
@@ -246,7 +251,8 @@ class SharedSteps:
         began = worker.now()
         following = early.prepare(micro_batches, peek if self._has_inputs else None)
         ends = Ends(self.first, self._keeps_last or dealer.lag.wish == "never")
-        loading += worker.now() - began if following else 0.0
+        if following:
+            loading += worker.now() - began
         dealer.begin(sizes_of(micro_batches), worker.now(), loading, ends, following)
         if not leads:
             return StepPart(len(micro_batches))
@@ -265,7 +271,10 @@ class SharedSteps:
         worker, participant, dealer = self._worker, self._participant, self._dealer
         if isinstance(self._part, HelperPart) and self._part.has_ended and self._habits is not None:
             self._habits.after_step.begin()
-        if participant is None or dealer is None or (engine := participant.leading) is None or not worker.report.losses:
+        if participant is None or dealer is None or not worker.report.losses:
+            return
+        engine = participant.leading
+        if engine is None:
             return
         assert self._inputs is not None
         take_news(participant, dealer, self._inputs)
@@ -282,7 +291,8 @@ class SharedSteps:
         sync.flat.zero_grad(set_to_none=not sync.flat.keeps_gradients)
         if job.scale is not None and self._scaler is not None:
             self._scaler.load_state_dict(self._scaler.state_dict() | {"scale": job.scale})
-        if not job.number or (engine := participant.helping) is None:  # a job is lost with its connection
+        engine = participant.helping
+        if not job.number or engine is None:  # a job is lost with its connection
             return RehearsalPart(job)
         if self._habits is None:
             weights, buckets, now = sync.flat.tensors, engine.buckets, self._worker.now
@@ -315,7 +325,8 @@ class SharedSteps:
             self._passes.warn_host("share steps", NO_EFFECT)
         if participant is None or not worker.is_to_help:
             return not isinstance(part, RehearsalPart)
-        if part is None and (opening := worker.book.current_pass) is not None:  # its step cannot be shared
+        opening = worker.book.current_pass
+        if part is None and opening is not None:  # its step cannot be shared
             worker.book.advance(Stage.BEGUN, Stage.VOID)
             self._passes.model.follow(lambda: participant.ask_job(opening, 0))
             return False
@@ -327,7 +338,8 @@ class SharedSteps:
             return self._dealer.figures()
         if self._micro_batches > 1:
             return {"micro_batches": float(self._micro_batches)}
-        is_new, self._has_told_batch = self._participant is not None and not self._has_told_batch, True
+        is_new = self._participant is not None and not self._has_told_batch
+        self._has_told_batch = True
         if not (is_new and self.batch > 1):
             return {}
         has_batch_norm = any(
