@@ -364,7 +364,7 @@ def test_an_edit_of_the_weights_at_any_step_reaches_the_next_job(serve, monkeypa
 def test_only_packed_bytes_cross_the_bus(serve, monkeypatch, on_device, bits, dtype, error):
     pair, seen = Pair(serve, monkeypatch, bits), []
     monkeypatch.setattr(fake_device, "races", [])
-    monkeypatch.setattr("offbeat.replica.weights_state.Witness.look", lambda self: None)
+    monkeypatch.setattr("offbeat.replica.weights_state.Witness.look", lambda self, has_stepped: None)
 
     def count(model):
         if not model.layers[0].weight.is_cpu:
