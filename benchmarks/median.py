@@ -14,8 +14,8 @@ the model and the rate of the link by 8. That hides most of the processor time o
 at the full size.
 
 The *speed-up* is the time of the program alone on the fastest PC, divided by the run's time. Both are measured, on the same
-texts, and leave out the first eight steps. A run that changes to whole steps trains another model, so its figure is called
-a *throughput*.
+texts, and leave out the first eight steps. It does not count what working ahead costs in loss, which `ahead` measures. A run
+that changes to whole steps trains quite another model, so its figure stays out of the table.
 
 The rival is a plain loop with DDP and its hook for 16-bit gradients. It divides the texts of a step and of an evaluation by
 the PCs' speeds, and sends small buckets during its last backward pass.

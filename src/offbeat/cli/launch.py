@@ -162,9 +162,9 @@ class LaunchCommand(Command):
     resume: bool = False
     """Resume from the latest checkpoint in --out, if there is one. All workers are restarted."""
     go_back: GoBack = "auto"
-    """With shared steps: whether a resume or a restart goes back to the main worker's last checkpoint, which makes the
-    result exact. Otherwise the run keeps its newest weights, without the optimizer's state. With auto, it goes back by
-    at most three intervals between checkpoints."""
+    """With shared steps: whether a resume or a restart restores the main worker's last checkpoint, which makes the
+    result exact. Otherwise the run keeps its newest weights, without the optimizer's state. With auto, it restores a
+    checkpoint that is at most three checkpoint intervals old."""
     imports: ModuleNames = ()
     out: Annotated[Path | None, arg(metavar="FOLDER", default_help="(default: runs/launch, runs/launch-2, ...)")] = None
     """The folder for the logs, trace, checkpoints, model and report. It may contain a run only with --resume."""
