@@ -17,7 +17,7 @@ from .support.measure import Row
 from .support.record import Record
 
 STEPS, SEEDS = 60, (0, 1, 2)
-CODINGS = {"16 bits": 16, "8 bits": 8, "4 bits": 5, "4-bit gradients and ternary moves": 2}
+CODINGS = {"16 bits": 16, "8 bits": 8, "4 bits": 5, "4-bit gradients and ternary weight deltas": 2}
 """Each with the ``bits`` that choose it."""
 
 

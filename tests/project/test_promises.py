@@ -164,7 +164,7 @@ def test_a_run_that_cannot_be_resumed_keeps_its_results_and_gets_no_advice_to_re
     stored = OF_SCRIPTS[0]
     run = copy_of(stored, processes.folder)
     for path in run.glob("snapshots/*.snapshot"):
-        path.write_bytes(b"offbeat snapshot 9" + path.read_bytes()[18:])
+        path.write_bytes(b"offbeat snapshot 99" + path.read_bytes()[18:])
     process = processes.offbeat(*stored.words("--resume", *stored.then))
     assert processes.wait(process) == 3
     assert "install a newer offbeat" in processes.output(process)

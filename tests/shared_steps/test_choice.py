@@ -4,7 +4,7 @@ import pytest
 import torch
 
 from offbeat.shared_steps.buckets import BucketLayout
-from offbeat.shared_steps.choice import LASTING_STEPS, ModeSelector, accumulation_advice
+from offbeat.shared_steps.choice import LASTING_STEPS, ModeSelector, Prospect, accumulation_advice, limits
 from offbeat.shared_steps.codings import PackerPair
 from offbeat.shared_steps.measures import Measures
 from offbeat.shared_steps.plan import WorkerSpeed
@@ -146,3 +146,9 @@ def test_a_script_without_accumulation_is_told_how_to_share_if_that_would_pay():
     assert "turn the batch of 8 into 2 x 4" in accumulation_advice(8, 2.0, 1, WorkerSpeed(2.0, up=0.1))
     assert not accumulation_advice(8, 2.0, 1, WorkerSpeed(2.0, up=5.0))
     assert not accumulation_advice(1, 2.0, 1, WorkerSpeed(2.0))
+
+
+@pytest.mark.parametrize(("pace", "is_named"), [(0.95, False), (0.5, True)])
+def test_only_a_clearly_faster_helper_is_a_reason_to_launch_elsewhere(pace, is_named):
+    prospect = Prospect([[1.0] * 4], {0: WorkerSpeed(1.0), 1: WorkerSpeed(pace)}, is_ahead=True)
+    assert any("launch on" in limit.cure for limit in limits(prospect)) == is_named

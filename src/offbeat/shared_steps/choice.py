@@ -119,18 +119,19 @@ def limits(prospect: Prospect) -> list[SpeedLimit]:
     speeds, fastest, count = prospect.speeds, prospect.fastest, len(prospect.steps[-1])
     swapped = {MAIN: speeds[fastest], fastest: speeds[MAIN]}
     halves = [[size / 2 for size in sizes for _ in range(2)] for sizes in prospect.steps]
-    return [
-        SpeedLimit(
-            f"worker {fastest} is faster than worker 0, which computes a part of every step",
-            f"launch on the machine of worker {fastest}",
-            prospect.with_speeds(lambda w, s: s._replace(pace=swapped.get(w, s).pace, floor=swapped.get(w, s).floor)),
-        ),
-        SpeedLimit(
-            f"{count} micro-batches are too few for these workers" if count > 1 else "a step has only one micro-batch",
-            f"halve the batch size and double the accumulation (which {SPLIT})",
-            prospect._replace(steps=halves).with_speeds(_with_lower_floor(halves)),
-        ),
-    ]
+    slow_main = SpeedLimit(
+        f"worker {fastest} is faster than worker 0, which computes a part of every step",
+        f"launch on the machine of worker {fastest}",
+        prospect.with_speeds(lambda w, s: s._replace(pace=swapped.get(w, s).pace, floor=swapped.get(w, s).floor)),
+    )
+    too_few = SpeedLimit(
+        f"{count} micro-batches are too few for these workers" if count > 1 else "a step has only one micro-batch",
+        f"halve the batch size and double the accumulation (which {SPLIT})",
+        prospect._replace(steps=halves).with_speeds(_with_lower_floor(halves)),
+    )
+    if prospect.alone(MAIN) < NOTABLE * prospect.alone(fastest):  # a swap of equals can only find a luckier plan
+        return [too_few]
+    return [slow_main, too_few]
 
 
 def _with_lower_floor(steps: Sequence[Sequence[float]]) -> Callable[[int, WorkerSpeed], WorkerSpeed]:
