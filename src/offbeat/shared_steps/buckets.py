@@ -129,3 +129,7 @@ def _cuts(shape: Sequence[int], dtype: torch.dtype) -> Iterator[tuple[int, TileS
             yield row * columns, TileShape(min(rows, shape[0] - row), columns, dtype)
     else:
         yield from ((start, TileShape(1, min(TILE, size - start), dtype)) for start in range(0, size, TILE))
+
+
+Buckets = BucketLayout
+"""Its name in 0.9.0, which measuring scripts import."""

@@ -69,3 +69,7 @@ class PackerPair(NamedTuple):
             return found[:1]
         fitting = [coding for coding in found if coding.gradient <= bits]
         return fitting[:1] or found[-1:]
+
+
+Packers = PackerPair
+"""Its name in 0.9.0, which measuring scripts import."""

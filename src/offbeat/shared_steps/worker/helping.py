@@ -343,3 +343,7 @@ class HelperEngine(MirrorEngine):
         if self._last_version < math.inf:
             self._last_version = math.inf
             self._coder.later(self._advance)
+
+
+Helping = HelperEngine
+"""Its name in 0.9.0, which measuring scripts import."""
