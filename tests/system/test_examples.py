@@ -73,17 +73,19 @@ def test_a_plain_script_becomes_a_worker_by_the_lines_of_the_readme(
 
 @pytest.mark.usefixtures("small_mnist")
 def test_the_plain_script_and_two_workers_learn_mnist(run, fork_server: ForkServer, tmp_path: Path) -> None:  # type: ignore[no-untyped-def]
-    options = ("--examples", "3200", "--epochs", "2")
+    """Whole steps double this script's rate, which makes its loss spike until the gain has adapted. That takes about a
+    hundred steps, so a shorter run could end in a spike."""
+    options = ("--examples", "6400", "--epochs", "3")
     plain = run(fork_server.python, "examples/mnist_plain.py", *options)
     launch = (fork_server.python, "-m", "offbeat", "launch", "--workers", "2", "--out", str(tmp_path))
     run(*launch, "examples/mnist.py", *options)
     ours = (tmp_path / "logs" / "worker-0.log").read_text()
     for text in (plain, ours):
-        last = [line for line in text.splitlines() if line.startswith("epoch 1: accuracy")]
+        last = [line for line in text.splitlines() if line.startswith("epoch 2: accuracy")]
         assert len(last) == 1, text
-        assert float(last[0].split()[-1].rstrip("%")) > 80
+        assert float(last[0].split()[-1].rstrip("%")) > 90
     trace = ob.Trace.read(tmp_path / "trace.jsonl")
-    assert len(trace) == 2 * 50
+    assert len(trace) == 3 * 100
     assert {event.worker for event in trace} == {0, 1}
     model = torch.load(tmp_path / "model.pt", weights_only=True)
     assert model["conv1.weight"].shape == (16, 1, 5, 5)
