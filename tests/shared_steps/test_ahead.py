@@ -15,6 +15,8 @@ from offbeat._base.throughput import Names
 from offbeat.report.shares import shares_of, shares_over_time
 from offbeat.runtime.protocol.config import RunConfig
 from offbeat.shared_steps import buckets
+from offbeat.shared_steps.audits import Auditor
+from offbeat.shared_steps.dealer import Dealer
 from offbeat.shared_steps.gaps import LIMIT
 from tests.support.virtual_runs import compute
 from tests.system.twins.pcs import pcs  # noqa: F401
@@ -62,6 +64,7 @@ class Fleet:
         self.dtype, self.options = torch.float64, {}
         self.after_step = lambda replica, model: None
         self.before_step = lambda replica, model: None
+        self.error = lambda worker, step: 0.0  # by which a worker's loss is too large, as a fraction
         self.weights = {}  # of the main worker, by step
         self.points = []  # the worker, the step and the weights of each micro-batch
 
@@ -81,6 +84,7 @@ class Fleet:
                         self.weights[replica.passes.position] = model.vector()
                     for examples in step:
                         loss = model(examples) - model.uses[examples].sum()
+                        loss = loss * (1 + self.error(worker, replica.passes.position))
                         if worker is not None:
                             self.points.append((worker, replica.passes.position, model.vector()))
                         compute(replica, 0.25)
@@ -233,9 +237,80 @@ def test_the_run_returns_to_lockstep_when_a_rising_rate_widens_the_gap(clock):
     assert "Helpers no longer work ahead, since that would change a gradient by" in fleet.terminal
 
 
-def test_short_moves_give_an_estimate_too(clock):
-    fleet = Fleet(clock, bits=4)
+def shortened(clock, bits=8):
+    """A fleet with quantized moves, whose audits have a limit of 10 %."""
+    fleet = Fleet(clock, bits=bits)
     fleet.options = {"share_steps": "always"}
+    return fleet
+
+
+def early_audits(monkeypatch):
+    """Collects the step of each audit that is ordered, and whether its job is early."""
+
+    def order(self, worker, step, micro_batch, is_early=False, order=Auditor.order):
+        if (audit := order(self, worker, step, micro_batch, is_early)) is not None:
+            ordered.append((step, is_early))
+        return audit
+
+    ordered = []
+    monkeypatch.setattr(Auditor, "order", order)
+    return ordered
+
+
+@pytest.mark.parametrize("bits", [8, 32])
+def test_a_routine_audit_needs_no_lockstep_unless_that_makes_it_finer(clock, monkeypatch, bits):
+    ordered, fleet = early_audits(monkeypatch), shortened(clock, bits)
+    fleet.train(uses=None)
+    routine = [is_early for step, is_early in ordered if 20 < step <= STEPS // EPOCHS]
+    assert routine == [bits == 8] * 2  # one for each helper, so none was lost or doubted
+    assert "differs" not in fleet.terminal
+
+
+@pytest.mark.parametrize(("bits", "error"), [(8, 0.15), (32, 0.02)])
+def test_a_helper_that_goes_wrong_while_it_works_ahead_is_found_by_its_next_audit(clock, monkeypatch, bits, error):
+    ordered, fleet = early_audits(monkeypatch), shortened(clock, bits)
+    fleet.error = lambda worker, step: error * (worker == 1 and step > 15)
+    fleet.train(uses=None)
+    assert "the gradient of worker 1 differs from its own" in fleet.terminal
+    assert "worker 2 differs" not in fleet.terminal
+    helped = [step for step, event in enumerate(fleet.run.trace(), 1) if event.extra.get("share_1", 0) > 0]
+    assert 20 < max(helped) < min(step for step, _ in ordered if step > 20)
+
+
+def test_an_audit_whose_early_job_is_dropped_comes_with_the_next_one(clock, monkeypatch):
+    def edit(replica, model):
+        if replica.worker.terms.worker == 0 and ordered and ordered[-1][1] and not edited:
+            edited.append(ordered[-1][0])
+            with torch.no_grad():
+                model.body[0].weight.mul_(0.5)
+
+    ordered, edited, fleet = early_audits(monkeypatch), [], shortened(clock)
+    fleet.workers = 2
+    fleet.before_step = edit
+    fleet.train(uses=None)
+    assert edited[0] + 1 in dict(ordered)
+    assert "differs" not in fleet.terminal
+
+
+def test_no_early_job_is_lost_while_a_helper_lingers_after_the_one_before(clock, monkeypatch):
+    def report(self, worker, step, timing, *rest, report=Dealer.report):
+        reports.append(timing)
+        return report(self, worker, step, timing, *rest)
+
+    def linger(replica, model):
+        """It is the last to end that step, so the main worker deals two steps on while it lingers."""
+        if replica.worker.terms.worker == 1 and replica.passes.position == 20:
+            compute(replica, 0.75)
+
+    reports, fleet = [], Fleet(clock, workers=2)
+    monkeypatch.setattr(Dealer, "report", report)
+    fleet.before_step = fleet.after_step = linger
+    fleet.train()
+    assert None not in reports
+
+
+def test_short_moves_give_an_estimate_too(clock):
+    fleet = shortened(clock, bits=4)
     assert distance(fleet, fleet.train(uses=None)) < 0.1
     assert len(fleet.figures("early")) > 0.8 * STEPS
     assert statistics.median(fleet.figures("early_gap")) < 0.05

@@ -1,15 +1,16 @@
 """When helpers work ahead, and what that gains: the guard, the plan, and both in the simulator."""
 
 import math
+from random import Random
 
 import pytest
 import torch
 
 import offbeat as ob
 from offbeat.methods.look_ahead import look_ahead
-from offbeat.shared_steps.gaps import FIRST_INTERVAL, HUGE, LIMIT, GapGuard, gap_between
+from offbeat.shared_steps.gaps import FIRST_INTERVAL, HUGE, LIMIT, STRETCH, GapGuard, gap_between
 from offbeat.shared_steps.lag import lag_wish
-from offbeat.shared_steps.plan import MAIN, WorkerSpeed, seconds_ahead, split_ahead
+from offbeat.shared_steps.plan import MAIN, WorkerSpeed, seconds_ahead, split, split_ahead
 from tests.shared_steps.test_simulated import Wide, small_buckets  # noqa: F401
 
 SMALL = LIMIT / 3
@@ -67,6 +68,33 @@ def test_after_a_large_gap_two_small_ones_do_not_suffice():
     assert allowed[0] == measured[3] + 1
 
 
+@pytest.mark.parametrize(("distance", "counts"), [(SMALL, True), (0.9 * LIMIT, False), (9 * LIMIT, False)])
+def test_an_audit_at_the_estimate_saves_a_measurement_if_its_distance_is_small(distance, counts):
+    guard = GapGuard()
+    for step in 1, 3:
+        guard.order(step)
+        guard.add(step, SMALL)
+    due = next(step for step in range(4, 99) if guard.is_due(step))
+    guard.add_audit(due - 1, distance)
+    assert guard.is_due(due) != counts
+    assert guard.is_small
+
+
+def test_audits_neither_begin_a_lag_nor_replace_the_measurement_after_lockstep():
+    guard, held = GapGuard(), []
+    guard.add_audit(5, 0.0)
+    guard.add_audit(10, 0.0)
+    assert guard.gap is None
+    for step in range(11, 200):
+        if step % 10 == 0:
+            guard.add_audit(step, SMALL)
+        held += [step] * (guard.is_small and not guard.allows(step))
+        if guard.is_due(step):
+            guard.order(step)
+            guard.add(step, SMALL)
+    assert len(held) >= 2 * STRETCH
+
+
 def test_the_gap_is_relative_to_the_true_gradient():
     assert gap_between([3.0, 5.0], [3.0, 4.0]) == 0.2
     assert gap_between([math.nan, 0.0], [3.0, 4.0]) == HUGE
@@ -98,6 +126,23 @@ def test_a_helper_that_would_go_on_with_the_next_step_is_not_kept_busy_to_the_la
     """The step is shortest if the helper gets 2.0, but the main worker then waits, and nobody does otherwise."""
     speeds = {MAIN: WorkerSpeed(1.0), 1: WorkerSpeed(1.0, delay=0.5).starting_at(-0.7)}
     assert split_ahead({0: 1.5, 1: 2.0}, speeds) == ({MAIN: [1], 1: [0]}, 2.0)
+
+
+def test_a_plan_for_a_step_ahead_takes_about_as_much_work_as_one_for_lockstep(monkeypatch):
+    def seconds(*args, seconds=WorkerSpeed.seconds):
+        calls.append(args)
+        return seconds(*args)
+
+    rng, calls = Random(0), []
+    monkeypatch.setattr(WorkerSpeed, "seconds", seconds)
+    sizes = {index: rng.uniform(1, 5) for index in range(12)}
+    speeds = {worker: WorkerSpeed(rng.uniform(1, 2), up=0.1 * bool(worker)) for worker in range(6)}
+    split(sizes, speeds)
+    lockstep = len(calls)
+    split_ahead(
+        sizes, {worker: speed.starting_at(-rng.random()) if worker else speed for worker, speed in speeds.items()}
+    )
+    assert len(calls) - lockstep < 2 * lockstep
 
 
 def test_working_ahead_hides_the_optimizer_and_lets_two_workers_take_turns():

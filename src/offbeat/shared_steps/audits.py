@@ -6,6 +6,9 @@ before any compression. The main worker needs that micro-batch anyway, so only t
 A difference has harmless causes too. So the first one only raises a doubt, and the helper then computes a micro-batch
 twice. If its two results differ as much, the audit cannot tell, and says so.
 
+A helper that works ahead may have its audit at its estimate of the weights, so that it need not wait for the true ones.
+The limit is no wider for that. Such an audit can raise a doubt, and only one at the true weights can confirm it.
+
 A helper with smaller micro-batches computes each of the main worker's in several *parts*. Whether that gives the same
 gradient depends on the loss and the model, so it has to pass some audits in a row before it helps.
 """
@@ -74,8 +77,9 @@ class OpenAudit:
 
     audit: Audit
     own: AuditResult | None = None
-    bits: Bits = Bits.DENSE  # of the helper's weights
+    bits: Bits = Bits.DENSE  # of the helper's weights; an estimate counts as the coarsest
     theirs: AuditResult | None = None
+    was_early: bool = False  # whether that is of an estimate. The true weights may have come in time.
 
 
 @dataclass
@@ -91,6 +95,7 @@ class AuditHistory:
     obstacle: str = ""  # why one could not tell. It stays, because unchecked gradients have counted.
     rounding: float | None = None  # the distance in its first audit with exact weights
     open: OpenAudit | None = None
+    early_distance: float | None = None  # in the last one, if that was at an estimate
 
 
 class Auditor:
@@ -109,6 +114,7 @@ class Auditor:
         """Whether the main worker has drawn random numbers in an audit."""
         self._names = names
         self._longest = 0.0
+        self._is_coarse = False  # see `AuditResult`; of the main worker
         self._evaluated, self._evaluated_gap = -math.inf, FIRST_GAP  # the step of the last audit after an evaluation
 
     def obstacle(self, helpers: Iterable[int]) -> str:
@@ -139,34 +145,40 @@ class Auditor:
         is_open = record.open is not None and not record.open.own
         return not record.differs and (step + 1 >= record.due or is_open)
 
-    def order(self, worker: int, step: int, micro_batch: int) -> Audit | None:
-        """The audit that comes with a helper's job, if one is due. The main worker computes this ``micro_batch`` next."""
+    def tolerates_estimate(self, bits: Bits) -> bool:
+        """Whether an audit at an estimate has the same limit as one at the true weights, after moves with these ``bits``."""
+        return self._is_coarse or bits is not Bits.DENSE
+
+    def order(self, worker: int, step: int, micro_batch: int, is_early: bool = False) -> Audit | None:
+        """The audit that comes with a helper's job, if one is due. The main worker computes this ``micro_batch`` too."""
         record = self.records[worker]
         record.open = None
         if self.is_due(worker, step):
             has_dropout = all(each.parts == 1 or each.differs for each in self.records.values())
             record.due = step + FIRST_GAP  # in case that the helper does not get through it
-            record.open = OpenAudit(Audit(micro_batch, step % (1 << 32), record.times, has_dropout))
+            audit = Audit(micro_batch, step % (1 << 32), record.times, has_dropout)
+            record.open = OpenAudit(audit, bits=Bits.TERNARY if is_early else Bits.DENSE)
         return None if record.open is None else record.open.audit
 
     def add_own(self, audit: Audit, finding: AuditResult, bits: Bits) -> dict[int, AuditVerdict]:
         """Add the main worker's ``finding``. The helpers have had its weights with these ``bits``. Returns the verdicts
         for those that have reported."""
         self.is_random |= finding.is_random
+        self._is_coarse = finding.is_coarse
         verdicts = {}
         for worker, record in self.records.items():
             if record.open is not None and record.open.audit[:2] == audit[:2]:
-                record.open.own, record.open.bits = finding, bits
+                record.open.own, record.open.bits = finding, min(bits, record.open.bits)
                 if (verdict := self._conclude(worker)) is not None:
                     verdicts[worker] = verdict
         return verdicts
 
-    def add(self, worker: int, finding: AuditResult | None) -> AuditVerdict | None:
+    def add(self, worker: int, finding: AuditResult | None, was_early: bool = False) -> AuditVerdict | None:
         """Add that of a helper, which has completed its job. Returns the verdict, if there is one yet."""
         audit = self.records[worker].open
         if audit is None:
             return None
-        audit.theirs = finding
+        audit.theirs, audit.was_early = finding, was_early
         return self._conclude(worker)
 
     def _conclude(self, worker: int) -> AuditVerdict | None:
@@ -181,6 +193,7 @@ class Auditor:
         self._longest = max(self._longest, math.hypot(*right))
         length = max(math.hypot(*right), FAINT * self._longest, 1e-30)
         distance, noise = math.dist(right, sketches[0]) / length, math.dist(sketches[0], sketches[-1]) / length
+        record.early_distance = distance if audit.was_early else None
         is_coarse = own.is_coarse or theirs.is_coarse
         if record.parts > 1:
             return self._judge_parts(

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Mapping, Sequence
+from operator import itemgetter
 from typing import Literal, NamedTuple, get_args
 
 from .codecs import Bits
@@ -142,8 +143,8 @@ def _with_lower_floor(steps: Sequence[Sequence[float]]) -> Callable[[int, Worker
 
 def worst_of(prospect: Prospect, candidates: Sequence[SpeedLimit]) -> SpeedLimit | None:
     """The limit whose cure gains most; None if none gains much."""
-    worst = min(candidates, key=lambda limit: limit.without.seconds)
-    return worst if NOTABLE * worst.without.seconds <= prospect.seconds else None
+    seconds, worst = min(((limit.without.seconds, limit) for limit in candidates), key=itemgetter(0))
+    return worst if NOTABLE * seconds <= prospect.seconds else None
 
 
 class Evidence(NamedTuple):
@@ -272,11 +273,12 @@ class ModeSelector:
 
 def _for_sharing(evidence: Evidence) -> str:
     prospect, limit = evidence.prospect, evidence.limit()
-    if prospect.seconds >= prospect.alone(MAIN):
+    seconds = prospect.seconds
+    if seconds >= prospect.alone(MAIN):
         sentences = ["worker 0 takes its steps alone, since sharing them would be no faster", "It tries again later"]
     else:
-        speed = f"up to {prospect.shared:.1f} times as fast as the fastest alone"
-        if prospect.alone(MAIN) < NO_GAIN * prospect.seconds:
+        speed = f"up to {prospect.alone(prospect.fastest) / seconds:.1f} times as fast as the fastest alone"
+        if prospect.alone(MAIN) < NO_GAIN * seconds:
             speed = "hardly faster than worker 0 alone, so the others get few jobs or none"
         count = len(prospect.steps[-1])
         way = f"share the {count} micro-batches of each step" if count > 1 else "take turns to compute the steps"

@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import math
 from collections import deque
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence, Set
 from functools import partial
 from statistics import median_low
 from typing import NamedTuple
@@ -53,7 +53,7 @@ class Deal(NamedTuple):
     model first, if that has changed, and pass each helper's answer to `Dealer.report`."""
 
     jobs: dict[int, list[int]]
-    audits: dict[int, Audit]  # of some of those helpers, all on the main worker's next micro-batch
+    audits: dict[int, Audit]  # of some of those helpers, all on one micro-batch of the main worker
 
 
 class DealAhead(NamedTuple):
@@ -62,6 +62,7 @@ class DealAhead(NamedTuple):
 
     jobs: dict[int, list[int]]
     measurer: int | None  # see `HelperJob.measures`
+    audits: dict[int, Audit]  # of some of the other helpers: see `Dealer.early_audit`
 
 
 class Compute(NamedTuple):
@@ -176,8 +177,8 @@ class Dealer:
             later.note_start(now if timing is None else now - timing.up.lag - timing.main_in.lag)
         if timing is not None:
             self._note_sizes(worker, job, timing)
-        if self.auditor is not None and not job.is_early:
-            self._note_verdict(worker, self.auditor.add(worker, finding))
+        if self.auditor is not None and (finding is not None or not job.is_early):
+            self._note_verdict(worker, self.auditor.add(worker, finding, timing is not None and timing.is_early))
         if timing is None or not timing.computed or not timing.computed.keys() <= job.sizes.keys():
             helper.note_fault()
             if owner is not None:
@@ -221,6 +222,8 @@ class Dealer:
     def _note_verdict(self, worker: int, verdict: AuditVerdict | None) -> None:
         if self.auditor is not None and (helper := self.helpers.get(worker)) is not None and verdict is not None:
             helper.note_audit(verdict)
+            if (distance := self.auditor.records[worker].early_distance) is not None:
+                self.lag.guard.add_audit(self.step, distance)
             if not helper.counts:
                 self.auditor.demand(worker)
 
@@ -287,6 +290,11 @@ class Dealer:
         return list(self._present.awaited)
 
     @property
+    def early_audit(self) -> Audit | None:
+        """After `begin`, the audit that came with the step's early jobs. The engine must do the main worker's part."""
+        return self._present.audit
+
+    @property
     def has_following(self) -> bool:
         """Whether `begin` has named the following step's micro-batches."""
         return self._following is not None
@@ -295,9 +303,11 @@ class Dealer:
         """Give up the early jobs, because something has changed that they have relied on. Call it before the step's first
         action."""
         for step in filter(None, (self._present, self._following)):
-            for worker in list(step.awaited):
+            for worker, job in list(step.awaited.items()):
                 step.take_back(worker)
-            step.has_planned = False
+                if step.audit is not None and job.audited and worker in self.helpers:
+                    self.postpone_audit(worker)
+            step.has_planned, step.audit = False, None
 
     def begin(
         self,
@@ -426,7 +436,7 @@ class Dealer:
         if not jobs:
             return None
         self._has_dealt = True
-        return Deal(jobs, self._audits(jobs))
+        return Deal(jobs, self._present_audits(jobs))
 
     def _open_job(
         self, step: OpenStep, worker: int, indices: list[int], speed: WorkerSpeed | None, jobs: Shares, began: float
@@ -445,18 +455,24 @@ class Dealer:
         helper.jobs[step.number], helper.last_step = job, step.number
         return job
 
-    def _audits(self, workers: Iterable[int]) -> dict[int, Audit]:
-        audits, index = dict[int, Audit](), self._present.queue[0]
+    def _present_audits(self, workers: Iterable[int]) -> dict[int, Audit]:
+        step = self._present
+        if step.audit is not None and step.audit.micro_batch in step.queue:
+            return self._audits(step, workers, step.audit.micro_batch)
+        return self._audits(step, workers, step.queue[0])
+
+    def _audits(self, step: OpenStep, workers: Iterable[int], index: int) -> dict[int, Audit]:
+        """Those that are due in the jobs which these ``workers`` have got for a ``step``, on this micro-batch."""
+        audits, size = dict[int, Audit](), step.sizes[index]
         if self.auditor is None:
             return audits
-        size = self._present.sizes[index]
         for worker in workers:
-            job = self.helpers[worker].jobs[self.step]
+            job = self.helpers[worker].jobs[step.number]
             if not job.helper.counts:
                 self.auditor.demand(worker)
             if size >= self.measures.capacities[worker].limit:
                 continue
-            if (audit := self.auditor.order(worker, self.step, index)) is not None:
+            if (audit := self.auditor.order(worker, step.number, index, job.is_early)) is not None:
                 audits[worker], job.audited = audit, {index: size}
                 job.audits = audit.times - 1 if index in job.sizes else audit.times
         return audits
@@ -482,17 +498,17 @@ class Dealer:
     def _trials(self, unused: Iterable[int], planned: Iterable[list[int]]) -> Shares:
         """The smallest micro-batch for each of the ``unused`` helpers that is due for a trial. It is taken from the queue,
         or else from one of the ``planned`` shares."""
-        trials = {}
+        step, trials = self._present, {}
         for worker in filter(self._wants_trial, unused):
-            if spare := self._take_spare(self._present, [self._present.queue, *planned], worker):
+            if spare := self._take_spare(step, [step.queue, *planned], worker, self._kept(step)):
                 trials[worker] = spare
                 self._note_trial(worker)
         return trials
 
-    def _take_spare(self, step: OpenStep, shares: Sequence[list[int]], worker: int) -> list[int]:
+    def _take_spare(self, step: OpenStep, shares: Sequence[list[int]], worker: int, kept: Set[int]) -> list[int]:
         """Remove a micro-batch for a helper from the ``shares`` of a ``step``: the smallest one, from the first share if
-        that can spare any. Returns it as a share, which may be empty."""
-        kept, limit = self._kept(step), self.measures.capacities[worker].limit
+        that can spare any that is not ``kept``. Returns it as a share, which may be empty."""
+        limit = self.measures.capacities[worker].limit
         for group in shares[:1], shares[1:]:
             owners = {index: share for share in group if len(share) > 1 or len(step.sizes) == 1 for index in share}
             spare = [index for index in owners if index not in kept and step.sizes[index] < limit]
@@ -522,7 +538,7 @@ class Dealer:
             if worker != MAIN:
                 job = self._open_job(step, worker, jobs[worker], None, jobs, now)
                 job.is_shadow, job.expected = True, now + speed.computing(step.sizes[step.queue[0]])
-        return Deal(jobs, self._audits(jobs)) if jobs else None
+        return Deal(jobs, self._present_audits(jobs)) if jobs else None
 
     def _awaits_audit(self, worker: int, step: int) -> bool:
         return self.auditor is not None and self.auditor.is_due(worker, step)
@@ -538,30 +554,44 @@ class Dealer:
         self._choose_coding()
         is_allowed, measurer = self.lag.allows(step.number), None
         ready = list(filter(self._is_ready, self.helpers))
-        # An audit needs the true weights. It goes after the first measurements, which are in lockstep too.
-        if is_allowed:
-            ready = [worker for worker in ready if not self._awaits_audit(worker, step.number)]
+        # Audits go after the first measurements, which are in lockstep.
+        due = {worker for worker in ready if is_allowed and self._awaits_audit(worker, step.number)}
+        if not self._may_audit_ahead(step):
+            ready = [worker for worker in ready if worker not in due]
         speeds, begin = self.measures.speeds(ready, self.coding), self._next_begin(now)
         earliest = {worker: now + self._rest_of_move(speeds[worker]) for worker in ready}
         starts = {worker: max(earliest[worker], self._free_at(worker, now)) for worker in ready}
         if ready and self.lag.measures(step.number):
             measurer = min(ready, key=starts.__getitem__)
+        smallest = min(step.queue, key=step.sizes.__getitem__)
+        auditing = {w: speeds[w].computing(step.sizes[smallest]) for w in ready if w in due and w != measurer}
         for worker in ready:
             if is_allowed and worker != measurer:
-                speeds[worker] = speeds[worker].starting_at(starts[worker] - begin)
-        shares = split_ahead(step.queued, speeds, self._kept(step)).shares
-        if measurer is not None and measurer not in shares:
-            shares[measurer] = self._take_spare(step, [shares.pop(MAIN), *shares.values()], measurer)
+                speeds[worker] = speeds[worker].starting_at(starts[worker] + auditing.get(worker, 0.0) - begin)
+        kept = self._kept(step) | ({smallest} if auditing else set())
+        shares = split_ahead(step.queued, speeds, kept).shares
+        if measurer is not None:
+            if measurer not in shares:
+                shares[measurer] = self._take_spare(step, [shares.pop(MAIN), *shares.values()], measurer, kept)
+            shares[measurer].sort(key=step.sizes.__getitem__)  # it computes the first one twice
             measurer = measurer if shares[measurer] else None
         jobs = {w: share for w, share in shares.items() if share and w != MAIN and (is_allowed or w == measurer)}
         for worker, indices in jobs.items():
             job = step.awaited[worker] = self._open_job(step, worker, indices, speeds[worker], jobs, begin)
             job.is_early, job.earliest = True, earliest[worker]
+            job.computing += auditing.get(worker, 0.0)
             if worker == measurer:
                 job.audited, job.audits = {indices[0]: step.sizes[indices[0]]}, 1
                 self.lag.guard.order(step.number)
             step.queue = [index for index in step.queue if index not in indices]
-        return DealAhead(jobs, measurer) if jobs else None
+        audits = self._audits(step, jobs.keys() & auditing, smallest)
+        step.audit = next(iter(audits.values()), None)
+        return DealAhead(jobs, measurer, audits) if jobs else None
+
+    def _may_audit_ahead(self, step: OpenStep) -> bool:
+        """Whether the early jobs of a ``step`` may have audits. Otherwise a helper waits for the true weights."""
+        is_harmless = self.auditor is not None and self.auditor.tolerates_estimate(self.coding.move)
+        return is_harmless and self.lag.guard.is_small and len(step.sizes) > 1
 
     def _is_ready(self, worker: int) -> bool:
         """Whether a helper can have an early job. It may still be at a shadow, which ends about when its step does."""

@@ -137,7 +137,7 @@ class Measures:
 
     def limit_of(self, prospect: Prospect) -> SpeedLimit | None:
         """What holds back a run with this ``prospect``."""
-        shortest, helpers = self._codings[-1], prospect.speeds.keys() - {MAIN}
+        shortest, helpers, step = self._codings[-1], prospect.speeds.keys() - {MAIN}, prospect.seconds
 
         def sooner(part: Callable[[HelperTimes], float]) -> Prospect:
             """The prospect without one ``part`` of each helper's delay."""
@@ -146,7 +146,7 @@ class Measures:
             )
 
         def share(seconds: float) -> str:
-            return f"{100 * seconds / prospect.seconds:.0f} % of a step's time"
+            return f"{100 * seconds / step:.0f} % of a step's time"
 
         slowest = max(max(self.helpers[w].down.seconds(1), self.helpers[w].up.seconds(1)) for w in helpers)
         latency, coding = (max(part(self.helpers[w]) for w in helpers) for part in (_latency, _coding))

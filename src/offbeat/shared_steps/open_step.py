@@ -6,6 +6,7 @@ from collections import Counter
 from collections.abc import Iterable, Sequence
 from typing import Literal, NamedTuple
 
+from .audits import Audit
 from .helpers import OpenJob
 
 First = Literal["free", "wanted", "needed"]
@@ -37,6 +38,8 @@ class OpenStep:
         """How many of those were computed at an estimate of the weights."""
         self.gap: float | None = None
         """If a helper has measured it."""
+        self.audit: Audit | None = None
+        """That of its early jobs. The main worker keeps its micro-batch."""
         self.considered: set[int] = set()
         """The helpers that a deal has taken into account."""
         self.served: set[int] = set()
@@ -55,6 +58,8 @@ class OpenStep:
         kept = {count - 1} if keeps_last else set()
         if first == "needed" or (first == "wanted" and count >= 2 * workers):
             kept.add(0)
+        if self.audit is not None:
+            kept.add(self.audit.micro_batch)
         return kept.intersection(self.queue)
 
     def take_back(self, helper: int) -> None:

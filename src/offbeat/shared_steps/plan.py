@@ -114,9 +114,9 @@ def split_ahead(sizes: Mapping[int, float], speeds: Mapping[int, WorkerSpeed], k
         return Split({MAIN: []} | busy, _ends(shares, sizes, speeds)[0][0])
     shares = idle | _longest_first(sizes, speeds, kept)
     while len(sizes) <= SEARCHED:
-        givers = (worker for worker, share in shares.items() if share)
-        changes = (each for giver in givers for each in _changes(shares, giver, sizes) if kept <= set(each[MAIN]))
-        best = min((each for each in changes if each[MAIN]), key=cost, default=shares)
+        _, last = _ends(shares, sizes, speeds)[0]
+        changes = (each for each in _changes(shares, last, sizes) if each[MAIN] and kept <= set(each[MAIN]))
+        best = min(changes, key=cost, default=shares)
         if cost(best) >= cost(shares):
             break
         shares = best

@@ -232,7 +232,7 @@ class SimulatedSharing:
             match self._dealer.next(self._clock.now):
                 case Deal(jobs):
                     self._deal(jobs)
-                case DealAhead(jobs, measurer):
+                case DealAhead(jobs, measurer, _):
                     self._deal_ahead(jobs, measurer)
                 case Add(worker):
                     if self._dealer.accepts(worker, self._sum.length(worker), lambda: float(self._own.norm())):

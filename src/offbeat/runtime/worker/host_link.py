@@ -94,7 +94,7 @@ class HostLink:
         self.news: deque[HelperNews] = deque()
         self.whole_steps: dict[int, f.WholeSteps] = {}  # the last about each worker, until it is taken
         self.pieces: PieceTaker | None = None  # without one, pieces are dropped
-        self.early_job: HelperJob | None = None  # of the last `EarlyJob`, until it is taken
+        self.early_jobs: deque[HelperJob] = deque(maxlen=2)  # one may come before the script has taken the last
         self.last_job = 0  # see `AskJob.last_job`
         self.jobs_given = self.jobs_done = 0
         self.lengths: list[int] = []  # `Reply.lengths` of the last reply that has begun to arrive
@@ -141,7 +141,7 @@ class HostLink:
                 elif isinstance(frame, AboutHelper):
                     self.news.append(HelperNews(frame, now))
                 elif isinstance(frame, f.EarlyJob):
-                    self.early_job = frame.job
+                    self.early_jobs.append(frame.job)
                 elif isinstance(frame, f.WholeSteps):
                     self.whole_steps[frame.worker % MAX_NEWS] = frame
                 elif isinstance(frame, f.MovePiece | f.GradientPiece):

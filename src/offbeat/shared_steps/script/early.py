@@ -104,6 +104,7 @@ class EarlyJobSender:
         jobs = {
             worker: job._replace(
                 indices=indices,
+                audit=deal.audits.get(worker),
                 measures=worker == deal.measurer,
                 has_other_data=self._dealer.helpers[worker].has_other_data,
             )

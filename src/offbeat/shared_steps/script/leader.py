@@ -110,7 +110,7 @@ class LeaderPart(StepPart):
         self._passes = passes
         self._flat = passes.model.flat
         self._model, self._statistics, self._state = watchers
-        self._audit: Audit | None = None  # of the present micro-batch, or of the next one
+        self._audit: Audit | None = None  # of the present micro-batch, or of a later one
         self._probe: AuditProbe | None = None
         self._engine: LeaderEngine | None = None  # from the first deal on
         self._accepted: dict[int, f.JobDone] = {}  # by helper
@@ -186,6 +186,7 @@ class LeaderPart(StepPart):
         self._is_checked, dealer = True, self._dealer
         if dealer.early_helpers or dealer.has_following:
             self._early.check(self._engine_for(dealer.early_helpers), self._scale)
+            self._audit = dealer.early_audit
 
     def _engine_for(self, helpers: Sequence[int]) -> LeaderEngine | None:
         """The engine, once these ``helpers`` can have the present model. None: the worker does not lead."""

@@ -170,10 +170,11 @@ class SharingParticipant:
     def _early_answer(self, opening: Opening) -> Assignment | None:
         """The answer that the host has given before the request, if any."""
         host = self.host
-        job, host.early_job = host.early_job, None
-        if job is None or job.serial <= host.last_job or job.lease.key != opening.key or host.lost is not None:
-            return None
-        return Assignment(job=job)
+        while host.early_jobs and host.lost is None:
+            job = host.early_jobs.popleft()
+            if job.serial > host.last_job and job.lease.key == opening.key:
+                return Assignment(job=job)
+        return None
 
     def _become_helper(self) -> HelperEngine:
         worker = self.worker
