@@ -199,11 +199,10 @@ def run() -> list[Row]:
 
 
 def _table(record: Record, cases: dict[str, Case]) -> list[Sequence[str]]:
-    figures = {(row.group, row.what): f"{row.median:.2f}" for row in record.rows}
     lines: list[Sequence[str]] = [("PCs and job", "DDP", "lockstep", "working ahead")]
     for case in cases.values():
         ways = ("ddp", "lockstep", "default")
-        lines.append((case.title, *(figures.get((case.title, f"{WAYS[way]}: speed-up"), "-") for way in ways)))
+        lines.append((case.title, *(record.figure(case.title, f"{WAYS[way]}: speed-up") for way in ways)))
     return lines
 
 

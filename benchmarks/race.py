@@ -50,6 +50,7 @@ import torch
 from .support import recipes
 from .support.alone import needed_alone
 from .support.fleet import FAILURES, fleet, round_of
+from .support.links import rate_of
 from .support.measure import Row
 
 SCRIPT = "racer.py"
@@ -185,7 +186,7 @@ def rows_of(race: Race, results: Sequence[dict[str, Any]]) -> list[Row]:
 def measure(race: Race, baseline: bool = True, keep: Path | None = None) -> list[Row]:
     """The rows of a race. A run that fails has a row with the reason."""
     size, case = len(race.speeds), race.scaled
-    rate, patience = f"{case.rate / 1000:.0f}kbit", 300 + 5 * race.steps * case.seconds
+    rate, patience = rate_of(case.rate / 1e6), 300 + 5 * race.steps * case.seconds
 
     def ours() -> list[Row]:
         loss_alone(race, race.steps)  # first, so that missing data are found at once

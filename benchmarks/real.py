@@ -40,6 +40,7 @@ import torch
 from .race import AVERAGES_IN_A_PERIOD
 from .support.fleet import FAILURES, fleet
 from .support.jobs import JOBS
+from .support.links import rate_of
 from .support.measure import Row, over
 from .worth import keep_freed_memory, worth_of
 
@@ -115,7 +116,7 @@ class Contest:
 
     def with_offbeat(self, keep: Path | None = None) -> Result:
         script = [str(TRAINER), self.job, str(self.steps), str(self.seed)]
-        with fleet(2, f"{1000 * self.megabits:.0f}kbit", PATIENCE, keep, is_pinned=True) as machines:
+        with fleet(2, rate_of(self.megabits), PATIENCE, keep, is_pinned=True) as machines:
             result = Result.of(machines.with_offbeat(["--trainer", *script]))
             return result._replace(reported=machines.trace().throughput().figures()["relative_work"])
 
@@ -129,7 +130,7 @@ class Contest:
     def _with_gloo(self, steps: int, *options: str) -> Result:
         factor = 1.0 if self.accumulates else FACTORS[self.job]
         script = [str(LOOP), self.job, str(steps), str(self.seed), str(factor), *options]
-        with fleet(2, f"{1000 * self.megabits:.0f}kbit", PATIENCE, is_pinned=True) as machines:
+        with fleet(2, rate_of(self.megabits), PATIENCE, is_pinned=True) as machines:
             return Result.of(machines.with_gloo(script))
 
     def rivals(self, baseline: bool, keep: Path | None) -> list[tuple[str, Callable[[float], Result]]]:

@@ -27,9 +27,8 @@ def run() -> list[Row]:
 
 
 def summary(record: Record) -> list[Sequence[str]]:
-    figures = {(row.group, row.what): f"{row.median:.2f}" for row in record.rows}
     lines: list[Sequence[str]] = [("job and link", "PCs", *COLUMNS.values())]
     for each in RACES:
-        numbers = (figures.get((each.title, what), "-") for what in COLUMNS)
+        numbers = (record.figure(each.title, what) for what in COLUMNS)
         lines.append((JOBS[each.case, each.recipe], str(len(each.speeds)), *numbers))
     return lines

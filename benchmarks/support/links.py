@@ -15,8 +15,8 @@ TIMED = "timed"
 """The file in a fleet's folder with which a script says that its warm-up is over."""
 WEAKEST, STRONGEST = 1 / 3, 4 / 3
 """In each second, Wi-Fi has a share of its nominal rate between these."""
-DROPOUT, DROPOUT_CHANCE = 1 / 20, 1 / 30
-"""Or, with this chance, only this share."""
+DROPOUT, DROPOUT_PERIOD = 1 / 20, 30
+"""It has only this share in the middle second of each such period. Drawn dropouts could miss a short run."""
 UPLINK = 1 / 5
 """The share of its rate at which a home sends."""
 
@@ -27,8 +27,9 @@ def rate_of(megabits: float) -> str:
 
 def strength(machine: int, second: int) -> float:
     """The share of its rate that a machine's Wi-Fi has in a ``second``."""
-    draw = random.Random(f"{machine} {second}")
-    return DROPOUT if draw.random() < DROPOUT_CHANCE else draw.uniform(WEAKEST, STRONGEST)
+    if second % DROPOUT_PERIOD == DROPOUT_PERIOD // 2:
+        return DROPOUT
+    return random.Random(f"{machine} {second}").uniform(WEAKEST, STRONGEST)
 
 
 @contextmanager

@@ -57,6 +57,10 @@ class Record:
         text = json.dumps(content, indent=1, allow_nan=False)
         (folder / f"{self.name}.json").write_text(text + "\n", encoding="utf-8")
 
+    def figure(self, group: str, what: str) -> str:
+        """The median of a row, for a cell of a table; a dash if there is no such row."""
+        return next((f"{row.median:.2f}" for row in self.rows if (row.group, row.what) == (group, what)), "-")
+
     def table(self) -> list[tuple[str, ...]]:
         """The titles, then a line for each row. Empty columns are left out."""
         lines = [("", "what", "unit", "median", "range", "repeats", "aim", "note")]

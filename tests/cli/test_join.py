@@ -2,13 +2,10 @@
 
 from __future__ import annotations
 
-import contextlib
 import json
 import os
 import re
-import secrets
 import signal
-import socket
 import subprocess
 import sys
 import time
@@ -25,6 +22,7 @@ from offbeat.launcher import copies
 from offbeat.runtime.host import snapshot
 from tests.support.gate import Gate
 from tests.support.runs import Processes, gradient_counts, wait_until
+from tests.support.terminals import free_port
 
 SCRIPT = """
 import os, sys
@@ -380,11 +378,3 @@ def test_a_run_waits_when_its_own_worker_is_stopped_and_its_guest_leaves(home: H
     home.gate.open()
     home.ends(host, 0)
     assert "incomplete" not in home.processes.output(host)
-
-
-def free_port() -> int:
-    """A free port, outside the range from which the system assigns ports, for a test of `--port`."""
-    while True:
-        port = 10_000 + secrets.randbelow(20_000)
-        with contextlib.suppress(OSError), socket.create_server(("127.0.0.1", port)):
-            return port

@@ -5,6 +5,8 @@ from __future__ import annotations
 import contextlib
 import os
 import re
+import secrets
+import socket
 import subprocess
 import sys
 import threading
@@ -106,3 +108,11 @@ class Terminal:
         self._reader.join(2.0)
         if not self._reader.is_alive():  # otherwise a process that has survived still writes
             os.close(self._screen)
+
+
+def free_port() -> int:
+    """A free port, outside the range from which the system assigns ports, for `--port`."""
+    while True:
+        port = 10_000 + secrets.randbelow(20_000)
+        with contextlib.suppress(OSError), socket.create_server(("127.0.0.1", port)):
+            return port

@@ -9,13 +9,14 @@ from __future__ import annotations
 import math
 from bisect import bisect_right
 from collections.abc import Iterator, Sequence
-from functools import reduce
+from functools import partial, reduce
 from itertools import accumulate
-from typing import NamedTuple
+from typing import TYPE_CHECKING, NamedTuple
 
 import torch
 from torch import Tensor
 
+from ..core.old_names import old_class
 from ..kernels.home import Loan, views
 from ..kernels.vector import Vector, dense
 
@@ -131,5 +132,5 @@ def _cuts(shape: Sequence[int], dtype: torch.dtype) -> Iterator[tuple[int, TileS
         yield from ((start, TileShape(1, min(TILE, size - start), dtype)) for start in range(0, size, TILE))
 
 
-Buckets = BucketLayout
-"""Its name in 0.9.0, which measuring scripts import."""
+if not TYPE_CHECKING:  # which would accept any name
+    __getattr__ = partial(old_class, __name__)

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
-from typing import NamedTuple
+from functools import partial
+from typing import TYPE_CHECKING, NamedTuple
 
+from ..core.old_names import old_class
 from .buckets import BucketLayout
 from .codecs import Bits
 from .pieces import Packer
@@ -71,5 +73,5 @@ class PackerPair(NamedTuple):
         return fitting[:1] or found[-1:]
 
 
-Packers = PackerPair
-"""Its name in 0.9.0, which measuring scripts import."""
+if not TYPE_CHECKING:  # which would accept any name
+    __getattr__ = partial(old_class, __name__)

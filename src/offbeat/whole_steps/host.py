@@ -99,10 +99,10 @@ class ClockedServerMachine(ServerMachine):
             return
         holds_back = self.method.applied(self.started.own[session.worker]) == "part" and not keeps_rest
         if holds_back and self.change is None and not session.is_refused:
+            steps = "1 minibatch" if session.last_steps == 1 else f"about {session.last_steps:,} minibatches"
             text = (
                 f"{self.dispatcher.name_of(session.worker)} is gone before it has sent its error-feedback residual. "
-                f"The model has only a part of its last updates, of about {session.last_steps:,} minibatches. That is "
-                "harmless in a run that trains on"
+                f"The model has only a part of its last updates, of {steps}. That is harmless in a run that trains on"
             )
             self.records.announce(Notice(self.seconds, self.gradients, "incomplete", text))
         self._queued.pop(session, None)

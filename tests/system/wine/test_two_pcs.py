@@ -15,7 +15,7 @@ from offbeat.cli.command import INTERRUPTED
 from tests import ROOT
 from tests.project.test_docs import tutorial_script
 from tests.support.runs import gradient_counts, wait_until
-from tests.support.terminals import Terminal
+from tests.support.terminals import Terminal, free_port
 
 WINDOWS = str(ROOT / "build/wine/python")
 SCRIPT = tutorial_script(batch=32, accumulate=1, sleep=0)
@@ -51,7 +51,8 @@ def test_two_pcs_train_stop_resume_and_get_the_same_model(pythons: tuple[str, st
         before = gradient_counts(trace)[1]
         wait_until(lambda: gradient_counts(trace)[1] >= before + 30, "30 steps of the guest", 300)
 
-    with host.offbeat("launch", "--invite", "--advertise", "127.0.0.1") as first:
+    port = str(free_port())  # another test could take the usual one before the resume
+    with host.offbeat("launch", "--invite", "--advertise", "127.0.0.1", "--port", port) as first:
         invitation = first.wait_for(r"offbeat join (ob1\w+) train\.py --epochs 5000")[1]
         with guest.offbeat("join", invitation) as second:
             second.wait_for("this machine is b")

@@ -14,9 +14,11 @@ from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
+from typing import TYPE_CHECKING
 
 from torch import Tensor
 
+from ...core.old_names import old_class
 from ...errors import LinkLost
 from ...kernels.devices import Fence
 from ...runtime.protocol.accounts.jobs import HelperJob
@@ -345,5 +347,5 @@ class HelperEngine(MirrorEngine):
             self._coder.later(self._advance)
 
 
-Helping = HelperEngine
-"""Its name in 0.9.0, which measuring scripts import."""
+if not TYPE_CHECKING:  # which would accept any name
+    __getattr__ = partial(old_class, __name__)
