@@ -19,7 +19,9 @@ from torch import nn
 
 import offbeat as ob
 from offbeat.runtime.host.host import NONE_COPIED
+from offbeat.shared_steps.audits import AuditResult
 from offbeat.shared_steps.choice import Wish
+from offbeat.shared_steps.script.probe import AuditProbe
 from tests.support.world import World
 
 from . import oracle
@@ -42,6 +44,8 @@ class SharedTraits:
     momentum: float | None = 0.1  # of batch norm
     dtype: torch.dtype = torch.float64
     is_ahead: bool = False
+    is_coarse: bool = False  # whether audits are as tolerant as on GPUs, so that early jobs can have them
+    is_exact: bool = False  # whether it is launched with --exact, instead of flags for sharing and lockstep
 
     def used(self, steps: int) -> int:
         """The examples in the first ``steps``."""
@@ -164,7 +168,7 @@ def drawn(seed: int) -> Schedule:
     for kind in rng.choices(OF_FIRST, k=rng.choice([0, 1, 1, 2, 4])):
         events.append((kind, int(kind == "takeover")))
     return Schedule(
-        SharedTraits.drawn(rng),
+        replace(SharedTraits.drawn(rng), is_exact=seed % 3 == 1),
         tuple(sorted((rng.randrange(140), *event) for event in events)),
         paces,
         joins=tuple(rng.choice([0, 0, rng.randrange(120)]) for _ in paces[1:]),
@@ -183,7 +187,8 @@ def _wish(schedule: Schedule) -> Wish:
 def drawn_ahead(seed: int) -> Schedule:
     """`drawn`, with helpers that work ahead wherever the script lets them."""
     schedule = drawn(seed)
-    return replace(schedule, traits=replace(schedule.traits, is_ahead=True, clamps=seed % 8 == 7))
+    traits = replace(schedule.traits, is_ahead=True, is_exact=False, is_coarse=seed % 5 < 3, clamps=seed % 8 == 7)
+    return replace(schedule, traits=traits)
 
 
 @cache
@@ -202,10 +207,20 @@ def _with_own_generator(world: World, suspend=World.suspend) -> None:
 
 def play(schedule: Schedule, log=None) -> list[str]:
     """Play a schedule. Returns how its outcome differs from that of the script alone."""
-    with playing(schedule, log) as played, mock.patch.object(World, "suspend", _with_own_generator):
+
+    def finding(probe: AuditProbe, finding=AuditProbe.finding) -> AuditResult:
+        return finding(probe)._replace(is_coarse=schedule.traits.is_coarse or schedule.traits.dtype.itemsize < 4)
+
+    with (
+        playing(schedule, log) as played,
+        mock.patch.object(World, "suspend", _with_own_generator),
+        mock.patch.object(AuditProbe, "finding", finding),
+    ):
         home = played.home
         home.script, home.diary, home.share_steps = SharedScript, SharedDiary(), "always"
         home.ahead = _wish(schedule)
+        if schedule.traits.is_exact:
+            home.config, home.share_steps, home.ahead = replace(home.config, is_exact=True), "auto", None
         if not played.run():
             return [f"the run has not ended after {played.world.now:.0f} s: {home.lines[-2:]}"]
         if not (path := home.launcher.pc.folder / "run/model.pt").exists():
