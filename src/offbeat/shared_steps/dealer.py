@@ -555,7 +555,9 @@ class Dealer:
         is_allowed, measurer = self.lag.allows(step.number), None
         ready = list(filter(self._is_ready, self.helpers))
         # Audits go after the first measurements, which are in lockstep.
-        due = {worker for worker in ready if is_allowed and self._awaits_audit(worker, step.number)}
+        # A worker that takes turns has its audit beside the main worker's turn, which is the present step.
+        audited = step.number if len(step.sizes) > 1 else self.step
+        due = {worker for worker in ready if is_allowed and self._awaits_audit(worker, audited)}
         if not self._may_audit_ahead(step):
             ready = [worker for worker in ready if worker not in due]
         speeds, begin = self.measures.speeds(ready, self.coding), self._next_begin(now)
