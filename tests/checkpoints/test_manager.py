@@ -539,6 +539,7 @@ def test_a_takeover_continues_where_the_guest_has_said(clock, monkeypatch, is_ol
     run.train(Script(epochs=3))
     announced = copies.summary(clock.folder / "heir").partition("A takeover continues from ")[2]
     assert announced.startswith(words)
+    assert is_old or announced.endswith(", and repeats all later steps")  # their number is not in the copy
     heir = clock.serve(run.config, "heir", resume=True, port=2, restarted=True)
     assert [line for line in heir.log_lines if announced in line]
     assert heir.machine.gradients >= 24  # of about 32

@@ -35,10 +35,23 @@ class VirtualHost(Host):
     def __init__(self, process: Process, config: RunConfig, folder: Path, log: logging.Logger, port: int = 0) -> None:
         super().__init__(config, TOKEN, folder, read, log, HOST, port, system=process)
         self.setbacks = Setbacks()
+        self._is_resuming = False
+
+    def resume(self, restarted: bool = False) -> bool:
+        """On its way to a checkpoint, the host stands at a snapshot. That may be older, and no worker trains there."""
+        self._is_resuming = True
+        try:
+            return super().resume(restarted)
+        finally:
+            self._is_resuming = False
+            self._observe()
 
     def perform(self, effects: Iterable[Effect]) -> None:
         super().perform(effects)
-        if self.machine.running:
+        self._observe()
+
+    def _observe(self) -> None:
+        if self.machine.running and not self._is_resuming:
             self.setbacks.observe(self.now(), self.machine.gradients, self.machine.records.interval)
 
 

@@ -1,5 +1,7 @@
 """Shared steps on a few PCs, on the virtual clock, against the same script alone: see `tests.system.home.shared`."""
 
+import re
+
 import pytest
 import torch
 
@@ -57,3 +59,12 @@ def test_drawn_schedules_with_shared_steps_are_as_alone(seed):
 @pytest.mark.parametrize("seed", matrix_except_every(8, range(64)))
 def test_drawn_schedules_with_helpers_that_work_ahead_count_each_example_once(seed):
     assert not play(drawn_ahead(seed))
+
+
+def test_a_takeover_from_a_copy_whose_checkpoint_is_newer_than_its_snapshot():
+    """Before that, the main worker fails, so that a sum covers more minibatches than its pass has."""
+    lines = []
+    assert not play(drawn_ahead(137), lines.append)
+    assert [line for line in lines if "and repeats all later steps. The trace begins here" in line]
+    assert [line for line in lines if "is an estimate, because some minibatches were computed again" in line]
+    assert all(int(part) < int(whole) for part, whole in re.findall(r"from (\d+) of (\d+) minib", "\n".join(lines)))

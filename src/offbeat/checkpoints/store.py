@@ -119,11 +119,12 @@ def gone_back(present: dict[str, Any], checkpoint: Checkpoint, x: Tensor) -> dic
     return content
 
 
-def described(point: RestorePoint, checkpoint: Checkpoint, repeated: int) -> str:
+def described(point: RestorePoint, checkpoint: Checkpoint, repeated: int | None) -> str:
     """The end of a sentence about a run that continues from a ``point``, given its newest ``checkpoint``. The run has had
-    ``repeated`` steps after that point."""
+    ``repeated`` steps after that point. Pass None for a guest's copy, which cannot know how far the run has come."""
     if point.is_exact:
-        steps = {0: "no step", 1: "1 step"}.get(repeated, f"{repeated:,} steps")
+        named = {None: "all later steps", 0: "no step", 1: "1 step"}
+        steps = named.get(repeated) or f"{repeated:,} steps"
         return f"the checkpoint of step {checkpoint.position:,}, and repeats {steps}"
     ahead = point.steps - saved_state(checkpoint.outline).steps
     text = f"the newest weights, of step {checkpoint.position + ahead:,}, without the optimizer's state"

@@ -54,7 +54,7 @@ def summary(folder: Path) -> str:
         return ""
     text = f"it has a copy of the run, saved {saved}"
     if checkpoint is not None:
-        return f"{text}. A takeover continues from {described(point, checkpoint, point.lost_steps)}"
+        return f"{text}. A takeover continues from {described(point, checkpoint, None)}"
     if line_of(content).number:
         return f"{text}. No checkpoint has arrived, so after a takeover the optimizer is reset"
     return text

@@ -121,12 +121,16 @@ def _warn_of_estimate(passes: Passes, share: Share, whole: Whole) -> None:
     elif workers := whole.awaited or whole.absent:
         why = f"no value has come from {_named(workers)}"
     elif whole.is_repeated:
-        why = "some were computed again, after their first steps were lost or refused"
+        why = "some minibatches were computed again, after their first steps were lost or refused"
     else:
         why = "the values of the others were lost in a restart"
-    what = "an estimate from" if share.whole else "only that of"
-    known = f"{whole.minibatches:.0f}" + (f" of {share.whole:.0f}" if share.whole else "")
-    text = f"the result of reduce after pass {share.key.number} is {what} {known} minibatches, because {why}"
+    if not share.whole:
+        what = f"only that of {whole.minibatches:.0f} minibatches"
+    elif round(whole.minibatches) < round(share.whole):
+        what = f"an estimate from {whole.minibatches:.0f} of {share.whole:.0f} minibatches"
+    else:
+        what = "an estimate"
+    text = f"the result of reduce after pass {share.key.number} is {what}, because {why}"
     cure = "" if passes.has_plain_epochs else ". Pass wait= to accept estimates without this warning"
     passes.warn_host(f"estimate {share.key}", text + cure)
 

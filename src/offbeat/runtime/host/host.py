@@ -410,9 +410,9 @@ class Host(Actor[ServerMachine | CoordinatorMachine]):
         """
         line = self.machine.dispatcher.line
         if checkpoint is not None and self._goes_back(point, checkpoint):
-            text = f"{verb} {described(point, checkpoint, max(point.lost_steps, lost))}"
+            text = f"{verb} {described(point, checkpoint, None if is_takeover else max(point.lost_steps, lost))}"
             if is_takeover:
-                text += ", and any that this machine's copy lacks. The trace begins here"
+                text += ". The trace begins here"
             if point.is_checkpoint_old:
                 text += self._keep_abandoned(checkpoint.position + point.lost_steps)
             self._go_back(checkpoint, text)
