@@ -1330,12 +1330,15 @@ def gossip_reference(
         shown[i] = peer.x
         if (k + 1) % period == 0 and kind == "wait":
             peer.x = (peer.x + shown[drawn_peer(i, k)]) / 2
-        if (k + 1) % period == 0 and kind == "push":
+        if (k + 1) % period == 0 and kind in ("push", "mean"):
             box[drawn_peer(i, k)].append((peer.x, 0.0))
         if (k + 1) % period == 0 and kind == "go" and derive(1, i, k, 1) / 2**63 < 0.6:
             weight[i] /= 2
             box[drawn_peer(i, k)].append((peer.x, weight[i]))
-        while box[i]:  # arXiv:1611.04581, 1611.09726
+        if kind == "mean":  # arXiv:1611.04581, algorithm 4
+            peer.x = torch.stack([peer.x, *(x for x, _ in box[i])]).mean(0)
+            box[i].clear()
+        while box[i]:  # arXiv:1611.09726
             x, w = box[i].popleft()
             peer.x = (weight[i] * peer.x + w * x) / (weight[i] + w) if kind == "go" else (peer.x + x) / 2
             weight[i] += w
@@ -1358,10 +1361,11 @@ def gossip_reference(
         ("pull", PullGossip),
         ("wait", partial(PullGossip, overlaps=False)),
         ("push", PushGossip),
+        ("mean", partial(PushGossip, equal_weights=True)),
         ("pair", ADPSGD),
         ("go", partial(GoSGD, probability=0.6)),
     ],
-    ids=["PullGossip", "waiting PullGossip", "PushGossip", "ADPSGD", "GoSGD"],
+    ids=["PullGossip", "waiting PullGossip", "PushGossip", "equal PushGossip", "ADPSGD", "GoSGD"],
 )
 def test_gossip_without_waiting_follows_its_equations(kind: str, cls: Any, rule: str, period: int) -> None:
     """For the order of gradients in the trace, with the peers that the topology draws."""

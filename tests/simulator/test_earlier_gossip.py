@@ -3,6 +3,7 @@
 from pathlib import Path
 
 import pytest
+import torch
 
 import offbeat as ob
 from offbeat.names import read
@@ -29,3 +30,13 @@ def test_the_method_has_the_text_under_which_workers_have_stored_their_optimizer
     text = ob.Trace.read(PATH).header["method"]
     assert repr(read(text)) == text
     assert read(repr(ob.PullGossip(overlaps=False))) == ob.PullGossip(overlaps=False) != ob.PullGossip()
+
+
+def test_push_gossip_keeps_its_text_and_its_weights_unless_they_are_to_be_equal():
+    earlier, equal = ob.PushGossip(), ob.PushGossip(equal_weights=True)
+    assert repr(earlier) == f"PushGossip(rule={earlier.rule!r}, topology=RandomPeer(), period=1)"
+    assert read(repr(equal)) == equal != earlier
+    w, arrived = earlier.init(torch.tensor([0.0])), [torch.tensor([4.0]), torch.tensor([8.0])]
+    assert [float(method.receive_all(w, arrived).x) for method in (earlier, equal)] == [5, 4]
+    with pytest.raises(ValueError, match="equal_weights = 'yes'"):
+        ob.PushGossip(equal_weights="yes")

@@ -10,7 +10,7 @@ left, new ones start from the model of the last one, also through `welcome`; the
 from __future__ import annotations
 
 from abc import abstractmethod
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import KW_ONLY, dataclass
 from typing import Any, ClassVar
 
@@ -116,6 +116,15 @@ class PushGossipMethod(GossipMethod):
     @abstractmethod
     def receive(self, w: Any, msg: Message) -> Any:
         """The worker's state after it has merged the message ``msg``."""
+
+    def receive_all(self, w: Any, msgs: Sequence[Message]) -> Any:
+        """The worker's state after it has merged all that has arrived since its last step, which may be nothing.
+
+        ``msgs`` are in the order of arrival. By default, `receive` merges one after the other.
+        """
+        for msg in msgs:
+            w = self.receive(w, msg)
+        return w
 
 
 @dataclass(frozen=True)

@@ -261,8 +261,8 @@ def _push_loop(method: PushGossipMethod, node: Node) -> Loop:
 
 
 def _take_inbox(method: PushGossipMethod, node: Node) -> Loop:
-    for _, msg in (yield Inbox()):
-        node.state = method.receive(node.state, msg)
+    arrived = yield Inbox()
+    node.state = method.receive_all(node.state, [msg for _, msg in arrived])
 
 
 def _push(method: PushGossipMethod, node: Node) -> Loop:

@@ -1,20 +1,31 @@
 """Gossiping SGD: workers average their models with random partners, by pull or push, in rounds or asynchronously.
 
 pull:  i draws j;      x_i <- (x_i + s_j) / 2,   where s_j is x_j right after the last step of j
-push:  i sends to j;   x_j <- (x_j + x_i) / 2
+push:  i sends to j;   x_j <- (x_j + x_i) / 2,   or with equal weights the mean of x_j and all that have arrived
 """
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import KW_ONLY, dataclass, fields
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, cast
 
 from torch import Tensor
 
 from ..core.gossip import AveragingGossipMethod, PairGossipMethod, PushGossipMethod
-from ..core.method import Descending
+from ..core.method import Descending, Method
 from ..core.topology import RandomPeer, RandomPull, Topology
 from ..core.values import require
+
+
+def _repr_without(method: Method, name: str, default: bool) -> str:
+    """The ``repr`` of a method, without the field ``name`` if that has its ``default``.
+
+    This is the text of releases without that field, by which a worker recognises its stored optimizer state.
+    """
+    values = {each.name: getattr(method, each.name) for each in fields(method) if each.repr}
+    shown = [f"{key}={value!r}" for key, value in values.items() if key != name or value != default]
+    return f"{type(method).__qualname__}({', '.join(shown)})"
 
 
 class Pulling(NamedTuple):
@@ -48,9 +59,7 @@ class PullGossip(PairGossipMethod):
         require(self, "overlaps", self.overlaps in (True, False), "must be True or False")
 
     def __repr__(self) -> str:
-        # The default has the text of earlier releases, by which a worker recognises its stored optimizer state.
-        names = [each.name for each in fields(self) if each.repr and not (each.name == "overlaps" and self.overlaps)]
-        return f"{self.__class__.__qualname__}({', '.join(f'{name}={getattr(self, name)!r}' for name in names)})"
+        return _repr_without(self, "overlaps", True)
 
     def init(self, start: Tensor) -> Pulling:
         return Pulling(start, self.rule.init(start), start)
@@ -83,11 +92,28 @@ class PushGossip(PushGossipMethod):
     Weight decay is part of the rule. Evaluation uses the mean of all models.
     """
 
+    _: KW_ONLY
+    equal_weights: bool = False
+    """Whether a worker takes the plain mean of its own model and all that have arrived during its step, as in the
+    paper. If False, it averages with one after the other, so that the last one has half of the weight."""
+
+    def __post_init__(self) -> None:
+        super().__post_init__()
+        require(self, "equal_weights", self.equal_weights in (True, False), "must be True or False")
+
+    def __repr__(self) -> str:
+        return _repr_without(self, "equal_weights", False)
+
     def send(self, w: Descending) -> tuple[Descending, Tensor]:
         return w, w.x
 
     def receive(self, w: Descending, msg: Tensor) -> Descending:
         return w._replace(x=0.5 * (w.x + msg))
+
+    def receive_all(self, w: Descending, msgs: Sequence[Tensor]) -> Descending:
+        if not (self.equal_weights and msgs):
+            return cast(Descending, super().receive_all(w, msgs))
+        return w._replace(x=sum(msgs, w.x) / (1 + len(msgs)))
 
 
 @dataclass(frozen=True)
