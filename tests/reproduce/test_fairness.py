@@ -8,7 +8,7 @@ import torch
 
 import offbeat as ob
 from offbeat.core.rates import rate_of, with_rate
-from offbeat.reproduce import STUDIES, Outcome, Results, dana, gap_aware, gem, jin, reproduce
+from offbeat.reproduce import STUDIES, Outcome, Results, cifar, dana, gap_aware, gem, jin, reproduce
 from offbeat.reproduce.arms import Arm
 from offbeat.reproduce.paper_study import ONE, seconds_to
 from offbeat.reproduce.tasks import Controlled, counted
@@ -197,6 +197,7 @@ class OneTeacher(ob.tasks.Quadratic):
 
 EXCHANGING = {label: method for label, (method, _) in jin.METHODS.items()} | {"Downpour": gem.METHODS["Downpour"]}
 EXCHANGING |= {label: arm.method for (label, n), arm in STUDIES["slowmo"].arms.items() if n > 1 and "+" not in label}
+EXCHANGING |= {f"{label} on CIFAR-10": method for label, method in cifar.JINS.items()}
 
 
 @pytest.mark.parametrize("label", EXCHANGING)

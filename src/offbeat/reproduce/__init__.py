@@ -7,7 +7,7 @@ also tunes its methods and computes verdicts. Two `CurveStudy` show all five: on
 
 from .ablation import Ablation
 from .auto import AutoStudy
-from .cifar import CifarStudy, DanaOnCifar
+from .cifar import CifarStudy, DanaOnCifar, JinOnCifar
 from .contention import Contention
 from .dana import Dana
 from .decoupled import Decoupled
@@ -36,6 +36,7 @@ STUDIES: dict[str, Study] = {
         JinStudy(),
         CifarStudy(),
         DanaOnCifar(),
+        JinOnCifar(),
         GemFigures(),
         Contention(),
         StragglerStudy(),

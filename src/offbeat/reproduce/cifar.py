@@ -22,15 +22,18 @@ from ..methods import (
     LocalSGD,
     MultiASGD,
     PullGossip,
+    PushGossip,
     SlowMo,
     StalenessAware,
 )
 from ..simulator.cluster import Cluster
 from ..simulator.network import Network
+from ..simulator.speed import Gamma
 from ..tasks.cifar import TRAIN, Cifar10, Model
 from .arms import NESTEROV, Arm, Outcomes, Variant
 from .curves import CurveStudy, Panel
-from .jin import MESSAGE
+from .high_rate import remarks_on
+from .jin import MESSAGE, SYNCHRONOUS
 from .paper_study import ONE, PaperStudy
 from .papers import PAPERS
 from .study import Scale
@@ -55,7 +58,9 @@ GEMS = PaperRecipe("resnet20", 160, 64, 0, ())
 """From the paper's experiment on MNIST. It has none on CIFAR-10, so the network and the epochs are DANA's."""
 SLOWMO = PaperRecipe("resnet18", 200, 128, 5, (0.5, 0.75, 0.875))
 JIN = PaperRecipe("resnet18", 160, 32, 0, (0.5, 0.75))
-"""From the first author's program for ImageNet. We do not know the paper's epochs and schedule, and take DANA's."""
+"""From the paper's text, for ImageNet. There the rate falls after 30 and 60 epochs; the schedule here is DANA's."""
+TOTAL_BATCH = 256
+"""The images of a step that the nodes of Jin et al. share, if there are at most 16."""
 
 SMALL: Model = "resnet6"
 EPOCHS = 60
@@ -67,6 +72,22 @@ BETAS = 0.4, 0.7
 """The slow momenta between which SlowMo chooses. The paper's best ones are mostly 0.4 to 0.8."""
 CONTROL_SEEDS = 3
 """Runs of the single worker, whose spread shows the noise."""
+PULL, PUSH, OFTEN, SELDOM = "pull gossip", "push gossip", "elastic averaging, period 1", "elastic averaging, period 10"
+JINS: dict[str, Method] = {
+    PULL: PullGossip(RULE, overlaps=False),
+    PUSH: PushGossip(RULE, equal_weights=True),
+    OFTEN: EAMSGD(beta=0.8, period=1, weight_decay=DECAY),
+    SELDOM: EAMSGD(beta=0.8, period=10, weight_decay=DECAY),
+    SYNCHRONOUS: AllReduce(RULE),
+}
+LINEUPS = {
+    8: (PUSH, SELDOM, SYNCHRONOUS, PULL, OFTEN),
+    16: (PUSH, SELDOM, SYNCHRONOUS),
+    64: (PULL, SELDOM, SYNCHRONOUS),
+}
+"""The methods of Jin et al. for each number of workers. With the period 1, 64 workers would queue at the server."""
+SHORT = {(PUSH, 8): 30, (SELDOM, 8): 30, (PUSH, 16): 20, (SELDOM, 16): 20, (SYNCHRONOUS, 16): 20}
+"""The epochs of arms that only train at the high learning rate at laptop scale, where that paper claims a lead."""
 COLLAPSED = 0.15
 """The accuracy below which a model has learnt nothing. Guessing gives 0.1."""
 
@@ -171,6 +192,35 @@ class DanaOnCifar(CifarStudy):
     paper = "DANA"
     claim = "DANA beats its rivals on CIFAR-10; these runs are a part of the study cifar"
     papers = ("dana",)
+
+
+class JinOnCifar(CifarStudy):
+    name = "jin-cifar"
+    minutes = 137
+    paper = "Jin et al."
+    claim = "gossip and elastic averaging lead with few nodes at a high rate"
+    papers = ("jin",)
+
+    def panels(self, results: Outcomes) -> list[Panel]:
+        return [Panel("jin", self._on_network(workers), is_by_time=True) for workers in LINEUPS]
+
+    def _on_network(self, workers: int) -> list[Arm]:
+        """The arms of Jin et al., whose messages take time."""
+        recipe = JIN._replace(batch=TOTAL_BATCH // workers) if workers <= 16 else JIN
+        size = 4 * PARAMETERS[SMALL if self.scale == "laptop" else JIN.model]
+        cluster = Cluster(workers, Gamma(recipe.batch / JIN.batch), network=Network(1e-4, size / MESSAGE))
+        arms = []
+        for label in LINEUPS[workers]:
+            arm = replace(self._arm(recipe, label, JINS[label], workers), cluster=cluster)
+            if self.scale == "laptop" and (epochs := SHORT.get((label, workers))):
+                gradients = arm.gradients * epochs // EPOCHS
+                arm = replace(arm, label=f"{label} ({epochs} epochs)", gradients=gradients, decays=(), evaluations=10)
+            arms.append(arm)
+        return arms
+
+    def remarks(self, results: Outcomes) -> list[str]:
+        races = [panel.arms for panel in self.panels(results) if panel.paper == "jin"]
+        return [remarks_on(arms, results) for arms in races]
 
 
 def _seeds_of(arm: Arm, seeds: Sequence[int]) -> Sequence[int]:

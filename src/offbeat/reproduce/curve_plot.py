@@ -14,6 +14,8 @@ from ..report import COLOURS, FAINT, canvas
 from .paper_study import ONE
 
 COLUMNS = 3
+LONG_LABEL = 25
+"""The most characters of labels that fit side by side below a panel."""
 
 
 def draw_curves(panels: Sequence[Mapping[str, Any]], caption: str) -> Figure:
@@ -51,5 +53,6 @@ def _draw_panel(axes: Any, panel: Mapping[str, Any]) -> None:
     axes.set_title(panel["title"], loc="left", weight="bold")
     axes.grid(axis="y")
     # below the axes, since curves that collapse leave no corner free
-    place = {"loc": "upper center", "bbox_to_anchor": (0.5, -0.2), "ncols": 2, "columnspacing": 1.0}
+    columns = 1 if max(map(len, labels), default=0) > LONG_LABEL else 2
+    place = {"loc": "upper center", "bbox_to_anchor": (0.5, -0.2), "ncols": columns, "columnspacing": 1.0}
     axes.legend(legend.values(), legend, frameon=False, fontsize=9.5, **place)

@@ -1,0 +1,74 @@
+"""Who leads while the learning rate is high. Jin et al. claim a lead of the asynchronous methods only there.
+
+The arms of a race are compared at equal simulated times. The race ends when the first of them lowers its rate or ends
+its run. An arm's figure is its mean test loss over the second half of the race, because a single evaluation at a high
+rate is noisy.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping, Sequence
+from itertools import pairwise
+from typing import NamedTuple
+
+from .arms import Arm, Outcomes
+from .jin import SYNCHRONOUS
+from .study import Outcome
+
+MARGIN = 0.02
+"""The share by which a loss must differ from that of all-reduce, to be ahead of it or behind it."""
+GOAL = 0.7
+"""A test accuracy that most arms reach early. The time to it is reported, and decides nothing."""
+
+
+class Standing(NamedTuple):
+    """How an arm has done at the high rate. A figure is inf if its run has failed, or has missed the goal."""
+
+    loss: float
+    """The mean test loss over the second half of the race."""
+    seconds: float
+    """The time to `GOAL`."""
+
+
+def at_high_rate(arm: Arm, run: Outcome) -> Outcome:
+    """``run`` without the evaluations that follow the first fall of its learning rate."""
+    return run._replace(evaluations=run.evaluations[: int(arm.evaluations * min(arm.decays, default=1))])
+
+
+def mean_loss(run: Outcome, begin: float, end: float) -> float:
+    """The mean test loss between two times, with straight lines between the evaluations."""
+    area = 0.0
+    for before, after in pairwise(run.evaluations):
+        low, high = max(begin, before["seconds"]), min(end, after["seconds"])
+        if low < high:
+            part = ((low + high) / 2 - before["seconds"]) / (after["seconds"] - before["seconds"])
+            area += (high - low) * (before["loss"] + part * (after["loss"] - before["loss"]))
+    return area / (end - begin)
+
+
+def standings(runs: Mapping[str, Outcome]) -> dict[str, Standing]:
+    """The standing of each of ``runs``, which end where their rates fall, by its label."""
+    end = min((run.evaluations[-1]["seconds"] for run in runs.values() if not run.failure), default=math.nan)
+    return {
+        label: Standing(math.inf if run.failure else mean_loss(run, end / 2, end), run.seconds_to("accuracy", GOAL))
+        for label, run in runs.items()
+    }
+
+
+def place(loss: float, synchronous: float) -> str:
+    """Whether a ``loss`` is ahead of that of all-reduce, level with it, or behind it."""
+    if loss < (1 - MARGIN) * synchronous:
+        return "ahead"
+    return "behind" if loss > (1 + MARGIN) * synchronous else "level"
+
+
+def remarks_on(arms: Sequence[Arm], results: Outcomes) -> str:
+    """A paragraph on the race of ``arms``, with their first seed. One of them is all-reduce."""
+    found = standings({arm.label: at_high_rate(arm, arm.outcomes(results)[0]) for arm in arms})
+    synchronous = next(each for label, each in found.items() if label.startswith(SYNCHRONOUS))
+    lines = [
+        f"{label} has {each.loss:.3f}" + ("" if each is synchronous else f", {place(each.loss, synchronous.loss)}")
+        for label, each in found.items()
+    ]
+    return f"Jin et al., mean test loss of {arms[0].workers} workers at the high rate: {'; '.join(lines)}."
