@@ -45,6 +45,7 @@ EXAMPLES = (
     f.WholeSteps(1, 0.5, Transit()), f.CheckpointPart("1-000000000001", 0, 9), f.PartTaken(),
     f.EarlyJob(HelperJob(1, Lease(0, 0, 0), 1, [0], is_early=True)),
     f.JobClaim(1, 1, {0: 0.1}, 1.0), f.ExtendJob(1, 1, JobExtent([0, 1], True), 1.0),
+    f.CommonState(1, [("slow.u", "torch.float32", [2])]),
 )  # fmt: skip
 """One valid frame of each kind."""
 assert [type(frame) for frame in EXAMPLES] == list(f.KINDS)

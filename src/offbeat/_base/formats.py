@@ -15,14 +15,14 @@ EARLIER_TRACES = "offbeat trace 1", "offbeat trace 2", "offbeat trace 3"
 """They are read as they are. All lack the kinds of notices, and the first two the plans of rounds. The first also lacks
 traffic and workers' last messages."""
 COMPARISON = "offbeat comparison 1"
-SNAPSHOT = "offbeat snapshot 9"
+SNAPSHOT = "offbeat snapshot 10"
 CHECKPOINT = "offbeat checkpoint 2"
 """The main worker's state at one step of a run with shared steps."""
 EARLIER_CHECKPOINTS = ("offbeat checkpoint 1",)
 """It is read as it is. Its outline is that of snapshot 8, and it has no packed lists."""
 WORKER = "offbeat worker 1"
 """The files in which a worker keeps its optimizer's state and its moving average."""
-PROTOCOL = "offbeat protocol 11"
+PROTOCOL = "offbeat protocol 12"
 
 
 class OtherVersion(ValueError):

@@ -13,6 +13,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from torch import Tensor
+from torch.utils._pytree import tree_map_only
 
 from .._base import files
 from ..kernels import background
@@ -103,7 +104,8 @@ class CopyWriter:
             snapshot.write_whole(self.folder / STATE, self.copy.state)
             self.copy.state = None
         number = max((int(path.stem) for path in snapshot.list_snapshots(self.folder)), default=0)
-        content = moment.content | {"x": _computed(moment.content["x"])}
+        vectors = {name: moment.content[name] for name in ("x", "common") if name in moment.content}
+        content = moment.content | tree_map_only(Tensor, _computed, vectors)
         path = snapshot.write(self.folder, number + 1, content, keep)
         made = self._system.time_of_day() - (self._system.now() - moment.time)
         os.utime(path, (made, made))  # terminals show this as the age of the copy

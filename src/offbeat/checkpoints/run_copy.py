@@ -2,7 +2,8 @@
 
 In timed rounds that is the host's own model, with exactly the minibatches that the outline counts. With other methods
 it is the worker's model, which may be some steps ahead or behind. The vectors of the host's state, such as its
-momentum, begin anew when a copy is resumed.
+momentum, begin anew when a copy is resumed. A peer adds what it has in common with the others, such as an outer
+momentum, but not the state of an optimizer: each step overwrites that, so it would have to be copied.
 """
 
 from __future__ import annotations
@@ -17,6 +18,8 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor
 
+from ..core.founding import common_part
+from ..runtime.peers.protocol.common import Common
 from ..runtime.protocol.hosting.outlines import Entries, decode_changes, outline_of
 from ..runtime.protocol.tensors.description import StateAccount
 from ..runtime.protocol.tensors.model_state import ModelState
@@ -110,7 +113,12 @@ class RunCopy:
         now, self._last = self._host.network.now(), None
         if self._frozen is not None and now >= self._looked + BUFFER_INTERVAL:
             self._changed, self._looked = changes_of(self._frozen), now
-        self.moment = TimedSnapshot(outline_of(self._entries) | {"x": x, "changed": self._changed}, now, driver.joins)
+        content = outline_of(self._entries) | {"x": x, "changed": self._changed}
+        if "round" in content:  # a coordinator's outline
+            with driver.exclusive():
+                node = driver.node
+                content["common"] = Common(node.step, common_part(node.method, node.state, with_slots=False)).content()
+        self.moment = TimedSnapshot(content, now, driver.joins)
 
 
 def changes_of(frozen: FrozenState) -> list[Any]:

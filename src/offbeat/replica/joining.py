@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import multiprocessing
 import weakref
+from dataclasses import replace
 from functools import partial
 from typing import NamedTuple
 
@@ -15,7 +16,7 @@ from ..auto.choice import Automatic
 from ..core.clocked import ClockedMethod
 from ..core.method import Method
 from ..core.server_optimizer import ServerOptimizer
-from ..launcher.hosting import host
+from ..launcher.hosting import host, worker_folder
 from ..names import launched_method, load, read
 from ..runtime.rendezvous import Rendezvous
 from ..runtime.worker.describe import Introduction, module_hello
@@ -80,7 +81,7 @@ def join_run(
     """Join the run, after starting its host if that is this process's job. The worker leaves when ``owner`` is dropped."""
     host(rendezvous, failed, interrupted)
     worker = enter(
-        rendezvous,
+        replace(rendezvous, worker_folder=str(worker_folder(rendezvous) or "")),
         x0=binding.flat.source,
         method=wish.method,
         hello=hello,

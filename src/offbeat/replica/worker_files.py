@@ -24,7 +24,7 @@ from ..checkpoints.schedule import AVERAGE_COST, SaveSchedule, usual_interval
 from ..runtime.worker.driver import Driver
 from .average import RunDecay
 from .optim.optimizer import OptimizerBinding
-from .optim.state import copies_when_loading, counting_entries, load_state
+from .optim.state import copies_when_loading, counting_entries, layout_of, load_state
 
 OPTIMIZER, AVERAGE = "optimizer.pt", "average.pt"
 FULL_DEVICE = "full-device"
@@ -50,8 +50,8 @@ class WorkerFiles:
 
     @property
     def _optimizers(self) -> tuple[Any, ...]:
-        """Those whose state is this worker's alone. With averaged gradients, all workers must have the same one."""
-        optimizers = self._binding.optimizers if self._binding.direct is not None else ()
+        """Those whose state is this worker's alone. Under all-reduce, all workers get the same one from the run."""
+        optimizers = () if self._worker.terms.method.has_one_model else self._binding.optimizers
         return optimizers if all(hasattr(one, "load_state_dict") for one in optimizers) else ()
 
     def restore_optimizers(self) -> int | None:
@@ -62,9 +62,10 @@ class WorkerFiles:
 
     def _load_optimizers(self, content: dict[str, Any], name: str | Path) -> bool:
         """Returns whether the ``content`` of the file ``name`` fits them."""
-        if content["method"] != repr(self._worker.terms.method):  # the run has rolled back
+        is_of_old_peer = "UserRule(" in content["method"]  # up to 0.11, a peer's text had addresses in its memory
+        if content["method"] != repr(self._worker.terms.method) and not is_of_old_peer:  # the run has rolled back
             return False
-        if content["layout"] != self._layout():
+        if content["layout"] != layout_of(self._optimizers):
             self._warn(name, "is of another optimizer", "the optimizer's state begins anew")
             return False
         for optimizer, state, first in zip(self._optimizers, content["states"], content["first_groups"], strict=True):
@@ -148,21 +149,17 @@ class WorkerFiles:
             self._remove(OPTIMIZER)
         elif is_intact and any(any(one.state.values()) for one in self._optimizers):
             self._write(OPTIMIZER, self._optimizer_content() | {"step": step}, "the optimizer's state")
+        elif is_intact and self.has_restored:  # the method has emptied it since, as SlowMo does after each round
+            self._remove(OPTIMIZER)
 
     def _optimizer_content(self) -> dict[str, Any]:
         return {
             "method": repr(self._worker.terms.method),
-            "layout": self._layout(),
+            "layout": layout_of(self._optimizers),
             "states": [one.state_dict() for one in self._optimizers],
             "first_groups": self._first_groups,
             "masters": [list(masters.places) for masters in self._binding.masters],
         }
-
-    def _layout(self) -> list[Any]:
-        return [
-            (type(one).__name__, [[tuple(p.shape) for p in group["params"]] for group in one.param_groups])
-            for one in self._optimizers
-        ]
 
     def _write_average(self) -> None:
         if self._average is not None and int(self._average[0].n_averaged):

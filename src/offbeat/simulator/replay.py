@@ -14,6 +14,7 @@ from torch import Tensor
 
 from ..auto.choice import Automatic
 from ..core.clocked import ClockedMethod, Costs
+from ..core.founding import common_part, founded
 from ..core.gossip import GossipMethod, PairGossipMethod, PushGossipMethod
 from ..core.loops import (
     Ask,
@@ -291,7 +292,7 @@ class _PeerReplay:
         self.messages: dict[MessageKey, Message] = {}
         self.answers: dict[MessageKey, Message] = {}
         self.states: dict[MessageKey, tuple[Any, int]] = {}  # each with the step of the peer that gave it
-        self.restarts: dict[int, Tensor] = {}  # by step: the model with which peers that were late have begun again
+        self.restarts: dict[int, Any] = {}  # by step: the state with which peers that were late have begun again
         self.means: dict[str, Message] = {}
         steps: defaultdict[int, list[tuple[_Incarnation, int]]] = defaultdict(list)
         events: defaultdict[int, list[Event]] = defaultdict(list)
@@ -337,7 +338,7 @@ class _PeerReplay:
         elif name in ("begin", "born"):
             if name == "born" and tuple(arguments[0]) not in self.states:
                 return False
-            start = self.states[tuple(arguments[0])] if name == "born" else self._first_state(peer, arguments[0])
+            start = self.states[tuple(arguments[0])] if name == "born" else self._first_state(peer, *arguments)
             if start is None:
                 return False
             (state, step), peer.left = start, False
@@ -356,15 +357,18 @@ class _PeerReplay:
         peer.operations.popleft()
         return True
 
-    def _first_state(self, peer: _Incarnation, step: int) -> tuple[Any, int] | None:
-        """The state and step of a peer that has got the coordinator's model; None if that is not known yet."""
+    def _first_state(self, peer: _Incarnation, step: int, common: str = "") -> tuple[Any, int] | None:
+        """The state and step of a peer that has got the coordinator's model, and perhaps what peers have in ``common``;
+        None if that is not known yet."""
         if peer.left and step not in self.restarts:  # it was left out of a round, and the others have ended since
             if not all(map(self._awaits_start, self.incarnations.values())):
                 return None
             if ended := [other for other in self.incarnations.values() if other.node is not None and not other.left]:
-                self.restarts[step] = self._mean(ended)
+                last = max((other.node for other in ended if other.node), key=lambda node: (node.step, -node.id))
+                tensors = common_part(self.method, last.state) if common else {}
+                self.restarts[step] = founded(self.method, self._mean(ended), tensors)
         if step in self.restarts:
-            return self.method.init(self.restarts[step]), step
+            return self.restarts[step], step
         if step:
             raise ValueError(
                 "cannot replay this trace: its run was continued from a saved model, which the trace does not have"

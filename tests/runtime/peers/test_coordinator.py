@@ -229,7 +229,7 @@ FRAMES = [
     f.AskBuffers(0, "first", []), f.Leaving(True), f.Enter(0), f.DonorLost(0, 0), f.BeginRound(0), f.AskAverage(0, 0, []), f.StepsEnded(0), f.Averaged(0, 0), f.Heartbeat(), f.Refused("lost"),
     f.SetValues(True), f.StateTaken(), f.OfferState(1), f.AskSums(), f.Sums([]), f.AwaitEnd(0, "now"), f.AskRelay(2, "a process", 0, 0), f.TakeCall(2, "a process", 0, 0),
     f.Jobs({}), f.JobDone(1, Timing({})), f.Publish(0, 1, Bits.FOUR, []), f.MovePiece(1, 0, Bits.FOUR, 0.0), f.PieceTaken(),
-    f.GradientPiece(1, 0, Bits.FOUR, 0.0), f.PartTaken(), f.JobClaim(1, 0, {}, 0.0), f.ExtendJob(1, 1, JobExtent([])),
+    f.GradientPiece(1, 0, Bits.FOUR, 0.0), f.PartTaken(), f.JobClaim(1, 0, {}, 0.0), f.ExtendJob(1, 1, JobExtent([])), f.CommonState(0, []),
 ]  # fmt: skip
 """One frame of each kind that a worker may send in some state."""
 STATES = [State.ENTERING, State.FOUNDING, State.STARTING, State.TRAINING, State.AVERAGING, State.DONE]
@@ -255,6 +255,8 @@ def test_a_frame_that_is_not_due_is_refused_by_name(state: State) -> None:
         (State.TRAINING, f.Progress(operations=[["step"], []]), "reports an invalid operation (state: step"),
         (State.TRAINING, f.AskAverage(10**9, 0, []), "requests an average of round 1000000000 (state: step"),
         (State.TRAINING, f.StepsEnded(0), "ends round 0 by the clock (state: step"),
+        (State.TRAINING, f.CommonState(0, [("u", "float", [2])]), "sends 0 bytes with CommonState"),
+        (State.TRAINING, f.CommonState(0, [("u", "torch.float32", [0, 1 << 47, 1 << 47])]), "sends 0 bytes with Com"),
         (State.STARTING, f.BeginRound(0), "begins round 0 (state: has not begun)"),
         (State.STARTING, f.Progress([0.0]), "reports 1 steps (state: has not begun)"),
         (State.ENTERING, f.Enter(10**9), "asks to begin with round 1000000000, far after round"),

@@ -23,7 +23,7 @@ from ...kernels.vector import Vector, dense
 from ...model.layout import local
 from .momentum import Setting
 from .optimizer import OptimizerBinding
-from .state import counting_entries, load_state
+from .state import counting_entries, layout_of, load_state
 
 SCHEDULED = tuple(map(Setting.named, ("lr", "momentum", "betas[0]", "betas[1]", "weight_decay")))
 """The settings that schedules change."""
@@ -52,9 +52,10 @@ class OptimizerLockstep:
             return self._adopted
         file = io.BytesIO()
         try:
-            torch.save([tree_map_only(Tensor, local, one.state_dict()) for one in self._binding.optimizers], file)
+            states = [tree_map_only(Tensor, local, one.state_dict()) for one in self._binding.optimizers]
+            torch.save((layout_of(self._binding.optimizers), states), file)
         except (AttributeError, TypeError, pickle.PickleError) as error:
-            _warn("sent to a new worker", error)
+            _warn("sent to a new worker or the host", error)
             return torch.empty(0, dtype=torch.uint8)
         return torch.frombuffer(file.getbuffer(), dtype=torch.uint8)
 
@@ -69,9 +70,14 @@ class OptimizerLockstep:
         torch.frombuffer(file.getbuffer(), dtype=torch.uint8).copy_(dense(self._adopted))
         self._adopted = None
         try:
-            states = torch.load(file, "cpu", weights_only=True)
+            layout, states = torch.load(file, "cpu", weights_only=True)
         except pickle.UnpicklingError as error:
             _warn("taken from another worker", error)
+            return
+        if layout != layout_of(self._binding.optimizers):
+            WORKER.warning(
+                "the run's optimizer has another class or other groups than this script's: its state begins anew"
+            )
             return
         for optimizer, state in zip(self._binding.optimizers, states, strict=True):
             _shard(optimizer, state)

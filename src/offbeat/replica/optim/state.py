@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+from collections.abc import Iterable
 from typing import Any
 
 from torch import Tensor
@@ -18,6 +19,14 @@ SCALARS = {"step", "mu_product", "eta", "mu"}
 def counting_entries(group: dict[str, Any]) -> dict[str, Any]:
     """The entries of a parameter group in which an optimizer may count, as Prodigy does."""
     return {key: copy.deepcopy(value) for key, value in group.items() if key not in SETTINGS}
+
+
+def layout_of(optimizers: Iterable[Any]) -> list[Any]:
+    """What a saved state must have in common with the ``optimizers`` that load it."""
+    return [
+        (type(one).__name__, [[tuple(p.shape) for p in group["params"]] for group in one.param_groups])
+        for one in optimizers
+    ]
 
 
 def copies_when_loading(optimizer: Any) -> bool:

@@ -851,7 +851,9 @@ class Host(Actor[ServerMachine | CoordinatorMachine]):
         self.config = self.machine.config
         self.machine.transfers.model_state = self.archive.read_state()
         effects = self.machine.resume(content, str(path), self.now(), restarted)
-        content = {name: value for name, value in content.items() if name not in ("state", "x")}  # the machine has them
+        content = {
+            name: value for name, value in content.items() if name not in ("state", "x", "common")
+        }  # in the machine
         point, checkpoint = self.checkpoints.choose(content, self.config.setback)
         size, goes_back = content["trace"], self._goes_back(point, checkpoint)
         if size and checkpoint is not None and goes_back:
@@ -861,6 +863,8 @@ class Host(Actor[ServerMachine | CoordinatorMachine]):
         if not goes_back:
             self._saved_at = self.now()
             self.board.log.warning(self._resumption(path, content, lost, seconds))
+        if isinstance(self.machine, CoordinatorMachine) and self.machine.begins_anew:
+            self.board.log.warning(f"{path.name} {self.machine.begins_anew}")
         self._restore(point, checkpoint, "resumed from", lost, is_copy(content))
         return True
 

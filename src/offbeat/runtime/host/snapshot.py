@@ -10,6 +10,7 @@ Format 6 may be a guest's copy, which has the model and some numbers in the plac
 Format 7 has the 128-bit XXH3 as its hash. Earlier ones have SHA-256, which takes longer than writing the file.
 Format 8 has the `CheckpointLine`, the `Origins`, and the helpers' shares of the work.
 Format 9 has the time for which the run has trained: see `Records.trained`.
+Format 10 has what peers have in common beside the model, and which of them have stopped: see `CoordinatorMachine.restore`.
 """
 
 from __future__ import annotations
@@ -40,7 +41,7 @@ from ..protocol.tensors.tensor_bytes import aligned_bytes, view
 MAGIC = formats.SNAPSHOT.encode() + b"\n"
 IN_ONE_PIECE = b"offbeat snapshot 1\n", b"offbeat snapshot 2\n"
 WITH_SHA = *IN_ONE_PIECE, *(b"offbeat snapshot %d\n" % number for number in (3, 4, 5, 6))
-EARLIER = *WITH_SHA, b"offbeat snapshot 7\n", b"offbeat snapshot 8\n"
+EARLIER = *WITH_SHA, *(b"offbeat snapshot %d\n" % number for number in (7, 8, 9))
 HEAD = len(MAGIC) + 33
 """Bytes before a snapshot's content: the name of the format, and the content's hash."""
 LONGEST_LINE = 65
@@ -143,7 +144,7 @@ def path_of(folder: Path, number: int) -> Path:
 
 def _is_earlier(path: Path) -> bool:
     with suppress(FileNotFoundError), open(path, "rb") as file:
-        return file.read(len(MAGIC)) in EARLIER
+        return file.readline(LONGEST_LINE) in EARLIER
     return False
 
 

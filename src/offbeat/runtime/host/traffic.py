@@ -57,7 +57,7 @@ def _subject(frame: f.Frame) -> str:
             return SHARED_TRAFFIC
         case f.Reply():
             return "replies"
-        case f.Model() | f.SetValues():
+        case f.Model() | f.SetValues() | f.CommonState():
             return "models"
         case f.StateTensor():
             return "frozen and buffers"

@@ -25,8 +25,10 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Any
 
+import torch
 from torch import Tensor
 
+from ....core.founding import common_part
 from ....core.gossip import AveragingGossipMethod
 from ....core.loops import messages
 from ....core.membership import Membership, RoundMembership, membership
@@ -43,6 +45,7 @@ from ...protocol.hosting.sessions import Session, State
 from ...protocol.tensors.parcel import Payload
 from ...protocol.wire import frames as f
 from ...protocol.wire.events import Link, Save, Store
+from ..protocol.common import Common, payload_size
 from .averages import Average, Averages, KnownPeer
 from .peer_models import PeerModels
 
@@ -67,6 +70,7 @@ class PeerSession(Session):
     last_begin: tuple[float, int] = (-math.inf, 0)  # time and round of its last `BeginRound`
     done: bool = False  # whether its loop has ended
     may_leave_sent: bool = False
+    common: Common | None = None  # what it has sent before a model that has yet to arrive
     wait_times: tuple[float, float] = (0.0, math.inf)  # when it began to wait, and when that is logged next
 
     @property
@@ -100,7 +104,11 @@ class CoordinatorMachine(HostMachine[PeerSession]):
         self._is_fresh = False  # whether a requested model has arrived since the last snapshot
         self._wanted: set[int] = set()  # peers whose next `Proceed` is to request their model
         self._asked: dict[int, float] = {}  # peers whose model is due, and since when
-        self._parting: dict[int, Tensor] = {}  # the model of a peer whose `Leaving` follows
+        self._parting: dict[int, tuple[Tensor, int]] = {}  # the model and the step of a peer whose `Leaving` follows
+        self._parted_at: int | None = None  # the step of the last one that has left, until peers begin again
+        self.common: Common | None = None  # what founders get with the model; None: their states begin anew
+        self.stopped: dict[int, tuple[int, int]] = {}  # the incarnation and the round of each `Leaving.keeps_state`
+        self.begins_anew = ""  # what a resumed snapshot lacks, as the end of a sentence about it
 
     @property
     def may_pause(self) -> bool:
@@ -117,7 +125,8 @@ class CoordinatorMachine(HostMachine[PeerSession]):
 
     @property
     def state_bytes(self) -> int:
-        return 0 if self.models is None else sum(t.nbytes for t in self.models.sums)
+        common = () if self.common is None else self.common.tensors.values()
+        return 0 if self.models is None else sum(t.nbytes for t in (*self.models.sums, *common))
 
     @property
     def holds_payload(self) -> bool:
@@ -157,14 +166,22 @@ class CoordinatorMachine(HostMachine[PeerSession]):
     def content(self) -> Callable[[], dict[str, Any]]:
         x = self.x()
         content = {"version": 0, "x": x.alias() if isinstance(x, Vector) else x, "round": self.last_round}
+        content |= {"common": {} if self.common is None else self.common.content(), "stopped": dict(self.stopped)}
         return lambda: content
 
     def outline(self) -> dict[str, Any]:
-        return super().outline() | {"round": self.last_round}
+        return super().outline() | {"round": self.last_round, "stopped": {}}
 
     def restore(self, method: Method, content: dict[str, Any]) -> list[int]:
         self._begin_run(content["x"].to(self.admission.dtype))
-        self.last_round = content["round"]
+        self.last_round, self.stopped = content["round"], dict(content.get("stopped", {}))
+        self.common = Common.restored(content["common"]) if content.get("common") else None
+        if self.last_round and "common" not in content:  # up to format 9
+            self.begins_anew = f"is of an earlier release and has only the model, so {_beside_model(method)} anew"
+        elif (
+            self.common is not None and method.has_one_model and not any(t.dim() for t in self.common.tensors.values())
+        ):
+            self.begins_anew = "lacks the optimizer's state, which begins anew"
         return []
 
     def _after_event(self) -> None:
@@ -217,9 +234,12 @@ class CoordinatorMachine(HostMachine[PeerSession]):
 
     def _on_leave(self, session: PeerSession, orderly: bool) -> None:
         if not session.done:
-            if (x := self._parting.pop(session.worker, None)) is not None and self.models is not None:
-                self.models.begin_collection()
+            if (parting := self._parting.pop(session.worker, None)) is not None and self.models is not None:
+                x, step = parting
+                if self._one_model or not self.has_rounds or step != self._parted_at:  # else they stop together
+                    self.models.begin_collection()
                 self.models.add(x)
+                self._parted_at = step
             self._remove(session)
         else:
             self.averages.remove(session.worker)
@@ -263,16 +283,26 @@ class CoordinatorMachine(HostMachine[PeerSession]):
         is_new_run = not any(peer.state == State.DONE and not peer.may_leave_sent for peer in self.sessions.values())
         self.models.restart(start, is_new_run)
         self._send_peer_list()
+        own, self.stopped, self._parted_at = self._own_states(founders, step), {}, None
+        self.common = self.common and self.common._replace(step=step)  # it may be from within that round
         for peer in founders:
             self._begin_waiting(peer, State.STARTING)
             assert peer.hello is not None
+            if self.common is not None or peer.worker in own:
+                self._send(peer, *(self.common or Common(step, {})).pack(own.get(peer.worker, 0)))
             self._send(peer, f.Model(step), self.model_form.pack(start, peer.hello.blocks))
+
+    def _own_states(self, founders: list[PeerSession], step: int) -> dict[int, int]:
+        """The `CommonState.own` of founders that begin with round ``step``. If peers have models of their own, all of
+        them must return with these, and no others: the model or the weight of one would be lost, or count twice."""
+        own = {worker: incarnation for worker, (incarnation, round) in self.stopped.items() if round == step}
+        return own if self._one_model or own.keys() == {peer.worker for peer in founders} else {}
 
     def _on_loop_end(self, peer: PeerSession) -> None:
         """The peer stays connected, because other peers may still need it."""
         super()._on_loop_end(peer)
-        if (x := self._parting.pop(peer.worker, None)) is not None and self.models is not None:
-            self.models.add_final(x)
+        if (parting := self._parting.pop(peer.worker, None)) is not None and self.models is not None:
+            self.models.add_final(parting[0])
         self.averages.advance(peer.worker, ((peer.step or 0) + 1, 0))
         peer.state, peer.wait_times, peer.done = State.DONE, (0.0, math.inf), True
         self.leases.leave(peer.worker)
@@ -317,7 +347,7 @@ class CoordinatorMachine(HostMachine[PeerSession]):
     # frames of peers
 
     def _payload_size(self, session: PeerSession, frame: f.Frame) -> int:
-        return 0
+        return payload_size(frame, self.model_form.bytes) if isinstance(frame, f.CommonState) else 0
 
     def _on_worker_frame(self, peer: PeerSession, frame: f.Frame, payload: Payload) -> None:
         match frame:
@@ -346,12 +376,18 @@ class CoordinatorMachine(HostMachine[PeerSession]):
                 self._on_ask_average(peer, frame)
             case f.Averaged(round, index):
                 self.averages.advance(peer.worker, (round, index + 1))
+            case f.CommonState():
+                peer.common = Common.unpack(frame, payload, None)
             case f.Model(step):
                 self._on_model(peer, step, self.model_form.unpack(payload, None))
             case f.Leaving(diverged=problem, step=step) if problem:
                 self.records.warn(self.records.add_divergence(peer, step, problem[:200], []))
                 self._end_session(peer, False)
             case f.Leaving(done):
+                if frame.keeps_state and peer.worker in self._parting:  # it may be within a span of several rounds
+                    step = self._parting[peer.worker][1]
+                    peer.require(step <= peer.end, f"stops at round {step}")
+                    self.stopped[peer.worker], self.last_round = (peer.incarnation, step), max(self.last_round, step)
                 if peer.state == State.DONE or not done:
                     self._end_session(peer, True)
                 else:
@@ -360,12 +396,17 @@ class CoordinatorMachine(HostMachine[PeerSession]):
     def _on_model(self, peer: PeerSession, step: int, x: Tensor) -> None:
         """Handle a peer's model ``x`` [d], which was requested, or comes before its `Leaving`."""
         assert self.models is not None
+        common, peer.common = peer.common, None
         if not finite(x):
             raise NotFiniteRefusal(self.records.add_divergence(peer, step, "its model is not finite", []))
         if peer.state == State.LATE:
             return  # the run has continued without this model
+        if common is not None and not finite(common.tensors):
+            self.records.warn(f"the state of worker {peer.worker} is not finite, so snapshots keep an earlier one")
+        elif common is not None and (self.common is None or common.step >= self.common.step or not self.has_rounds):
+            self.common = common
         if (asked_at := self._asked.pop(peer.worker, None)) is None:
-            self._parting[peer.worker] = x
+            self._parting[peer.worker] = x, step
         else:
             self.upload_seconds = max(self.upload_seconds, self.now - asked_at)
             self.models.add(x)
@@ -563,6 +604,14 @@ class CoordinatorMachine(HostMachine[PeerSession]):
             peers = ", ".join(map(str, sorted(self.membership.participants)))
             return f"the first of workers {peers} to begin round {peer.member.first_round} sends it one"
         return "the first model was sent to it, and it has not begun"
+
+
+def _beside_model(method: Method) -> str:
+    """What the peers of ``method`` have in common beside the model, as the subject and the verb of a sentence."""
+    common = common_part(method, method.for_model(64, {}).init(torch.zeros(64)))
+    kinds = {"outer momentum" if "slow." in name else "optimizer's state" for name, t in common.items() if t.dim()}
+    counts = f"the step count for the schedules of {method.name}"
+    return f"the {', the '.join(sorted(kinds))} and {counts} begin" if kinds else f"{counts} begins"
 
 
 def _identities(members: list[KnownPeer]) -> list[tuple[int, int]]:

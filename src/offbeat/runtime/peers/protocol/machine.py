@@ -24,6 +24,7 @@ from typing import Any, TypeVar, cast
 import msgspec
 from torch import Tensor
 
+from ....core.founding import Named, common_part, founded, named
 from ....core.loops import (
     Ask,
     Begin,
@@ -40,7 +41,7 @@ from ....core.loops import (
     loop,
 )
 from ....core.method import Message, Method
-from ....core.periodic import is_timed
+from ....core.periodic import PeriodicMethod, is_timed
 from ....core.rounds import StepTimes
 from ....core.tree import finite, leaves
 from ....kernels.vector import Vector
@@ -66,6 +67,7 @@ from ...protocol.wire.events import (
     Transmit,
 )
 from ...protocol.wire.form import Form
+from .common import OPTIMIZER, Common, payload_size
 from .delivery import Delivery, Identity
 from .lockstep import Lockstep
 from .mailbox import Forms, Mailbox
@@ -138,6 +140,9 @@ class PeerMachine:
         self.link, self.welcome, self.now = link, welcome, now
         self.model_form = Form.of(x0)
         self._own_model: Tensor | None = x0  # has the blocks that the coordinator leaves out of the first model
+        self._common: tuple[Named, int] = {}, 0  # of a `CommonState`, until the coordinator's model follows
+        self.own_incarnation = 0  # `CommonState.own`
+        self.keeps_state = False  # `Leaving.keeps_state`
         self.state = PeerState.ENTERING
         self.end_reason, self.diverged = "", ""  # why it has ended early; which of its values are not finite
         self.failure: BaseException | None = None  # raised by the method
@@ -430,18 +435,21 @@ class PeerMachine:
         """Leave cleanly. ``done``: see `leave`."""
         self.state = PeerState.LEAVING
         yield from self._begin_span()
+        if not done and self.request.free:  # one that is done stays, and can send others the average
+            self.reducer.confirm_last()
         while self.delivery.pending_count:
             yield
         self.reducer.groups = {}
         if not done:
-            yield from self.mailbox.hand_over()
-        self._send_model()  # it declines all that would change its state
+            has_handed_over = yield from self.mailbox.hand_over()
+            self.keeps_state = self.has_rounds and self.request.free and not has_handed_over
+        self._send_model(self._is_first_member)  # it declines all that would change its state
         if done:
             self._log_operation("done")
             self._send_report(f.Leaving(True))
             while not self.may_leave:
                 yield
-        self._send_report(f.Leaving(done))
+        self._send_report(f.Leaving(done, keeps_state=self.keeps_state))
 
     # requests of the loop
 
@@ -584,6 +592,8 @@ class PeerMachine:
         if link is self.link:
             allowed = isinstance(frame, FROM_COORDINATOR)
             due = self.model_form.bytes if isinstance(frame, f.Model) else 0
+            if isinstance(frame, f.CommonState):
+                due = payload_size(frame, self.model_form.bytes)
         elif isinstance(frame, f.Refused):
             allowed, due = True, 0
         elif isinstance(frame, f.PeerHello | f.PeerWelcome):
@@ -612,14 +622,14 @@ class PeerMachine:
                 self.mailbox.donor, self.mailbox.donor_lost = (worker, incarnation), False
                 self._check_donor()
                 self.mailbox.retry_early()
-            case f.Model(step):
-                if self.mailbox.first_state is None:
-                    try:
-                        x = self.model_form.unpack(payload, self.device, self._own_model)
-                    except f.Corrupt as corrupt:
-                        raise IncarnationLost(f"the coordinator has sent {corrupt}") from None
-                    self.mailbox.first_state = self.method.init(x), step
-                    self._log_operation("begin", step)
+            case f.CommonState() | f.Model() if self.mailbox.first_state is None:
+                try:
+                    if isinstance(frame, f.CommonState):
+                        self._common = Common.unpack(frame, payload, self.device).tensors, frame.own
+                    else:
+                        self._found(self.model_form.unpack(payload, self.device, self._own_model), frame.step)
+                except f.Corrupt as corrupt:
+                    raise IncarnationLost(f"the coordinator has sent {corrupt}") from None
             case f.Newcomers(newcomers):
                 self.newcomers += newcomers
             case f.Proceed(members=members):
@@ -646,6 +656,13 @@ class PeerMachine:
                 what = "has closed the connection" if code == "lost" else "refused the last message"
                 raise IncarnationLost(f"the coordinator {what}: {reason}")
 
+    def _found(self, x: Tensor, step: int) -> None:
+        """Take the first state from the coordinator's model ``x`` [d], and from what has come before it."""
+        (common, self.own_incarnation), self._common = self._common, ({}, 0)
+        self.mailbox.first_state = founded(self.method, x, common), step
+        self.mailbox.optimizer_state = common.get(OPTIMIZER)
+        self._log_operation("begin", step, *(["common"] if common else []))
+
     def _check_donor(self) -> None:
         """Report a donor that has left before its state arrived."""
         if self.mailbox.first_state is None and self.mailbox.donor is not None:
@@ -659,9 +676,21 @@ class PeerMachine:
     def _send_requested_model(self) -> None:
         if self._proceed is not None and self._proceed.send_model:
             self._proceed = msgspec.structs.replace(self._proceed, send_model=False)
-            self._send_model()
+            is_only_one = isinstance(self.method, PeriodicMethod) and self.method.averages_all
+            self._send_model(is_only_one or self._is_first_member)
 
-    def _send_model(self) -> None:
+    @property
+    def _is_first_member(self) -> bool:
+        """If all peers send their models, only this one adds what they have in common."""
+        return all(self.worker <= other for other in (self.members if self.has_rounds else self.delivery.participants))
+
+    def _send_model(self, with_common: bool) -> None:
+        if with_common:
+            places = named(self.forms.state.like)  # a founder has no others
+            tensors = {name: t for name, t in common_part(self.method, self.node.state).items() if name in places}
+            if self.lockstep is not None and len(optimizer := self.lockstep.state()):
+                tensors[OPTIMIZER] = optimizer
+            self._transmit(*Common(self.node.step, tensors).pack())
         x = self.method.params(self.node.state)
         self._transmit(f.Model(self.node.step), self.model_form.pack(x))
 
@@ -695,6 +724,6 @@ def spent(request: Gradient | Begin) -> Gradient | Begin:
 
 FROM_COORDINATOR = (
     f.Heartbeat, f.Entered, f.PeerList, f.Donor, f.Model, f.Newcomers, f.Proceed, f.HostAnswer, f.Group, f.GroupLeft,
-    f.RoundOver, f.MayLeave, f.Refused,
+    f.RoundOver, f.MayLeave, f.Refused, f.CommonState,
 )  # fmt: skip
 """The frames that a peer accepts from its coordinator."""

@@ -18,6 +18,7 @@ from ...protocol.tensors.parcel import Payload
 from ...protocol.wire import frames as f
 from ...protocol.wire.events import Effect, Link, Received, Steps, Store, Transmit
 from ...protocol.wire.form import Form
+from .common import MAX_FRAMING, MAX_SLOTS
 from .delivery import Delivery, Identity, PendingFrame, RemotePeer
 from .lockstep import Lockstep
 from .reduce import Reducer
@@ -28,8 +29,6 @@ MAX_INBOX = 4
 """Pushed messages of one peer that may wait to be used. Further ones are declined and return to their sender."""
 MAX_EARLY = 64
 """Frames of one connection that may wait for the `PeerList` or `Donor` that they depend on."""
-MAX_SLOTS, MAX_FRAMING = 32, 1 << 26
-"""An optimizer's state may be `MAX_SLOTS` times as large as the method's, and `MAX_FRAMING` bytes more."""
 
 
 class Forms(NamedTuple):
@@ -103,10 +102,11 @@ class Mailbox:
         self._emit, self._log_operation = emit, log_operation
         self.has_rounds = not isinstance(method, PushGossipMethod | PairGossipMethod)
         self.closing = False  # whether the peer is leaving, and so declines further messages
+        self.is_heir = True  # whether it takes the states of peers that leave; one that is about to stop does not
         self.node: Node  # once it `has_begun`
         self.has_begun = False
         self.first_state: tuple[Any, int] | None = None  # the method's first state, and the round in which it begins
-        self.optimizer_state: Tensor | None = None  # the `Lockstep.state` that has come with it from a donor
+        self.optimizer_state: Tensor | None = None  # the `Lockstep.state` that has come with it
         self.donor: Identity | None = None  # the peer that sends that state: worker and incarnation
         self.donor_lost = False  # whether the donor has left, and the coordinator has not named another one
         self.inbox: list[InboxEntry] = []
@@ -232,7 +232,7 @@ class Mailbox:
                     self.first_state = message[0], step
                     self.optimizer_state = message[1] if frame.optimizer else torch.empty(0, dtype=torch.uint8)
                     self._log_operation("born", key)
-            case f.Inherit() if self.has_begun and not self.closing:
+            case f.Inherit() if self.has_begun and self.is_heir and not self.closing:
                 assert isinstance(self.method, GossipMethod)
                 self.node.state = self.method.inherit(self.node.state, message)
                 self._log_operation("heir", key)
@@ -363,8 +363,9 @@ class Mailbox:
         message = (state, optimizer) if frame.optimizer else (state,)
         self._deliver(worker, frame, self.forms.of_first_state(frame), message, state if gave_away else None)
 
-    def hand_over(self) -> Steps[None]:
-        """Merge unused messages into the state, and hand it over to the first peer that accepts it.
+    def hand_over(self) -> Steps[bool]:
+        """Merge unused messages into the state, and hand it over to the first peer that accepts it. Returns whether
+        one has.
 
         A method that does not override `GossipMethod.inherit` has nothing to hand over.
         """
@@ -373,7 +374,7 @@ class Mailbox:
             take_back(self.node, entry.message)
         self._log_operation("left", [entry.key for entry in rest], self.delivery.number + 1)
         if not isinstance(self.method, GossipMethod) or type(self.method).inherit is GossipMethod.inherit:
-            return
+            return False
         asked, number = set[int](), self._next_number()
         while heirs := self.delivery.participants - asked:
             heir = min(heirs)
@@ -382,8 +383,9 @@ class Mailbox:
             while self._inherited is None:
                 yield
             if self._inherited:
-                return
+                return True
             self._inherited = None
+        return False
 
     def _next_number(self) -> int:
         self.delivery.number += 1

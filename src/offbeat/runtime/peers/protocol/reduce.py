@@ -150,6 +150,15 @@ class Reducer:
                     yield from self._release(result, group)
                 return result
 
+    def confirm_last(self) -> None:
+        """Ask the members of the last average for one that never comes. When they have declined, they have this peer's
+        parts, and would not take the average again without it if it left."""
+        for worker in () if self.last is None else self.last.workers:
+            if worker != self.worker and self.delivery.status(worker) == "in":
+                self.delivery.number += 1
+                ask = f.AskMean(self.delivery.number, self.turn[0], self.turn[1] + 1)
+                self.delivery.send(worker, ask, torch.empty(0, dtype=torch.uint8))
+
     def forget(self) -> None:
         """Drop all groups and the last average, because the other peers have continued without this one."""
         self.groups, self.last = {}, None

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from contextlib import AbstractContextManager
 from functools import partial
+from pathlib import Path
 from typing import SupportsFloat
 
 import torch
@@ -32,6 +33,7 @@ from ...worker.joining import Applicant
 from ...worker.lease_book import Stage
 from ...worker.ranks import RankGroup
 from ..protocol.machine import PeerMachine, PeerState, spent
+from .own_state import OwnStateFile
 from .routes import Router
 
 MARK_EVERY, MARK_SIZE = 16, 64
@@ -61,6 +63,8 @@ class Peer(Driver):
         self.actor = Router(self.network, log, applicant.process)
         self.network.owners.append(self.actor)
         self.listener: Listener | None = None
+        has_folder = run.worker_folder and self.ranks.size == 1
+        self._own_state = OwnStateFile(Path(run.worker_folder), log) if has_folder else None
         self._join()
         self.network.background()
 
@@ -97,6 +101,7 @@ class Peer(Driver):
             raise LinkLost(f"round {first_round} is no longer open to all ranks of this worker")
         with self.ranks:
             self._wait(lambda: machine.state == PeerState.COMPUTING)
+        self._restore_own_state()
         self._follow_node()
         self._adopt_optimizer()
         if isinstance(machine.method, PairGossipMethod):  # other peers visit this one, and wait for its answer
@@ -106,7 +111,7 @@ class Peer(Driver):
         step = self.ranks.broadcast(self.node.gradient) if must_align else self.node.gradient
         self.terms = Terms(
             machine.worker,
-            machine.method,
+            self.applicant.parse(welcome.method),  # as with a server: without this worker's optimizer
             welcome.seed,
             welcome.workers,
             step,
@@ -117,8 +122,26 @@ class Peer(Driver):
         self.joins += 1
         self._phase_start = self.now()
 
+    def _restore_own_state(self) -> None:
+        """Go on with what this worker has kept when the run was stopped, if the coordinator says that it fits."""
+        machine = self.machine
+        if machine.own_incarnation and self._own_state is not None:
+            method, node = machine.method, machine.node
+            state = self._own_state.restored(machine.own_incarnation, method, node.state, machine.device)
+            with self.exclusive():
+                node.state, machine.request = state, machine.request._replace(x=method.params(state))
+
+    def _keep_own_state(self, machine: PeerMachine, done: bool) -> None:
+        """After leaving, write what only this worker has of its state, or delete it if it is ``done``."""
+        if self._own_state is not None and machine.keeps_state:
+            self.sending = "its state to its disk"
+            self._own_state.write(machine.incarnation, machine.method, machine.node.state)
+            self.sending = ""
+        elif self._own_state is not None and done:
+            self._own_state.remove()
+
     def _adopt_optimizer(self) -> None:
-        """Take the donor's optimizer state. A run that goes on from its checkpoint has none, so no peer may keep one."""
+        """Take the optimizer state that has come with the first state. If none has, no peer may keep one."""
         mailbox, lockstep = self.machine.mailbox, self.machine.lockstep
         if lockstep is not None and (mailbox.optimizer_state is not None or self.joins):
             lockstep.adopt(mailbox.optimizer_state)
@@ -255,6 +278,7 @@ class Peer(Driver):
                 if isinstance(g, Vector) and isinstance(machine.method, PeriodicMethod):
                     self._send_requested_model()
                 with self.network.locked():
+                    machine.mailbox.is_heir = not (machine.has_rounds and self.applicant.stopped())
                     self._submit_report()
                     self.actor.act(partial(machine.step, g))
                 self._await_machine()
@@ -373,6 +397,7 @@ class Peer(Driver):
                 self._submit_last_report(farewell._replace(done=done))
                 self._perform(partial(machine.leave, done))
                 self._wait(lambda: False)
+                self._keep_own_state(machine, done)
             except LinkLost as lost:
                 if done and not machine.may_leave and self._rejoin_to_leave(lost):
                     # else the run has begun anew. Step 0 alone does not show that: it may be a slow donor's.

@@ -9,6 +9,7 @@ from typing import NamedTuple
 import torch
 
 from ....core.descent import SGD, Adam, Rule
+from ....core.founding import common_part
 from ....core.gossip import GossipMethod
 from ....core.groups import Grouped
 from ....core.method import Method, ServerMethod
@@ -37,10 +38,12 @@ class Needs(NamedTuple):
 
     @classmethod
     def of(cls, method: Method, parameters: int, dtype: torch.dtype, staging: int) -> Needs:
-        """The needs of ``method`` for a vector of ``parameters`` elements. A coordinator keeps one model."""
+        """The needs of ``method`` for a vector of ``parameters`` elements. A coordinator keeps one model, and the
+        vectors that its peers have in common."""
         model, staging = parameters * dtype.itemsize, max(MIN_STAGING, staging)
         if not isinstance(method, ServerMethod):
-            return cls(model, model, 0, staging)
+            common = common_part(method, method.for_model(64, {}).init(torch.zeros(64)))
+            return cls(model, model + model * (_stored(t for t in common.values() if t.dim()) // 64), 0, staging)
         size = 64 * method.fragments
         small, large = _state_bytes(method, size, dtype), _state_bytes(method, 2 * size, dtype)
         # the difference leaves out what does not grow with the model, such as counters

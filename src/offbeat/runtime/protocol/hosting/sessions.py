@@ -54,6 +54,7 @@ ANSWERS: Kinds = frozenset({f.ExtendJob})
 """What the main worker sends from another thread, whatever its script is waiting for."""
 JOINED: Kinds = ANYTIME | {f.Progress, f.Leaving, f.StateTensor, f.SetValues}
 SHARED: Kinds = frozenset({f.Publish, f.PieceTaken, f.Jobs, f.GradientPiece, f.JobDone, f.JobClaim, f.PartTaken})
+WITH_MODEL: Kinds = JOINED | {f.Model, f.CommonState}
 DUE: dict[State, Kinds] = {
     State.CONNECTED: ANYTIME | {f.Hello, f.AskBuffers, f.OfferState, f.StateTensor, f.AwaitEnd, f.AskRelay, f.TakeCall},
     State.STAYING: ANYTIME,
@@ -70,9 +71,9 @@ DUE: dict[State, Kinds] = {
     State.ENTERING: JOINED | {f.Enter},
     State.FOUNDING: JOINED | {f.BeginRound, f.DonorLost},
     State.STARTING: JOINED | {f.BeginRound, f.DonorLost},
-    State.TRAINING: JOINED | {f.BeginRound, f.AskAverage, f.Averaged, f.AskHost, f.Model, f.StepsEnded},
+    State.TRAINING: WITH_MODEL | {f.BeginRound, f.AskAverage, f.Averaged, f.AskHost, f.StepsEnded},
     State.ARRIVED: ANYTIME | {f.Averaged},
-    State.LATE: JOINED | {f.StepsEnded, f.Enter, f.Averaged, f.AskHost, f.Model},
+    State.LATE: WITH_MODEL | {f.StepsEnded, f.Enter, f.Averaged, f.AskHost},
     State.AVERAGING: ANYTIME | {f.Averaged},
     State.DONE: JOINED | {f.Model, f.Averaged},
     State.GONE: frozenset(),

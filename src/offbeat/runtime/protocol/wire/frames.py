@@ -424,6 +424,8 @@ class Leaving(Frame, tag=17):
     """What is not finite, if that is why the worker leaves; else empty. A server answers that with `Refused`."""
     step: Count = 0
     """The step at which it was not finite."""
+    keeps_state: bool = False
+    """Whether a peer stops at the end of a round, and could go on from there with a state of its own."""
 
 
 # a peer and its coordinator
@@ -1031,6 +1033,18 @@ class ExtendJob(Frame, tag=77):
     """`JobClaim.sent`, if it answers one."""
     serial: Count = 0
     """`HelperJob.serial`. The host sets it."""
+
+
+class CommonState(Frame, tag=78):
+    """Peer to coordinator, or coordinator to peer: what peers have in common beside the `Model` that follows, such as
+    an outer momentum. Payload: the tensors."""
+
+    step: Count
+    """The next step of the peer that had them."""
+    tensors: Annotated[list[tuple[Short, Short, Annotated[list[Count], Meta(max_length=16)]]], Meta(max_length=10_000)]
+    """The name, dtype and shape of each."""
+    own: Count = 0
+    """The earlier incarnation of the receiver with whose own state it is to go on: see `Leaving.keeps_state`. 0: none."""
 
 
 KINDS: tuple[type[Frame], ...] = tuple(

@@ -41,7 +41,7 @@ AT_ONCE = 1 << 16
 """Bytes to read at once even if fewer are due, because several small frames often arrive together."""
 WITH_MESSAGES = (
     frames.Model, frames.SetValues, frames.Push, frames.Reply, frames.PeerMessage, frames.FirstState, frames.Inherit,
-    frames.PeerVisit, frames.Answer, frames.Mean,
+    frames.PeerVisit, frames.Answer, frames.Mean, frames.CommonState,
 )  # fmt: skip
 """The frames whose payload has a `Form`, and so may come in chunks."""
 Data = bytes | memoryview

@@ -1,0 +1,74 @@
+"""The states with which peers begin a run again after all of them have left. No donor is there then.
+
+A peer's state has three parts: the model, the *common* tensors that a newcomer would get with it, and the peer's *own*
+ones. Tensors go by their place in the state, as in ``slow.u``, because the state of a script's optimizer has other
+fields than that of the method's rule. Nothing here copies a tensor.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from itertools import count
+from typing import Any
+
+from torch import Tensor
+
+from .method import Averageable, Method
+from .periodic import PeriodicMethod
+from .tree import is_unused, rebuild
+
+Named = dict[str, Tensor]
+"""Tensors of a state, by their place in it."""
+
+
+def named(tree: Any, place: str = "") -> Named:
+    """The `tree.leaves`, in their order."""
+    if isinstance(tree, Tensor):
+        return {place[1:]: tree}
+    if not isinstance(tree, Mapping | tuple | list):
+        return {}
+    parts = tree.items() if isinstance(tree, Mapping) else zip(getattr(tree, "_fields", count()), tree, strict=False)
+    return {name: t for field, part in parts for name, t in named(part, f"{place}.{field}").items()}
+
+
+def common_part(method: Method, w: Any, with_slots: bool = True) -> Named:
+    """What a newcomer would get of the state ``w``, except for the model and the slots that begin empty for it.
+
+    Unless ``with_slots``, all that `Averageable.restart` resets is left out.
+    """
+    assert isinstance(method, Averageable)
+    x, donors, restarted = method.params(w), named(w), named(method.restart(w))
+    given = named(method.load(method.welcome(w)[1], x))
+
+    def counts(name: str, t: Tensor) -> bool:
+        is_slot = restarted.get(name) is not donors.get(name)
+        return t is not x and not is_unused(t) and (not is_slot or (with_slots and t is donors.get(name)))
+
+    return {name: t for name, t in given.items() if counts(name, t)}
+
+
+def own_part(method: Method, w: Any) -> Named:
+    """What `founded` lacks of the state ``w`` at the end of a round. That is all of it if the peers' models differ."""
+    tensors = {name: t for name, t in named(w).items() if not is_unused(t)}
+    if not (isinstance(method, PeriodicMethod) and method.averages_all):
+        return tensors
+    x = method.params(w)
+    loaded, common = named(method.load(w, x)), common_part(method, w)
+    return {name: t for name, t in tensors.items() if loaded.get(name) is not x and name not in common}
+
+
+def founded(method: Method, x: Tensor, common: Named) -> Any:
+    """The first state of a peer that begins at ``x`` [d] with the ``common`` tensors. The others begin anew."""
+    if not common:
+        return method.init(x)
+    assert isinstance(method, Averageable)
+    return method.load(with_tensors(method.init(x), common), x)
+
+
+def with_tensors(w: Any, tensors: Named) -> Any:
+    """The state ``w`` with those ``tensors`` for which it has a place of the same shape."""
+
+    def chosen(t: Tensor, new: Tensor | None) -> Tensor:
+        return new.to(t.dtype) if new is not None and new.shape == t.shape else t
+
+    return rebuild(w, [chosen(t, tensors.get(name)) for name, t in named(w).items()])
