@@ -16,7 +16,6 @@ from ..runtime.worker.frozen import FrozenState
 from ..runtime.worker.host_link import connected, receive_entries
 from ..runtime.worker.ranks import RankGroup
 from .batch_norm import BatchNormStatistics
-from .models import callable_modules
 
 Policy = Literal["fresh", "average", "first", "own"]
 RULES = ("average", "first")
@@ -35,9 +34,12 @@ class BufferPolicy:
                 f'buffers = {policy!r}: no rank has all buffers of a sharded model: choose "fresh" or "own"'
             )
         self.frozen, self.rendezvous, self.ranks = frozen, rendezvous, ranks
-        parts = callable_modules(module) if policy == "fresh" else ()
-        self.statistics = [BatchNormStatistics(part, WORKER) for part in parts]
+        self.statistics = [BatchNormStatistics(module, WORKER)] if policy == "fresh" else []
         self.exchange = BufferExchange(frozen, policy) if frozen is not None and policy in RULES else None
+
+    def note_step(self) -> None:
+        for statistics in self.statistics:
+            statistics.note_step()
 
     def apply(self, worker: int, moved: bool) -> None:
         """Update the buffers after a pass, when the model holds the shipped parameters.

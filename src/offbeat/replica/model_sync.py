@@ -227,6 +227,7 @@ class ModelSync:
         """Record that the worker takes a step. The script's edits have been passed on. ``leaves_gradients``: a library
         clears them."""
         self._last.forget()
+        self.buffers.note_step()
         self.weights_state.record_edits(are_training=True)
         for masters in self.binding.masters if self.binding.direct is not None or self.stepped else ():
             masters.after_step()
