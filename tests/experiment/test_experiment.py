@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+import math
 import os
+import pickle
+import random
 import re
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
@@ -15,6 +18,7 @@ from torch import Tensor, nn
 import offbeat as ob
 from offbeat.experiment import Cell, CellFailed, Comparison, Grid, Key, compare, rerun, warmed
 from offbeat.experiment import processes as spread
+from offbeat.experiment.tuning import RateSearch
 from offbeat.names import names, read
 from offbeat.tasks import Digits, Mnist, Quadratic
 from tests.support.runs import Processes, descendants, is_alive, wait_until
@@ -147,11 +151,97 @@ def test_tuning_finds_the_best_rate_on_validation_data_from_either_side() -> Non
 
     methods = ("low", ob.ASGD(1 / 32)), ("high", ob.ASGD(1.0)), ("far", ob.ASGD(64.0))
     grid = Grid(methods, Short(condition=1.0, noise=0.0), workers=(1,), gradients=1, warmup=0.0)
-    assert list(ob.tune(grid, jobs=1).lineup) == ["low, rate 0.25", "high, rate 0.25", "far, rate 2 or less"]
+    assert list(ob.tune(grid, jobs=1).lineup) == ["low, rate 0.25", "high, rate 0.25", "far, rate 0.25"]
     with pytest.raises(ValueError, match="no validation_loss"):
         ob.tune(replace(grid, task=Quadratic()))
     with pytest.raises(ValueError, match="tune a grid for each number"):
         ob.tune(replace(grid, workers=(1, 2)))
+
+
+def searched(loss, untrained: float = 2.3) -> RateSearch:
+    search = RateSearch(untrained)
+    for stage in search.stages():
+        search.losses |= {factor: loss(math.log2(factor)) for factor in stage}
+    return search
+
+
+@pytest.mark.parametrize("collapsed", [2.3, 2.25, 1.5, math.inf], ids=["chance", "hardly", "the prior", "diverged"])
+@pytest.mark.parametrize("seed", range(5))
+def test_a_search_does_not_settle_among_collapsed_runs(collapsed: float, seed: int) -> None:
+    noise = random.Random(seed)
+    search = searched(lambda power: collapsed + noise.uniform(0, 0.02) if power > -5 else 0.5 + abs(power + 7) / 5)
+    assert (search.best, search.remark) == (2**-7, "")
+
+
+def test_a_search_leaves_rates_that_are_too_low_to_learn() -> None:
+    search = searched(lambda power: 2.3 - 1e-4 * 2**power if power < 12 else 0.5 + abs(power - 13))
+    assert (search.best, search.remark) == (2**13, "")
+
+
+@pytest.mark.parametrize(
+    ("loss", "remark", "runs"),
+    [
+        (lambda power: 1 + abs(power), "", 3),
+        (lambda power: 1 - power / 10, " or more", 7),
+        (lambda power: 1 + power / 20, " or less", 19),
+        (lambda power: 2.3, ", learns nothing", 17),
+        (lambda power: math.inf, ", learns nothing", 12),
+    ],
+)
+def test_a_search_ends_and_says_what_it_has_not_found(loss, remark: str, runs: int) -> None:
+    search = searched(loss)
+    assert (search.remark, len(search.losses)) == (remark, runs)
+
+
+def test_tuning_does_not_take_a_constant_output_for_learning_after_a_bad_start() -> None:
+    class Dying(Quadratic):
+        def evaluate(self, x):
+            is_start = torch.equal(x, self.x0())
+            return super().evaluate(x) | {"validation_loss": 9.0 if is_start else 2.3}
+
+        def x0(self):
+            return super().x0() + 1
+
+    (label,) = ob.tune(Grid(("asgd",), Dying(), workers=(1,), gradients=1, lr=100.0), jobs=1).lineup
+    assert label.endswith("learns nothing")
+
+
+ADAM = ob.ServerOptimizer(ob.DanaZero(), ob.AdamW())
+LONG = f"server-optimizer(method={ADAM.method!r}, rule={ADAM.rule!r})"
+
+
+def test_labels_are_short_and_differ() -> None:
+    nested = [ob.SlowMo(ob.SlowMo(ob.Local(ob.AdamW(eps=eps)), beta=0.5), beta=0.4) for eps in (1e-6, 1e-7)]
+    methods = ADAM, ob.SlowMo(ob.Local(ob.AdamW(0.01))), ob.GEM(lr=0.01 * 1), "gem", *nested
+    labels = list(Grid(methods, lr=0.5).lineup)
+    assert labels[:4] == [
+        "server-optimizer(method=DanaZero(), rule=AdamW())",
+        "slowmo(inner=Local(rule=AdamW(lr=0.01)))",
+        "gem #2",
+        "gem",
+    ]
+    assert [len(label) for label in labels[4:]] == [60, 60]
+
+
+def test_the_long_labels_of_earlier_releases_find_their_methods_and_continue_their_comparisons() -> None:
+    grid = Grid((ADAM,), Quadratic(), workers=(2,), seeds=(0, 1), gradients=4)
+    (method,) = grid.lineup.values()
+    assert LONG in grid.lineup
+    assert grid.lineup[LONG] == grid.lineup.get(LONG) == pickle.loads(pickle.dumps(grid)).lineup[LONG] == method
+    rest = ob.compare(grid, jobs=1, done=[Key(LONG, 2, 0)])
+    assert ([cell.key for cell in rest.cells], rest.header["methods"]) == ([Key(LONG, 2, 1)], {LONG: repr(method)})
+
+
+def test_each_label_has_its_own_files(tmp_path: Path) -> None:
+    labels = "a b", "a/b", "A_b", "x" * 300 + "1", "x" * 300 + "2", "學" * 100, "?", "!", "asgd(lr=0.1)"
+    methods = tuple((label, ob.ASGD(0.01 * (k + 1))) for k, label in enumerate(labels))
+    comparison = ob.compare(Grid(methods, Quadratic(), workers=(1,), seeds=(0,), gradients=2), jobs=1)
+    comparison.write(tmp_path)
+    names = {path.name.casefold() for path in (tmp_path / "traces").iterdir()}
+    assert len(names) == len(labels)
+    assert "asgd_lr=0.1-1w-seed0.jsonl" in names  # as a stored comparison has it
+    found = [cell.trace.header["method"] for cell in Comparison.read(tmp_path).cells]
+    assert found == [cell.trace.header["method"] for cell in comparison.cells]
 
 
 def test_without_settings_of_the_grid_every_method_keeps_its_defaults() -> None:

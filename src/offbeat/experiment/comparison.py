@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import hashlib
 import json
 import math
 import re
-from collections.abc import Mapping, Sequence
+from collections import Counter
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import product
 from pathlib import Path
@@ -176,10 +178,10 @@ class Comparison:
         """
         folder = Path(folder)
         (folder / "traces").mkdir(parents=True, exist_ok=True)
-        cells = []
+        cells, stems = [], _stems({*self.header["methods"], *(cell.key.label for cell in self.cells)})
         for cell in self.cells:
-            path = f"traces/{stem(cell.key.label)}-{cell.key.workers}w-seed{cell.key.seed}.jsonl"
-            if new is None or cell in new:
+            path = f"traces/{stems[cell.key.label]}-{cell.key.workers}w-seed{cell.key.seed}.jsonl"
+            if new is None or cell in new or not (folder / path).exists():
                 cell.trace.write(folder / path)
             entry = {"figures": cell.figures, "failure": cell.failure, "message": cell.message, "trace": path}
             cells.append(cell.key._asdict() | entry)
@@ -210,6 +212,16 @@ class Comparison:
         return cls(header, cells)
 
 
-def stem(label: str) -> str:
-    """``label`` as a part of a file name."""
-    return re.sub(r"[^\w.=-]+", "_", label).strip("_")[:100]
+def digest(text: str) -> str:
+    """Eight characters that tell ``text`` from others that begin alike."""
+    return hashlib.sha256(text.encode(errors="backslashreplace")).hexdigest()[:8]
+
+
+def _stems(labels: Collection[str]) -> dict[str, str]:
+    """Each of the ``labels`` as a part of a file name. They differ also on a file system that ignores case."""
+    plain = {label: re.sub(r"[^\w.=-]+", "_", label).strip("_")[:100] for label in labels}
+    uses = Counter(stem.casefold() for stem in plain.values())
+    return {
+        label: stem if uses[stem.casefold()] == 1 and len(stem.encode()) <= 200 else f"{stem[:40]}+{digest(label)}"
+        for label, stem in plain.items()
+    }

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import Callable, Collection
-from dataclasses import dataclass, fields, replace
+from dataclasses import dataclass, fields, is_dataclass, replace
 from functools import cached_property, wraps
-from itertools import groupby, islice, product
+from itertools import count, groupby, islice, product
 from typing import Any, cast
 
 from ..core.descent import Rule
@@ -26,8 +26,27 @@ from ..simulator.network import Network
 from ..simulator.simulation import Simulation
 from ..simulator.speed import Gamma, Speed
 from ..tasks import Digits
-from .comparison import Key, stem
+from .comparison import Key, digest
 from .threads import torch_threads
+
+LONGEST_LABEL = 60
+"""Characters in a label that a grid makes for a method object."""
+
+
+class Lineup(dict[str, Method]):
+    """Methods by label. One whose label is shortened is also found by the long one, which releases up to 0.11 have used."""
+
+    def __init__(self) -> None:
+        self.shortened: dict[str, str] = {}
+
+    def __missing__(self, label: str) -> Method:
+        return self[self.shortened[label]]
+
+    def __contains__(self, label: object) -> bool:
+        return super().__contains__(label) or label in self.shortened
+
+    def get(self, label: str, default: Any = None, /) -> Any:
+        return self[label] if label in self else default  # noqa: SIM401
 
 
 def warmed(method: Method, warmup: float, gradients: int, workers: int) -> Method:
@@ -125,30 +144,37 @@ class Grid(OldNames):
         require(self, "warmup", 0 <= self.warmup <= 1, "must be in [0, 1]")
         seeded = "seed" in getattr(self.task, "__dataclass_fields__", ())
         require(self, "task", seeded, "must be a dataclass with a field `seed`")
-        stems = [stem(label) for label in self.lineup]
-        require(
-            self,
-            "methods",
-            len(set(stems)) == len(stems),
-            "two of them would have the same file name: give one another label",
-        )
+        _ = self.lineup  # raises an error for an invalid entry
 
     @cached_property
-    def lineup(self) -> dict[str, Method]:
-        """The methods with all settings except the warm-up, by label: the name and the settings of the entry."""
-        shared = {"lr": self.lr, "momentum": self.momentum, "weight_decay": self.weight_decay}
-        methods: dict[str, Method] = {}
-        for entry in self.methods:
-            label, cls, given = _entry(entry)
-            if label in methods:
+    def lineup(self) -> Lineup:
+        """The methods with all settings except the warm-up, by label: the name and the settings of the entry.
+
+        The label of a method object has at most 60 characters, and a number if another method has the same one.
+        """
+        entries = [(entry, *self._labelled(entry)) for entry in self.methods]
+        methods, taken = Lineup(), {label: method for entry, label, method in entries if not isinstance(entry, Method)}
+        for entry, label, method in entries:
+            if isinstance(entry, Method):
+                long, short = label, label if len(label) <= LONGEST_LABEL else _short_label(entry)
+                numbered = (f"{short} #{number}" if number > 1 else short for number in count(1))
+                label = next(each for each in numbered if taken.setdefault(each, method) == method)
+                methods.shortened |= {} if long == short else {long: label}
+            if label in list(methods):
                 refuse(self, "methods", label, "it is listed twice: leave one out")
-            method = constructor(cls)(**given)
-            kept = {*given, "lr"} if self.lr is Grid.lr and _is_adaptive(method) else given
-            for name, value in shared.items():
-                if value is not None and name not in kept:
-                    method = _changed(method, name, _set_to(name, value), fixed=given)
             methods[label] = method
         return methods
+
+    def _labelled(self, entry: str | Method | tuple[str, Method]) -> tuple[str, Method]:
+        """The full label of an entry, and its method with the settings of the grid."""
+        shared = {"lr": self.lr, "momentum": self.momentum, "weight_decay": self.weight_decay}
+        label, cls, given = _entry(entry)
+        method = constructor(cls)(**given)
+        kept = {*given, "lr"} if self.lr is Grid.lr and _is_adaptive(method) else given
+        for name, value in shared.items():
+            if value is not None and name not in kept:
+                method = _changed(method, name, _set_to(name, value), fixed=given)
+        return label, method
 
     @property
     def settings(self) -> dict[str, str]:
@@ -217,6 +243,30 @@ class Grid(OldNames):
             "provenance": example["provenance"],
             "versions": example["versions"],
         }
+
+
+def as_stored(grid: Grid, done: Collection[Key]) -> Grid:
+    """``grid`` with the long labels of an earlier release, if the cells that are ``done`` have such labels."""
+    long = {label: old for old, label in grid.lineup.shortened.items()}
+    if not any(key.label in grid.lineup.shortened for key in done):
+        return grid
+    methods = tuple((long.get(label, label), method) for label, method in grid.lineup.items())
+    return replace(grid, methods=methods, lr=None, momentum=None, weight_decay=None)
+
+
+def _short_label(method: Method) -> str:
+    label = method.name + _settings(method)
+    return label if len(label) <= LONGEST_LABEL else f"{label[: LONGEST_LABEL - 12]}... {digest(label)}"
+
+
+def _settings(value: Any) -> str:
+    """The fields of a dataclass that are not at their defaults, in brackets, and likewise those of its parts."""
+
+    def text(part: Any) -> str:
+        return min(repr(part), type(part).__name__ + _settings(part), key=len) if is_dataclass(part) else repr(part)
+
+    parts = {f.name: getattr(value, f.name) for f in fields(value) if f.repr and getattr(value, f.name) != f.default}
+    return f"({', '.join(f'{name}={text(part)}' for name, part in parts.items())})"
 
 
 def _entry(entry: str | Method | tuple[str, Method]) -> tuple[str, type[Method], dict[str, Any]]:

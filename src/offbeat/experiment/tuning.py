@@ -2,11 +2,16 @@
 
 from __future__ import annotations
 
+import contextlib
 import math
-from collections.abc import Callable, Collection
+import sys
+from collections.abc import Callable, Collection, Iterator
 from dataclasses import replace
 
+import torch
+
 from ..core.method import Method
+from ..core.problem import Problem
 from ..core.rates import rate_of, with_rate
 from ..core.schedule import Schedule
 from ..core.values import refuse, require
@@ -15,7 +20,11 @@ from .grid import Grid
 from .processes import compare
 
 MOST_RATES = 7
-"""Learning rates after which a search ends, even if the best one is at its edge."""
+"""Learning rates after which a search by factors of 2 ends, even if the best one is at its edge."""
+LEAP, MOST_LEAPS = 4, 5
+"""The factor by which a search looks further in one direction if it doubts its best run, and how often at most."""
+CLEAR, ALIKE, NOTHING = 0.1, 0.02, 0.005
+"""Fractions of a loss: a gain that a collapsed run does not have, a difference that may be noise, and no gain."""
 
 
 def untried(best: float, tried: Collection[float]) -> list[float]:
@@ -23,12 +32,70 @@ def untried(best: float, tried: Collection[float]) -> list[float]:
     return [lr for lr in (best / 2, best, best * 2) if lr not in tried and len(tried) < MOST_RATES]
 
 
+class RateSearch:
+    """The search for one method, in factors of its first rate. ``untrained`` is the loss of a model that knows nothing.
+
+    Runs that have collapsed differ only by noise, so the best of three says nothing about the direction. The search
+    therefore leaps on while its best run has gained little, or while its lowest rate is about as good as the best one.
+    """
+
+    def __init__(self, untrained: float) -> None:
+        self.untrained = untrained
+        self.losses: dict[float, float] = {}  # by factor; the caller adds those of each stage
+
+    @property
+    def best(self) -> float:
+        return min(sorted(self.losses), key=self.losses.__getitem__, default=1.0)
+
+    @property
+    def remark(self) -> str:
+        """What the label says after the rate."""
+        if not self._has_gained(NOTHING):
+            return ", learns nothing"
+        return {min(self.losses): " or less", max(self.losses): " or more"}.get(self.best, "")
+
+    def stages(self) -> Iterator[list[float]]:
+        """The factors to try next, until the search has ended."""
+        yield from self._climb()
+        first = self.best
+        for is_up in (True, False) if first == max(self.losses) else (False, True):
+            for _ in range(MOST_LEAPS):
+                if not self._doubts(is_up):
+                    break
+                yield [max(self.losses) * LEAP if is_up else min(self.losses) / LEAP]
+        if self.best != first and self._has_gained(NOTHING):
+            yield from self._climb()
+
+    def _climb(self) -> Iterator[list[float]]:
+        limit = len(self.losses) + MOST_RATES
+        while len(self.losses) < limit and (due := [f for f in untried(self.best, ()) if f not in self.losses]):
+            yield due
+
+    def _doubts(self, is_up: bool) -> bool:
+        best, edge = self.losses[self.best], self.losses[max(self.losses) if is_up else min(self.losses)]
+        is_alike, is_clear = edge <= best + ALIKE * abs(best), self._has_gained(CLEAR)
+        return is_alike and not is_clear and best < math.inf if is_up else is_alike or not is_clear
+
+    def _has_gained(self, fraction: float) -> bool:
+        return self.losses[self.best] < self.untrained - fraction * abs(self.untrained)
+
+
+def _untrained_loss(task: Problem) -> float:
+    """The validation loss of the first model, or if that is lower of one with only zeros, whose output is constant."""
+    losses = [float(task.evaluate(x := task.x0())["validation_loss"])]
+    with contextlib.suppress(ArithmeticError, RuntimeError, ValueError):  # a task need not be defined there
+        losses.append(float(task.evaluate(torch.zeros_like(x))["validation_loss"]))
+    return min(filter(math.isfinite, losses), default=sys.float_info.max)
+
+
 def tune(grid: Grid, *, jobs: int | None = None, watch: Callable[[Cell], None] | None = None) -> Grid:
     """Return ``grid`` with each method at its best learning rate, which is added to its label.
 
     Each method begins at its rate in the grid, and goes on by factors of 2 until the best rate has a worse one on each
-    side. The runs have the grid's first seed, and are judged by their final ``validation_loss``. A search ends after
-    seven rates. If the best one is then at its edge, the label says so. A schedule is multiplied by these factors.
+    side. The runs have the grid's first seed, and are judged by their final ``validation_loss``. A run that has
+    failed counts as the worst. If the best run is hardly better than an untrained model, or than the lowest rate, the
+    search looks up to a thousand times further. The label says if the best rate is still at the edge, or learns nothing.
+    A schedule is multiplied by these factors.
 
     Args:
         grid: A grid with one number of workers, whose task has validation data.
@@ -50,10 +117,9 @@ def tune(grid: Grid, *, jobs: int | None = None, watch: Callable[[Cell], None] |
     if "validation_loss" not in grid.task.evaluate(grid.task.x0()):
         cure = "it has no validation_loss to tune on: pass validation= to Supervised, or return it from evaluate()"
         refuse(grid, "task", type(grid.task).__name__, cure)
-    losses: dict[str, dict[float, float]] = {label: {} for label in grid.lineup}  # by the factor of the rate
-
-    def best(label: str) -> float:
-        return min(sorted(losses[label]), key=losses[label].__getitem__, default=1.0)
+    untrained = _untrained_loss(grid._task(grid.seeds[0]))
+    searches = {label: RateSearch(untrained) for label in grid.lineup}
+    stages = {label: search.stages() for label, search in searches.items()}
 
     def entry(label: str, factor: float, remark: str = "") -> tuple[str, Method]:
         lr = rate_of(grid.lineup[label])
@@ -62,14 +128,10 @@ def tune(grid: Grid, *, jobs: int | None = None, watch: Callable[[Cell], None] |
         text = f"times {factor:g}" if isinstance(lr, Schedule) else f"{lr * factor:g}"
         return f"{label}, rate {text}{remark}", with_rate(grid.lineup[label], lr * factor)
 
-    def chosen(label: str) -> tuple[str, Method]:
-        edges = {min(losses[label]): " or less", max(losses[label]): " or more"}
-        return entry(label, best(label), edges.get(best(label), ""))
-
     plain = replace(grid, lr=None, momentum=None, weight_decay=None)  # the lineup has these settings already
-    while trials := [(label, factor) for label in losses for factor in untried(best(label), losses[label])]:
+    while trials := [(label, factor) for label in stages for factor in next(stages[label], ())]:
         stage = replace(plain, methods=tuple(entry(*trial) for trial in trials), seeds=grid.seeds[:1], evaluations=1)
         for (label, factor), cell in zip(trials, compare(stage, jobs=jobs, watch=watch).cells, strict=True):
-            loss = cell.figures.get("validation_loss", math.inf)
-            losses[label][factor] = loss if math.isfinite(loss) else math.inf
-    return replace(plain, methods=tuple(map(chosen, losses)))
+            loss = math.inf if "failed" in cell.figures else cell.figures.get("validation_loss", math.inf)
+            searches[label].losses[factor] = loss if math.isfinite(loss) else math.inf
+    return replace(plain, methods=tuple(entry(label, each.best, each.remark) for label, each in searches.items()))
