@@ -38,10 +38,13 @@ def common_part(method: Method, w: Any, with_slots: bool = True) -> Named:
     """
     assert isinstance(method, Averageable)
     x, donors, restarted = method.params(w), named(w), named(method.restart(w))
-    given = named(method.load(method.welcome(w)[1], x))
+    rest, first = method.welcome(w)
+    kept, given = named(rest), named(method.load(first, x))
 
     def counts(name: str, t: Tensor) -> bool:
         is_slot = restarted.get(name) is not donors.get(name)
+        if kept.get(name) is not donors.get(name):  # a share of the donor's, such as its weight: founders get new ones
+            return False
         return t is not x and not is_unused(t) and (not is_slot or (with_slots and t is donors.get(name)))
 
     return {name: t for name, t in given.items() if counts(name, t)}

@@ -227,6 +227,8 @@ def test_a_founder_gets_what_a_newcomer_gets(method):
         if isinstance(method, ob.PeriodicMethod):
             w = method.absorb(w, method.contribute(w))
     newcomers, ours = named(method.load(method.welcome(w)[1], x)), named(founded(method, x, common_part(method, w)))
+    if "weight" in ours:  # a newcomer's is taken from its donor
+        newcomers["weight"] = torch.ones_like(ours["weight"])
     torch.testing.assert_close(ours, newcomers, rtol=0, atol=0)
 
 

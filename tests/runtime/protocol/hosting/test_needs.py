@@ -37,7 +37,9 @@ def frames(effects: list[Effect]) -> list[f.Frame]:
 
 
 @pytest.mark.parametrize(
-    ("method", "gigabytes"), [(DANA, 28 * (2 + 8 + 2)), (ob.methods.DiLoCo(), 28 * 2)], ids=["server", "coordinator"]
+    ("method", "gigabytes"),
+    [(DANA, 28 * (2 + 8 + 2)), (ob.methods.LocalSGD(), 28 * 2), (ob.methods.DiLoCo(), 28 * 4)],
+    ids=["server", "coordinator", "outer momentum"],
 )
 def test_a_host_says_what_it_needs_before_the_model_is_sent(method: ob.Method, gigabytes: int) -> None:
     total = gigabytes * 10**9 + PROCESS
@@ -54,12 +56,13 @@ def test_a_host_says_what_it_needs_before_the_model_is_sent(method: ob.Method, g
 def test_a_refusal_names_only_cures_that_help() -> None:
     dana = Needs.of(DANA, 10**9, torch.float32, 8 * 10**9)
     text = dana.shortage(8, 30e9)
-    assert all(cure in text for cure in ("has 30.0 GB", "at most 3 workers", "among 2 or more", "DiLoCo", "LoRA"))
+    assert all(cure in text for cure in ("has 30.0 GB", "at most 3 workers", "among 2 or more", "LocalSGD", "LoRA"))
     assert not dana.shortage(3, 30e9)
     assert "--shard" not in dana.shortage(8, 30e9, may_shard=False)
-    assert not any(cure in dana.shortage(8, 6e9) for cure in ("at most", "DiLoCo"))
+    assert not any(cure in dana.shortage(8, 6e9) for cure in ("at most", "LocalSGD"))
     text = Needs.of(ob.methods.DiLoCo(), 10**9, torch.float32, 4 * 10**9).shortage(8, 6e9)
-    assert not any(cure in text for cure in ("at most", "--shard", "DiLoCo"))
+    assert not any(cure in text for cure in ("at most", "--shard", "LocalSGD"))
+    assert "LocalSGD" in Needs.of(ob.methods.DiLoCo(), 10**9, torch.float32, 4 * 10**9).shortage(8, 10e9)
 
 
 @pytest.mark.parametrize("cls", ob.methods.all_methods(), ids=lambda cls: cls.__name__)

@@ -35,6 +35,7 @@ class Needs(NamedTuple):
     per_worker: int
     staging: int
     """Payloads that are under way, and packed messages that the method keeps."""
+    is_server: bool = True
 
     @classmethod
     def of(cls, method: Method, parameters: int, dtype: torch.dtype, staging: int) -> Needs:
@@ -43,7 +44,8 @@ class Needs(NamedTuple):
         model, staging = parameters * dtype.itemsize, max(MIN_STAGING, staging)
         if not isinstance(method, ServerMethod):
             common = common_part(method, method.for_model(64, {}).init(torch.zeros(64)))
-            return cls(model, model + model * (_stored(t for t in common.values() if t.dim()) // 64), 0, staging)
+            more = model * (_stored(t for t in common.values() if t.dim()) // 64)
+            return cls(model, model + more, 0, staging + more, is_server=False)  # new ones arrive beside the old
         size = 64 * method.fragments
         small, large = _state_bytes(method, size, dtype), _state_bytes(method, 2 * size, dtype)
         # the difference leaves out what does not grow with the model, such as counters
@@ -75,10 +77,10 @@ class Needs(NamedTuple):
         if (room := limit - PROCESS - MIN_STAGING) > 0:
             if self.shared + self.per_worker > self.model:
                 shards = math.ceil((self.total(workers) - PROCESS) / (limit - PROCESS))
-                if may_shard:
+                if may_shard and self.is_server:
                     cures.append(f"divide the model among {shards:,} or more such machines (offbeat server --shard)")
                 if 2 * self.model <= room:
-                    cures.append("use a method without a server, such as DiLoCo")
+                    cures.append("use a method whose host keeps only the model, such as LocalSGD")
             cures.append("train fewer parameters, as with LoRA, which changes the model")
         return (
             f"{self.describe(workers)}, and has {amount(limit)}: {', or '.join(cures)}; "
