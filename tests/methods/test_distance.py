@@ -67,6 +67,8 @@ ONE_SIDED: list[tuple[ob.Method, Law]] = [
     (m.PullGossip(SGD, overlaps=False), 1 / (1 + AGE / 2)),
     # one model arrives per step; when all are merged, those of the age t have the weight exp(-t / 2) / 2
     (m.PushGossip(SGD), 1 / (3 - 3 * math.exp(-0.5))),
+    # with equal weights, the k models of a step have k / (k + 1) together, which is 1 / e on average
+    (m.PushGossip(SGD, equal_weights=True), 1 / (1 + AGE / math.e)),
     # the half of a weight that is sent takes no steps until its receiver merges it
     (m.GoSGD(SGD, probability=0.5), 1 / (1 + 0.5 * AGE / 2)),
 ]
@@ -150,6 +152,6 @@ def test_a_method_moves_its_model_at_the_pace_of_its_law(method: ob.Method, law:
     check_pace(method, law, tolerance)
 
 
-@pytest.mark.parametrize(("method", "law"), ONE_SIDED, ids=["pull", "waiting pull", "push", "go-sgd"])
+@pytest.mark.parametrize(("method", "law"), ONE_SIDED, ids=["pull", "waiting pull", "push", "equal push", "go-sgd"])
 def test_one_sided_gossip_loses_only_what_the_age_of_its_models_costs(method: ob.Method, law: Law) -> None:
     check_pace(method, law, 0.03)

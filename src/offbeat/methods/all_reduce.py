@@ -26,9 +26,10 @@ class AllReduce(RuleMethod, PeriodicMethod):
     """Synchronous data parallelism: all workers take one step of any rule with the mean of their gradients.
 
     Jin, Yuan, Iandola, Keutzer. How to scale distributed deep learning? arXiv:1611.04581.
-    Differences from the paper: any rule may take the step. The first author's program, which we know in place of the
-    text, takes Nesterov's. n workers are equal to one worker with n times the batch, except for batch
-    normalisation, which uses the minibatch of each worker by itself.
+    We know the paper from its text (algorithm 1).
+    Differences from the paper: any rule may take the step. The paper's is Nesterov's, with a momentum that contains the
+    learning rate. That of `SGD` does not, which matters only when the rate changes. n workers are equal to one worker
+    with n times the batch, except for batch normalisation, which uses the minibatch of each worker by itself.
     Weight decay is part of the rule. Evaluation uses the model, which is the same at all workers. A worker that crashes
     is left out of all later means, and nothing else is lost. A newcomer gets the whole state of a worker at the next
     step, including the optimizer's.

@@ -129,6 +129,7 @@ class EAMSGD(EASGD):
     Differences from the paper: those of `EASGD`. The velocity contains the learning rate, and is not rescaled when that
     changes.
     Weight decay acts at the look-ahead z, where the gradient is taken. Evaluation uses the centre.
+    Jin et al. (arXiv:1611.04581) train with it at beta = 0.8, and the periods 1 and 10. Their beta is our alpha.
     """
 
     momentum: float = 0.9
@@ -157,7 +158,7 @@ class ElasticAveraging(_Centre):
 
     Zhang, Choromanska, LeCun. Deep learning with Elastic Averaging SGD. NIPS 2015. arXiv:1412.6651.
     Differences from the paper: those of `EASGD`, except that d is computed from the parameters after the last local
-    step. So a worker needs no second copy of them.
+    step. So a worker needs no second copy of them. Algorithm 2 of Jin et al. (arXiv:1611.04581) has this order.
     Weight decay is part of the rule, whose state stays at the worker. Evaluation uses the centre. A newcomer starts
     there, with an empty state.
     """

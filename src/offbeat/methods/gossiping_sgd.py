@@ -39,11 +39,13 @@ class PullGossip(PairGossipMethod):
     """Asynchronous pull gossip: at each step a worker fetches a random worker's model, and averages its own with it.
 
     Jin, Yuan, Iandola, Keutzer. How to scale distributed deep learning? arXiv:1611.04581.
-    Differences from the paper: its text was not available, and the equations follow the first author's program. A
-    worker serves the model of its last step, as it was before its own average. By default the other model is fetched
-    while the gradient is computed, whereas that program waits for it: see ``overlaps``. A worker never draws itself.
-    Momentum stays at the worker. The mean of all models is not conserved: a fetched model is half a step old on average,
-    so the mean moves about 4/5 as far as that of all-reduce.
+    We know the paper from its text (algorithm 3 and appendix 6.2), and from its first author's program.
+    Differences from the paper: by default the other model is fetched while the gradient is computed. The authors mainly
+    used their other form, which waits for it: see ``overlaps``. A worker never draws itself. Any rule may take the step,
+    and the momentum of `SGD` does not contain the learning rate.
+    As in that program, a worker serves the model of its last step, as it was before its own average. Momentum stays at
+    the worker. The mean of all models is not conserved: a fetched model is half a step old on average, so the mean moves
+    about 4/5 as far as that of all-reduce.
     Weight decay is part of the rule. Evaluation uses the mean of all models. If a worker leaves or crashes, its own
     progress is lost. A newcomer copies the model of a running worker.
     """
@@ -52,7 +54,7 @@ class PullGossip(PairGossipMethod):
     _: KW_ONLY
     overlaps: bool = True  # type: ignore[misc]
     """Whether a worker fetches the other model while it computes its gradient. If False, it waits for that model after
-    its step, and computes the next gradient at the average, as in the first author's program."""
+    its step, and computes the next gradient at the average. The paper's experiments mainly do that."""
 
     def __post_init__(self) -> None:
         super().__post_init__()
@@ -83,13 +85,18 @@ class PullGossip(PairGossipMethod):
 
 @dataclass(frozen=True)
 class PushGossip(PushGossipMethod):
-    """Asynchronous push gossip: after each step a worker sends its model to a random one, which averages the two.
+    """Asynchronous push gossip: after each step a worker sends its model to a random one, which averages it in.
 
     Jin, Yuan, Iandola, Keutzer. How to scale distributed deep learning? arXiv:1611.04581.
-    Differences from the paper: its text was not available. Received models are merged before the next gradient, in the
-    order of arrival. Momentum stays at the worker. The mean of all models is not conserved: a model waits for the end of
-    its receiver's step, so the mean moves about 0.85 times as far as that of all-reduce.
-    Weight decay is part of the rule. Evaluation uses the mean of all models.
+    We know the paper from its text (algorithm 4).
+    Differences from the paper: by default a worker averages with each received model in turn. The paper weights them
+    equally: see ``equal_weights``. A worker never draws itself. Any rule may take the step, and the momentum of `SGD`
+    does not contain the learning rate.
+    Received models are merged before the next gradient. Momentum stays at the worker. The mean of all models is not
+    conserved: a model waits for the end of its receiver's step, so with either weights the mean moves about 0.85 times
+    as far as that of all-reduce.
+    Weight decay is part of the rule. Evaluation uses the mean of all models. If a worker leaves or crashes, the progress
+    that it has not sent is lost. A newcomer copies the model of a running worker.
     """
 
     _: KW_ONLY
@@ -121,7 +128,8 @@ class SyncPullGossip(AveragingGossipMethod):
     """Pull gossip in rounds: all workers take a step, and then each averages its model with that of a random worker.
 
     Jin, Yuan, Iandola, Keutzer. How to scale distributed deep learning? arXiv:1611.04581.
-    Differences from the paper: its text was not available. Models are exchanged after the local step.
+    We know the paper from its text. This is algorithm 3 in the synchronous form of its analysis.
+    Differences from the paper: a worker never draws itself, and any rule may take the step.
     Weight decay is part of the rule. Evaluation uses the mean of all models, which is conserved in expectation only.
     """
 
@@ -135,8 +143,9 @@ class SyncPushGossip(AveragingGossipMethod):
     """Push gossip in rounds: all workers take a step, and then each sends its model to one random worker.
 
     Jin, Yuan, Iandola, Keutzer. How to scale distributed deep learning? arXiv:1611.04581.
-    Differences from the paper: its text was not available. Models are exchanged after the local step. A worker takes
-    the plain mean of its own model and all that it receives.
+    We know the paper from its text. This is algorithm 4, in rounds: a worker takes the plain mean of its own model and
+    all that it receives.
+    Differences from the paper: a worker never draws itself, and any rule may take the step.
     Weight decay is part of the rule. Evaluation uses the mean of all models, which is conserved in expectation only.
     """
 

@@ -31,8 +31,8 @@ EQUAL_STEPS = {8: 700, 32: 540, 100: 520}
 WARMUP = 16
 """Steps of each worker in which a tuned rate rises, at laptop scale."""
 MESSAGE = 0.06
-"""The time to send the model, in steps. It is our estimate for the paper's cluster: ResNet-18 has 46.8 MB, which take 7
-to 37 ms at 56 to 10 Gbit/s, and we assume 0.2 to 0.35 s for a gradient of 32 images."""
+"""The time to send the model, in steps. It is our estimate: ResNet-18 has 46.8 MB, which take 7 to 37 ms at 56 to 10
+Gbit/s, and we assume 0.2 to 0.35 s for a gradient of 32 images. The paper's small cluster is at the fast end of that."""
 GOALS: dict[Scale, tuple[float, float]] = {"laptop": (2.45, 2.35), "paper": (1.0, 0.6)}
 """An early and a late test loss. The late one chooses learning rates and decides the claims."""
 SYNCHRONOUS = "all-reduce"
@@ -42,7 +42,7 @@ SERVER = "server"
 DECAY = 1e-4
 RULE = replace(NESTEROV, weight_decay=DECAY)
 ELASTICS = {f"period {period}": EAMSGD(beta=0.8, period=period, weight_decay=DECAY) for period in (1, 10)}
-"""The two settings of the first author's program, between which elastic averaging chooses. With 100 nodes it has the
+"""The paper's two settings, between which elastic averaging chooses. With 100 nodes it has the
 period 10, because at period 1 the server would need six seconds for each step."""
 METHODS: dict[str, tuple[Method, tuple[float, ...]]] = {
     SYNCHRONOUS: (AllReduce(RULE), (0.8, 1.6, 1.6)),
@@ -67,8 +67,8 @@ class JinStudy(PaperStudy):
     data = ("tinyshakespeare",)
     paper = "Jin, Yuan, Iandola, Keutzer, 'How to scale distributed deep learning?', arXiv:1611.04581"
     claim = (
-        "on up to about 32 nodes, asynchronous SGD with elastic averaging or gossip converges faster; on more, up to "
-        "about 100, synchronous SGD does"
+        "on up to about 32 nodes, asynchronous SGD with elastic averaging or gossip converges faster while the "
+        "learning rate is high; on more, up to about 100, synchronous SGD does"
     )
     setting: ClassVar[dict[Scale, str]] = {
         "laptop": f"the next letter of Tiny Shakespeare, a perceptron of 3,721 parameters, {SETTING}",

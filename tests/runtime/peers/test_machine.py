@@ -95,6 +95,14 @@ def test_pull_gossip_that_waits_for_its_visits_equals_its_replay() -> None:
     check_replay(world)
 
 
+def test_push_gossip_with_equal_weights_equals_its_replay() -> None:
+    world = founded(ob.PushGossip(ob.SGD(0.05), equal_weights=True), 4)
+    finish(world, 24)
+    operations = [each for entry in world.trace.entries() if isinstance(entry, Operations) for each in entry.operations]
+    assert max(len(each[1]) for each in operations if each[0] == "took") > 1  # or else the weights would not matter
+    check_replay(world)
+
+
 def ends_between(world: World, worker: int, other: int) -> list[End]:
     """The ends at ``worker`` of its connections to ``other``."""
     ends = [end for end in world.connection_ends if isinstance(end.owner, Peer) and isinstance(end.other.owner, Peer)]
