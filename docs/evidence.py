@@ -43,7 +43,7 @@ def home_of(path: Path) -> Path:
 
 
 def paper_page(name: str) -> str:
-    """The page of a paper. Its first generated part has the runs on CIFAR-10, and its second one the verdicts."""
+    """The page of a paper. Its generated parts have any races at the high rate, the runs on CIFAR-10, and the verdicts."""
     path = RESULTS / f"{name}-laptop.json"
     (_, *titles), *lines = read(CIFAR)["table"]
     runs = markdown(titles, [line for paper, *line in lines if paper == PAPERS[name].title], numbers=titles[1:])
@@ -52,7 +52,9 @@ def paper_page(name: str) -> str:
         "*Undecided* means that three seeds do not settle it. See [the rules](../evidence.md#how-a-paper-is-tested), and "
         f"[the setting and all figures](../evidence/{path.stem}.md)."
     )
-    parts = iter([runs, f"{markdown(['claim', 'verdict'], claims, numbers=[])}\n\n{source}"])
+    races = [panel["race"] for panel in read(CIFAR)["curves"] if panel["paper"] == name and "race" in panel]
+    race = [markdown(head, [line for each in races for line in each[1:]], numbers=head[1:]) for head, *_ in races[:1]]
+    parts = iter([*race, runs, f"{markdown(['claim', 'verdict'], claims, numbers=[])}\n\n{source}"])
     marked = re.compile(f"{re.escape(BEGIN)}.*?{re.escape(END)}", re.S)
     return marked.sub(lambda _: f"{BEGIN}\n\n{next(parts)}\n\n{END}", home_of(path).read_text("utf-8"))
 

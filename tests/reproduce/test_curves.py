@@ -32,12 +32,13 @@ def test_the_messages_of_jin_have_the_size_of_its_network():
         assert sum(p.numel() for p in MODELS[name](10, *SHADES10).parameters()) == size
 
 
-def test_dana_cifar_shares_its_runs_with_the_whole_study():
+@pytest.mark.parametrize(("study", "runs"), [("dana-cifar", 6 + cifar.CONTROL_SEEDS), ("jin-cifar", 11)])
+def test_the_study_of_one_paper_shares_its_runs_with_the_whole_study(study, runs):
     part, whole = (
         {str(about(grid, key)) for grid in STUDIES[name].grids("laptop", [100]) for key in grid.keys}
-        for name in ("dana-cifar", "cifar")
+        for name in (study, "cifar")
     )
-    assert len(part) == 6 + cifar.CONTROL_SEEDS
+    assert len(part) == runs
     assert part < whole
 
 

@@ -46,3 +46,10 @@ def test_few_nodes_share_256_images_and_have_the_methods_of_the_paper(workers):
     push, elastic, synchronous = (arm.method for arm in arms[:3])
     assert {(arm.task.batch * workers, arm.cluster.speed.mean * workers) for arm in arms} == {(256, 8)}
     assert (push.equal_weights, elastic.period, elastic.beta, type(synchronous)) == (True, 10, 0.8, ob.AllReduce)
+
+
+@pytest.mark.parametrize("scale", ["laptop", "paper"])
+def test_no_arm_takes_the_place_of_another_papers_arm(scale):
+    study = STUDIES["cifar"].at(scale)
+    arms = study.arms({})
+    assert all(arm in arms for panel in study.panels({}) for arm in panel.arms)

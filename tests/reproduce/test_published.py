@@ -8,7 +8,7 @@ import pytest
 
 from docs import evidence
 from offbeat._base.json import number
-from offbeat.reproduce import STUDIES, illustration
+from offbeat.reproduce import STUDIES, cifar, illustration
 from offbeat.reproduce.verdicts import SEEDS, Claim, verdict_table
 
 each_paper = pytest.mark.parametrize("name", evidence.PAPERS)
@@ -71,3 +71,11 @@ def test_the_illustration_tells_the_same_story_with_each_seed(seed):
     for panel in stored("papers")["curves"]:
         scores = {line["label"]: score(panel, line) for line in panel["lines"][seed::SEEDS]}
         assert all(scores[a] < scores[b] for a, b in pairwise(best_first[panel["paper"]]))
+
+
+def test_the_races_of_jin_have_the_places_that_the_readme_gives():
+    races = [line for panel in stored("cifar")["curves"] if panel["paper"] == "jin" for line in panel["race"][1:]]
+    places = {(label.split(" (")[0], int(workers)): place for label, workers, _, place, _ in races}
+    assert [cell for cell, place in places.items() if place == "ahead"] == [(cifar.PUSH, 8)]
+    assert places[cifar.PUSH, 16] == "level"
+    assert {places[cifar.SELDOM, workers] for workers in cifar.LINEUPS} == {"behind"}

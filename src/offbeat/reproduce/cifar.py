@@ -32,7 +32,7 @@ from ..simulator.speed import Gamma
 from ..tasks.cifar import TRAIN, Cifar10, Model
 from .arms import NESTEROV, Arm, Outcomes, Variant
 from .curves import CurveStudy, Panel
-from .high_rate import remarks_on
+from .high_rate import race_table
 from .jin import MESSAGE, SYNCHRONOUS
 from .paper_study import ONE, PaperStudy
 from .papers import PAPERS
@@ -58,7 +58,7 @@ GEMS = PaperRecipe("resnet20", 160, 64, 0, ())
 """From the paper's experiment on MNIST. It has none on CIFAR-10, so the network and the epochs are DANA's."""
 SLOWMO = PaperRecipe("resnet18", 200, 128, 5, (0.5, 0.75, 0.875))
 JIN = PaperRecipe("resnet18", 160, 32, 0, (0.5, 0.75))
-"""From the paper's text, for ImageNet. There the rate falls after 30 and 60 epochs; the schedule here is DANA's."""
+"""From the paper's text, for ImageNet. Its rate falls twice, and we take DANA's epochs and times for that."""
 TOTAL_BATCH = 256
 """The images of a step that the nodes of Jin et al. share, if there are at most 16."""
 
@@ -94,7 +94,7 @@ COLLAPSED = 0.15
 
 class CifarStudy(CurveStudy):
     name = "cifar"
-    minutes = 272
+    minutes = 330
     data = ("cifar10",)
     paper = "DANA, Gap-Aware, GEM, SlowMo and Jin et al."
     claim = "the main claim of each of the five papers, on CIFAR-10 and with that paper's own recipe"
@@ -120,7 +120,7 @@ class CifarStudy(CurveStudy):
             Panel("gap-aware", with_server(penalties, 32)),
             Panel("gem", [*gem, one]),
             Panel("slowmo", [*(_as_chosen(arm, results) for arm in self._tuned()), one]),
-            *(Panel("jin", self._on_network(workers), is_by_time=True) for workers in (8, 64)),
+            *(Panel("jin", self._on_network(workers), is_by_time=True) for workers in LINEUPS),
         ]
         return [panel for panel in panels if panel.paper in self.papers]
 
@@ -155,16 +155,33 @@ class CifarStudy(CurveStudy):
 
     def _on_network(self, workers: int) -> list[Arm]:
         """The arms of Jin et al., whose messages take time."""
-        # The author's program has these two periods. With the shorter one, 64 workers would queue at the server.
-        period = 1 if workers * MESSAGE < 1 else 10
-        methods = {
-            "gossip": PullGossip(RULE, overlaps=False),
-            "elastic averaging": EAMSGD(beta=0.8, period=period, weight_decay=DECAY),
-            "all-reduce": AllReduce(RULE),
-        }
+        recipe = JIN._replace(batch=TOTAL_BATCH // workers) if workers <= 16 else JIN
         size = 4 * PARAMETERS[SMALL if self.scale == "laptop" else JIN.model]
-        cluster = Cluster(workers, network=Network(1e-4, size / MESSAGE))
-        return [replace(self._arm(JIN, label, method, workers), cluster=cluster) for label, method in methods.items()]
+        cluster = Cluster(workers, Gamma(recipe.batch / JIN.batch), network=Network(1e-4, size / MESSAGE))
+        arms = []
+        for label in LINEUPS[workers]:
+            arm = replace(self._arm(recipe, label, JINS[label], workers), cluster=cluster)
+            if self.scale == "laptop" and (epochs := SHORT.get((label, workers))):
+                gradients = arm.gradients * epochs // EPOCHS
+                arm = replace(arm, label=f"{label} ({epochs} epochs)", gradients=gradients, decays=(), evaluations=10)
+            arms.append(arm)
+        return arms
+
+    def curves(self, results: Outcomes) -> list[dict[str, Any]]:
+        """A panel of Jin et al. also has its `race_table`, as ``race``."""
+        return [
+            record | ({"race": race_table(panel.arms, results)} if panel.paper == "jin" else {})
+            for panel, record in zip(self.panels(results), super().curves(results), strict=True)
+        ]
+
+    def remarks(self, results: Outcomes) -> list[str]:
+        return [
+            f"{panel['title']}, mean test loss at the high learning rate: "
+            + "; ".join(f"{label} {loss}" + (place and f" ({place})") for label, _, loss, place, _ in panel["race"][1:])
+            + "."
+            for panel in self.curves(results)
+            if "race" in panel
+        ]
 
     def search_of(self, arm: Arm) -> Arm:
         searches = {(each.label, each.workers): _search(each) for each in self._tuned()}
@@ -196,31 +213,10 @@ class DanaOnCifar(CifarStudy):
 
 class JinOnCifar(CifarStudy):
     name = "jin-cifar"
-    minutes = 137
+    minutes = 133
     paper = "Jin et al."
-    claim = "gossip and elastic averaging lead with few nodes at a high rate"
+    claim = "gossip and elastic averaging lead with few nodes at a high rate; these runs are a part of the study cifar"
     papers = ("jin",)
-
-    def panels(self, results: Outcomes) -> list[Panel]:
-        return [Panel("jin", self._on_network(workers), is_by_time=True) for workers in LINEUPS]
-
-    def _on_network(self, workers: int) -> list[Arm]:
-        """The arms of Jin et al., whose messages take time."""
-        recipe = JIN._replace(batch=TOTAL_BATCH // workers) if workers <= 16 else JIN
-        size = 4 * PARAMETERS[SMALL if self.scale == "laptop" else JIN.model]
-        cluster = Cluster(workers, Gamma(recipe.batch / JIN.batch), network=Network(1e-4, size / MESSAGE))
-        arms = []
-        for label in LINEUPS[workers]:
-            arm = replace(self._arm(recipe, label, JINS[label], workers), cluster=cluster)
-            if self.scale == "laptop" and (epochs := SHORT.get((label, workers))):
-                gradients = arm.gradients * epochs // EPOCHS
-                arm = replace(arm, label=f"{label} ({epochs} epochs)", gradients=gradients, decays=(), evaluations=10)
-            arms.append(arm)
-        return arms
-
-    def remarks(self, results: Outcomes) -> list[str]:
-        races = [panel.arms for panel in self.panels(results) if panel.paper == "jin"]
-        return [remarks_on(arms, results) for arms in races]
 
 
 def _seeds_of(arm: Arm, seeds: Sequence[int]) -> Sequence[int]:

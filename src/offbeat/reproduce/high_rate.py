@@ -63,12 +63,14 @@ def place(loss: float, synchronous: float) -> str:
     return "behind" if loss > (1 + MARGIN) * synchronous else "level"
 
 
-def remarks_on(arms: Sequence[Arm], results: Outcomes) -> str:
-    """A paragraph on the race of ``arms``, with their first seed. One of them is all-reduce."""
+def race_table(arms: Sequence[Arm], results: Outcomes) -> list[list[str]]:
+    """The race of ``arms`` with their first seed, with the titles first. One of them is all-reduce."""
     found = standings({arm.label: at_high_rate(arm, arm.outcomes(results)[0]) for arm in arms})
     synchronous = next(each for label, each in found.items() if label.startswith(SYNCHRONOUS))
-    lines = [
-        f"{label} has {each.loss:.3f}" + ("" if each is synchronous else f", {place(each.loss, synchronous.loss)}")
-        for label, each in found.items()
-    ]
-    return f"Jin et al., mean test loss of {arms[0].workers} workers at the high rate: {'; '.join(lines)}."
+    lines = [["method", "workers", "mean test loss", "against all-reduce", f"seconds to {100 * GOAL:.0f} %"]]
+    for label, each in found.items():
+        loss = f"{each.loss:.3f}" if math.isfinite(each.loss) else "failed"
+        seconds = f"{each.seconds:,.0f}" if math.isfinite(each.seconds) else "missed"
+        against = "" if each is synchronous else place(each.loss, synchronous.loss)
+        lines.append([label, str(arms[0].workers), loss, against, seconds])
+    return lines
