@@ -65,6 +65,8 @@ ALLOWED_IMPORTS: dict[str, tuple[set[str], set[str] | None]] = {
             "replica",
             "runtime",
             "shared_steps",
+            "simulator",
+            "trace",
         },
         {"filelock", "msgspec", "torch"},
     ),

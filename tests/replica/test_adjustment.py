@@ -32,8 +32,9 @@ def weights():
 def adjusted(optimizer, tempo=TEMPO):
     """The adjustment of ``optimizer``, the node whose state is its tempo, and the list of its warnings."""
     node, said = SimpleNamespace(state=tempo), []
-    worker = SimpleNamespace(tempo=lambda keeps_momentum: node.state, joins=0, log=SimpleNamespace(warning=said.append))
-    return Adjustment(optimizer, SimpleNamespace(worker=worker, weight=1), lambda: True), node, said
+    log = SimpleNamespace(warning=said.append)
+    worker = SimpleNamespace(tempo=lambda keeps_momentum: node.state, incarnation=0, is_simulated=False, log=log)
+    return Adjustment(optimizer, SimpleNamespace(worker=worker, weight=1, alone=True), lambda: True), node, said
 
 
 def changes(optimizer):

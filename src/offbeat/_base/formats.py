@@ -15,6 +15,7 @@ EARLIER_TRACES = "offbeat trace 1", "offbeat trace 2", "offbeat trace 3"
 """They are read as they are. All lack the kinds of notices, and the first two the plans of rounds. The first also lacks
 traffic and workers' last messages."""
 COMPARISON = "offbeat comparison 1"
+SCRIPT_COMPARISON = "offbeat script comparison 1"
 SNAPSHOT = "offbeat snapshot 10"
 CHECKPOINT = "offbeat checkpoint 2"
 """The main worker's state at one step of a run with shared steps."""

@@ -90,6 +90,13 @@ def show_by_default() -> None:
         TREE.setLevel(logging.INFO)
 
 
+def announce(text: str) -> None:
+    """Write a line for the user of a command from the process of a script, however that has configured logging."""
+    record = logging.makeLogRecord({"msg": printable(text)})
+    _clear_bars(record)
+    Lines().emit(record)
+
+
 @contextmanager
 def lines_to(handler: logging.Handler) -> Iterator[None]:
     """A context in which all lines of this library go to ``handler`` only. For commands; scripts configure logging."""

@@ -39,12 +39,12 @@ COMMANDS = {
     "simulate": CommandEntry(
         "simulate",
         "Simulate",
-        "Train with one method on a simulated cluster, and write a trace, a summary and a report with plots.",
+        "Train with one method on simulated workers: offbeat simulate [OPTIONS] SCRIPT [ARGUMENTS], or --task TASK.",
     ),
     "compare": CommandEntry(
         "simulate",
         "Compare",
-        "Simulate every combination of method, number of workers and seed for equally long, and write a report.",
+        "Compare methods on simulated workers: offbeat compare [OPTIONS] SCRIPT [ARGUMENTS], or --task TASK.",
     ),
     "reproduce": CommandEntry(
         "reproduce",

@@ -22,6 +22,10 @@ class Command(ABC):
 
     GROUPS: ClassVar[dict[str, str]] = {}
     """The headings of ``--help``, each with the names of the fields that are listed under it."""
+    YIELDING: ClassVar[tuple[str, ...]] = ("gain", "gains", "adapt")
+    """Flags that belong to the method or the task instead, if that has a setting of the same name."""
+    IMPORTS_SEVERAL_FILES: ClassVar[bool] = False
+    """Whether a second file after ``--import`` may be another module. Otherwise it is the script."""
     DETAILS: ClassVar[str] = ""
     """What ``--help`` says after the command's docstring."""
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import re
 import sys
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import fields, is_dataclass
 from functools import partial
 from itertools import takewhile
@@ -55,6 +55,9 @@ ModuleNames = Annotated[
         help="Modules or .py files that define your own methods or other classes.",
     ),
 ]
+Gain = Annotated[
+    float, arg(help="For a script: a factor for its learning rate, such as the best one of offbeat compare --gains.")
+]
 Trackers = Annotated[tuple[str, ...], NONE, arg(metavar="TRACKER [TRACKER ...]")]
 
 ALIASES = {(Cluster, "workers"): ["--learners"]}
@@ -82,6 +85,7 @@ def parse(command: Any, name: str, argv: Sequence[str]) -> Command:
     with usage_errors():
         default = command.defaults(argv)
     layout = _Layout(command, default)
+    argv = [layout.owned(word, command.YIELDING) for word in argv]
     about = f"{command.__doc__}\n\n{command.DETAILS}".strip()
     value = read_flags(f"offbeat {name}", about, layout.sections, argv)
     with usage_errors():
@@ -135,6 +139,15 @@ class _Layout:
             groups[heading].flags = [ungrouped.pop(name) for name in names.split() if name in ungrouped]
         general.flags = [flag for flag in ungrouped.values() if not flag.is_positional]
 
+    def owned(self, word: str, yielding: Collection[str]) -> str:
+        """``word``, or the flag of a part if it is one of the command's that is ``yielding`` to that."""
+        flag, equals, value = word.partition("=")
+        if flag.startswith("--") and (name := flag[2:].replace("-", "_")) in yielding:
+            for part in self.fields.values():
+                if isinstance(part, _Part) and isinstance(own := part.fields.get(name), Flag):
+                    return own.names[-1] + equals + value
+        return word
+
     def _part(self, prefix: str, default: Any, about: str, is_nested: bool) -> _Part:
         """A part's flags have its ``prefix`` if it ``is_nested`` in another one, or if their names are taken."""
         cls = type(default)
@@ -170,8 +183,8 @@ def _helps(cls: type[Any]) -> dict[str, str]:
     return {name: text for name, _, text in described(cls)}
 
 
-LISTS = "--track", "--import", "--imports", "--faults"
-"""The flags that take several words, such as tensorboard, which is also a command."""
+LISTS = "--track", "--import", "--imports", "--faults", "--methods", "--events"
+"""The flags that take several words, such as tensorboard or gem, which are also commands."""
 
 
 def _script(command: Any, argv: Sequence[str]) -> tuple[Sequence[str], Sequence[str]]:
@@ -191,15 +204,53 @@ def _script(command: Any, argv: Sequence[str]) -> tuple[Sequence[str], Sequence[
         value = before.startswith("--") and "=" not in before and before[2:].removeprefix("no-") not in switches
         if not value and (skipped := _python(argv[i:])):
             return argv[:i], argv[i + skipped :]
-        if word == "-m" or (not value and not word.startswith("-") and (word.endswith(".py") or Path(word).is_file())):
-            return argv[:i], argv[i:]
         flag = word if word.startswith("-") else flag
-        if not (value or word.startswith("-") or flag in LISTS):
+        is_free = not (value or word.startswith("-") or _is_listed(word, flag, command, argv))
+        if word == "-m" or (is_free and (word.endswith(".py") or Path(word).is_file())):
+            return argv[:i], argv[i:]
+        if is_free and flag not in LISTS:
             if installed(word) or ("--trainer" in argv[:i] and not awaits_invitation):
                 return argv[:i], argv[i:]
             awaits_invitation = False
         before = word
     return argv, ()
+
+
+def _is_listed(word: str, flag: str, command: Any, argv: Sequence[str]) -> bool:
+    """Whether a ``word`` is a further value of the ``flag`` before it, even if a file has that name."""
+    if flag == "--methods":
+        return not word.endswith(".py") and word.partition("(")[0] in {method.name for method in all_methods()}
+    if flag in ("--import", "--imports") and command.IMPORTS_SEVERAL_FILES and word.endswith(".py"):
+        return any(each.partition("=")[0] == "--task" for each in argv) or _only_defines(Path(word))
+    return bool(flag) and re.fullmatch(r"[\d.e+-]+", word) is not None
+
+
+def _only_defines(file: Path) -> bool:
+    """Whether ``file`` looks like a module with classes for offbeat, and not like a script that trains."""
+    text = file.read_text("utf-8", "replace") if file.is_file() else ""
+    return "offbeat" in text and "class " in text and re.search(r"\bReplica\b|\bintegrations\b|Trainer\(", text) is None
+
+
+def given_flags(argv: Sequence[str], script: Sequence[str]) -> dict[str, str]:
+    """The flags that ``argv`` has before the ``script``, by the name of their field, or of the part that has it."""
+    flags = [word.partition("=")[0] for word in argv[: len(argv) - len(script)] if word.startswith("--")]
+    return {flag.partition(".")[0][2:].replace("-", "_").removeprefix("no_"): flag for flag in flags}
+
+
+def refuse_beside_script(command: Any, argv: Sequence[str], names_method: bool, of_tasks: str) -> None:
+    """Raise ``ValueError`` if ``argv`` has flags that would have no effect on the script of a ``command``: the fields
+    ``of_tasks``, the settings of a task, and those of a method unless it ``names_method``."""
+    parts = [getattr(command, name) for name in ("cluster", "grid") if hasattr(command, name)]
+    own = {f.name for part in (command, *parts) for f in fields(part)}
+    of_method = {"method", "warmup"} | {f.name for f in fields(getattr(command, "settings", command))} - own
+    of_task = {*of_tasks.split()} | {f.name for f in fields(command.data)} - own - of_method
+    for name, flag in given_flags(argv, command.script).items():
+        if name in of_task:
+            raise ValueError(
+                f"{flag} has no effect on a script, only on a task: leave it out, or set the value in the script"
+            )
+        if not names_method and name in of_method:
+            raise ValueError(f"{flag} needs --method NAME: add it, or set the value in the script")
 
 
 def _python(words: Sequence[str]) -> int:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import sys
 from collections.abc import Sequence
-from dataclasses import dataclass, fields, replace
+from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
 from typing import Annotated, Any, ClassVar, Literal, Self
@@ -45,10 +45,10 @@ from .ending import (
     unfinished_work,
     write_results,
 )
-from .flags import NONE, ModuleNames, TaskName, Trackers, task_class, value_of, words_after
+from .flags import NONE, Gain, ModuleNames, TaskName, Trackers, refuse_beside_script, task_class, value_of, words_after
 from .invitation import Invitation
 from .machine import CrowdedGpu, default_workers, gpu_variables, introduce, worker_variables
-from .program import checked, trainer_variables, worker_command
+from .program import checked, import_variables, trainer_variables, worker_command
 from .unblocked import unblocked_output
 
 
@@ -70,7 +70,7 @@ class LaunchCommand(Command):
         "saving and recovery": "resume go_back data_may_differ every restarts timeout",
         "monitoring": "show page track",
         "cluster": "on shards ranks transport relay memory",
-        "training": "method gradients warmup seed imports",
+        "training": "method gain gradients warmup seed imports",
         "built-in task": "task evaluations speed faults",
     }
 
@@ -127,6 +127,7 @@ class LaunchCommand(Command):
     warmup: float = 0.0
     """Fraction of the run, from 0 to 1, over which the learning rate warms up. With a script, this requires --method
     and --gradients."""
+    gain: Gain = 1.0
     seed: int = 0
     """Random seed for a task's initial weights and the order of the data; 0 leaves a script's order to its own seed."""
     speed: Speed | None = None
@@ -183,6 +184,7 @@ class LaunchCommand(Command):
         if self.gradients is not None:
             require_count(self, "gradients")
         require(self, "warmup", 0 <= self.warmup <= 1, "must be in [0, 1]")
+        require(self, "gain", 0 < self.gain < float("inf"), "must be a finite number above 0")
         require(self, "memory", self.memory is None or self.memory > 0, "must be above 0 GB")
         for name in ("timeout",) if self.every is None else ("timeout", "every"):
             require(self, name, 0 < getattr(self, name) < float("inf"), "must be finite and above 0 seconds")
@@ -193,6 +195,7 @@ class LaunchCommand(Command):
             require(self, "share_steps", self.share_steps != "never", cure)
             require(self, "ahead", self.ahead in (None, "never"), cure)
             require(self, "method", self.method is None, cure)
+            require(self, "gain", self.gain == 1, cure)
         for fault in self.faults:
             if not isinstance(fault, Straggler):
                 refuse(self, "faults", fault, "real processes support only Straggler; to test a crash, kill a process")
@@ -208,18 +211,7 @@ class LaunchCommand(Command):
 
     def _refuse_unused(self, argv: Sequence[str]) -> None:
         """Raise ``ValueError`` if ``argv`` has flags that would have no effect on the script."""
-        own = {f.name for f in fields(self)}
-        of_method = {"method", "warmup"} | {f.name for f in fields(self.settings)} - own
-        of_task = {"task", "speed", "faults", "evaluations"} | {f.name for f in fields(self.data)} - own - of_method
-        given = [word.partition("=")[0] for word in argv[: len(argv) - len(self.script)] if word.startswith("--")]
-        for flag in given:
-            name = flag.partition(".")[0][2:].replace("-", "_").removeprefix("no_")
-            if self.method is None and name in of_method:
-                raise ValueError(f"{flag} needs --method NAME: add it, or set the value in the script")
-            if name in of_task:
-                raise ValueError(
-                    f"{flag} has no effect on a script, only on a task: leave it out, or set the value in the script"
-                )
+        refuse_beside_script(self, argv, self.method is not None, "task speed faults evaluations")
         known = self.gradients is not None or not self.warmup
         require(self, "warmup", known, "needs --gradients, the number of gradients of the whole run")
 
@@ -263,6 +255,7 @@ class LaunchCommand(Command):
                 "share_steps",
                 "ahead",
                 "exact",
+                "gain",
                 "go_back",
                 "local_data",
                 "data_may_differ",
@@ -460,18 +453,16 @@ class LaunchCommand(Command):
         flags += [] if self.go_back == "auto" else ["--go-back", self.go_back]
         flags += ["--relay"] if self.relay else []
         flags += ["--exact"] if self.exact else []
+        flags += [] if self.gain == 1 else ["--gain", repr(self.gain)]
         flags += self._invitation_flags() if self.invite else []
         flags += ["--gradients", str(gradients)] if gradients else []
         modules = ["--import", *self.imports] if self.imports else []
         variables = {} if "OMP_NUM_THREADS" in os.environ else {"OMP_NUM_THREADS": "1"}
-        variables |= {"OFFBEAT_IMPORT": " ".join(self.imports)} if self.imports else {}
+        variables |= import_variables(self.imports, self.script)
         variables |= {} if self.share_steps == "auto" else {"OFFBEAT_SHARE_STEPS": self.share_steps}
         variables |= {"OFFBEAT_AHEAD": self.ahead} if self.ahead else {}
         variables |= {"OFFBEAT_LOCAL_DATA": "1"} if self.local_data else {}
         variables |= {"OFFBEAT_DATA_MAY_DIFFER": "1"} if self.data_may_differ else {}
-        if self.imports and self.script and self.script[0] != "-m":  # the server finds modules beside the script, too
-            folder = str(Path(self.script[0]).resolve().parent)
-            variables["PYTHONPATH"] = os.pathsep.join(filter(None, (folder, os.environ.get("PYTHONPATH", ""))))
         if self.method is not None or not self.script:
             method = warmed(self.settings, self.warmup, gradients or 1, self.workers)
             method.check(self.workers)
@@ -486,6 +477,7 @@ class LaunchCommand(Command):
             require(self, "share_steps", self.share_steps != "always", "only the steps of a script can be shared")
             for name in "ahead", "exact", "local_data", "data_may_differ":
                 require(self, name, not getattr(self, name), "is only for a script")
+            require(self, "gain", self.gain == 1, "is only for a script: for a task, set --lr")
             task = replace(self.data, seed=self.seed)
             task.x0()  # raises errors about its data before any process starts
             worker = [*offbeat, "worker", "--task", repr(task), *modules]

@@ -63,3 +63,17 @@ def trainer_variables(variables: Mapping[str, str]) -> dict[str, str]:
     """``variables``, and what makes each Trainer of a program distributed."""
     path = variables.get("PYTHONPATH", os.environ.get("PYTHONPATH", ""))
     return {**variables, "PYTHONPATH": os.pathsep.join(filter(None, (str(STARTUP), path)))}
+
+
+def seeding_variables(variables: Mapping[str, str]) -> dict[str, str]:
+    """``variables``, and what lets a program begin with the `start_seed`, whether it has a Trainer or not."""
+    return trainer_variables(variables) | {"OFFBEAT_ONLY_SEED": "1"}
+
+
+def import_variables(imports: Sequence[str], script: Sequence[str]) -> dict[str, str]:
+    """The variables by which all processes of a run find the user's modules, also those beside the ``script``."""
+    variables = {"OFFBEAT_IMPORT": " ".join(imports)} if imports else {}
+    if imports and script and script[0] != "-m":
+        folder = str(Path(script[0]).resolve().parent)
+        variables["PYTHONPATH"] = os.pathsep.join(filter(None, (folder, os.environ.get("PYTHONPATH", ""))))
+    return variables

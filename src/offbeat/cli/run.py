@@ -58,7 +58,7 @@ class Serve(Command):
         "connection": "invite host port advertise where tls relay transport",
         "saving and recovery": "resume again go_back every timeout linger stay",
         "monitoring": "page track status evaluations",
-        "training": "method exact gradients seed imports",
+        "training": "method exact gain gradients seed imports",
         "large model": "weights shard device memory",
     }
 
@@ -123,6 +123,8 @@ class Serve(Command):
     checkpoint that is at most three checkpoint intervals old."""
     exact: bool = False
     """Train the model of worker 0 alone: share every step, synchronously and without quantization."""
+    gain: float = 1.0
+    """A factor for the learning rate of the workers' scripts."""
     stay: bool = False
     """When the run is over, keep running until SIGTERM. Use this in a Kubernetes StatefulSet, which restarts a server
     that exits."""
@@ -221,6 +223,7 @@ class Serve(Command):
                 has_launcher=self.status and VARIABLE in os.environ,
                 go_back=self.go_back,
                 is_exact=self.exact,
+                gain=self.gain,
             )
             weights = None if self.weights is None else Weights(self.weights)
             default, stopped = Path("runs/server"), stop_status()

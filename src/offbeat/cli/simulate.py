@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import json
+import math
 import os
 import shlex
 import signal
@@ -23,8 +24,9 @@ from ..core.values import require, require_count
 from ..errors import Failure
 from ..experiment import Cell, Comparison, Grid, compare, rerun, warmed
 from ..experiment.summaries import WATCHDOG, entries, outcome
-from ..launcher.folder import choose
+from ..launcher.folder import choose, claim
 from ..names import load, method_of
+from ..replica.simulated.folder import SimulationOrder
 from ..runtime.host import snapshot
 from ..simulator.chips import Chips
 from ..simulator.cluster import Cluster
@@ -50,20 +52,34 @@ from .display import (
     watching,
 )
 from .flags import (
+    Gain,
     MethodName,
     ModuleNames,
     PresetName,
     TaskName,
     Trackers,
+    given_flags,
     preset_of,
+    refuse_beside_script,
     task_class,
     task_of,
     value_of,
     words_after,
 )
 from .on_ray import executor
+from .quoting import for_sh
+from .simulate_script import CURE, ScriptComparer, digest_of, has_summary, program_of, simulate_script
 
-CURE = "name another folder with --out"
+SCRIPT_METHODS = "auto", "dana-zero", "dana-ga", "gem", "slowmo", "pull-gossip", "all-reduce"
+"""What a script is compared with by default: whole steps, and the five papers."""
+MemoryLimit = Annotated[
+    float | None,
+    arg(
+        metavar="GB",
+        default_help="(default: the machine's or container's)",
+        help="Main memory that the script and its workers may use. A simulation that needs more is refused.",
+    ),
+]
 
 
 @contextlib.contextmanager
@@ -78,9 +94,17 @@ def sigterm_as_ctrl_c() -> Iterator[None]:
 
 @dataclass(frozen=True)
 class Simulate(Command):
-    """Train with one method on a simulated cluster, and write a trace, a summary and a report with plots."""
+    """Train with one method on simulated workers: offbeat simulate [OPTIONS] SCRIPT [ARGUMENTS], or --task TASK."""
 
+    DETAILS: ClassVar = (
+        "A script is any program that offbeat launch takes. It runs once, in one process, and each of its steps is the "
+        "next step of some simulated worker. Try offbeat simulate --method dana-ga --workers 32 train.py.\n\n"
+        "The results are a trace, a summary, and a page with plots."
+    )
+    YIELDING: ClassVar = (*Command.YIELDING, "trainer", "memory")
+    IMPORTS_SEVERAL_FILES: ClassVar = True
     GROUPS: ClassVar = {
+        "script": "trainer gain memory",
         "training": "method task gradients warmup evaluations seed imports",
         "preset": "preset chips",
         "simulation speed": "batched threaded",
@@ -92,19 +116,23 @@ class Simulate(Command):
     """The simulated cluster."""
     data: Annotated[Any, arg(name="task")]
     """Settings of the task chosen with --task."""
-    method: MethodName = "dana-zero"
+    method: Annotated[MethodName, arg(default_help="(default: auto for a script, dana-zero for a task)")] = "dana-zero"
     task: TaskName = "digits"
     preset: PresetName = None
     chips: Annotated[int | None, arg(metavar="INT", default_help="(default: the preset's)")] = None
     """With --preset chips: the number of accelerators, which are divided equally among the workers."""
-    gradients: int = 4000
+    gradients: Annotated[int, arg(default_help="(default: until the script's loop ends; 4000 for a task)")] = 4000
     """Length of the run: the total number of minibatch gradients of all workers."""
     evaluations: int = 20
     """Number of times to evaluate the model, evenly spaced over the run."""
     warmup: float = 0.0
     """Fraction of the run, from 0 to 1, over which the learning rate warms up."""
     seed: int = 0
-    """Random seed for the initial weights, the order of the data, and the cluster."""
+    """Random seed for the initial weights, the order of the data, and the cluster. 0 leaves a script its own seed."""
+    trainer: bool = False
+    """Run an unchanged program that uses a Hugging Face Trainer, as offbeat launch does."""
+    gain: Gain = 1.0
+    memory: MemoryLimit = None
     batched: Count = 1
     """Compute the gradients of this many workers in one call. Results are reproducible bit for bit with the same
     number. auto times --batched and --threaded with several numbers, uses the fastest, and prints it."""
@@ -119,8 +147,11 @@ class Simulate(Command):
     imports: ModuleNames = ()
     out: Annotated[Path | None, arg(metavar="FOLDER", default_help="(default: runs/METHOD-TASK-WORKERSw)")] = None
     """The folder for the trace, summary and report."""
+    script: tuple[str, ...] = ()
 
     def __post_init__(self) -> None:
+        require(self, "gain", 0 < self.gain < math.inf, "must be a finite number above 0")
+        require(self, "memory", self.memory is None or self.memory > 0, "must be above 0 GB")
         require_count(self, "evaluations")
         require(self, "warmup", 0 <= self.warmup <= 1, "must be in [0, 1]")
 
@@ -165,8 +196,43 @@ class Simulate(Command):
             f"with another --seed, and try {cure}"
         )
 
+    def _run_script(self, argv: Sequence[str]) -> int:
+        given, workers = given_flags(argv, self.script), self.cluster.workers
+        with usage_errors():
+            if "speedup" in given:
+                raise ValueError("--speedup is only for a task: offbeat compare shows the speed-up of a script")
+            refuse_beside_script(self, argv, "method" in given, "task evaluations batched threaded")
+            require_count(self, "gradients")
+            cure = "needs --gradients, the number of gradients of the whole run"
+            require(self, "warmup", "gradients" in given or not self.warmup, cure)
+            method = warmed(self.settings, self.warmup, self.gradients, workers) if "method" in given else None
+            if method is not None:
+                method.check(workers)
+            program = program_of(self.script, self.trainer, self.imports, self.memory)
+            gradients = self.gradients if "gradients" in given else None
+            order = SimulationOrder(repr(self._cluster()), for_sh(self.script), self.seed, self.gain, gradients)
+            trackers = {tracker: tracking.find(tracker) for tracker in self.track}
+            about = {"command": command_line(argv), "digest": digest_of(program, self.imports)}
+            name = "auto" if method is None else method.name
+            default = Path("runs") / f"{name}-{Path(program.name).stem}-{workers}w"
+            folder, lock = claim(
+                self.out, default, "simulate", writable, False, partial(has_summary, about=about), CURE
+            )
+        with lock:
+            result, status = simulate_script(program, method, order, folder, about)
+            if len(result.trace):
+                name = result.trace.header["method"].partition("(")[0] if method is None else name
+                _show_run(name, workers, result.trace, about | result.summary(), folder, trackers)
+            elif result.message:
+                err.print(f"offbeat: {shown(result.message)}")
+        return status
+
     @sigterm_as_ctrl_c()
     def run(self, argv: Sequence[str]) -> int:
+        if self.script:
+            return self._run_script(argv)
+        with usage_errors():
+            _require_script(self, "trainer", "gain", "memory")
         workers = self.cluster.workers
         name = type(self.settings).name
         if "OMP_NUM_THREADS" not in os.environ:
@@ -205,9 +271,6 @@ class Simulate(Command):
             failure, message, status = type(error).__name__, str(error), FAILED
         except KeyboardInterrupt:
             message, status = f"interrupted after {len(simulation.trace)} of {self.gradients} gradients", INTERRUPTED
-        for notice in simulation.trace.notices:
-            if notice.what != "failed":
-                err.print(f"offbeat: after {notice.gradients:,} gradients: {shown(notice.text)}")
         if verdict := simulation.trace.verdict:
             failure, message, status = WATCHDOG, verdict, FAILED
         throughput = simulation.trace.throughput()
@@ -225,27 +288,58 @@ class Simulate(Command):
             )
         simulation.trace.write(folder / "trace.jsonl")
         (folder / "summary.json").write_text(dumps(summary, indent=1) + "\n", encoding="utf-8")
-        if trackers:
-            with lines_to(Lines()):
-                Watcher(folder, trackers=trackers).run(lambda: False)
-        if figures:
-            out.print(table([name, f"workers: {workers}"], entries(figures, simulation.trace)))
-        show_throughput(throughput, simulation.trace.header)
-        if speedup:
-            out.print(f"speed-up over the fastest machine alone, at the same loss: {speedup}", soft_wrap=True)
-        if why_slower:
-            out.print(why_slower, soft_wrap=True)
-        page((simulation.trace, summary), folder)
-        if message:
-            err.print(f"offbeat: {shown(message)}\nthe trace up to that point is in {shown(folder / 'trace.jsonl')}")
+        remarks = [f"speed-up over the fastest machine alone, at the same loss: {speedup}"] if speedup else []
+        _show_run(name, workers, simulation.trace, summary, folder, trackers, [*remarks, *filter(None, [why_slower])])
         return status
+
+
+def _show_run(
+    name: str,
+    workers: int,
+    trace: Trace,
+    summary: dict[str, Any],
+    folder: Path,
+    trackers: Any,
+    remarks: Sequence[str] = (),
+) -> None:
+    """Show the results of a simulation with the method ``name``, which are in ``folder``, and write its page."""
+    for notice in trace.notices:
+        if notice.what != "failed":
+            err.print(f"offbeat: after {notice.gradients:,} gradients: {shown(notice.text)}")
+    if trackers:
+        with lines_to(Lines()):
+            Watcher(folder, trackers=trackers).run(lambda: False)
+    if summary["figures"]:
+        out.print(table([name, f"workers: {workers}"], entries(summary["figures"], trace)))
+    show_throughput(trace.throughput(), trace.header)
+    for remark in remarks:
+        out.print(remark, soft_wrap=True)
+    page((trace, summary), folder)
+    if message := summary["message"]:
+        err.print(f"offbeat: {shown(message)}\nthe trace up to that point is in {shown(folder / 'trace.jsonl')}")
+
+
+def _require_script(command: Command, *names: str) -> None:
+    """Raise ``ValueError`` if a ``command`` without a script has set one of these fields."""
+    for name in names:
+        is_default = getattr(command, name) == getattr(type(command), name)
+        require(command, name, is_default, "is only for a script: name one after the flags")
 
 
 @dataclass(frozen=True)
 class Compare(Command):
-    """Simulate every combination of method, number of workers and seed for equally long, and write a report."""
+    """Compare methods on simulated workers: offbeat compare [OPTIONS] SCRIPT [ARGUMENTS], or --task TASK."""
 
-    GROUPS: ClassVar = {"execution": "jobs on batched"}
+    DETAILS: ClassVar = (
+        "It simulates every combination of method, number of workers and seed, and writes a table and a page. Try "
+        "offbeat compare --methods dana-ga gem slowmo --workers 4 16 train.py.\n\n"
+        "A script is any program that offbeat launch takes. It runs once for each combination, and once alone. Its "
+        f"defaults are --methods {' '.join(SCRIPT_METHODS)} --workers 4 --seeds 0. The same command continues an "
+        "interrupted comparison."
+    )
+    YIELDING: ClassVar = (*Command.YIELDING, "trainer", "memory", "score")
+    IMPORTS_SEVERAL_FILES: ClassVar = True
+    GROUPS: ClassVar = {"script": "trainer score higher_is_better gains memory", "execution": "jobs on batched"}
 
     grid: Grid
     """The methods, numbers of workers and seeds to compare, and the settings that they share."""
@@ -253,8 +347,8 @@ class Compare(Command):
     """Settings of the task chosen with --task."""
     task: TaskName = "digits"
     preset: PresetName = None
-    jobs: Annotated[int | None, arg(metavar="INT", default_help="(default: one per available CPU)")] = None
-    """Number of simulations to run in parallel. It does not affect the results."""
+    jobs: Annotated[int | None, arg(metavar="INT", default_help="(default: one per CPU; 1 for a script)")] = None
+    """Number of simulations to run in parallel. It does not affect the results of a task."""
     on: Literal["here", "ray"] = "here"
     """Where to run the simulations: on this machine, or on the Ray cluster that it belongs to."""
     batched: Count = 1
@@ -265,8 +359,24 @@ class Compare(Command):
     resume: bool = False
     """Continue an interrupted comparison of the same grid: keep its finished runs, and do only the remaining ones."""
     imports: ModuleNames = ()
+    trainer: bool = False
+    """Run an unchanged program that uses a Hugging Face Trainer, as offbeat launch does."""
+    score: Annotated[
+        str | None, arg(metavar="PATTERN", default_help="(default: the last evaluation, or else the training loss)")
+    ] = None
+    """Take the score from the last line of the script's output that matches this regular expression: the number in its
+    first group, or else the one that follows, as in --score "val loss"."""
+    higher_is_better: bool = False
+    """With --score: the higher number wins, as for an accuracy."""
+    gains: tuple[float, ...] = (1.0,)
+    """Factors of the script's learning rate to try, with each method and for the script alone."""
+    memory: MemoryLimit = None
+    script: tuple[str, ...] = ()
 
     def __post_init__(self) -> None:
+        is_valid = len(set(self.gains)) == len(self.gains) > 0 and all(0 < gain < math.inf for gain in self.gains)
+        require(self, "gains", is_valid, "must be different finite numbers above 0")
+        require(self, "memory", self.memory is None or self.memory > 0, "must be above 0 GB")
         require(self, "jobs", self.jobs is None or self.jobs >= 1, "must be at least 1")
 
     @classmethod
@@ -277,9 +387,34 @@ class Compare(Command):
         settings = {n: getattr(cluster, n) for n in ("speed", "network", "faults")} if cluster else {}
         return cls(grid=Grid(lr=None, **settings), data=task_class(value_of(argv, "--task", cls.task))())
 
+    def _run_script(self, argv: Sequence[str]) -> int:
+        given = given_flags(argv, self.script)
+        with usage_errors():
+            refuse_beside_script(self, argv, True, "task lr momentum weight_decay warmup evaluations batched on")
+            require(self, "higher_is_better", self.score is not None or not self.higher_is_better, "needs --score")
+            defaults: dict[str, Any] = {"methods": SCRIPT_METHODS, "workers": (4,), "seeds": (0,)}
+            grid = replace(self.grid, **{name: value for name, value in defaults.items() if name not in given})
+            program = program_of(self.script, self.trainer, self.imports, self.memory)
+            header = {
+                "command": command_line(argv),
+                "digest": digest_of(program, self.imports),
+                "is_trainer": self.trainer,
+                "pattern": self.score,
+                "is_higher_better": self.higher_is_better,
+                "gradients": grid.gradients if "gradients" in given else None,
+                "gains": list(self.gains),
+                "imports": list(self.imports),
+            }
+            methods = {str(text): method_of(str(text)) for text in grid.methods}
+            comparer = ScriptComparer(program, methods, grid, header, self.jobs or 1)
+        return comparer.run(self.out, self.resume)
+
     @sigterm_as_ctrl_c()
     def run(self, argv: Sequence[str]) -> int:
+        if self.script:
+            return self._run_script(argv)
         with usage_errors():
+            _require_script(self, "trainer", "score", "higher_is_better", "gains", "memory")
             grid = replace(self.grid, task=self.data)
             default = Path("runs") / f"compare-{self.task}"
             folder = choose(self.out, default, self.resume, _same_command(argv, methods=grid.settings), CURE)

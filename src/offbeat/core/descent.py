@@ -38,6 +38,10 @@ class Tempo(NamedTuple):
     """The number of steps that all workers together take during one step of a fast worker. In one step, momentum decays
     as much as it would in ``size`` steps of a single worker."""
 
+    def times(self, other: Tempo) -> Tempo:
+        """This tempo and the ``other`` one together."""
+        return Tempo(self.rate * other.rate, self.size * other.size)
+
     def momentum(self, alone: float) -> float:
         """The momentum (or Adam's beta1) to use in place of ``alone``, which is the value for a single worker."""
         return alone if self.size == 1 else float(max(alone**self.size, min(alone, 1e-9)))  # Nesterov's must not be 0

@@ -123,6 +123,11 @@ class Settings(NamedTuple):
             return cls(lr, *rule.betas, rule.eps, rule.weight_decay)
         return cls(lr, rule.momentum, 0.0, 0.0, rule.weight_decay)
 
+    def at_tempo(self, tempo: Tempo, is_adam: bool) -> Settings:
+        """The settings of `Rule.at_tempo`."""
+        factor = tempo.rate if is_adam else tempo.momentum_rate(self.momentum)
+        return self._replace(lr=self.lr * factor, momentum=tempo.momentum(self.momentum))
+
     def put_into(self, rule: SGD | Adam) -> SGD | Adam:
         """``rule`` with these settings. Raises ``ValueError`` if one is out of its range."""
         lr = self.lr or Constant(0.0)  # where a schedule begins or ends

@@ -8,7 +8,7 @@ a gradient, none of its variables refers to an earlier gradient or message, whos
 
 from __future__ import annotations
 
-from collections.abc import Callable, Generator, Iterator, Mapping
+from collections.abc import Callable, Generator, Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from functools import singledispatch
 from typing import Any, NamedTuple, Protocol
@@ -242,6 +242,13 @@ def last_messages(method: ServerMethod, node: Node, free: bool) -> Iterator[Mess
     else:
         for _ in range(method.fragments - free):  # no step has followed the message of the last one
             yield _last_message(method, node)
+
+
+def unsent_messages(method: ServerMethod, node: Node, free: bool, hands_in: bool) -> Iterable[Message]:
+    """All that a worker sends when it leaves: its `last_messages` if it ``hands_in``, or else its unfinished period."""
+    if hands_in:
+        return last_messages(method, node, free)
+    return () if free else (method.push(node.state),)
 
 
 def _last_message(method: ServerMethod, node: Node) -> Message:

@@ -41,6 +41,8 @@ def rerun(trace: Trace, problem: Problem | None = None, watch: Callable[[Event],
     engine = header.get("engine")
     if engine not in ("simulator", "runtime"):
         raise ValueError(f"cannot run this trace again: its engine is {engine!r}, not the simulator or the runtime")
+    if engine == "simulator" and header.get("script"):
+        raise ValueError(f"this is the simulation of a script, {header['script']}: to repeat it, run its command again")
     if engine == "runtime" and problem is None and not header.get("problem"):
         raise ValueError(
             "cannot replay this trace: its gradients were computed by a user's own script; name a problem whose "

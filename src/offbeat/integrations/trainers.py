@@ -2,20 +2,24 @@
 
 from __future__ import annotations
 
+import os
 import re
 import secrets
 from collections.abc import Generator, Sequence
+from pathlib import Path
 from typing import Any, cast
 
 from torch import nn
 from torch.optim import Optimizer
 
+from .._base.log import WORKER
 from ..replica.data.passes import PassPlan
 from ..replica.data.sources import inner_loader
 from ..replica.harness import Harness
 from ..replica.optim.optimizer import OptionalOptimizer
 from ..replica.replica import Replica
 from ..runtime.protocol.accounts.note_table import IDENTITY
+from ..runtime.rendezvous import Rendezvous
 from ..shared_steps.script.micro_batches import MicroBatches
 
 DATA_STATE = "offbeat_data_state.json"
@@ -79,6 +83,15 @@ def harness_of(
             f"as {left_out[0]}: to keep them as they are, call their requires_grad_(False)",
         )
     return harness
+
+
+def redirected_save(rendezvous: Rendezvous, path: Any) -> Any:
+    """`Rendezvous.redirected` for a ``path`` that the program names in a call, and might read again."""
+    if not rendezvous.output_folder or (moved := rendezvous.redirected(path)) == os.fspath(path):
+        return path
+    WORKER.warning(f"what the program saves as {path} goes to the folder of each run, so it must not read that again")
+    Path(moved).parent.mkdir(parents=True, exist_ok=True)
+    return moved
 
 
 def run_identity(harness: Harness) -> str:

@@ -90,13 +90,14 @@ class Parameters:
 
     def parts(self, x: Tensor) -> list[Tensor]:
         """``x`` [d] as new tensors like the parameters."""
-        return [part.clone() for part in self._views(x)]
+        return [part.clone() for part in self.views(x)]
 
     def rounded(self, x: Tensor) -> Tensor:
         """``x`` [d] with numbers that the parameters hold exactly: see `kernels.rounding`."""
         return rounded(x, self.sizes, [dtype for dtype, _ in self._places])
 
-    def _views(self, x: Tensor) -> list[Tensor]:
+    def views(self, x: Tensor) -> list[Tensor]:
+        """The parts of ``x`` [d] in the shapes of the parameters, without a copy."""
         return [t.view(shape) for t, shape in zip(torch.split(x, self.sizes), self._shapes, strict=True)]
 
     def hold(self, x: Tensor) -> None:
@@ -126,7 +127,7 @@ class Parameters:
         if not self._mapped and torch.equal(_flat(parts), x):
             return []
         old = torch.split(x, self.sizes)
-        return [name for name, a, b in zip(self.names, parts, old, strict=True) if not _same(a.reshape(-1), b)]
+        return [name for name, a, b in zip(self.names, parts, old, strict=True) if not same_numbers(a.reshape(-1), b)]
 
     def _check_places(self) -> None:
         """Raise ``RuntimeError`` if a parameter was moved, cast or resized."""
@@ -175,7 +176,7 @@ class Parameters:
     @torch.no_grad()
     def put_gradient(self, g: Tensor) -> None:
         """Set the gradients to ``g`` [d], copied and dense; None for a parameter that was frozen since."""
-        torch._foreach_copy_(self._gradient_targets(), self._views(g))
+        torch._foreach_copy_(self._gradient_targets(), self.views(g))
 
     def gradients_of(self, indices: range) -> list[Tensor | None]:
         """A dense gradient for each parameter; None if it has none, or is not among the ``indices``."""
@@ -293,6 +294,6 @@ def _flat(parts: list[Tensor]) -> Tensor:
     return flat
 
 
-def _same(a: Tensor, b: Tensor) -> bool:
-    """Whether two vectors are equal; NaN equals NaN."""
+def same_numbers(a: Tensor, b: Tensor) -> bool:
+    """Whether two tensors are equal; NaN equals NaN."""
     return torch.equal(a, b) or bool(((a == b) | ((a != a) & (b != b))).all())

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import math
 import sys
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Hashable, Iterator
 from contextlib import contextmanager
 from functools import partial
 from typing import Any
@@ -42,15 +42,20 @@ class Adjustment:
     """
 
     def __init__(
-        self, optimizer: Any, passes: Passes, steps_alone: Callable[[], bool], restored: int | None = None
+        self,
+        optimizer: Any,
+        passes: Passes,
+        steps_alone: Callable[[], bool],
+        restored: int | None = None,
+        run_tempo: Callable[[], Tempo] = Tempo,
     ) -> None:
         """``steps_alone`` returns whether the optimizer gets this worker's own gradients, and no mean of several.
-        ``restored`` is the run's step at which its state was saved, if it has such a state.
+        ``restored`` is the run's step at which its state was saved, if it has such a state. ``run_tempo`` returns
+        the tempo that the user has asked for.
         Raises ``ValueError`` if the optimizer declares its momentum wrongly."""
         self.optimizer, self.passes, self.steps_alone = optimizer, passes, steps_alone
-        self.warm_up, self.taken = 0, 0  # steps
-        self._restored = restored
-        self._joins = 0  # those of the worker at its last step
+        self._restored, self._run_tempo = restored, run_tempo
+        self._warm_ups: dict[Hashable, Iterator[float]] = {}  # by incarnation: the factors of its next steps' rates
         self._undo: list[Callable[[], object]] = []  # each brings back one of the script's settings
         self._present = Tempo()  # of the step
         self._depth = 0  # the step of a subclass calls that of its base
@@ -189,20 +194,26 @@ class Adjustment:
         """The tempo of the step which begins now."""
         worker, optimizer = self.passes.worker, self.optimizer
         is_adaptive = "eps" in getattr(optimizer, "defaults", ())
-        has_joined, self._joins = self._joins != worker.joins, worker.joins  # a rollback empties the state
-        restored, self._restored = self._restored, None
-        is_stale = restored is not None and self.passes.position > restored + STALE
-        if has_joined and is_adaptive and not self.passes.alone and (is_stale or not any(optimizer.state.values())):
-            age = max(worker.terms.step, self.passes.position // max(1, worker.terms.workers))
-            self.warm_up, self.taken = min(age, MAX_STEPS) if age >= MIN_AGE else 0, 0
-            if self.warm_up:
-                state = "an old state" if is_stale else "no state yet"
-                worker.log.info(f"{type(optimizer).__name__} has {state}: it warms up for {self.warm_up} steps")
-        self.taken += 1
-        tempo = worker.tempo(self._keeps_momentum)
+        if worker.incarnation not in self._warm_ups:  # a rollback empties the state
+            length = self._warm_up_length() if is_adaptive else 0
+            self._warm_ups[worker.incarnation] = (step / length for step in range(1, length))
+        tempo = worker.tempo(self._keeps_momentum).times(self._run_tempo())
         if (weight := self.passes.weight) != 1 and self.steps_alone():  # the linear rule, or for Adam the square root
             tempo = tempo._replace(rate=tempo.rate * (weight**0.5 if is_adaptive else weight))
-        return tempo._replace(rate=tempo.rate * self.taken / self.warm_up) if self.taken < self.warm_up else tempo
+        return tempo._replace(rate=tempo.rate * next(self._warm_ups[worker.incarnation], 1.0))
+
+    def _warm_up_length(self) -> int:
+        """The steps over which the rate of an adaptive optimizer rises, in an incarnation that begins now."""
+        passes, worker = self.passes, self.passes.worker
+        restored, self._restored = self._restored, None
+        is_stale = restored is not None and passes.position > restored + STALE
+        if (passes.alone and not worker.is_simulated) or (not is_stale and any(self.optimizer.state.values())):
+            return 0
+        if (age := max(worker.terms.step, passes.position // max(1, worker.size))) < MIN_AGE:
+            return 0
+        state, length = "an old state" if is_stale else "no state yet", min(age, MAX_STEPS)
+        worker.log.info(f"{type(self.optimizer).__name__} has {state}: it warms up for {length} steps")
+        return length
 
     def _settings(self, number: int, tempo: Tempo) -> dict[Setting, Any]:
         """The settings of the group ``number`` that differ at this ``tempo``."""

@@ -6,7 +6,8 @@ reaches into a replica, and a test keeps the integrations away from its parts.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from numbers import Real
 from typing import Any
 
 import torch
@@ -301,6 +302,19 @@ class Harness:
     def note_failure(self) -> None:
         """Record that the library's loop ends with an error."""
         self.replica._checkpoints.note_failure()
+
+    # evaluations
+
+    def report_evaluation(self, metrics: Mapping[str, Any], judged_by: str, is_higher_better: bool) -> None:
+        """Tell the run the ``metrics`` of its current model. Its score is the one that the program is ``judged_by``, if
+        that is among them, or else a loss."""
+        if not self._worker.is_simulated:  # no real run keeps them
+            return
+        numbers = (item for item in metrics.items() if isinstance(item[1], Real) or getattr(item[1], "ndim", 1) == 0)
+        if figures := {name: float(value) for name, value in numbers}:
+            if judged_by not in figures:
+                judged_by, is_higher_better = next((name for name in figures if "loss" in name.lower()), ""), False
+            self._worker.note_evaluation(figures, judged_by, is_higher_better)
 
     # metrics of torchmetrics
 

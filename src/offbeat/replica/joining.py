@@ -26,6 +26,7 @@ from ..runtime.worker.frozen import FrozenState
 from ..runtime.worker.ranks import RankGroup
 from .emulation import watch_emulation
 from .exit import ExitGuard, failed, interrupted, was_done
+from .models import ONE_MODEL
 from .optim.lockstep import OptimizerLockstep
 from .optim.naming import name_of
 from .optim.optimizer import OptimizerBinding
@@ -33,12 +34,6 @@ from .seeds import seed_streams
 
 _workers: weakref.WeakValueDictionary[object, Driver] = weakref.WeakValueDictionary()
 """The drivers of the replicas of this process, by their `membership`."""
-
-
-ONE_MODEL = (
-    "a run trains one model once: for several trainings, such as the folds of a cross-validation, start one launch for "
-    "each, or run the script alone"
-)
 
 
 class MethodWish(NamedTuple):
@@ -70,6 +65,7 @@ def introduce(module: nn.Module, binding: OptimizerBinding, wish: MethodWish, re
 
 def join_run(
     owner: object,
+    module: nn.Module,
     rendezvous: Rendezvous,
     wish: MethodWish,
     hello: Introduction,
@@ -79,36 +75,41 @@ def join_run(
     guard: ExitGuard,
 ) -> Driver:
     """Join the run, after starting its host if that is this process's job. The worker leaves when ``owner`` is dropped."""
-    host(rendezvous, failed, interrupted)
-    worker = enter(
-        replace(rendezvous, worker_folder=str(worker_folder(rendezvous) or "")),
-        x0=binding.flat.source,
-        method=wish.method,
-        hello=hello,
-        parse=read,
-        log=WORKER,
-        stopped=guard.terminating,
-        adapt=binding,
-        ranks=ranks,
-        frozen=frozen,
-        conduct=Conduct(
-            MAX_NONFINITE,
-            hands_in=True,
-            on_spoilt=binding.clear_state,
-            may_stand_by=not rendezvous.use_all and ranks.size == 1,
-            is_stopped=lambda: ranks.any(guard.terminating()),
-            lockstep=OptimizerLockstep(binding),
-        ),
+    conduct = Conduct(
+        MAX_NONFINITE,
+        hands_in=True,
+        on_spoilt=binding.clear_state,
+        may_stand_by=not rendezvous.use_all and ranks.size == 1,
+        is_stopped=lambda: ranks.any(guard.terminating()),
+        lockstep=OptimizerLockstep(binding),
     )
+    worker: Driver
+    if rendezvous.simulation:
+        from .simulated.driver import SimulatedWorkers  # a real worker has no use for the simulator
+
+        worker = SimulatedWorkers(rendezvous, wish.method, hello, module, binding, conduct)
+    else:
+        host(rendezvous, failed, interrupted)
+        worker = enter(
+            replace(rendezvous, worker_folder=str(worker_folder(rendezvous) or "")),
+            x0=binding.flat.source,
+            method=wish.method,
+            hello=hello,
+            parse=read,
+            log=WORKER,
+            stopped=guard.terminating,
+            adapt=binding,
+            ranks=ranks,
+            frozen=frozen,
+            conduct=conduct,
+        )
     guard.joined(worker, owner, membership(rendezvous))
     if frozen is not None:
         frozen.joined(ranks)
         watch_emulation(frozen.model, partial(_warn, worker))
-        terms = worker.terms
-        if any(
-            numbers := (terms.seed, terms.worker, terms.step, ranks.rank)
-        ):  # the main worker begins as it does alone
-            seed_streams(*numbers)
+    numbers = worker.terms.seed, worker.terms.worker, worker.terms.step, ranks.rank
+    if rendezvous.has_run and any(numbers):  # the main worker begins as it does alone
+        seed_streams(*numbers)
     _warn_of_optimizer(worker)
     return worker
 
@@ -145,7 +146,7 @@ def refuse_import(rendezvous: Rendezvous) -> None:
     That process has inherited the worker's variables, and would try to take its place in the run.
     """
     # the flag by which multiprocessing itself refuses to start a process at this time
-    if rendezvous.servers and getattr(multiprocessing.current_process(), "_inheriting", False):
+    if rendezvous.has_run and getattr(multiprocessing.current_process(), "_inheriting", False):
         raise RuntimeError(
             "a process that the script has started, such as a DataLoader's, runs the script again and creates a second "
             'Replica: put the Replica and the training loop under `if __name__ == "__main__":`, or use num_workers=0'

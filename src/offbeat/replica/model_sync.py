@@ -352,6 +352,8 @@ class ModelSync:
 
     def _show_master(self, ends_pass: bool) -> bool:
         """Returns whether the run's parameters differ from the worker's."""
+        if ends_pass:
+            self.worker.end_pass()
         own, x = self.worker.x, self.worker.master()
         moved = self.ranks.any(not torch.equal(x, own))
         del own  # else it would be copied out of the model

@@ -12,6 +12,10 @@ from .._base.porting import FROM_DDP
 
 Model = nn.Module | Mapping[str, nn.Module] | Sequence[nn.Module]
 """Parameters of several modules are named ``name.weight`` in a mapping, and ``0.weight`` in a sequence."""
+ONE_MODEL = (
+    "a run trains one model once: for several trainings, such as the folds of a cross-validation, start one launch for "
+    "each, or run the script alone"
+)
 
 
 def one_module(model: Model, ranks: bool) -> nn.Module:

@@ -70,6 +70,7 @@ from .process_group import GroupGuard, has_process_group, refuse_ranks
 from .result import Result
 from .script_state import ScheduleState
 from .shared_script import SharedScript
+from .simulated.parameters import copied_parameters
 from .stepper import Closure, Loss, Stepper
 from .worker_files import WorkerFiles
 
@@ -188,7 +189,10 @@ class Replica(Optimizer):
 
         # the script's model and optimizer
         cast_quantized_biases(module)
-        self.flat = flat = parameters_of(module, wish.may_be_clocked, keep_gradients)
+        if rendezvous.simulation:
+            self.flat = flat = copied_parameters(module, keep_gradients)
+        else:
+            self.flat = flat = parameters_of(module, wish.may_be_clocked, keep_gradients)
         self.ranks = ranks = _ranks_of(group, flat)
         refuse_second(rendezvous)
         warn_of_early_copy()
@@ -207,7 +211,7 @@ class Replica(Optimizer):
         hello, is_alone = introduce(module, binding, wish, rendezvous), not rendezvous.servers
         self._guard = guard = ExitGuard(WORKER, ranks.size > 1, rendezvous.system)
         try:
-            self.worker = worker = join_run(self, rendezvous, wish, hello, binding, ranks, self._frozen, guard)
+            self.worker = worker = join_run(self, module, rendezvous, wish, hello, binding, ranks, self._frozen, guard)
             self._sync = ModelSync(flat, worker, guard, binding, self._buffers, ranks, is_alone)
         except BaseException as error:
             guard.leave(done=False)
@@ -781,6 +785,7 @@ class Replica(Optimizer):
                 self._buffers.close()
             yield result
             result.share_last_writes()
+            self.worker.note_result()
 
     def leave(self, done: bool = True) -> None:
         """Leave the run. With ``done=False``, the run waits for a replacement of this worker.
@@ -828,7 +833,7 @@ class Replica(Optimizer):
         if own is not None:
             self.param_groups, self.state = own.param_groups, own.state
             self.defaults = getattr(own, "defaults", {})
-        self._binding.read_numbers(self.param_groups, self.worker.terms.method)
+        self._binding.read_numbers(self.param_groups, self.worker.terms)
 
     def _check(self) -> Optimizer | None:
         """Raise if no step can be taken. Returns another optimizer that has stepped the parameters, if any."""

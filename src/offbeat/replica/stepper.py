@@ -68,9 +68,12 @@ class Stepper:
         self.trusts_gradients = False
         """Whether each step counts, even if it finds no gradient. A Trainer decides that itself."""
         binding = self.binding
-        adjusted = binding.optimizers if self.worker.is_clocked or not passes.alone else ()
-        self._adjustments = [Adjustment(one, passes, lambda: binding.direct is not None, restored) for one in adjusted]
-        self._gauge = VitalsGauge(self.flat.tensors) if watchdog and not passes.alone else None
+        has_run = self.worker.is_simulated or not passes.alone
+        self._adjustments = [
+            Adjustment(one, passes, lambda: binding.direct is not None, restored, lambda: binding.tempo)
+            for one in (binding.optimizers if has_run or self.worker.is_clocked else ())
+        ]
+        self._gauge = VitalsGauge(self.flat.tensors) if watchdog and has_run else None
         self._empty_steps: int | None = None  # in a row without a gradient; None before the first one with a gradient
         self._overflows = 0  # in a row
 

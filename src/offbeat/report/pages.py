@@ -14,6 +14,7 @@ from .._base.json import numbers
 from .._base.throughput import Names, Throughput, method_text, percent
 from ..experiment import Comparison, ComparisonRow
 from ..experiment.excerpt import Excerpt
+from ..experiment.script_comparison import ScriptComparison
 from ..experiment.summaries import counts_lag, entries, learns, show
 from ..runtime.host.export import loading_calls
 from ..runtime.host.model_file import BEST_MODEL, MODEL
@@ -22,6 +23,7 @@ from ..watch.status import RunStatus
 from . import comparison_pictures, run_pictures
 from .drawing import Array, clock_name, final_name, finite_values, workers_text
 from .markup import bullets, facts_list, note_lines, picture, table, tiles, write_page
+from .script_pages import script_comparison_page
 from .shares import is_about_sharing, shares_of, shares_over_time
 
 INCIDENTS = {
@@ -43,14 +45,14 @@ class Single(NamedTuple):
     """``figures``; ``failure`` and ``message``, empty if the run did not fail; ``command``."""
 
 
-def load(folder: str | Path, read: Callable[[Path], Trace] = Trace.read) -> Comparison | Single:
+def load(folder: str | Path, read: Callable[[Path], Trace] = Trace.read) -> Comparison | ScriptComparison | Single:
     """Read the comparison or run in ``folder``. Raises ``ValueError`` if there is neither, or if a file is damaged.
 
     ``read`` reads the trace of a run.
     """
     folder = Path(folder)
     if (folder / "comparison.json").is_file():
-        return Comparison.read(folder)
+        return ScriptComparison.read(folder) or Comparison.read(folder)
     path, recorded = folder / "summary.json", file_in(folder)
     if not path.is_file():
         if not recorded.is_file():
@@ -70,9 +72,11 @@ def load(folder: str | Path, read: Callable[[Path], Trace] = Trace.read) -> Comp
     return Single(read(recorded), kept)
 
 
-def page(result: Comparison | Single, folder: str | Path) -> Path:
+def page(result: Comparison | ScriptComparison | Single, folder: str | Path) -> Path:
     """Write ``index.html`` and its pictures into ``folder``. Returns the path of the page."""
     Path(folder).mkdir(parents=True, exist_ok=True)
+    if isinstance(result, ScriptComparison):
+        return script_comparison_page(result, Path(folder))
     return _comparison_page(result, folder) if isinstance(result, Comparison) else _run_page(*result, folder)
 
 
@@ -154,6 +158,8 @@ def _run_page(trace: Trace, summary: dict[str, Any], folder: str | Path) -> Path
     setting = {
         "method": method_text(header),
         "task": _readable(header.get("problem") or ""),
+        "script": header.get("script"),
+        "gain": header.get("gain"),
         "cluster": header.get("cluster"),
         "workers": "" if header.get("cluster") else workers or "",
         "parameters": f"{header['parameters']:,}" if header.get("parameters") else "",
@@ -165,7 +171,7 @@ def _run_page(trace: Trace, summary: dict[str, Any], folder: str | Path) -> Path
     if caveat := throughput.caveat():
         body.append(note_lines([caveat]))
     if len(trace) and (learns(trace) or any(e.figures for e in trace.evaluations)):
-        caption = "Loss and metrics over time." if trace.evaluations else "Loss over time."
+        caption = "Loss and metrics over time." if any(e.figures for e in trace.evaluations) else "Loss over time."
         if run_pictures.crashes(trace):
             caption += " Dotted lines: a worker crashed."
         body.append(picture(folder, "loss", caption, lambda: run_pictures.progress(trace)))
@@ -199,6 +205,7 @@ def _run_page(trace: Trace, summary: dict[str, Any], folder: str | Path) -> Path
     if throughput.workers:
         body += ["<h2>Workers</h2>", table(_worker_lines(throughput, shares, names, status.devices), set())]
     method, task = (str(header.get(name) or "").partition("(")[0] for name in ("method", "problem"))
+    method = header["method"].split("(")[1].removeprefix("method=") if method == "ServerOptimizer" else method
     if method == "Automatic" and header.get("optimizer"):
         method = " + ".join(part.partition("(")[0] for part in header["optimizer"].split(" + "))
     title = (method or "A run") + (f" on {task or workers_text(workers)}" if task or workers else "")

@@ -81,6 +81,24 @@ class Rendezvous:
     ahead: Wish | None = None
     """At worker 0, whether the helpers of shared steps work one step ahead: "auto", "always" or "never"; None if the user
     has not said."""
+    simulation: str = ""
+    """The folder of the simulation whose workers the script is to stand for; empty: it is a real worker.
+    ``offbeat simulate`` and ``offbeat compare`` set it."""
+    output_folder: str = ""
+    """The folder in which a Trainer or Lightning is to write all its files; empty: where the program says.
+    ``offbeat compare`` sets it."""
+
+    @property
+    def has_run(self) -> bool:
+        """Whether the script is part of a real or a simulated run, and was not simply started."""
+        return bool(self.servers or self.simulation)
+
+    def redirected(self, path: str | os.PathLike[str]) -> str:
+        """Where a library is to write what the program wants at ``path``: see `output_folder`."""
+        folder, wanted = Path(self.output_folder).absolute(), Path(os.path.abspath(path))
+        if not self.output_folder or wanted.is_relative_to(folder):
+            return os.fspath(path)
+        return str(folder / wanted.relative_to(Path.cwd() if wanted.is_relative_to(Path.cwd()) else wanted.anchor))
 
     @contextlib.contextmanager
     def current(self) -> Iterator[None]:
@@ -109,7 +127,7 @@ class Rendezvous:
         """Read ``OFFBEAT_SERVER``, ``OFFBEAT_TOKEN``, ``OFFBEAT_WORKER``, ``OFFBEAT_METHOD``, ``OFFBEAT_PATIENCE``,
         ``OFFBEAT_HOST``, ``OFFBEAT_BACKEND``, ``OFFBEAT_MEMORY``, ``OFFBEAT_IMPORT``, ``OFFBEAT_COPY_TO``,
         ``OFFBEAT_WORKER_FOLDER``, ``OFFBEAT_USE_ALL``, ``OFFBEAT_SHARE_STEPS``, ``OFFBEAT_AHEAD``,
-        ``OFFBEAT_LOCAL_DATA`` and ``OFFBEAT_DATA_MAY_DIFFER``.
+        ``OFFBEAT_LOCAL_DATA``, ``OFFBEAT_DATA_MAY_DIFFER``, ``OFFBEAT_SIMULATION`` and ``OFFBEAT_OUTPUT_FOLDER``.
 
         ``OFFBEAT_SERVER=file:PATH`` names the file with address and token of ``offbeat server --address-file PATH``.
         This method waits until the file exists. The address is read again each time the server is dialled.
@@ -153,7 +171,11 @@ class Rendezvous:
             ahead=cast(Wish | None, environment.get("OFFBEAT_AHEAD") or None),
             local_data=environment.get("OFFBEAT_LOCAL_DATA", "") not in ("", "0"),
             data_may_differ=environment.get("OFFBEAT_DATA_MAY_DIFFER", "") not in ("", "0"),
+            simulation=environment.get("OFFBEAT_SIMULATION", ""),
+            output_folder=environment.get("OFFBEAT_OUTPUT_FOLDER", ""),
         )
+        if run.simulation:  # also inside of a cluster's job
+            return replace(run, servers=(), worker=None, copy_to="", worker_folder="")
         if run.servers and isinstance(run.servers[0], AddressFile):
             return replace(run, token=run.token or run.servers[0].wait(run.patience))
         if run.servers or not launchers or (job := find_job(environment)) is None:

@@ -19,8 +19,7 @@ from .workers import Computed, SimulatedWorker, Transfer
 class Surroundings(NamedTuple):
     """What these visits need of their simulation."""
 
-    trace: Trace
-    minibatches: int  # of the run
+    trace: Trace  # whose header has the run's gradients, if they are known
     is_over: Callable[[], bool]  # whether all of them have been begun
     remove: Callable[[SimulatedWorker], None]  # lets a worker leave
     step_time: Callable[[int], float]  # draws the seconds of a worker's next gradient
@@ -62,9 +61,8 @@ class ClockedVisits(ServerVisits):
         if worker.leaving and request.free:
             if not worker.owed:  # else it leaves when the reply has arrived
                 self._hand_in(worker, lambda: self.run.remove(worker))
-        elif is_over and (worker.owed or not request.free):  # it sends its last steps
-            worker.loop = hurried_loop(self.method, worker.node)
-            self._continue(worker)
+        elif is_over and (worker.owed or (not request.free and self._has_steps(worker))):  # it sends those
+            self.hurry(worker)
         elif is_over:
             self._hand_in(worker, lambda: None)
         elif not worker.owed and self.method.may_stand_by(worker.node.state) and self._standby(worker):
@@ -83,9 +81,13 @@ class ClockedVisits(ServerVisits):
         self.server.state = self.server.state_without_workers()
         return self.last
 
-    def _continue(self, worker: SimulatedWorker) -> None:
-        """Start a worker's new loop, as the next event."""
-        worker.waits = None
+    def _has_steps(self, worker: SimulatedWorker) -> bool:
+        """Whether a worker would send a message if it were hurried. A script's edit alone waits for a step."""
+        return self.method.action(self.method.hurried(worker.node.state)) != "step"
+
+    def hurry(self, worker: SimulatedWorker) -> None:
+        """Let a worker that waits for a gradient end its round first, as the next event."""
+        worker.loop, worker.waits = hurried_loop(cast(ClockedMethod, worker.node.method), worker.node), None
         self.clock.at(self.clock.now, 1, self.advance, worker, None)
 
     # standing by
@@ -109,7 +111,7 @@ class ClockedVisits(ServerVisits):
         if worker.leaving and not worker.gone:
             self.run.remove(worker)
         elif not worker.gone:
-            worker.loop = returning_loop(self.method, worker.node)
+            worker.loop = returning_loop(cast(ClockedMethod, worker.node.method), worker.node)
             self.advance(worker, None)
 
     def _explain(self) -> None:
@@ -129,10 +131,10 @@ class ClockedVisits(ServerVisits):
 
     def _hand_in(self, worker: SimulatedWorker, then: Callable[[], None]) -> None:
         """Send the last messages of a worker that has its last reply, and ``then`` call this."""
-        node = worker.node
+        node, method = worker.node, cast(ClockedMethod, worker.node.method)
         if worker.reply is not None:
-            node.state, worker.reply = self.method.arrived(node.state, worker.reply), None
-        messages, worker.waits = last_messages(self.method, node, True), None
+            node.state, worker.reply = method.arrived(node.state, worker.reply), None
+        messages, worker.waits = last_messages(method, node, True), None
 
         def send() -> None:
             if (msg := next(messages, None)) is None:
@@ -155,7 +157,7 @@ class ClockedVisits(ServerVisits):
         download, processors = worker.download, self.transport.processors
         host = processors.machines.service * (len(self.server.own) - len(self._standing_by)) if processors else 0.0
         size, wire = download.bytes + upload.bytes, download.wire + upload.wire
-        costs = Costs(size, wire, upload.handling, host, Steps(self.run.minibatches))
+        costs = Costs(size, wire, upload.handling, host, Steps(self.run.trace.header["gradients"] or 0))
         self._arrive(worker, msg, computed._replace(costs=costs))
 
     def _send_reply(self, worker: SimulatedWorker, reply: Message) -> None:

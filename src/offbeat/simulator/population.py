@@ -19,6 +19,9 @@ from ..core.method import Message, Method, ServerMethod
 from ..core.server import ParameterServer
 from .gap import GapTracker
 
+PIECE = 1 << 16
+"""Elements of each vector that are averaged at once."""
+
 
 class Population(ABC):
     """The members of a run and the model that they have together."""
@@ -134,7 +137,7 @@ class PeerPopulation(Population):
 
     def x(self) -> Tensor:
         nodes = self.nodes.values() or [n for n in (self.last,) if n]
-        return torch.stack([self.method.params(node.state) for node in nodes]).mean(0)
+        return _mean_of([self.method.params(node.state) for node in nodes])
 
     def begin(self, nodes: list[Node]) -> None:
         self.membership.begin_run(nodes)
@@ -238,5 +241,16 @@ def population(method: Method, x0: Tensor, seed: int) -> Population:
 def average(messages: list[Message]) -> Message:
     """The mean of messages of the same shape, summed in their order. For tuples, it is taken part by part."""
     if isinstance(messages[0], Tensor):
-        return torch.stack(messages).mean(0)
+        return _mean_of(messages)
     return tuple(average(list(part)) for part in zip(*messages, strict=True))
+
+
+def _mean_of(tensors: list[Tensor]) -> Tensor:
+    """The mean of ``tensors``. Long vectors are taken piece by piece, since a stack of them would copy them all."""
+    if tensors[0].dim() != 1 or len(tensors[0]) < 2 * PIECE:
+        return torch.stack(tensors).mean(0)
+    mean = torch.empty_like(tensors[0])
+    cuts = list(range(PIECE, len(mean) - PIECE + 1, PIECE))
+    for out, *pieces in zip(*(t.tensor_split(cuts) for t in (mean, *tensors)), strict=True):
+        torch.mean(torch.stack(pieces), 0, out=out)
+    return mean

@@ -9,7 +9,7 @@ from torch import Tensor
 
 from ..auto.best import BestModel
 from ..auto.pilot import Pilot
-from ..auto.watchdog import Vitals
+from ..auto.watchdog import Objective, Vitals
 from ..core.method import Message
 from ..core.problem import Problem
 from ..errors import Diverged
@@ -39,6 +39,8 @@ class Recorder:
         self.pilot = pilot
         self.kept = BestModel(x0)
         self.evaluated = 0  # number of gradients at the last evaluation
+        self.objective: Objective = "fixed"
+        self.gradient_size = math.nan  # see `Vitals.gradient`; it counts for the next event
 
     def gradient(self, worker: SimulatedWorker, computed: Computed, push: Message | None) -> Event:
         """Record a gradient just before its effect (``push`` at the server) changes the model."""
@@ -72,7 +74,8 @@ class Recorder:
     def _observe(self, pilot: Pilot, event: Event, x: Tensor) -> None:
         """Show the pilot a gradient that was taken at ``x`` [d]."""
         weights = math.nan if len(self.trace) % vitals.EVERY else vitals.size_of(x)
-        if alarm := pilot.observe(event, Vitals(event.loss, event.lag, weights), "fixed", self.kept.standing):
+        signs, self.gradient_size = Vitals(event.loss, event.lag, weights, self.gradient_size), math.nan
+        if alarm := pilot.observe(event, signs, self.objective, self.kept.standing):
             self.trace.note(alarm)
         for outlook in pilot.forecast(event, self.trace.header["gradients"]):
             self.trace.note(outlook)

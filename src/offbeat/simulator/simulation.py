@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import math
 from collections import defaultdict
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from functools import partial
 from itertools import zip_longest
 from typing import Any
@@ -287,8 +287,9 @@ class Simulation:
         )
         undisturbed = self.transport.instant and not (cluster.events or cluster.faults or evaluate_every)
         direct = isinstance(self.method, ServerMethod) and self.method.period == 1 and not self.method.late
-        fast = undisturbed and direct and self.method is not fitted
-        self.finishing = self._finish_all if fast else self._finish  # bound only once, for speed
+        fast = constant and undisturbed and direct and self.method is not fitted
+        # bound only once, for speed
+        self.finishing: Callable[[SimulatedWorker], None] = self._finish_all if fast else self._finish
 
     def _prepare(self, method: Method, x: Tensor) -> Method:
         """Make the parts that depend on the method, for a start at ``x`` [d]. Returns the method for this model."""
@@ -300,8 +301,9 @@ class Simulation:
             method = method.for_probe(len(x))  # it has no tensors, so its fragments are equal
             self.constant_gradient = GradientResult(torch.zeros_like(x), 0.0)
         self.transport.rescale(self.parameters, x.numel(), isinstance(method, ServerMethod) and method.differences)
-        self.method = timing_only(method, x) if constant else method
-        self.population = population(self.method, x, self.seed)
+        served = timing_only(method, x) if constant else method
+        self.method = self._for_workers(served)
+        self.population = population(served if isinstance(served, ServerMethod) else self.method, x, self.seed)
         self.peers = self.population if isinstance(self.population, PeerPopulation) else None
         self.one_way = OneWayMessages(
             self.transport, self.workers, self.population, self.trace, self._loses(), self._resume
@@ -309,6 +311,10 @@ class Simulation:
         self.reductions = Reductions(self.transport, self.workers, _first if constant else average, self._advance)
         self.visits = self._server_visits()
         self.rounds = self._timed_rounds()
+        return method
+
+    def _for_workers(self, method: Method) -> Method:
+        """The run's ``method`` as its workers have it. A server has it as it is."""
         return method
 
     def _server_visits(self) -> ServerVisits | None:
@@ -326,7 +332,7 @@ class Simulation:
         if not isinstance(self.method, ClockedMethod):
             return ServerVisits(*parts)
         is_over, remove = lambda: self.granted >= self.gradients, partial(self._remove, what="left")
-        return ClockedVisits(Surroundings(self.trace, self.gradients, is_over, remove, self._step_time), *parts)
+        return ClockedVisits(Surroundings(self.trace, is_over, remove, self._step_time), *parts)
 
     def _timed_rounds(self) -> TimedRounds | None:
         if self.peers is None or (rounds := round_clock(self.method)) is None:
@@ -586,7 +592,15 @@ class Simulation:
             self.trace.note(Incident(self.clock.now, worker.node.id, what, lost, undone))
         orderly = what == "left"
         self.one_way.return_all(worker, orderly)
-        replies = self.population.leave(worker.node, orderly)
+        self._answer_without(worker, self.population.leave(worker.node, orderly))
+        for newcomer in self.population.arrivals(None):
+            self._start(newcomer, newcomer.id)
+        if worker.returning:
+            self._on_member(Join(worker.node.id, self.clock.now))
+        self._share_if_called()
+
+    def _answer_without(self, worker: SimulatedWorker, replies: Mapping[int, Message]) -> None:
+        """Answer the requests that have waited for a ``worker`` that is gone. ``replies`` are those of the server."""
         if self.visits:
             self.visits.release(replies)
             self.visits.review()
@@ -596,11 +610,6 @@ class Simulation:
         self.reductions.leave(worker.node.id)
         if self.rounds:
             self.rounds.leave(worker.node.id)
-        for newcomer in self.population.arrivals(None):
-            self._start(newcomer, newcomer.id)
-        if worker.returning:
-            self._on_member(Join(worker.node.id, self.clock.now))
-        self._share_if_called()
 
     def _end_loop(self, worker: SimulatedWorker) -> None:
         del self.workers[worker.node.id]
@@ -651,7 +660,7 @@ class Simulation:
             if isinstance(request, Begin):
                 self._resume(worker, None)
             if self.crashes and (death := self._death(number, worker.steps - 1)):
-                part, downtime = death
+                (part, downtime), worker.is_doomed = death, True
                 self.clock.at(now + part * worker.compute, 0, self._crash, worker, downtime)
                 return
             worker.in_flight = True
@@ -682,7 +691,7 @@ class Simulation:
         result = worker.early or self.constant_gradient
         if result is None:
             self.blocked = worker
-            self.clock.at(self.clock.now, -1, self._finish, worker)  # next
+            self.clock.at(self.clock.now, -1, self.finishing, worker)  # next
             return
         worker.gradient = result if isinstance(result, GradientResult) else result()
         if self.processors:  # other jobs may have shared its cores
@@ -852,12 +861,14 @@ class Simulation:
 
     def _stuck_failure(self) -> Failure:
         """The failure of a run in which no event is left before its last gradient."""
-        left = f"{self.gradients - self.granted} of {self.gradients} gradients were never computed"
-        now = f"{self.clock.now:.6g} s"
+        left, now = self._progress_text(), f"{self.clock.now:.6g} s"
         waiting = [self._wait_text(w) for w in self.workers.values()]
         if not waiting:
             return WorkerLost(f"no worker is left at {now}, {left}: add a Join or remove a Leave", self.trace)
         return Deadlock(f"all workers wait for each other at {now}, {left}: {'; '.join(waiting)}", self.trace)
+
+    def _progress_text(self) -> str:
+        return f"{self.gradients - self.granted} of {self.gradients} gradients were never computed"
 
     def _wait_text(self, worker: SimulatedWorker) -> str:
         request, number = worker.waits, worker.node.id

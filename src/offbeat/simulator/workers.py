@@ -60,7 +60,8 @@ class SimulatedWorker:
     early: GradientResult | PendingGradient | None = None  # its present gradient, computed before its virtual end
     gradient: GradientResult | None = None  # the finished gradient, until the loop asks for it
     in_flight: bool = False  # whether it computes a gradient that no crash will interrupt
-    due: float = 0.0  # when that gradient ends, if no other job shares its cores
+    is_doomed: bool = False  # whether it computes one that a crash will interrupt
+    due: float = 0.0  # when its gradient in flight ends, if no other job shares its cores
     begun: float = 0.0  # when its present gradient began
     inbox: deque[tuple[int, int | None, Message]] = field(default_factory=deque)  # source, round, message
     incoming: list[Letter] = field(default_factory=list)  # one-way messages on their way to it

@@ -94,7 +94,7 @@ class Accelerator(accelerate.Accelerator):
         # processes of torchrun or accelerate launch stay accelerate's own, unless a run was named
         rendezvous = rendezvous or Rendezvous.read(launchers=self.num_processes == 1)
         self._offbeat = StepCount(self)
-        if rendezvous.servers:
+        if rendezvous.has_run:
             options = {"method": method, "default": default, "buffers": buffers, "watchdog": watchdog}
             _make_worker(self, options | {"rendezvous": rendezvous})
 

@@ -41,6 +41,8 @@ from .logs import RunLogs
 from .sharing import TrainerStep
 from .sums import TrainerSums
 
+NO_RESULTS = "_runtime", "_per_second", "_time", "epoch", "num_tokens", "num_input_tokens_seen"
+"""The ends of the names of those metrics of an evaluation that say nothing about the model."""
 USE_EVALUATION = "measure it in an evaluation. The logged loss covers all workers"
 
 
@@ -184,6 +186,23 @@ class TrainerRun(LibraryWorker):
         except Exception as error:  # of any tokenizer's own code: the training does not depend on it
             text = f"its tokenizer cannot be saved with the run's result ({error}): load that by its original name"
             self.harness.warn_host("tokenizer", text)
+
+    def redirect_output(self) -> None:
+        """Let the trainer write into the `Rendezvous.output_folder`, if there is one, and publish nothing."""
+        args, rendezvous = self.trainer.args, self.options["rendezvous"]
+        if rendezvous.output_folder:
+            for name in "output_dir", "logging_dir":
+                if getattr(args, name, None):
+                    setattr(args, name, rendezvous.redirected(getattr(args, name)))
+            Path(args.output_dir).mkdir(parents=True, exist_ok=True)
+            args.push_to_hub = False
+
+    def report_evaluation(self, metrics: Any) -> None:
+        """Tell the run the result of ``evaluate``, without its times."""
+        if self._harness is not None and isinstance(metrics, dict):
+            args, best = self.trainer.args, self.trainer.args.metric_for_best_model or ""
+            kept = {name: value for name, value in metrics.items() if not name.endswith(NO_RESULTS)}
+            self._harness.report_evaluation(kept, f"eval_{best.removeprefix('eval_')}", bool(args.greater_is_better))
 
     def note_unsaved(self, folder: str) -> None:
         """Say that this worker has left out a save to ``folder``. Its program may claim that the model is there."""

@@ -33,13 +33,13 @@ from ...core.method import Method
 from ...replica.data.following import advance, can_advance, follows, steps_taken
 from ...replica.data.passes import PassPlan
 from ...replica.data.sources import inner_loader
-from ...replica.joining import ONE_MODEL
+from ...replica.models import ONE_MODEL
 from ...replica.replica import Replica
 from ...runtime.protocol.accounts.note_table import BEST_CHECKPOINT
 from ...runtime.protocol.accounts.note_values import TrainerStart
 from ...runtime.rendezvous import Rendezvous
 from ...shared_steps.script.micro_batches import MicroBatches
-from ..trainers import DATA_STATE, Steps
+from ..trainers import DATA_STATE, Steps, redirected_save
 from .checkpoints import (
     RunCheckpoints,
     saved_step,
@@ -122,6 +122,7 @@ def distribute(
     vars(extend(trainer, _Distributed))["_offbeat"] = run
     vars(extend(trainer.callback_handler, RunHandler))["_offbeat"] = run.flow
     _adapt_accelerator(run)
+    run.redirect_output()
     return trainer
 
 
@@ -237,7 +238,7 @@ class _Distributed(TrainerBase):
             return super().train(*args, **kwargs)
 
     def hyperparameter_search(self, *args: Any, **kwargs: Any) -> Any:
-        if self._offbeat.options["rendezvous"].servers:
+        if self._offbeat.options["rendezvous"].has_run:
             raise ValueError(f"hyperparameter_search trains several models, and {ONE_MODEL}")
         return super().hyperparameter_search(*args, **kwargs)
 
@@ -513,7 +514,9 @@ class _Distributed(TrainerBase):
 
     def evaluate(self, *args: Any, **kwargs: Any) -> Any:
         with self._offbeat.shipped(), self._offbeat.process.complete():
-            return super().evaluate(*args, **kwargs)
+            metrics = super().evaluate(*args, **kwargs)
+        self._offbeat.report_evaluation(metrics)
+        return metrics
 
     def predict(self, *args: Any, **kwargs: Any) -> Any:
         with self._offbeat.shipped(), self._offbeat.process.complete():
@@ -521,6 +524,10 @@ class _Distributed(TrainerBase):
 
     def save_model(self, *args: Any, **kwargs: Any) -> None:
         run = self._offbeat
+        if args and args[0]:
+            args = redirected_save(run.options["rendezvous"], args[0]), *args[1:]
+        elif kwargs.get("output_dir"):
+            kwargs["output_dir"] = redirected_save(run.options["rendezvous"], kwargs["output_dir"])
         if self.is_world_process_zero():
             hidden = self.args.save_total_limit
             self.args.save_total_limit = run.limit or hidden  # the arguments are saved too

@@ -28,11 +28,12 @@ from ...replica.neighbours import main_process_first
 from ...replica.process import process_of
 from ...replica.replica import Replica
 from ...runtime.rendezvous import Rendezvous
-from ..trainers import join
+from ..trainers import join, redirected_save
 from .callbacks import KEY, CallbackStates
 from .finetuning import Unfreezing
 from .logs import LOG_SUMS, STATE_CURE, USE_SUMS, syncs_at_end
 from .loops import LightningFit, attach, is_setting_up, stand_in
+from .results import last_evaluation, redirect_folders
 
 UNITED, SEPARATE = "lightning.pytorch", "pytorch_lightning"
 """Both packages have the same classes, but each accepts only its own."""
@@ -210,11 +211,12 @@ class OffbeatStrategy(SingleDeviceStrategy):
     def setup_environment(self) -> None:
         super().setup_environment()
         attach(self._trainer)
+        redirect_folders(self._trainer, self._rendezvous)
         extend(self._trainer._data_connector, _DataConnector)
         kinds = [kind.__name__ for callback in self._trainer.callbacks for kind in type(callback).__mro__]
         search = next((kind for kind in kinds if kind in SEARCHES), None)
         self._is_searching = search is not None and self._trainer.state.fn == "fit"
-        if search is not None and self._is_searching and self._rendezvous.servers:
+        if search is not None and self._is_searching and self._rendezvous.has_run:
             raise ValueError(
                 f"Tuner.{SEARCHES[search]} or {search} would find a different value on each worker: run the search in "
                 "a script that is started alone, and write its result into this one"
@@ -294,9 +296,17 @@ class OffbeatStrategy(SingleDeviceStrategy):
             fit.harness.report_skipped_step(torch.stack(losses).sum())
         return output
 
-    def save_checkpoint(self, checkpoint: dict[str, Any], *args: Any, **kwargs: Any) -> None:
+    def on_validation_end(self) -> None:
+        if self._harness is not None and not self._trainer.sanity_checking:
+            self._harness.report_evaluation(*last_evaluation(self._trainer))
+
+    def on_test_end(self) -> None:
+        self.on_validation_end()
+
+    def save_checkpoint(self, checkpoint: dict[str, Any], filepath: Any, *args: Any, **kwargs: Any) -> None:
         identity = "" if self._states is None else self._states.identity
-        super().save_checkpoint(checkpoint | {KEY: identity} if identity else checkpoint, *args, **kwargs)
+        checkpoint = checkpoint | {KEY: identity} if identity else checkpoint
+        super().save_checkpoint(checkpoint, redirected_save(self._rendezvous, filepath), *args, **kwargs)
 
     def lightning_module_state_dict(self) -> dict[str, Any]:
         fit = self.fit

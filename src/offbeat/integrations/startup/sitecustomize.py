@@ -4,7 +4,8 @@ Python imports a module of this name when it starts. That also reaches the proce
 ``trl sft`` starts its script. Nothing else is imported until the program itself imports the Trainer or
 accelerate.
 
-It also gives the global random generators the run's seed, as each is imported: see `_base.start_seed`.
+It also gives the global random generators the run's seed, as each is imported: see `_base.start_seed`. For a
+simulated script without ``--trainer``, it does only that.
 """
 
 from __future__ import annotations
@@ -20,13 +21,14 @@ from typing import Any
 
 SEED = os.environ.get("OFFBEAT_START_SEED", "")
 IS_SEEDED = SEED.isdecimal() and "--multiprocessing-fork" not in sys.orig_argv  # a pool's processes must differ
+TRAINERS = () if os.environ.get("OFFBEAT_ONLY_SEED") else ("accelerate", "transformers.trainer")
 
 
 class TrainerFinder:
     """Lets some modules load as usual, and then adapts them."""
 
     def find_spec(self, name: str, path: Any = None, target: Any = None) -> ModuleSpec | None:
-        if name not in ("accelerate", "transformers.trainer", *(("torch", "numpy.random") if IS_SEEDED else ())):
+        if name not in (*TRAINERS, *(("torch", "numpy.random") if IS_SEEDED else ())):
             return None
         others = (finder for finder in sys.meta_path if not isinstance(finder, TrainerFinder))
         spec = next(filter(None, (finder.find_spec(name, path, target) for finder in others)), None)

@@ -227,7 +227,7 @@ class Passes:
     def global_step(self) -> int:
         """See `Replica.global_step`."""
         if self.guard.unfinished is None and self._resumed is None:  # the script has no passes
-            return self.worker.node.gradient * self.worker.terms.workers
+            return self.worker.gradients * self.worker.terms.workers
         return self.cursor.steps
 
     @property

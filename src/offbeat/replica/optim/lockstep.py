@@ -86,7 +86,7 @@ class OptimizerLockstep:
     def settings(self, like: Tensor) -> Tensor:
         binding = self._binding
         if binding.rule is None:
-            self._own = [0.0 if binding.dial is None else binding.lr]
+            self._own = [0.0 if binding.dial is None else binding.lr * binding.tempo.rate]
         else:
             groups = binding.given.param_groups
             self._own = [float(setting.read(groups[number])) for number, setting in self._places]

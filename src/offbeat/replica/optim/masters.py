@@ -30,11 +30,6 @@ TENSORS, ELEMENTS = 4, 256
 """The size of the sample by which they are watched."""
 
 
-def may_have_masters(optimizer: Any) -> bool:
-    """Whether ``optimizer`` may keep master weights. Those of torch do not."""
-    return type(optimizer).__module__.split(".")[:2] != ["torch", "optim"]
-
-
 class MasterWeights:
     """The master weights of one optimizer, if it has any."""
 

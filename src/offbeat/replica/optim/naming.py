@@ -29,6 +29,11 @@ def name_of(optimizer: Any) -> str:
     return name if len(name) <= LONGEST else f"{name[: LONGEST - 3]}..."
 
 
+def is_torchs(optimizer: Any) -> bool:
+    """Whether the class of ``optimizer`` is one of ``torch.optim``, whose steps change only its parameters and its state."""
+    return type(optimizer).__module__.split(".")[:2] == ["torch", "optim"]
+
+
 def unwrapped(optimizer: Any) -> Any:
     """The optimizer inside of one of the `WRAPPERS`, or else itself."""
     return optimizer.optimizer if any(cls.__name__ in WRAPPERS for cls in type(optimizer).__mro__) else optimizer

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import math
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import fields
 from typing import Any
 
@@ -12,7 +12,7 @@ from torch import Tensor
 from torch.optim import Optimizer
 
 from ..._base.log import WORKER
-from ...core.descent import Rule
+from ...core.descent import Rule, Tempo
 from ...core.groups import form_difference, with_settings
 from ...core.method import Method
 from ...core.rates import Dial, dial_of, rate_of, with_rate
@@ -21,11 +21,17 @@ from ...core.server_optimizer import server_rule, with_server_rule
 from ...model.fused import with_fused_rule
 from ...model.optimizer import rule_of, settings_of
 from ...model.parameters import Parameters
-from ...runtime.worker.driver import NO_REMARKS
+from ...runtime.worker.driver import NO_REMARKS, Terms
 from ..edits import StepMonitor
 from .combined import CombinedOptimizer
-from .masters import MasterWeights, may_have_masters
+from .masters import MasterWeights
+from .naming import is_torchs
 from .user_rule import UserRule, has_rates, takes_rule, with_user_optimizer
+
+NO_RATE_TO_SCALE = (
+    "--gain {:g}: {} has no constant learning rate that it could multiply. Multiply the method's schedule itself, or pass "
+    "an optimizer to the Replica"
+)
 
 
 class OptionalOptimizer:
@@ -96,9 +102,12 @@ class OptimizerBinding:
         self.numbers = NO_REMARKS
         """The learning rate or the settings that the script has set for the next gradient: see `read_numbers`."""
         self._is_automatic, self._text = is_automatic, ""  # the ``repr`` of the last method
-        self.masters = [MasterWeights(one) for one in self.all_given if may_have_masters(one)]
+        self.masters = [MasterWeights(one) for one in self.all_given if not is_torchs(one)]
         """Made before the worker joins, when they still equal the model."""
         self.dial: Dial | None = None  # None: the method has no rate, or a schedule
+        self.tempo = Tempo()
+        """How all steps of the run differ from the script's, because the user has asked for that."""
+        self.make_rule: Callable[..., UserRule] = UserRule
 
     def as_text(self) -> str:
         """See `Hello.optimizer`."""
@@ -117,7 +126,8 @@ class OptimizerBinding:
         self.rule, self.served, self._text = None, None, repr(method)
         if self.given is not None:
             if takes_rule(method):
-                method, self.rule = with_user_optimizer(method, self.given, self.flat, self.monitor, self.later)
+                parts = self.given, self.flat, self.monitor, self.later, self.make_rule
+                method, self.rule = with_user_optimizer(method, *parts)
                 return method
             try:
                 self.served = self._served_by(method)
@@ -142,19 +152,26 @@ class OptimizerBinding:
             )
         return runs
 
-    def read_numbers(self, groups: list[dict[str, Any]], method: Method) -> None:
-        """Update `numbers` from the replica's ``groups``, unless the script's optimizer steps.
+    def read_numbers(self, groups: list[dict[str, Any]], terms: Terms) -> None:
+        """Update `tempo`, and `numbers` from the replica's ``groups`` unless the script's optimizer steps.
 
-        Raises ``ValueError`` if the run's ``method`` cannot use them.
+        Raises ``ValueError`` if the method in the run's ``terms`` cannot use them.
         """
+        self.tempo = tempo = Tempo(terms.gain)
         if self.served is not None:
             self.given._opt_called = True  # else a scheduler warns that the optimizer has not stepped
-            if (settings := [list(row) for row in settings_of(self.given)]) != self.numbers.settings:
+            settings = [list(row.at_tempo(tempo, self.served.adaptive)) for row in settings_of(self.given)]
+            if settings != self.numbers.settings:
                 with_settings(self.served, settings)  # here an error reaches the script
                 self.numbers = self.numbers._replace(rate=settings[0][0], settings=settings)
-        elif self.rule is None and self._set_rate(groups, method):
-            scheduled = self.given is None and "initial_lr" in groups[0]  # a scheduler adds this key
-            self.numbers = self.numbers._replace(rate=self.lr, scheduled=scheduled)
+        elif self.rule is None:
+            is_set = self._set_rate(groups, terms.method)
+            if is_set or (tempo.rate != 1 and self.numbers.rate is None):
+                if self.dial is None:
+                    raise ValueError(NO_RATE_TO_SCALE.format(tempo.rate, type(terms.method).__name__))
+                self.dial.value = rate = self.lr * tempo.rate
+                is_own = not is_set or "initial_lr" in groups[0]  # a scheduler adds this key
+                self.numbers = self.numbers._replace(rate=rate, scheduled=self.given is None and is_own)
 
     def _set_rate(self, groups: list[dict[str, Any]], method: Method) -> bool:
         """Use the rate of ``groups`` from the next gradient on; returns whether it has changed.
@@ -183,7 +200,7 @@ class OptimizerBinding:
             )
         if not 0 <= lr < math.inf:
             raise ValueError(f"lr = {lr} in param_groups: must be a finite number, at least 0")
-        self.dial.value = self.lr = lr
+        self.lr = lr
         return True
 
     @property

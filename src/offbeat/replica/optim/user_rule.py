@@ -8,7 +8,7 @@ import math
 from collections import OrderedDict, defaultdict
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
-from typing import Any, NamedTuple, Self
+from typing import Any, NamedTuple, Self, TypeVar
 
 import torch
 from torch import Tensor
@@ -25,6 +25,9 @@ from ...model.optimizer import require_parameters
 from ...model.parameters import Parameters
 from ..edits import StepMonitor
 from .combined import CombinedOptimizer
+from .naming import is_torchs
+
+S = TypeVar("S")
 
 IN_MODEL = torch.empty(0)
 """Stands for a gradient that stays in the model: see `UserRule.direct`."""
@@ -113,11 +116,7 @@ class UserRule(Rule):
         cache, flat = self.cache, self.flat
         if self.direct:
             if g is not IN_MODEL and not g.numel():
-                raise RuntimeError(
-                    f"the method changes the gradient of step {int(state.step)}, which {type(self.optimizer).__name__} "
-                    "has used already, because the method has passed the first one on as it was: let its `local` "
-                    "compute a new gradient in each step, or leave out optimizer="
-                )
+                raise RuntimeError(self.changed_gradient(state))
             before = flat.held
             moved = flat.read()
             if x is not before and not torch.equal(x, before):  # a visit has changed the state meanwhile
@@ -127,16 +126,27 @@ class UserRule(Rule):
             flat.put_gradient(g)
             self.take()
             moved = flat.read()
-        given = self.optimizer.param_groups[0].get("lr")
-        lr = 1.0 if given is None else float(given)  # methods only compare the rates of steps with each other
-        if lr != cache.lr:  # making new tensors at each step would cost more than adding them
+        if (lr := self.present_rate()) != cache.lr:  # making new tensors at each step would cost more than adding them
             cache.lr, cache.increments = lr, (count(x) + 1, count(x) + lr)
         one, rate = cache.increments
         return UserRuleState(state.step + one, state.rates + rate, state.resets, ()), moved
 
+    def present_rate(self) -> float:
+        """The script's learning rate, or 1 if it has none: methods only compare the rates of steps with each other."""
+        given = self.optimizer.param_groups[0].get("lr")
+        return 1.0 if given is None else float(given)
+
+    def changed_gradient(self, state: Any) -> str:
+        """The error for a method that has turned out not to pass its gradient on."""
+        return (
+            f"the method changes the gradient of step {int(state.step)}, which {type(self.optimizer).__name__} "
+            "has used already, because the method has passed the first one on as it was: let its `local` "
+            "compute a new gradient in each step, or leave out optimizer="
+        )
+
     def follow(self, w: Any) -> None:
         """Apply the averages and resets that the worker state ``w`` has had to the optimizer as well."""
-        cache, state = self.cache, rule_state(w)
+        cache, state = self.cache, rule_state(w, UserRuleState)
         if state.resets is not cache.resets:  # comparing the numbers would wait for the GPU
             if int(state.resets) != int(cache.resets):
                 self.optimizer.state.clear()
@@ -152,6 +162,15 @@ class UserRule(Rule):
         return state.loaded or tuple(
             self.flat.joined([self._entry(p, name) for p in self._parameters()]) for name in self._names()
         )
+
+    def slot_count(self) -> int:
+        """How many vectors the optimizer's state will have at most. One that cannot be tried is taken for an Adam."""
+        counts = [0]
+        for one in self.optimizer.optimizers if isinstance(self.optimizer, CombinedOptimizer) else (self.optimizer,):
+            for group in filter(lambda group: group["params"], one.param_groups):
+                p = min(group["params"], key=Tensor.numel)
+                counts.append(len([*_shaped_entries(p, _first_state(one, group, p))]) if is_torchs(one) else 2)
+        return max(counts)
 
     def with_slots(self, state: UserRuleState, slots: tuple[Tensor, ...]) -> UserRuleState:
         return state._replace(loaded=tuple(slots))
@@ -212,7 +231,7 @@ def _shaped_entries(p: Tensor, state: dict[str, Any]) -> Iterator[tuple[str, Ten
 def _first_state(optimizer: Any, group: dict[str, Any], p: Tensor) -> dict[str, Any]:
     """The state after a first gradient of 0 for a parameter like ``p``; empty if such a step fails."""
     kind = type(optimizer)
-    if kind.__module__.split(".")[:2] != ["torch", "optim"]:  # a step of other optimizers may have side effects
+    if not is_torchs(optimizer):  # a step of other optimizers may have side effects
         return {}
     twin = object.__new__(kind)
     twin.__dict__.update(optimizer.__dict__, state=defaultdict(dict))
@@ -241,11 +260,11 @@ def has_rates(optimizer: Any) -> bool:
     return all(group.get("lr") is not None for group in optimizer.param_groups)
 
 
-def rule_state(w: Any) -> UserRuleState:
-    """The part of a worker's state that belongs to its `UserRule`."""
-    if isinstance(w, UserRuleState):
+def rule_state(w: Any, kind: type[S]) -> S:
+    """The part of a worker's state that belongs to its `UserRule`, whose states are of this ``kind``."""
+    if isinstance(w, kind):
         return w
-    found = (rule_state(part) for part in w if isinstance(part, tuple) and part)
+    found = (rule_state(part, kind) for part in w if isinstance(part, tuple) and part)
     return next(filter(None, found), None)  # type: ignore[return-value]
 
 
@@ -255,7 +274,12 @@ def takes_rule(method: Method) -> bool:
 
 
 def with_user_optimizer(
-    method: Method, optimizer: Any, flat: Parameters, monitor: StepMonitor, later: Sequence[Tensor] = ()
+    method: Method,
+    optimizer: Any,
+    flat: Parameters,
+    monitor: StepMonitor,
+    later: Sequence[Tensor] = (),
+    make_rule: Callable[..., UserRule] = UserRule,
 ) -> tuple[Method, UserRule]:
     """``method`` with ``optimizer`` as the rule of its local steps, and that rule.
 
@@ -265,7 +289,7 @@ def with_user_optimizer(
     lacking = set(later).difference(p for group in optimizer.param_groups for p in group["params"])
     require_parameters(optimizer, [p for p in flat.tensors if p not in lacking])
     method = with_rule(method, UserRule()) or method  # it may be another one: see `Method.for_rule`
-    rule = UserRule(
+    rule = make_rule(
         optimizer=optimizer,
         flat=flat,
         monitor=monitor,

@@ -52,6 +52,8 @@ class RunConfig:
     """See `GoBack`."""
     is_exact: bool = False
     """Whether all steps are shared, in lockstep and with dense messages. No other worker than the main one takes a step."""
+    gain: float = 1.0
+    """A factor for the learning rates of the workers' scripts."""
 
     @property
     def setback(self) -> GoBack:
@@ -62,6 +64,7 @@ class RunConfig:
         if self.gradients is not None:
             require_count(self, "gradients")
         require_count(self, "workers")
+        require(self, "gain", 0 < self.gain < math.inf, "must be a finite number above 0")
         require(self, "transport", self.transport in TRANSPORTS, f"choose one of {', '.join(TRANSPORTS)}")
         require(self, "transport", not self.relay or self.transport != "shared", "the relay needs tcp or auto")
         require(self, "device", not self.device.startswith("mps"), "it has no float64 for counts: use cpu")

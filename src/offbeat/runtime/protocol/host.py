@@ -491,6 +491,7 @@ class HostMachine(ABC, Generic[S]):
             blocks=self._guess(session, hello) if first else [],
             has_invitation=config.has_invitation,
             is_exact=config.is_exact,
+            gain=config.gain,
             checkpoint=self.dispatcher.line.stands_at if worker == MAIN else "",
             **extra,
         )

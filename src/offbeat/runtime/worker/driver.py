@@ -6,7 +6,7 @@ import logging
 import math
 import threading
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Hashable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from typing import NamedTuple, SupportsFloat, TypeVar
 
@@ -49,6 +49,7 @@ class Terms(NamedTuple):
     checkpoint: str = ""  # see `Welcome.checkpoint`
     dtypes: Sequence[str] = ()  # see `Welcome.dtypes`
     is_exact: bool = False  # see `RunConfig.is_exact`
+    gain: float = 1.0  # see `RunConfig.gain`
 
     @property
     def has_several(self) -> bool:
@@ -125,6 +126,8 @@ class Driver(ABC):
     terms: Terms
     node: Node
     request: Gradient | Begin
+    is_simulated = False
+    """Whether this driver stands for all workers of a simulated run, which take turns in one script."""
 
     def __init__(self, log: logging.Logger, conduct: Conduct) -> None:
         self.log, self.conduct = log, conduct
@@ -155,6 +158,21 @@ class Driver(ABC):
     def x(self) -> Tensor:
         """The point at which to take the next gradient. [d]"""
         return self.request.x
+
+    @property
+    def size(self) -> int:
+        """The number of workers with which the run has begun."""
+        return self.terms.workers
+
+    @property
+    def incarnation(self) -> Hashable:
+        """Names the stay in the run to which the next step belongs."""
+        return self.joins
+
+    @property
+    def gradients(self) -> int:
+        """The number of gradients that this driver has taken, in all its incarnations."""
+        return self.node.gradient
 
     @property
     def is_clocked(self) -> bool:
@@ -463,6 +481,22 @@ class Driver(ABC):
     @abstractmethod
     def master(self) -> Tensor:
         """The model that the run would ship now, as far as this worker knows it. [d]"""
+
+    def end_pass(self) -> None:
+        """Is called after a pass, before `master`. It may change `x`."""
+        return
+
+    def note_shareable(self) -> None:
+        """Record that the script's steps could be shared, although this driver does not do that."""
+        return
+
+    def note_evaluation(self, figures: Mapping[str, float], score: str, is_higher_better: bool) -> None:
+        """Record a library's evaluation of the run's model. ``score`` is the figure by which the program judges it."""
+        return
+
+    def note_result(self) -> None:
+        """Record that the script's model is the run's result, now that the worker has left."""
+        return
 
     def would_flush(self, is_read: bool) -> bool:
         """Whether `flush` would exchange anything."""

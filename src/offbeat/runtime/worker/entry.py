@@ -37,6 +37,8 @@ from .ranks import RankGroup
 from .standalone import StandalonePeer, StandaloneServer
 from .worker import Worker
 
+NO_METHOD = "method = None: pass one, or start the script with `offbeat launch --method NAME`"
+
 
 def enter(
     run: Rendezvous,
@@ -92,7 +94,7 @@ def enter(
 
     if not run.servers:
         if method is None:
-            raise ValueError("method = None: pass one, or start the script with `offbeat launch --method NAME`")
+            raise ValueError(NO_METHOD)
         if not isinstance(method, ServerMethod):
             return StandalonePeer(fitted(method), model.read(), log, conduct)
         return join_server(

@@ -86,14 +86,34 @@ class StandaloneServer(Exchange):
             self.server.leave(0)
 
 
-class StandalonePeer(Driver):
+class Standalone(Driver):
+    """A driver without a host, which keeps the accounts of its minibatches in its own ``leases``."""
+
+    def __init__(self, log: logging.Logger, conduct: Conduct, leases: Leases) -> None:
+        super().__init__(log, conduct)
+        self.dispatcher = Dispatcher(leases)
+        self.dispatcher.join(0)
+
+    def _account(self, g: Tensor, is_finite: bool) -> Tensor:
+        """Commit the minibatches of a step. Returns its gradient ``g`` [d], or 0: see `_finite_or_zero`."""
+        self.book.step()
+        g, leases = self._finite_or_zero(g, is_finite), self.dispatcher.leases
+        leases.use(0, self.book.advance(Stage.STEPPED, Stage.COMMITTED))
+        if aside := leases.fail(0, self.book.take(Stage.FAILED)):
+            self.log.warning(f"set aside, because its gradient was not finite twice: {', '.join(map(str, aside))}")
+        return g
+
+    def ask(self, request: HostRequest[A]) -> A:
+        return self.dispatcher.answer(0, request.carrying(self.book.take_handback()))
+
+
+class StandalonePeer(Standalone):
     """The only worker of a run without a server. It needs no connections."""
 
     def __init__(self, method: Method, x0: Tensor, log: logging.Logger, conduct: Conduct = PLAIN) -> None:
-        super().__init__(log, conduct)
+        super().__init__(log, conduct, Leases())
         method.check(1)
-        self.method, self.dispatcher = method, Dispatcher(Leases())
-        self.dispatcher.join(0)
+        self.method = method
         self.terms = Terms(0, method, 0, 1, 0, None)
         self._step_times, self._step_began, self._round_began = StepTimes(), 0.0, 0.0
         self._start_loop(x0)
@@ -115,11 +135,7 @@ class StandalonePeer(Driver):
         return True
 
     def step(self, g: Tensor, loss: SupportsFloat, remarks: Remarks = NO_REMARKS) -> None:
-        self.book.step()
-        g, leases = self._finite_or_zero(g, finite(g)), self.dispatcher.leases
-        leases.use(0, self.book.advance(Stage.STEPPED, Stage.COMMITTED))
-        if aside := leases.fail(0, self.book.take(Stage.FAILED)):
-            self.log.warning(f"set aside, because its gradient was not finite twice: {', '.join(map(str, aside))}")
+        g = self._account(g, finite(g))
         if isinstance(self.request, Begin):
             self._run_to_gradient(self.loop.send(None))
         self._run_to_gradient(self.loop.send(g))
@@ -146,9 +162,6 @@ class StandalonePeer(Driver):
         now = time.perf_counter()
         self._step_times.add(now - self._step_began)
         return self._step_times.fits(self._round_began + self.method.seconds - now)
-
-    def ask(self, request: HostRequest[A]) -> A:
-        return self.dispatcher.answer(0, request.carrying(self.book.take_handback()))
 
     def master(self) -> Tensor:
         x: Tensor = self.method.params(self.node.state)

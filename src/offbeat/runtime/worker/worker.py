@@ -4,14 +4,14 @@ from __future__ import annotations
 
 import logging
 import math
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from contextlib import AbstractContextManager
 from typing import SupportsFloat, cast
 
 from torch import Tensor
 
 from ...core.compression import Malformed
-from ...core.loops import Ask, Collect, Gradient, Loop, Node, Post, Request, last_messages, loop
+from ...core.loops import Ask, Collect, Gradient, Loop, Node, Post, Request, loop, unsent_messages
 from ...core.method import GradientServer, Message, Method, ServerMethod
 from ...core.tree import finite
 from ...errors import LinkLost, UpdateRefused
@@ -270,12 +270,8 @@ class Worker(Driver):
     def _hand_in(self) -> None:
         """Send the steps that the server does not have yet, and what compression has held back."""
         method, node = self.method, self.node
-        messages: Iterable[Message]
-        if hands_in := self._hands_in and method.hands_in and node.step > self.terms.step:
-            messages = last_messages(method, node, self.free)
-        else:
-            messages = () if self.free else (method.push(node.state),)
-        for msg in messages:
+        hands_in = self._hands_in and method.hands_in and node.step > self.terms.step
+        for msg in unsent_messages(method, node, self.free, hands_in):
             report = self.take_report()
             report.handed_in = hands_in
             self.sending = "its last steps" if report.losses else "the rest of its updates"

@@ -149,6 +149,8 @@ class SharedSteps:
     def begin_pass(self, micro_batches: int) -> None:
         """Begin a pass for training, whose steps have ``micro_batches`` parts."""
         participant = self._participant
+        if participant is None and not self._obstacle and (micro_batches > 1 or not self.settings.keeps_last):
+            self._worker.note_shareable()
         if participant is not None and self._is_main and not self._micro_batches:
             self._agree_on_data()
         if participant is not None and self._are_enough(micro_batches) and not self._obstacle:

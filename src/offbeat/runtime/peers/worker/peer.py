@@ -118,6 +118,7 @@ class Peer(Driver):
             None,
             welcome.has_invitation,
             is_exact=welcome.is_exact,
+            gain=welcome.gain,
         )
         self.joins += 1
         self._phase_start = self.now()

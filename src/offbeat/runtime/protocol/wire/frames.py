@@ -188,6 +188,8 @@ class Welcome(Frame, tag=3):
     """See `RunConfig.has_invitation`."""
     is_exact: bool = False
     """See `RunConfig.is_exact`."""
+    gain: Annotated[float, Meta(gt=0)] = 1.0
+    """See `RunConfig.gain`."""
     checkpoint: CheckpointName = ""
     """For the main worker: the checkpoint at which the run stands, if it does."""
     dtypes: list[Short] = []

@@ -1,0 +1,117 @@
+"""Runs the cells that the comparison of a script lacks, each in a process of its own."""
+
+from __future__ import annotations
+
+import math
+import re
+import shutil
+import time
+from collections import deque
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, replace
+from pathlib import Path
+
+from .._base.children import TICK
+from ..core.method import Local, Method
+from ..replica.simulated.folder import SimulationOrder, SimulationStatus
+from ..simulator.cluster import Cluster
+from ..simulator.speed import Fixed
+from ..simulator.speedup import fastest_step
+from .comparison import stem
+from .scores import Score
+from .script_comparison import ALONE, ScriptCell, ScriptComparison, ScriptKey
+from .script_run import CRASHED, REFUSED, ScriptProcess, UserProgram
+
+UNFINISHED = CRASHED, REFUSED
+"""The failures of cells that are tried again when a comparison goes on. Any other one is a result."""
+
+
+class AloneFailed(Exception):
+    """The script has no score when it runs alone, so that no other cell is worth running."""
+
+    def __init__(self, cell: ScriptCell) -> None:
+        super().__init__(cell.message)
+        self.cell = cell
+
+
+@dataclass(frozen=True)
+class ScriptCells:
+    """How the cells of a ``comparison`` are run. Each finished one is added to it, and written into ``folder``."""
+
+    comparison: ScriptComparison
+    folder: Path
+    program: UserProgram
+    methods: Mapping[str, Method]  # by label
+    cluster: Callable[[int], Cluster]  # for a number of workers
+    order: SimulationOrder  # apart from what differs between cells
+    pattern: str | None  # see `Score.of`
+    is_higher_better: bool
+
+    @property
+    def missing(self) -> list[ScriptKey]:
+        done = {cell.key for cell in self.comparison.cells if cell.failure not in UNFINISHED}
+        return [key for key in self.comparison.keys if key not in done]
+
+    def run(
+        self,
+        jobs: int,
+        on_cell: Callable[[ScriptCell], None],
+        on_wait: Callable[[ScriptKey, SimulationStatus | None], None],
+    ) -> None:
+        """Run the `missing` cells, ``jobs`` at a time. Raises `AloneFailed`.
+
+        ``on_cell`` gets each finished cell, and ``on_wait`` the status of a running one, about once a second.
+        """
+        queue, running, due = deque(self.missing), dict[ScriptKey, ScriptProcess](), 0.0
+        try:
+            while queue or running:
+                while queue and len(running) < (1 if self.comparison.score is None else jobs):
+                    key = queue.popleft()
+                    running[key] = self._start(key)
+                time.sleep(TICK)
+                for key in [key for key, process in running.items() if process.child.poll() is not None]:
+                    on_cell(self._finish(key, running.pop(key)))
+                if running and time.perf_counter() >= due:
+                    due, (key, process) = time.perf_counter() + 1, next(iter(running.items()))
+                    on_wait(key, process.status)
+        finally:
+            for process in running.values():
+                process.child.kill()
+                process.child.wait()
+
+    def _lone_step(self, key: ScriptKey) -> float:
+        workers = max(self.comparison.header["workers"]) if key.label == ALONE else key.workers
+        return fastest_step(self.cluster(workers), key.seed)
+
+    def _start(self, key: ScriptKey) -> ScriptProcess:
+        folder = self.folder / self._name(key)
+        shutil.rmtree(folder, ignore_errors=True)  # a program might continue from the files of an interrupted run
+        folder.mkdir(parents=True)
+        is_alone = key.label == ALONE
+        cluster = Cluster(1, Fixed(self._lone_step(key))) if is_alone else self.cluster(key.workers)
+        order = replace(self.order, cluster=repr(cluster), seed=key.seed, gain=key.gain, fallback=repr(Local()))
+        return ScriptProcess(self.program, None if is_alone else self.methods[key.label], order, folder)
+
+    def _name(self, key: ScriptKey) -> str:
+        return f"cells/{stem(key.label)}-{key.workers}w-gain{key.gain!r}-seed{key.seed}".replace(".0-seed", "-seed")
+
+    def _finish(self, key: ScriptKey, process: ScriptProcess) -> ScriptCell:
+        comparison = self.comparison
+        result = process.result(command=comparison.header["command"])
+        score = comparison.score or Score.of(result, self.pattern, self.is_higher_better)
+        curve, failure, message = score.curve(result, process.folder), result.failure, result.message
+        if not (curve or failure):
+            failure, message = REFUSED, score.lack(process.folder)
+        seconds, warnings = result.status.figures.get("seconds", math.nan), _without_numbers(result.status.warnings)
+        cell = ScriptCell(key, self._name(key), curve, seconds, self._lone_step(key), failure, message, warnings)
+        if comparison.score is None and failure in UNFINISHED:
+            raise AloneFailed(cell)
+        comparison.score, comparison.cells = score, [*(old for old in comparison.cells if old.key != key), cell]
+        comparison.write(self.folder)
+        return cell
+
+
+def _without_numbers(warnings: list[str]) -> list[str]:
+    """The first of those ``warnings`` that differ only in their numbers. Those about single steps are left out."""
+    general = [text for text in warnings if not re.match(r"worker \d+, step \d+|set aside", text)]
+    return list({re.sub(r"\d+", "", text): text for text in reversed(general)}.values())[::-1]

@@ -1,0 +1,137 @@
+"""The simulation of a user's script, in a process of its own: see `replica.simulated` for what happens in there."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import subprocess
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any, NamedTuple
+
+from .._base import hash_seed, last_words, start_seed
+from .._base.children import KILLED, Child
+from .._base.files import replace_text
+from .._base.json import dumps
+from ..core.method import Method
+from ..replica.simulated import folder as files
+from ..replica.simulated.folder import TRACE, SimulationOrder, SimulationStatus
+from ..runtime.host.model_file import MODEL
+from ..trace import Trace
+from .summaries import WATCHDOG
+
+OUTPUT, SUMMARY, LAST_WORDS = "output.txt", "summary.json", ".last-words.json"
+REFUSED, CRASHED = "Refused", "Crashed"
+"""The failures of a script that cannot be simulated as it is, and of one that ends with an error of its own."""
+NO_REPLICA = (
+    "{} has not created a replica, so there is nothing to simulate. For a Hugging Face Trainer, add --trainer before it. "
+    "For a loop of your own, accelerate or Lightning, see docs/recipes/index.md"
+)
+
+
+@dataclass(frozen=True)
+class UserProgram:
+    """A script as the user has typed it, and how to start it."""
+
+    words: Sequence[str]
+    command: Sequence[str]
+    variables: Mapping[str, str]
+
+    @property
+    def name(self) -> str:
+        return self.words[1] if self.words[0] == "-m" else self.words[0]
+
+
+class ScriptResult(NamedTuple):
+    """How the simulation of a script has ended."""
+
+    trace: Trace  # empty if the script has not come to write one
+    status: SimulationStatus
+    failure: str  # empty if there is none
+    message: str
+
+    def summary(self) -> dict[str, Any]:
+        figures, waiting = self.status.figures, self.trace.throughput().waiting
+        return {"failure": self.failure, "message": self.message, "figures": figures, "waiting": waiting}
+
+
+class ScriptProcess:
+    """Starts ``program`` on simulated workers, with its results in ``folder``. ``method`` is None if the script chooses.
+
+    The cell of a comparison writes its output and a library's files into that folder too. Any other simulation shares
+    the terminal of this process.
+    """
+
+    def __init__(self, program: UserProgram, method: Method | None, order: SimulationOrder, folder: Path) -> None:
+        self.program, self.folder, self._is_cell = program, folder, order.is_cell
+        for name in TRACE, SUMMARY, MODEL, LAST_WORDS:
+            (folder / name).unlink(missing_ok=True)
+        files.clear(folder)
+        order.write(folder)
+        variables = {**os.environ, **program.variables}
+        variables |= {
+            "OFFBEAT_SIMULATION": str(folder.absolute()),
+            "OFFBEAT_METHOD": "" if method is None else repr(method),
+            last_words.VARIABLE: str((folder / LAST_WORDS).absolute()),
+            # so that a script without a seed of its own is repeated exactly, too
+            start_seed.VARIABLE: str(order.seed % start_seed.SEEDS),
+            hash_seed.VARIABLE: hash_seed.choose_seed(""),
+        }
+        if not order.is_cell:
+            self.child = Child(program.command, variables, shares_terminal=True)
+            return
+        variables |= {"OFFBEAT_OUTPUT_FOLDER": str((folder / "files").absolute()), "PYTHONUNBUFFERED": "1"}
+        with (folder / OUTPUT).open("wb") as output:
+            self.child = Child(
+                program.command, variables, stdin=subprocess.DEVNULL, stdout=output, stderr=subprocess.STDOUT
+            )
+
+    @property
+    def status(self) -> SimulationStatus | None:
+        return SimulationStatus.read(self.folder)
+
+    def result(self, **about: object) -> ScriptResult:
+        """Once the process has ended, read its results, and write their summary with further entries ``about`` it."""
+        status, words = self.status, last_words.LastWords.take(self.folder / LAST_WORDS)
+        files.clear(self.folder)
+        trace = Trace.read(self.folder / TRACE) if status is not None and status.has_ended else Trace()
+        result = ScriptResult(trace, status or SimulationStatus(), *self._failure(status, trace, words.refusal))
+        if len(trace):
+            replace_text(self.folder / SUMMARY, dumps(about | result.summary(), indent=1) + "\n")
+        else:  # the folder holds no run
+            (self.folder / TRACE).unlink(missing_ok=True)
+        return result
+
+    def _failure(self, status: SimulationStatus | None, trace: Trace, refusal: str) -> tuple[str, str]:
+        """The name of the run's failure, and a message. Both are empty if it has not failed."""
+        name, code = self.program.name, self.child.wait()
+        if status is not None and status.failure:
+            return status.failure, status.message
+        if code and refusal:
+            return REFUSED, f"{name} is refused: {refusal}"
+        if code:
+            when = "before it has created a replica" if status is None else f"after {status.steps:,} steps"
+            if code == -KILLED:
+                return CRASHED, f"{name} was killed {when}, perhaps for lack of memory: try fewer workers"
+            return CRASHED, f"{name} has failed with status {code} {when}: {self._last_line() or 'see its error above'}"
+        if status is None:
+            return REFUSED, NO_REPLICA.format(name)
+        if not len(trace):
+            why = (
+                "has taken no step" if status.has_ended else "has ended without leaving its run: call replica.finish()"
+            )
+            return REFUSED, f"{name} {why}"
+        return (WATCHDOG, trace.verdict) if trace.verdict else ("", "")
+
+    def _last_line(self) -> str:
+        """The end of a cell's output, apart from offbeat's own lines."""
+        with contextlib.suppress(OSError):
+            lines = (self.folder / OUTPUT).read_text("utf-8", "replace").splitlines() if self._is_cell else []
+            return next((line[:300] for line in reversed(lines) if line.strip() and not is_own_line(line)), "")
+        return ""
+
+
+def is_own_line(line: str) -> bool:
+    """Whether offbeat has printed this ``line`` of a script's output."""
+    return line.startswith("offbeat: ")

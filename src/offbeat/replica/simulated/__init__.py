@@ -1,0 +1,17 @@
+"""Runs an unchanged script on simulated workers: ``offbeat simulate train.py``.
+
+The script believes that it is alone. It has one model, one optimizer and one loader, and takes every step, so its
+schedule and its counters run as they do alone. Behind its `Replica`, a `driver` gives each step to the simulated worker
+that is due. It then puts the next worker's parameters into the model, and that worker's state into the optimizer.
+
+| module | job |
+|---|---|
+| `driver` | connects the replica to a `DrivenSimulation` |
+| `rule`, `optimizer_states` | the script's one optimizer as the rule of many workers, each with its own state |
+| `parameters` | keeps the vectors of all workers in main memory, wherever the model is |
+| `memory` | how much of it that takes |
+| `folder` | the files through which the command and the script's process talk |
+| `record` | the progress and the results, on the terminal and in those files |
+
+The workers share all else that the script has: buffers such as running statistics, random generators and variables.
+"""

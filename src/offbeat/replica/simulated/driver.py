@@ -1,0 +1,259 @@
+"""`SimulatedWorkers`: the driver behind the replica of a simulated script."""
+
+from __future__ import annotations
+
+import contextlib
+import math
+from collections.abc import Hashable, Iterator, Mapping
+from functools import partial
+from pathlib import Path
+from typing import Any, SupportsFloat, cast
+
+import torch
+from torch import Tensor, nn
+
+from ..._base.log import WORKER
+from ...auto.choice import Automatic
+from ...core.clocked import ClockedMethod
+from ...core.descent import Tempo
+from ...core.loops import Gradient
+from ...core.method import GradientServer, Method
+from ...core.rates import local_rule
+from ...core.server_optimizer import served_with
+from ...core.tree import finite, version
+from ...errors import Diverged, Failure
+from ...names import read
+from ...runtime.protocol.accounts.leases import Leases
+from ...runtime.protocol.server import set_numbers
+from ...runtime.protocol.tensors.values import overlaid
+from ...runtime.protocol.wire.frames import Progress
+from ...runtime.rendezvous import Rendezvous
+from ...runtime.worker.describe import Introduction
+from ...runtime.worker.driver import NO_REMARKS, Conduct, Farewell, Remarks, Terms
+from ...runtime.worker.entry import NO_METHOD
+from ...runtime.worker.standalone import Standalone
+from ...simulator.driven import DrivenSimulation
+from ...simulator.gradients import GradientResult
+from ...simulator.run import Run
+from ...simulator.workers import SimulatedWorker
+from ..models import ONE_MODEL
+from ..optim.optimizer import OptimizerBinding
+from .folder import SimulationOrder, SimulationStatus
+from .memory import SimulatedNeeds
+from .optimizer_states import OptimizerStates
+from .record import ScriptRecord
+from .rule import SimulatedRule
+
+WHOLE_STEPS = (
+    "this simulates whole steps (local SGD). A launched run of this script would share its steps unless its links are too "
+    "slow, and then trains about the model of the script alone"
+)
+
+
+class SimulatedWorkers(Standalone):
+    """Stands for all workers of a simulated run. `node`, `request` and `x` are those of the one whose gradient is due.
+
+    To the rest of its replica it is the only worker of a run without a host, so its `terms` have one worker.
+    """
+
+    is_simulated = True
+
+    def __init__(
+        self,
+        rendezvous: Rendezvous,
+        method: Method | None,
+        hello: Introduction,
+        model: nn.Module,
+        binding: OptimizerBinding,
+        conduct: Conduct,
+    ) -> None:
+        """Raises ``ValueError`` where a real run would refuse the script, and if the workers do not fit into memory."""
+        folder = Path(rendezvous.simulation)
+        self._order = order = SimulationOrder.read(folder)
+        if SimulationStatus.read(folder) is not None:
+            raise RuntimeError(f"this script has trained a model in this simulation already, and {ONE_MODEL}")
+        if (method := method or (read(order.fallback) if order.fallback else None)) is None:
+            raise ValueError(NO_METHOD)
+        if not binding.flat.whole:
+            raise ValueError("a sharded model cannot be simulated: run the script in one process, with the whole model")
+        super().__init__(WORKER, conduct, Leases(order.gradients))
+        name, method = method.name, served_with(method, read(hello["optimizer"]) if hello.get("optimizer") else None)
+        self.terms = Terms(0, method, order.seed, 1, 0, None, gain=order.gain)
+        self._cluster, self._hello, self._model, self._binding = read(order.cluster), hello, model, binding
+        self._states = OptimizerStates(binding.given)
+        binding.make_rule = partial(SimulatedRule, states=self._states)
+        method.check(self._cluster.workers)
+        binding(method)
+        needs = SimulatedNeeds.of(method, binding, len({*range(self.size), *(e.worker for e in self._cluster.events)}))
+        needs.require(rendezvous.memory)
+        self._record = ScriptRecord(folder, order)
+        self._record.say(f"simulating {name}: {needs}")
+        self._result: Tensor | None = None  # once it has left
+        self._lives: dict[int, tuple[SimulatedWorker, int]] = {}  # by number: the last worker, and how many it has had
+        self._round: tuple[int, list[Tensor]] = -1, []  # of all-reduce, with the settings of each of its gradients
+        self._has_trained = self._has_told_of_sharing = False
+        self._begin(binding.flat.held)
+
+    def _begin(self, x: Tensor) -> None:
+        """Begin the run at ``x`` [d]."""
+        method, order, binding = self.terms.method, self._order, self._binding
+        shapes = dict(self._hello.get("layout", ()))
+        self._simulation = DrivenSimulation(method, binding, x, shapes, self._cluster, order.seed)
+        self._record.trace = trace = self._simulation.trace
+        trace.header |= {"script": order.script} | ({} if order.gain == 1 else {"gain": order.gain})
+        if binding.rule is not None or binding.served is not None:
+            trace.header["optimizer"] = self._hello["optimizer_name"]
+        if binding.rule is not None and (rule := local_rule(method)) is not None:
+            trace.header["replaced_rule"] = repr(rule)
+        self._turn_to_due()
+
+    def _turn_to_due(self) -> None:
+        due = self._simulation.due
+        self.node = due.node
+        self.request = Gradient(due.x, isinstance(due.waits, Gradient) and due.waits.free)
+        if (life := self._lives.get(due.node.id)) is None or life[0] is not due:
+            self._lives[due.node.id] = due, 0 if life is None else life[1] + 1
+        if self._binding.rule is not None:
+            self._binding.rule.follow(due.node.state)
+
+    # what the replica asks
+
+    @property
+    def is_clocked(self) -> bool:
+        return False  # no worker's parameters are the run's model
+
+    @property
+    def size(self) -> int:
+        return int(self._cluster.workers)
+
+    @property
+    def incarnation(self) -> Hashable:
+        return self.node.id, self._lives[self.node.id][1]
+
+    @property
+    def gradients(self) -> int:
+        return self._record.status.steps
+
+    @property
+    def may_leave(self) -> bool:
+        return True
+
+    def tempo(self, keeps_momentum: bool) -> Tempo:
+        node = self.node
+        if not isinstance(node.method, ClockedMethod):
+            return Tempo()
+        tempo = node.method.tempo(node.state)
+        node.state = node.method.unshortened(node.state) if keeps_momentum else node.state
+        return tempo
+
+    def master(self) -> Tensor:
+        return self._simulation.model() if self._result is None else self._result
+
+    # steps
+
+    def step(self, g: Tensor, loss: SupportsFloat, remarks: Remarks = NO_REMARKS) -> None:
+        simulation, rule = self._simulation, cast(SimulatedRule | None, self._binding.direct)
+        is_finite, error, total = finite(g), "", self.dispatcher.leases.foreseen
+        try:
+            g = self._account(g, is_finite)
+        except Diverged as diverged:  # whole steps go back to an earlier model, and other methods end
+            error, self.nonfinite = str(diverged), 0
+        self._record.add_step(float(loss), total, simulation.clock.now)
+        if not (is_finite or error) and isinstance(self.node.method, GradientServer):
+            return  # its server refuses it
+        self._has_trained = True
+        simulation.expect(total)
+        simulation.recorder.objective = remarks.objective
+        simulation.recorder.gradient_size = math.nan if remarks.vitals is None else float(remarks.vitals[1])
+        report = Progress(rates=[remarks.rate], scheduled=remarks.scheduled, settings=[*remarks.settings])
+        result = GradientResult(g if rule is None else cast(Any, rule.taken()), float(loss), error)
+        with self._simulating(), self._in_lockstep(adds_settings=True):
+            simulation.give(result, lambda server: set_numbers(server, report))
+        self._turn_to_due()
+
+    def end_pass(self) -> None:
+        if self._has_trained and not self.left:
+            with self._simulating():
+                self._simulation.end_rounds()
+            self._turn_to_due()
+
+    @contextlib.contextmanager
+    def _simulating(self) -> Iterator[None]:
+        try:
+            yield
+        except Failure as failure:
+            self._record.fail(failure)
+            raise
+
+    @contextlib.contextmanager
+    def _in_lockstep(self, adds_settings: bool) -> Iterator[None]:
+        """Inside of ``with``, all-reduce steps with the mean of the settings of its gradients, as real peers do."""
+        if (lockstep := self.conduct.lockstep) is None or not self.node.method.has_one_model:
+            yield
+            return
+        own = lockstep.settings(self.x).double()
+        if self._round[0] != self.node.step:
+            self._round = self.node.step, []
+        if adds_settings:
+            self._round[1].append(own)
+        lockstep.agree(torch.stack(self._round[1] or [own]).mean(0))
+        try:
+            yield
+        finally:
+            lockstep.end_step()
+
+    def accept_edit(self, x: Tensor, before: Tensor | None) -> bool:
+        """An edit after a step is one worker's. One of the run's model is that of all, whose scripts would all make it."""
+        if not self._has_trained:
+            self._begin(x)
+            return True
+        if not super().accept_edit(x, before):
+            return False
+        due = self._simulation.due
+        for worker in (due,) if before is not None else self._simulation.workers.values():
+            node = worker.node
+            if worker is not due:
+                is_free = isinstance(worker.waits, Gradient) and worker.waits.free
+                node.state = node.method.moved(node.state, x, is_free) or node.state
+            if worker.in_flight:
+                worker.x = node.method.params(node.state)
+                worker.version = version(worker.x)
+        return True
+
+    # what the script tells
+
+    def note_shareable(self) -> None:
+        if isinstance(self.terms.method, Automatic | ClockedMethod) and self.size > 1 and not self._has_told_of_sharing:
+            self._has_told_of_sharing = True
+            WORKER.warning(WHOLE_STEPS)
+
+    def note_evaluation(self, figures: Mapping[str, float], score: str, is_higher_better: bool) -> None:
+        self._record.add_evaluation(figures, score, is_higher_better)
+
+    def note_result(self) -> None:
+        if self._result is not None:
+            self._write_model(self._binding.flat.joined([p.detach() for p in self._binding.flat.tensors]))
+
+    # the end
+
+    def _leave(self, farewell: Farewell) -> None:
+        flat, run = self._binding.flat, cast(Run | None, None)
+        held, weights = flat.held, flat.joined([p.detach() for p in flat.tensors])
+        try:
+            if self._has_trained and not self._record.status.failure:
+                with self._simulating(), self._in_lockstep(adds_settings=False):
+                    run = self._simulation.stop()
+        finally:
+            if flat.held is not held:  # a worker has taken a last step in the model
+                flat.write(weights)
+                flat.spend_gradients()
+            self._states.close()
+            self._record.end(run)
+        if run is not None:
+            self._result = run.x
+            self._write_model(run.x if farewell.values is None else overlaid(run.x, farewell.values.x))
+
+    def _write_model(self, x: Tensor) -> None:
+        """Write the run's result, which has the parameters ``x`` [d]."""
+        if not self._order.is_cell:
+            self._record.write_model(self._model, self._binding.flat, x)

@@ -1,0 +1,84 @@
+"""The files through which a command and the process of a simulated script talk, in the folder of that simulation.
+
+Both have the same version of offbeat, and the command deletes these files at the end. So they are no stored format.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import math
+from dataclasses import asdict, dataclass, field
+from pathlib import Path
+from typing import Self
+
+from ..._base.files import replace_text
+
+ORDER, STATUS = ".order.json", ".status.json"
+TRACE = "trace.jsonl"
+"""The file that stays."""
+
+
+@dataclass(frozen=True)
+class SimulationOrder:
+    """What the command asks for. The method and the modules to import are in the environment, as for a launched worker."""
+
+    cluster: str  # its ``repr``
+    script: str = ""  # for the trace
+    seed: int = 0
+    gain: float = 1.0
+    gradients: int | None = None  # after which the script's loops end
+    is_cell: bool = False  # of a comparison, which shows the progress itself, and needs no model
+    fallback: str = ""  # the method for a script that has neither one of its own nor an optimizer
+
+    def write(self, folder: Path) -> None:
+        replace_text(folder / ORDER, json.dumps(asdict(self)))
+
+    @classmethod
+    def read(cls, folder: Path) -> Self:
+        """Raises ``ValueError`` if there is none."""
+        try:
+            return cls(**json.loads((folder / ORDER).read_text("utf-8")))
+        except (OSError, ValueError, TypeError) as error:
+            raise ValueError(
+                f"OFFBEAT_SIMULATION = {str(folder)!r}: {error}. Unset it, and start the script with offbeat simulate"
+            ) from None
+
+
+@dataclass
+class SimulationStatus:
+    """What the script's process says, from the moment at which it creates its replica."""
+
+    steps: int = 0
+    total: int | None = None  # of steps, if it is known
+    loss: float = math.nan  # a running mean
+    warnings: list[str] = field(default_factory=list)
+    # the rest is known at the end
+    has_ended: bool = False
+    failure: str = ""  # the name of a `Failure`
+    message: str = ""
+    figures: dict[str, float] = field(default_factory=dict)  # see `Run.summary`
+    score: str = ""  # the figure by which the program judges its last evaluation
+    is_higher_better: bool = False
+    output: list[tuple[int, int]] = field(default_factory=list)
+    """Of a cell: sizes of its output, each with the steps that had been taken when it was printed up to there."""
+
+    def __str__(self) -> str:
+        total = f" of {self.total:,}" if self.total else ""
+        return f"step {self.steps:,}{total}" + (f", training loss {self.loss:.3g}" if math.isfinite(self.loss) else "")
+
+    def write(self, folder: Path) -> None:
+        replace_text(folder / STATUS, json.dumps(vars(self)))
+
+    @classmethod
+    def read(cls, folder: Path) -> Self | None:
+        """None while the script has no replica."""
+        with contextlib.suppress(OSError):
+            return cls(**json.loads((folder / STATUS).read_text("utf-8")))
+        return None
+
+
+def clear(folder: Path) -> None:
+    """Delete the files of this module."""
+    for name in ORDER, STATUS:
+        (folder / name).unlink(missing_ok=True)

@@ -1,0 +1,165 @@
+"""Lets the one optimizer of a script hold the state of one simulated worker after the other."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from copy import copy
+from dataclasses import dataclass
+from typing import Any, NamedTuple
+
+import torch
+from torch import Tensor
+from torch.optim import Optimizer
+
+from ..optim.naming import is_torchs
+
+Key = tuple[int, int, str]
+"""An entry of a parameter group: the number of its optimizer, that of the group, and its name."""
+
+
+class _Parked(NamedTuple):
+    """The copy of a tensor in main memory."""
+
+    value: Tensor
+    device: torch.device
+
+
+@dataclass(eq=False)
+class SavedState:
+    """What an optimizer has learnt. It does not change once a step has been taken, so workers may share it."""
+
+    states: list[dict[Any, Any]]  # the ``state`` of each optimizer, with `_Parked` for its tensors
+    counters: dict[Key, Any]  # the entries of groups that steps change
+
+
+class OptimizerStates:
+    """Saves and loads the state of a script's ``optimizer``, and of the optimizers inside of it.
+
+    That is ``optimizer.state``, and those entries of the groups which its steps change, such as the step count of a
+    schedule-free optimizer. The other entries are the script's settings, and hold for all workers.
+    """
+
+    def __init__(self, optimizer: Any) -> None:
+        self._optimizers = list({id(one): one for one in _optimizers_in(optimizer, set())}.values())
+        self._firsts: dict[Key, Any] = {}  # the entries that steps change, as they were before the first such step
+        self._before: dict[int, list[dict[str, Any]]] = {}  # the groups of each optimizer that is in a step
+        self._unstepped = set(range(len(self._optimizers)))
+        self.start = self.present = self.save()
+        """The state with which each worker begins; and the one that the optimizer has, unless it has stepped since."""
+        for one in filter(lambda one: isinstance(one, Optimizer), self._optimizers):
+            one._opt_called = True  # else a scheduler warns, since all-reduce steps only once in several minibatches
+        self._hooks = [
+            hook
+            for number, one in enumerate(self._optimizers)
+            if hasattr(one, "_optimizer_step_pre_hooks")
+            for hook in (
+                one.register_step_pre_hook(_Hook(self._before_step, number)),
+                one.register_step_post_hook(_Hook(self._after_step, number)),
+            )
+        ]
+
+    def save(self) -> SavedState:
+        """Copy the optimizer's state into main memory."""
+        counters = {key: _park(self._group(key)[key[2]]) for key in self._firsts if key[2] in self._group(key)}
+        self.present = SavedState([_park(dict(one.state)) for one in self._optimizers], counters)
+        return self.present
+
+    @torch.no_grad()
+    def load(self, saved: SavedState) -> None:
+        """Give the optimizer a copy of a state. Its tensors are reused, since a compiled step may refer to them."""
+        if saved is self.present:
+            return
+        for optimizer, state in zip(self._optimizers, saved.states, strict=True):
+            restored = _restore(state, optimizer.state)
+            optimizer.state.clear()
+            optimizer.state.update(restored)
+        for key, value in (self._firsts | saved.counters).items():
+            group, name = self._group(key), key[2]
+            if value is _ABSENT:
+                group.pop(name, None)
+            else:
+                group[name] = _restore(value, group.get(name))
+        self.present = saved
+
+    def note_change(self) -> None:
+        """Record that the optimizer's state is none that was saved."""
+        self.present = SavedState([], {})
+
+    def close(self) -> None:
+        """Remove the hooks. The optimizer keeps the state of one worker."""
+        for hook in self._hooks:
+            hook.remove()
+
+    def _group(self, key: Key) -> dict[str, Any]:
+        group: dict[str, Any] = self._optimizers[key[0]].param_groups[key[1]]
+        return group
+
+    def _before_step(self, number: int) -> None:
+        optimizer = self._optimizers[number]
+        if number in self._unstepped and self.present is self.start:  # the script may have loaded a checkpoint
+            self.start.states[number] = _park(dict(optimizer.state))
+        self._unstepped.discard(number)
+        if not is_torchs(optimizer):
+            self._before.setdefault(number, [copy(group) for group in optimizer.param_groups])
+
+    def _after_step(self, number: int) -> None:
+        groups = zip(self._before.pop(number, ()), self._optimizers[number].param_groups, strict=False)
+        for k, (before, after) in enumerate(groups):
+            for name, value in after.items():
+                old = before.get(name, _ABSENT)
+                is_changed = old is not value and not (isinstance(value, int | float | tuple) and old == value)
+                if is_changed and name not in _SETTINGS:
+                    self._firsts.setdefault((number, k, name), _park(old))
+
+
+_ABSENT = object()
+_SETTINGS = "params", "lr", "momentum", "betas", "weight_decay"
+"""The entries that are the script's, even if a closure sets them during a step."""
+
+
+class _Hook:
+    """Calls ``act(number)`` around a step, outside of torch's compiler."""
+
+    def __init__(self, act: Any, number: int) -> None:
+        self._act, self._number = act, number
+
+    def __call__(self, *_: Any) -> None:
+        if not torch.compiler.is_compiling():
+            self._act(self._number)
+
+
+def _optimizers_in(value: Any, seen: set[int]) -> Iterator[Any]:
+    """The optimizers that have a state of their own: ``value``, and those among its attributes, as a SAM has one."""
+    if id(value) in seen:
+        return
+    seen.add(id(value))
+    if isinstance(value, list | tuple):
+        for part in value:
+            if isinstance(part, Optimizer):
+                yield from _optimizers_in(part, seen)
+    elif hasattr(value, "param_groups"):
+        if isinstance(state := getattr(value, "state", None), dict) and id(state) not in seen:
+            seen.add(id(state))
+            yield value
+        for part in getattr(value, "__dict__", {}).values():
+            yield from _optimizers_in(part, seen)
+
+
+def _park(value: Any) -> Any:
+    """A copy of ``value`` whose tensors are in main memory."""
+    if isinstance(value, Tensor):
+        return _Parked(value.detach().to("cpu", copy=True), value.device)
+    if isinstance(value, dict):
+        return {key: _park(part) for key, part in value.items()}
+    return type(value)(map(_park, value)) if type(value) in (list, tuple) else value
+
+
+def _restore(parked: Any, old: Any) -> Any:
+    """The reverse of `_park`. It overwrites the tensors of ``old`` that fit."""
+    if isinstance(parked, _Parked):
+        value, device = parked
+        fits = isinstance(old, Tensor) and (old.shape, old.dtype, old.device) == (value.shape, value.dtype, device)
+        return old.copy_(value) if fits and old.layout is value.layout is torch.strided else value.to(device, copy=True)
+    if isinstance(parked, dict):
+        return {key: _restore(part, old.get(key) if isinstance(old, dict) else None) for key, part in parked.items()}
+    return type(parked)(_restore(part, None) for part in parked) if type(parked) in (list, tuple) else parked

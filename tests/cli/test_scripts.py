@@ -1,0 +1,254 @@
+"""``offbeat simulate`` and ``offbeat compare`` with a user's script."""
+
+import json
+import re
+from pathlib import Path
+
+import pytest
+import torch
+
+import offbeat as ob
+from offbeat.cli import main
+from offbeat.cli.flags import parse
+from offbeat.cli.simulate import Compare, Simulate
+from offbeat.experiment import script_cells
+from offbeat.experiment.script_comparison import ScriptComparison
+
+LOOP = """
+import sys, torch, offbeat as ob
+from pathlib import Path
+with Path("starts.txt").open("a") as file:
+    file.write("x")
+model = torch.nn.Linear(4, 1)  # without a seed
+optimizer = torch.optim.SGD(model.parameters(), 0.005, momentum=0.5)
+replica = ob.Replica(model, optimizer=optimizer)
+inputs = torch.randn(64, 4)
+def loss_of(x):
+    return (model(x) - x.sum(1, keepdim=True)).square().mean()
+for step in replica.steps(60):
+    assert step < 30 or "fail" not in sys.argv, "the disk is on fire"
+    (loss := loss_of(torch.randn(8, 4))).backward()
+    replica.step(loss)
+    for number in replica.every(10):
+        with replica.shipped():
+            print(f"step {number}: held-out {loss_of(inputs):.6f}")
+replica.finish()
+torch.save(model.state_dict(), "final.pt")
+"""
+MINE = """
+import dataclasses
+import offbeat as ob
+
+@dataclasses.dataclass(frozen=True)
+class Patient(ob.LocalSGD):
+    gain: float = 1.0
+"""
+TRAINER = """
+import torch, transformers
+class Net(torch.nn.Linear):
+    def forward(self, x, labels):
+        return {"loss": (super().forward(x) - labels).square().mean()}
+data = [{"x": x, "labels": x.sum(0, keepdim=True)} for x in torch.randn(64, 4)]
+args = transformers.TrainingArguments(
+    "output", max_steps=20, learning_rate=0.05, eval_strategy="steps", eval_steps=5, save_steps=10, report_to="none",
+    gradient_accumulation_steps=2, use_cpu=True,
+)
+trainer = transformers.Trainer(Net(4, 1), args, train_dataset=data, eval_dataset=data)
+trainer.train()
+trainer.save_model("final")
+print("last", trainer.evaluate()["eval_loss"])
+"""
+LIGHTNING = """
+import lightning as L, torch
+from offbeat.integrations.lightning import OffbeatStrategy
+class Net(L.LightningModule):
+    def __init__(self):
+        super().__init__()
+        self.layer = torch.nn.Linear(4, 1)
+    def training_step(self, x):
+        self.log("train_loss", loss := (self.layer(x) - x.sum(1, keepdim=True)).square().mean())
+        return loss
+    def validation_step(self, x):
+        self.log("fit", -(self.layer(x) - x.sum(1, keepdim=True)).square().mean())
+    def configure_optimizers(self):
+        return torch.optim.AdamW(self.parameters(), 0.05)
+loader = torch.utils.data.DataLoader(torch.randn(64, 4), 8)
+best = L.pytorch.callbacks.ModelCheckpoint("output", monitor="fit", mode="max")
+logger = L.pytorch.loggers.CSVLogger("logs")
+trainer = L.Trainer(strategy=OffbeatStrategy(), max_epochs=4, callbacks=[best], logger=logger, accelerator="cpu")
+trainer.fit(Net(), loader, loader)
+trainer.save_checkpoint("final/last.ckpt")
+print("last", trainer.callback_metrics["fit"].item())
+"""
+
+
+@pytest.fixture(autouse=True)
+def _scripts(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("OMP_NUM_THREADS", "1")
+    monkeypatch.syspath_prepend(tmp_path)
+    for name, text in {
+        "train": LOOP,
+        "patient": MINE,
+        "more": MINE.replace("Patient", "Second"),
+        "plain": "pass",
+    }.items():
+        Path(f"{name}.py").write_text(text, "utf-8")
+
+
+def said(capfd):
+    return " ".join("".join(capfd.readouterr()).split())
+
+
+@pytest.mark.parametrize(
+    ("command", "flags", "script"),
+    [
+        (Simulate, "--method gem --workers 4", "train.py --epochs 3 --workers 2"),
+        (Simulate, "--faults Straggler(1,2)", "train.py"),
+        (Simulate, "--import patient.py", "train.py --lr 1"),
+        (Simulate, "--import patient.py more.py", "train.py"),
+        (Simulate, "--import patient.py more.py --method second", ""),
+        (Simulate, "--trainer", "trl sft"),
+        (Compare, "--methods dana-zero gem", "train.py"),
+        (Compare, "--methods dana-zero gem --workers 4 16", "-m package.train"),
+        (Compare, "--gains 1 0.5 --seeds 0 1", "train.py 4"),
+        (Compare, "--methods dana-zero gem --workers 4 16", ""),
+    ],
+)
+def test_a_script_may_follow_a_list_of_values(monkeypatch, command, flags, script):
+    monkeypatch.setattr("offbeat.cli.simulate.load", lambda modules: None)  # their methods would stay in this process
+    monkeypatch.setattr("offbeat.cli.simulate.method_of", lambda text: ob.GEM())
+    monkeypatch.setattr("offbeat.cli.flags.installed", lambda word: word == "gem")
+    for name in "gem", "16":
+        Path(name).touch()
+    assert parse(command, "it", [*flags.split(), *script.split()]).script == tuple(script.split())
+
+
+def test_a_methods_own_gain_keeps_its_flag():
+    parsed = parse(Simulate, "it", ["--method", "server-optimizer(GEM())", "--gain", "4"])
+    assert (parsed.settings.gain, parsed.gain) == (4, 1)
+
+
+@pytest.mark.parametrize(
+    ("line", "message"),
+    [
+        ("simulate --lr 0.1 train.py", "--lr needs --method NAME"),
+        ("simulate --task digits train.py", "--task has no effect on a script"),
+        ("simulate --speedup train.py", "offbeat compare shows the speed-up"),
+        ("simulate --method local --workers 2 train.py", "it sends no messages"),
+        ("simulate --gain 2", "--gain 2.0: is only for a script"),
+        ("simulate --gain 0 train.py", "--gain 0.0: must be a finite number above 0"),
+        ("simulate missing.py", "missing.py: there is no such file"),
+        ("compare --lr 0.1 train.py", "--lr has no effect on a script"),
+        ("compare --gains 1 2", "is only for a script"),
+        ("compare --gains 2 2 train.py", "must be different finite numbers"),
+        ("compare --score ( train.py", "must be a regular expression"),
+        ("compare --higher-is-better train.py", "needs --score"),
+        ("launch --gain 2 --exact train.py", "does not go with --exact"),
+        ("launch --gain 2", "for a task, set --lr"),
+    ],
+)
+def test_bad_flags_are_refused_before_the_script_runs(capfd, line, message):
+    assert main(line.split()) == 2
+    assert message in said(capfd)
+    assert not Path("starts.txt").exists()
+
+
+def test_a_script_is_simulated_with_a_method_of_the_users_and_repeats_itself(tmp_path):
+    from tests.cli.test_cli import offbeat
+
+    results = []
+    for folder in "run-a", "run-b":
+        done = offbeat(
+            "simulate", "--out", folder, *["--method", "patient", "--workers", "4", "--import", "patient.py", "train.py"]
+        )
+        assert done.returncode == 0, done.stderr
+        results.append((done.stdout.replace(folder, ""), Path(folder, "trace.jsonl").read_bytes()))
+    assert results[0] == results[1]
+    assert done.stderr.startswith("offbeat: simulating patient: 4 workers need about")
+    assert "step 60 of 60" in done.stderr
+    assert "step 60: held-out" in done.stdout
+    torch.testing.assert_close(torch.load("run-b/model.pt"), torch.load("final.pt"))
+    assert {event.worker for event in ob.Trace.read("run-b/trace.jsonl")} == {0, 1, 2, 3}
+    assert "train.py" in Path("run-b/index.html").read_text("utf-8")
+    assert not list(Path("run-b").glob(".*.json"))
+
+
+@pytest.mark.parametrize(
+    ("line", "status", "message"),
+    [
+        ("simulate plain.py", 2, "plain.py has not created a replica"),
+        ("simulate train.py fail", 3, "train.py has failed with status 1 after 30 steps"),
+        ("simulate --memory 0.01 train.py", 2, "train.py is refused: 8 workers need about"),
+        ("compare train.py fail", 3, "after 30 steps: AssertionError: the disk is on fire"),
+        ("compare --score accuracy train.py", 2, "--score accuracy: no line of"),
+    ],
+)
+def test_a_script_that_fails_gets_one_message(capfd, line, status, message):
+    assert main(line.split()) == status
+    assert message in said(capfd)
+    assert "plain" in line or Path("starts.txt").read_text("utf-8") == "x"
+
+
+def test_a_comparison_begins_with_the_script_alone_and_goes_on_after_an_interruption(capfd, monkeypatch):
+    command = ["compare", "--methods", "all-reduce", "--score", "held-out", "--gains", "1", "4", "train.py"]
+    start = script_cells.ScriptCells._start
+
+    def interrupted(self, key):
+        if key.label != "alone":
+            raise KeyboardInterrupt
+        return start(self, key)
+
+    with monkeypatch.context() as patched:
+        patched.setattr(script_cells.ScriptCells, "_start", interrupted)
+        assert main(command) == 130
+    text = said(capfd)
+    assert "train.py will run 4 times, and write its own files each time" in text
+    assert "2 of 4 runs are kept" in text
+
+    assert main(command) == 0
+    text, folder = said(capfd), Path("runs/compare-train")
+    assert Path("starts.txt").read_text("utf-8") == "xxxx"
+    comparison = ScriptComparison.read(folder)
+    alone, tuned, plain, faster = comparison.rows()
+    assert [str(row) for row in (alone, tuned, faster)] == ["alone", "alone, gain 4", "all-reduce, 4 workers, gain 4"]
+    for row in comparison.rows():
+        printed = re.findall(
+            r"step (\d+): held-out (\S+)", (folder / row.cells[0].folder / "output.txt").read_text("utf-8")
+        )
+        assert row.curve == [(int(step), float(value)) for step, value in printed]
+        assert len(printed) == 6
+    assert tuned.score < faster.score < plain.score
+    assert comparison.payoff(plain).verdict == "no faster than one machine"
+    assert "only an upper bound" in text
+    assert "offbeat launch --method all-reduce --workers 4 --gain 4 train.py" in text
+    assert {"index.html", "score.png", "loss.png"} <= {path.name for path in folder.iterdir()}
+    assert main(["report", str(folder)]) == 0
+
+    Path("train.py").write_text(LOOP + "\n# edited", "utf-8")
+    assert main([*command[:-1], "--out", str(folder), "train.py"]) == 2
+    assert "another version of the script" in said(capfd)
+
+
+@pytest.mark.parametrize(
+    ("library", "text", "flags", "name"),
+    [("transformers", TRAINER, ["--trainer"], "eval_loss"), ("lightning", LIGHTNING, [], "fit")],
+    ids=["trainer", "lightning"],
+)
+def test_a_librarys_evaluation_is_the_score_and_its_files_go_to_the_cell(capfd, library, text, flags, name):
+    pytest.importorskip(library)
+    Path("program.py").write_text(text, "utf-8")
+    for folder in map(Path, ("output", "final")):
+        folder.mkdir()
+    assert main(["compare", "--methods", "slowmo", "--workers", "2", "--out", "result", *flags, "program.py"]) == 0
+    assert f"The score is {name} of the program's last evaluation" in said(capfd)
+    comparison = ScriptComparison.read(Path("result"))
+    assert comparison.score.is_higher_better == (name == "fit")
+    for cell in comparison.cells:
+        folder = Path("result", cell.folder)
+        assert cell.score == float(re.search(r"last (\S+)", (folder / "output.txt").read_text("utf-8"))[1])
+        assert len(dict(cell.curve)) == 4
+        assert all(list((folder / "files" / part).iterdir()) for part in ("output", "final"))
+        assert json.loads((folder / "summary.json").read_text("utf-8"))["figures"][name] == cell.score
+    assert len(comparison.cells) == 2
+    assert not [*Path("output").iterdir(), *Path("final").iterdir(), *Path().glob("*logs")]
