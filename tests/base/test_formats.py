@@ -23,6 +23,8 @@ from offbeat._base import formats
 from offbeat._base.formats import OtherVersion, check
 from offbeat.cli.command import UsageError, usage_errors
 from offbeat.experiment import Comparison
+from offbeat.experiment.scores import Score
+from offbeat.experiment.script_comparison import ScriptCell, ScriptComparison, ScriptKey
 from offbeat.names import read
 from offbeat.runtime.host import snapshot
 from offbeat.runtime.host.host import Host
@@ -149,6 +151,11 @@ FIELDS = {
         "versions cells",
         "cell": "label workers seed figures failure message trace",
     },
+    "offbeat script comparison 1": {
+        "score": "source name is_higher_better",
+        "cell": "key folder curve seconds lone_step failure message warnings",
+        "key": "label workers gain seed",
+    },
     "offbeat snapshot 3": {
         "": "method default problem layout parameters whole dtype shard description seed buffers seconds incarnation "
         "steps joins finished leases version trace optimizer automatic pilot kept",
@@ -230,6 +237,14 @@ def test_a_comparison_has_the_fields_of_its_number(tmp_path: Path) -> None:
     ob.compare(ob.Grid(("asgd",), ob.tasks.Quadratic(), (1,), (0,), gradients=2), jobs=1).write(tmp_path)
     content = json.loads((tmp_path / "comparison.json").read_text("utf-8"))
     assert {"": set(content), "cell": set(content["cells"][0])} == fields(formats.COMPARISON)
+
+
+def test_so_has_the_comparison_of_a_script(tmp_path: Path) -> None:
+    cell = ScriptCell(ScriptKey("alone", 1, 1.0, 0), "cells/alone", [(1, 0.5)], 1.0, 1.0)
+    ScriptComparison({}, Score("loss", "training loss"), [cell]).write(tmp_path)
+    content = json.loads((tmp_path / "comparison.json").read_text("utf-8"))
+    found = {"score": set(content["score"]), "cell": set(cell := content["cells"][0]), "key": set(cell["key"])}
+    assert found == fields(content["format"])
 
 
 @pytest.mark.parametrize("host", ["server", "coordinator"])

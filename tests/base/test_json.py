@@ -94,7 +94,7 @@ def test_the_headline_of_a_run_shows_its_progress() -> None:
     assert headline(status | {"minibatches": 400}) == "400 of 1,400 minibatches, 10/s, 0:00:50 left, 2 of 4 workers"
     assert headline(status | {"minibatches": 1400}) == "1,400 of 1,400 minibatches, 10/s, 2 of 4 workers"
     work = {"relative_work": 2.84, "mean_waiting": 0.12, "max_waiting": 0.2, "mean_gain": 1.0, "last_gain": 2.5}
-    assert headline(status | {"work": work}).endswith("workers, 2.8 times the throughput of the fastest")
+    assert headline(status | {"work": work}).endswith("workers, throughput 2.8 (not the speed-up)")
     assert headline(status | {"total": None, "ending": "evaluating the model"}) == (
         "200 steps, 10/s, 2 of 4 workers, evaluating the model"
     )

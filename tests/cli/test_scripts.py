@@ -160,7 +160,10 @@ def test_a_script_is_simulated_with_a_method_of_the_users_and_repeats_itself(tmp
     results = []
     for folder in "run-a", "run-b":
         done = offbeat(
-            "simulate", "--out", folder, *["--method", "patient", "--workers", "4", "--import", "patient.py", "train.py"]
+            "simulate",
+            "--out",
+            folder,
+            *["--method", "patient", "--workers", "4", "--import", "patient.py", "train.py"],
         )
         assert done.returncode == 0, done.stderr
         results.append((done.stdout.replace(folder, ""), Path(folder, "trace.jsonl").read_bytes()))

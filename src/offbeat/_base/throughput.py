@@ -282,6 +282,19 @@ def percent(share: float) -> str:
     return f"{100 * share:.0f} %" if math.isfinite(share) else "-"
 
 
+def tuning_header(gain: float, adapts: bool) -> dict[str, Any]:
+    """The entries of a trace's header for ``--gain`` and ``--adapt``, if they are given."""
+    return ({} if gain == 1 else {"gain": gain}) | ({"adapts": True} if adapts else {})
+
+
+def optimizer_text(header: Mapping[str, Any]) -> str:
+    """The script's optimizer in the ``header`` of a trace, and how the run has changed it; empty if it has none."""
+    changes = [f"--gain {header['gain']:g}"] if "gain" in header else []
+    changes += ["--adapt"] if header.get("adapts") else []
+    optimizer = str(header.get("optimizer") or "")
+    return f"{optimizer}, changed by {' and '.join(changes)}" if optimizer and changes else optimizer
+
+
 def method_text(header: Mapping[str, Any]) -> str:
     """The method in the ``header`` of a trace, with the script's optimizer in the place of the rule that it replaces."""
     method, rule = str(header.get("method") or ""), header.get("replaced_rule")

@@ -28,6 +28,8 @@ class Automatic(Local, name="auto"):
         True
     """
 
+    combines = None
+
     def check(self, n: int) -> None:
         pass
 

@@ -21,7 +21,7 @@ from rich.table import Table
 from rich.text import Text
 
 from .._base.log import printable
-from .._base.throughput import Names, Throughput, percent, times
+from .._base.throughput import Names, Throughput, optimizer_text, percent, times
 from ..launcher.terminal import COLOUR
 from .quoting import for_sh
 from .unblocked import share_a_terminal
@@ -99,7 +99,7 @@ def show_throughput(
     throughput: Throughput, header: Mapping[str, Any], console: Console = out, names: Names | None = None
 ) -> None:
     """Print the optimizer of a run, and what the run gains from its workers."""
-    lines = [f"optimizer: {header['optimizer']}"] if header.get("optimizer") else []
+    lines = [f"optimizer: {optimizer_text(header)}"] if header.get("optimizer") else []
     lines += [
         f"{name}: {value} {meaning}" for name, (value, meaning) in throughput.sentences(names, last_round=False).items()
     ]
@@ -110,7 +110,7 @@ def show_throughput(
 def throughput_remarks(figures: Mapping[str, float]) -> list[str]:
     """The `Throughput.figures` of a run in progress, in a few words each."""
     words: dict[str, Callable[[float], str]] = {
-        "relative_work": lambda value: f"{times(value)} times the throughput of the fastest",
+        "relative_work": lambda value: f"throughput {times(value)} (not the speed-up)",
         "mean_waiting": lambda value: f"{percent(value)} waiting",
         "last_gain": lambda value: f"gain {times(value)}",
     }

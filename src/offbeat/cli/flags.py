@@ -237,6 +237,13 @@ def given_flags(argv: Sequence[str], script: Sequence[str]) -> dict[str, str]:
     return {flag.partition(".")[0][2:].replace("-", "_").removeprefix("no_"): flag for flag in flags}
 
 
+def typed_variables(method: str, argv: Sequence[str] = (), script: Sequence[str] = ()) -> dict[str, str]:
+    """The variable that tells a script's workers which of the optimizer's settings the user has typed for the ``method``."""
+    flags = (word.partition("=")[0].replace("-", "_") for word in argv[: len(argv) - len(script)] if word[:2] == "--")
+    names = {*re.findall(r"(\w+)\s*=", method), *(flag[2:].rpartition(".")[2].removeprefix("no_") for flag in flags)}
+    return {"OFFBEAT_TYPED": " ".join(sorted(names & {"lr", "momentum", "nesterov", "betas", "eps", "weight_decay"}))}
+
+
 def refuse_beside_script(command: Any, argv: Sequence[str], names_method: bool, of_tasks: str) -> None:
     """Raise ``ValueError`` if ``argv`` has flags that would have no effect on the script of a ``command``: the fields
     ``of_tasks``, the settings of a task, and those of a method unless it ``names_method``."""

@@ -15,6 +15,7 @@ import msgspec
 from .._base import hash_seed, start_seed
 from .._base.log import STAMPED, Lines, lines_to
 from .._base.token import read_token
+from ..core.descent import Rule
 from ..core.values import brief, refuse, require, require_count
 from ..experiment import warmed
 from ..launcher import head_start
@@ -45,7 +46,18 @@ from .ending import (
     unfinished_work,
     write_results,
 )
-from .flags import NONE, Gain, ModuleNames, TaskName, Trackers, refuse_beside_script, task_class, value_of, words_after
+from .flags import (
+    NONE,
+    Gain,
+    ModuleNames,
+    TaskName,
+    Trackers,
+    refuse_beside_script,
+    task_class,
+    typed_variables,
+    value_of,
+    words_after,
+)
 from .invitation import Invitation
 from .machine import CrowdedGpu, default_workers, gpu_variables, introduce, worker_variables
 from .program import checked, import_variables, trainer_variables, worker_command
@@ -70,7 +82,7 @@ class LaunchCommand(Command):
         "saving and recovery": "resume go_back data_may_differ every restarts timeout",
         "monitoring": "show page track",
         "cluster": "on shards ranks transport relay memory",
-        "training": "method gain gradients warmup seed imports",
+        "training": "method adapt gain gradients warmup seed imports",
         "built-in task": "task evaluations speed faults",
     }
 
@@ -127,6 +139,9 @@ class LaunchCommand(Command):
     warmup: float = 0.0
     """Fraction of the run, from 0 to 1, over which the learning rate warms up. With a script, this requires --method
     and --gradients."""
+    adapt: bool = False
+    """With a named method: adapt the learning rate and the momentum of the script's optimizer to the number of workers.
+    Without it, the papers' methods often end behind the script alone."""
     gain: Gain = 1.0
     seed: int = 0
     """Random seed for a task's initial weights and the order of the data; 0 leaves a script's order to its own seed."""
@@ -196,6 +211,7 @@ class LaunchCommand(Command):
             require(self, "ahead", self.ahead in (None, "never"), cure)
             require(self, "method", self.method is None, cure)
             require(self, "gain", self.gain == 1, cure)
+            require(self, "adapt", not self.adapt, cure)
         for fault in self.faults:
             if not isinstance(fault, Straggler):
                 refuse(self, "faults", fault, "real processes support only Straggler; to test a crash, kill a process")
@@ -256,6 +272,7 @@ class LaunchCommand(Command):
                 "ahead",
                 "exact",
                 "gain",
+                "adapt",
                 "go_back",
                 "local_data",
                 "data_may_differ",
@@ -323,6 +340,8 @@ class LaunchCommand(Command):
             folder, lock = claim(self.out, default, "launch", writable, self.resume)
             take_over(folder, self.data_may_differ)
             check_shards(folder, max(self.shards, self.ranks))
+        if self.script and self.method is not None:
+            variables |= typed_variables(self.method, argv, self.script)
         variables[hash_seed.VARIABLE] = hash_seed.settle_seed(folder, self.resume)
         if self.trainer:
             variables[start_seed.VARIABLE] = str(start_seed.settle(folder))
@@ -330,7 +349,8 @@ class LaunchCommand(Command):
             reason = "it has the latest run" if self.resume else "the folders before it contain earlier runs"
             err.print(f"offbeat: the run's folder is {shown(folder)}: {reason}")
         if self.method is not None:
-            err.print(f"offbeat: the method is {shown(brief(self.settings))}")
+            # a script's main worker names the optimizer, which is usually the script's own
+            err.print(f"offbeat: the method is {shown(brief(self.settings, without=Rule if self.script else ()))}")
         hosts = max(self.shards, self.ranks)
         counts: list[int] = []  # the run's gradients in the first and in the last status
         with (
@@ -454,6 +474,7 @@ class LaunchCommand(Command):
         flags += ["--relay"] if self.relay else []
         flags += ["--exact"] if self.exact else []
         flags += [] if self.gain == 1 else ["--gain", repr(self.gain)]
+        flags += ["--adapt"] if self.adapt else []
         flags += self._invitation_flags() if self.invite else []
         flags += ["--gradients", str(gradients)] if gradients else []
         modules = ["--import", *self.imports] if self.imports else []
@@ -475,7 +496,7 @@ class LaunchCommand(Command):
         else:
             require(self, "ranks", self.ranks == 1, "only the workers of a script can have more than one")
             require(self, "share_steps", self.share_steps != "always", "only the steps of a script can be shared")
-            for name in "ahead", "exact", "local_data", "data_may_differ":
+            for name in "adapt", "ahead", "exact", "local_data", "data_may_differ":
                 require(self, name, not getattr(self, name), "is only for a script")
             require(self, "gain", self.gain == 1, "is only for a script: for a task, set --lr")
             task = replace(self.data, seed=self.seed)

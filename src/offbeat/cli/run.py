@@ -58,7 +58,7 @@ class Serve(Command):
         "connection": "invite host port advertise where tls relay transport",
         "saving and recovery": "resume again go_back every timeout linger stay",
         "monitoring": "page track status evaluations",
-        "training": "method exact gain gradients seed imports",
+        "training": "method exact adapt gain gradients seed imports",
         "large model": "weights shard device memory",
     }
 
@@ -125,6 +125,8 @@ class Serve(Command):
     """Train the model of worker 0 alone: share every step, synchronously and without quantization."""
     gain: float = 1.0
     """A factor for the learning rate of the workers' scripts."""
+    adapt: bool = False
+    """Adapt the learning rate and the momentum of those scripts to the number of workers and the method."""
     stay: bool = False
     """When the run is over, keep running until SIGTERM. Use this in a Kubernetes StatefulSet, which restarts a server
     that exits."""
@@ -224,6 +226,7 @@ class Serve(Command):
                 go_back=self.go_back,
                 is_exact=self.exact,
                 gain=self.gain,
+                adapts=self.adapt,
             )
             weights = None if self.weights is None else Weights(self.weights)
             default, stopped = Path("runs/server"), stop_status()

@@ -63,6 +63,7 @@ from .flags import (
     refuse_beside_script,
     task_class,
     task_of,
+    typed_variables,
     value_of,
     words_after,
 )
@@ -104,7 +105,7 @@ class Simulate(Command):
     YIELDING: ClassVar = (*Command.YIELDING, "trainer", "memory")
     IMPORTS_SEVERAL_FILES: ClassVar = True
     GROUPS: ClassVar = {
-        "script": "trainer gain memory",
+        "script": "trainer adapt gain memory",
         "training": "method task gradients warmup evaluations seed imports",
         "preset": "preset chips",
         "simulation speed": "batched threaded",
@@ -131,6 +132,9 @@ class Simulate(Command):
     """Random seed for the initial weights, the order of the data, and the cluster. 0 leaves a script its own seed."""
     trainer: bool = False
     """Run an unchanged program that uses a Hugging Face Trainer, as offbeat launch does."""
+    adapt: bool = False
+    """With a named method: adapt the learning rate and the momentum of the script's optimizer to the number of workers.
+    Without it, the papers' methods often end behind the script alone."""
     gain: Gain = 1.0
     memory: MemoryLimit = None
     batched: Count = 1
@@ -209,8 +213,11 @@ class Simulate(Command):
             if method is not None:
                 method.check(workers)
             program = program_of(self.script, self.trainer, self.imports, self.memory)
+            typed = typed_variables(self.method, argv, self.script)
             gradients = self.gradients if "gradients" in given else None
-            order = SimulationOrder(repr(self._cluster()), for_sh(self.script), self.seed, self.gain, gradients)
+            order = SimulationOrder(
+                repr(self._cluster()), for_sh(self.script), self.seed, self.gain, self.adapt, gradients
+            )
             trackers = {tracker: tracking.find(tracker) for tracker in self.track}
             about = {"command": command_line(argv), "digest": digest_of(program, self.imports)}
             name = "auto" if method is None else method.name
@@ -219,7 +226,7 @@ class Simulate(Command):
                 self.out, default, "simulate", writable, False, partial(has_summary, about=about), CURE
             )
         with lock:
-            result, status = simulate_script(program, method, order, folder, about)
+            result, status = simulate_script(program.with_variables(typed), method, order, folder, about)
             if len(result.trace):
                 name = result.trace.header["method"].partition("(")[0] if method is None else name
                 _show_run(name, workers, result.trace, about | result.summary(), folder, trackers)
@@ -232,7 +239,7 @@ class Simulate(Command):
         if self.script:
             return self._run_script(argv)
         with usage_errors():
-            _require_script(self, "trainer", "gain", "memory")
+            _require_script(self, "trainer", "adapt", "gain", "memory")
         workers = self.cluster.workers
         name = type(self.settings).name
         if "OMP_NUM_THREADS" not in os.environ:
@@ -339,7 +346,7 @@ class Compare(Command):
     )
     YIELDING: ClassVar = (*Command.YIELDING, "trainer", "memory", "score")
     IMPORTS_SEVERAL_FILES: ClassVar = True
-    GROUPS: ClassVar = {"script": "trainer score higher_is_better gains memory", "execution": "jobs on batched"}
+    GROUPS: ClassVar = {"script": "trainer score higher_is_better adapt gains memory", "execution": "jobs on batched"}
 
     grid: Grid
     """The methods, numbers of workers and seeds to compare, and the settings that they share."""
@@ -368,6 +375,9 @@ class Compare(Command):
     first group, or else the one that follows, as in --score "val loss"."""
     higher_is_better: bool = False
     """With --score: the higher number wins, as for an accuracy."""
+    adapt: bool = False
+    """Adapt the learning rate and the momentum of the script's optimizer to the number of workers.
+    Without it, the papers' methods often end behind the script alone."""
     gains: tuple[float, ...] = (1.0,)
     """Factors of the script's learning rate to try, with each method and for the script alone."""
     memory: MemoryLimit = None
@@ -402,6 +412,7 @@ class Compare(Command):
                 "pattern": self.score,
                 "is_higher_better": self.higher_is_better,
                 "gradients": grid.gradients if "gradients" in given else None,
+                "adapts": self.adapt,
                 "gains": list(self.gains),
                 "imports": list(self.imports),
             }
@@ -414,7 +425,7 @@ class Compare(Command):
         if self.script:
             return self._run_script(argv)
         with usage_errors():
-            _require_script(self, "trainer", "score", "higher_is_better", "gains", "memory")
+            _require_script(self, "trainer", "score", "higher_is_better", "adapt", "gains", "memory")
             grid = replace(self.grid, task=self.data)
             default = Path("runs") / f"compare-{self.task}"
             folder = choose(self.out, default, self.resume, _same_command(argv, methods=grid.settings), CURE)
@@ -453,6 +464,7 @@ class Compare(Command):
             for workers in grid.workers:
                 count = max((cell.trace.header["batched"] for cell in cells if cell.key.workers == workers), default=1)
                 out.print(f"gradients of {workers} workers were computed {count} at a time, measured to be the fastest")
+        out.print("The throughput counts gradients per second, whatever the loss. It is no speed-up.", soft_wrap=True)
         for explanation in comparison.explanations():
             out.print(shown(explanation), soft_wrap=True)
         page(comparison, folder)

@@ -12,7 +12,6 @@ import re
 import shlex
 import time
 from collections.abc import Mapping, Sequence
-from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -28,6 +27,7 @@ from ..replica.simulated.folder import SimulationOrder, SimulationStatus
 from ..runtime.shutdown import grace
 from .command import FAILED, INTERRUPTED, USAGE, UsageError, usage_errors, writable
 from .display import command_line, err, out, page, shown, table
+from .flags import typed_variables
 from .program import import_variables, seeding_variables, trainer_variables, worker_command
 from .quoting import for_sh
 
@@ -40,7 +40,18 @@ NO_REPLICA_YET = (
 )
 LINE_EVERY = 15.0
 """Seconds between two lines about the progress of a cell."""
-SHARED = "script", "digest", "is_trainer", "pattern", "is_higher_better", "gradients", "speed", "network", "faults"
+SHARED = (
+    "script",
+    "digest",
+    "is_trainer",
+    "pattern",
+    "is_higher_better",
+    "adapts",
+    "gradients",
+    "speed",
+    "network",
+    "faults",
+)
 """The settings that all cells of a comparison have in common. Methods, workers, gains and seeds may be added to it."""
 
 
@@ -105,7 +116,7 @@ class ScriptComparer:
             for workers in grid.workers:
                 method.check(workers)
         if jobs > 1 and "OMP_NUM_THREADS" not in os.environ:
-            program = replace(program, variables={**program.variables, "OMP_NUM_THREADS": str(max(1, cpus() // jobs))})
+            program = program.with_variables({"OMP_NUM_THREADS": str(max(1, cpus() // jobs))})
         self.program, self.methods, self.grid, self.jobs = program, methods, grid, jobs
         self.header = header | {
             "script": list(program.words),
@@ -158,9 +169,12 @@ class ScriptComparer:
 
     def _cells(self, comparison: ScriptComparison, folder: Path) -> ScriptCells:
         header = self.header
-        order = SimulationOrder("", for_sh(self.program.words), gradients=header["gradients"], is_cell=True)
+        order = SimulationOrder(
+            "", for_sh(self.program.words), adapts=header["adapts"], gradients=header["gradients"], is_cell=True
+        )
+        programs = {label: self.program.with_variables(typed_variables(label)) for label in (ALONE, *self.methods)}
         scoring = header["pattern"], header["is_higher_better"]
-        return ScriptCells(comparison, folder, self.program, self.methods, self.grid.cluster, order, *scoring)
+        return ScriptCells(comparison, folder, programs, self.methods, self.grid.cluster, order, *scoring)
 
     def _run_cells(self, cells: ScriptCells) -> int:
         """Returns an exit status if the comparison cannot be shown."""
@@ -212,7 +226,8 @@ class ScriptComparer:
         if best is not None and math.isfinite(best.score):
             flags = ["--method", best.label, "--workers", str(best.workers)]
             flags = ["--import", *self.header["imports"], *flags] if self.header["imports"] else flags
-            flags += ["--gain", f"{best.gain:g}"] * (best.gain != 1) + ["--trainer"] * self.header["is_trainer"]
+            flags += ["--gain", f"{best.gain:g}"] * (best.gain != 1) + ["--adapt"] * self.header["adapts"]
+            flags += ["--trainer"] * self.header["is_trainer"]
             verdict = comparison.payoff(best).verdict
             command = command_line(["launch", *flags, *self.program.words])
             out.print(f"best score{f' ({verdict})' if verdict else ''}: {shown(command)}", soft_wrap=True)

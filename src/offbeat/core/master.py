@@ -18,7 +18,7 @@ from torch import Tensor
 
 from .descent import count
 from .groups import Grouped, has_momentum
-from .method import GradientServer, Message
+from .method import Combining, GradientServer, Message
 from .old_names import OldNames, old_class
 from .schedule import Rate, rate, require_rate
 from .values import require, require_nonnegative
@@ -66,6 +66,8 @@ class Correction(OldNames, ABC):
 
     compares: ClassVar[bool] = False
     """Whether `correct` needs ``stale.sent``. The server then keeps a copy of these parameters [d] for each worker."""
+    damps: ClassVar[bool] = False
+    """Whether `correct` shortens a late gradient. ``--adapt`` then raises the learning rate."""
 
     def begin(self, x: Tensor) -> Any:
         """The initial ``memory``, for a run that starts from the parameters ``x`` [d]."""
@@ -146,6 +148,10 @@ class Master(GradientServer):
 
     looks_ahead: ClassVar[bool] = False
     """Whether `sends` returns the look-ahead of Nesterov momentum. `remove_worker` removes a worker's part of it."""
+
+    @property
+    def combines(self) -> Combining:  # type: ignore[override]
+        return "damped" if self.correction.damps else "sum"
 
     # what a subclass defines
 

@@ -15,7 +15,7 @@ import math
 import re
 from abc import ABC, abstractmethod
 from dataclasses import dataclass, fields, replace
-from typing import Any, ClassVar, NamedTuple, Self, cast
+from typing import Any, ClassVar, Literal, NamedTuple, Self, cast
 
 from torch import Tensor
 
@@ -29,12 +29,15 @@ from .values import replaced, require_kind
 
 Message = Any
 """A tensor, or a tuple of tensors. Its size is the sum of ``numel * element_size``."""
+Combining = Literal["sum", "damped", "mean"]
+"""How the steps of several workers move the model: each in full, each shortened by how late it is, or as their mean."""
 
 _DECLARED: dict[str, tuple[tuple[str, ...], bool | None]] = {
     "in_place": (("local", "absorb"), False),
     "passes_gradient": (("local",), None),
     "takes_model": (("init", "params", "local", "push", "pull", "pull_after"), False),
     "averages_all": (("contribute", "group"), False),
+    "combines": (("outer",), None),
 }
 """The flags that methods declare about their handlers. Each entry has the handlers that the flag describes, and the
 value that it gets in a subclass that overrides one of them without declaring the flag again."""
@@ -56,6 +59,9 @@ class Method(OldNames, ABC):
     steps with the gradients that are in the model. None, as in a subclass with its own ``local``: a trial step decides."""
     has_one_model: ClassVar[bool] = False
     """Whether all workers always have the same parameters, without exchanging them. A real run checks that they do."""
+    combines: ClassVar[Combining | None] = None
+    """How the workers' steps move the model, by which ``--adapt`` changes a script's optimizer. None: it changes nothing,
+    as for a method with an outer optimizer of its own."""
 
     def __init_subclass__(cls, name: str = "", **kwargs: Any) -> None:
         super().__init_subclass__(**kwargs)
@@ -165,6 +171,7 @@ class RuleMethod(Averageable):
     """Workers that take steps by a descent `Rule`. Their states have the fields of `Descending`, and may have more."""
 
     in_place = passes_gradient = True
+    combines: ClassVar[Combining | None] = "mean"
     rule: Rule = SGD(0.05, momentum=0.9, nesterov=True)
     """The descent rule that applies each gradient to the parameters. Its schedules count this worker's steps."""
 
@@ -457,6 +464,7 @@ class GradientServer(ServerMethod):
     """A server method whose workers only compute gradients. A subclass defines only the server's handlers."""
 
     additive = takes_model = True
+    combines: ClassVar[Combining | None] = "sum"
 
     def init(self, start: Tensor) -> Oracle:
         return Oracle(start, unused(start))

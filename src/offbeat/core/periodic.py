@@ -18,7 +18,7 @@ from typing import Any, ClassVar, Literal, NamedTuple
 from torch import Tensor
 
 from .gossip import PairGossipMethod, PushGossipMethod, RoundGossipMethod
-from .method import Averageable, Local, Message, Method
+from .method import Averageable, Combining, Local, Message, Method
 from .rounds import RoundClock
 from .topology import Members
 from .values import require, require_count
@@ -115,6 +115,7 @@ class OuterMethod(PeriodicMethod):
     """
 
     averages_all = True
+    combines: ClassVar[Combining | None] = "mean"
     inner: InnerMethod = Local()
     """The method that each worker runs between two averages."""
     _: KW_ONLY

@@ -78,6 +78,12 @@ def local_rule(method: Method) -> Rule | None:
     return part if isinstance(part, Rule) else local_rule(part) if isinstance(part, Method) else None
 
 
+def parts_of(method: Method) -> list[Method]:
+    """``method``, the one inside of it, and so on."""
+    inner = next((part for f in fields(method) if isinstance(part := getattr(method, f.name), Method)), None)
+    return [method, *([] if inner is None else parts_of(inner))]
+
+
 def with_rule(method: Method, rule: Rule) -> Method | None:
     """``method`` with ``rule`` as the rule of its workers' local steps; None if they take none."""
     for f in fields(method) if not isinstance(method, GradientServer) else ():  # its rule belongs to the server

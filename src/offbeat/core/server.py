@@ -19,10 +19,10 @@ from .groups import with_settings
 from .method import Message, ServerMethod
 from .problem import UNNAMED, Shapes
 from .rates import Dial, among, dial_of, rate_of, with_rate
-from .server_optimizer import server_rule, with_server_rule
+from .server_optimizer import ServerOptimizer, Spans, server_rule, with_server_rule
 from .shards import stop_waiting
 from .tree import far_from_overflow, finite, leaves, require_tensors
-from .values import ByWorkers
+from .values import ByWorkers, replaced
 
 Handler = Callable[..., tuple[Any, Any, Message]]
 """Takes the shared state, the visiting worker's state, its message and any totals of `ServerMethod.sums`; returns both
@@ -93,11 +93,14 @@ class ParameterServer:
 
     def __post_init__(self) -> None:
         self._settings: Sequence[Sequence[float]] = ()  # the last ones of `set_settings`
+        self._absent: Spans = ()
         self._use(self.method)
 
     def _use(self, method: ServerMethod) -> None:
         """Serve by ``method`` from now on, with its learning rates for the workers that are present."""
         self._given, self.method = method, among(method, len(self.own))
+        if self._absent:
+            self.method = replaced(self.method, ServerOptimizer, lambda part: part.without_gradients(self._absent))
         self.handle = self.handler(self.method)
 
     @classmethod
@@ -154,16 +157,23 @@ class ParameterServer:
         if self.method is not self._given:  # else no learning rate depends on their number
             self._use(self._given)
 
-    def set_settings(self, settings: Sequence[Sequence[float]]) -> None:
+    def set_settings(self, settings: Sequence[Sequence[float]], absent: Spans = ()) -> None:
         """Use the `Settings` of the visiting worker's optimizer, one for each group, from the next visit on.
 
-        Raises ``ValueError`` if the method has no `server_rule`, or if they do not fit it.
+        The parameters in the spans ``absent`` have no gradient. Raises ``ValueError`` if the method has no `server_rule`,
+        or if they do not fit it.
         """
-        if settings != self._settings:
+        if settings != self._settings or [*absent] != [*self._absent]:
             if (rule := server_rule(self._given)) is None:
                 raise ValueError(f"the settings of an optimizer: {self._given!r} has none")
-            self._use(with_server_rule(self._given, with_settings(rule, settings)))
-            self._settings = settings
+            edges = [0, *(edge for span in absent for edge in span), len(self.x()) if absent else 0]
+            if edges != sorted(edges):
+                raise ValueError(
+                    f"no gradient for the parameters {str(absent)[:40]}: they must be in the model, in order"
+                )
+            method = with_server_rule(self._given, with_settings(rule, settings))
+            self._settings, self._absent = settings, absent
+            self._use(method)
 
     def set_rate(self, lr: Any) -> None:
         """Set the learning rate for the next visit to ``lr``, which the visiting worker's script has set.

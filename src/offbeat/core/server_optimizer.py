@@ -13,9 +13,11 @@ measures the gap in steps of Adam.
 from __future__ import annotations
 
 import math
+from collections.abc import Sequence
 from copy import copy
 from dataclasses import KW_ONLY, dataclass, fields, replace
-from typing import Any, NamedTuple, TypeVar
+from itertools import pairwise
+from typing import Any, NamedTuple, TypeVar, cast
 
 import torch
 from torch import Tensor
@@ -23,13 +25,15 @@ from torch import Tensor
 from .descent import SGD, Adam, AdamW, Rule, axpy
 from .groups import Grouped, Settings, grouped
 from .master import Master, MasterState, Number, Stale, WorkerState
-from .method import GradientServer, Message, Method, only_sends_gradients
+from .method import Combining, GradientServer, Message, Method, only_sends_gradients
 from .schedule import rate
 from .values import require, require_count, require_kind
 
 M = TypeVar("M", bound=Method)
 Numbers = float | Tensor
 """A float for all parameters, or a vector [d] with one for each."""
+Spans = Sequence[tuple[int, int]]
+"""Ranges of parameters, each from its first one to before its last, in rising order."""
 
 
 class OptimizerState(NamedTuple):
@@ -60,7 +64,8 @@ class ServerOptimizer(GradientServer):
     the other workers only. With Nesterov momentum, DANA keeps its own equations. GEM gets Adam's scaled gradient, and
     does not equal the optimizer. Decoupled weight decay is corrected like the gradient, so a penalty does not change
     the balance between the two.
-    A parameter without a gradient counts as one with a gradient of 0.
+    A parameter of a script that has no gradient stays as it is, and so do its moments. The bias correction counts all
+    gradients, so its first steps are longer than PyTorch's if it gets its first gradient late.
 
     Examples:
         >>> method = ob.ServerOptimizer(ob.DanaZero(), ob.SGD(0.05, momentum=0.5))
@@ -88,6 +93,18 @@ class ServerOptimizer(GradientServer):
         require_count(self, "warmup", least=0)
         self.method.for_optimizer(grouped(self.rule))
 
+    _absent = cast(Spans, ())  # see `without_gradients`
+
+    def without_gradients(self, spans: Spans) -> ServerOptimizer:
+        """The method for a message whose parameters in these ``spans`` have no gradient, and are sent as 0."""
+        method = copy(self)
+        object.__setattr__(method, "_absent", spans)
+        return method
+
+    @property
+    def combines(self) -> Combining | None:  # type: ignore[override]
+        return self.method.combines
+
     @property
     def _first(self) -> SGD | Adam:
         return grouped(self.rule).groups[0]
@@ -102,6 +119,12 @@ class ServerOptimizer(GradientServer):
         vars(method).update(lr=lr, momentum=momentum, weight_decay=0.0)  # unchecked: the momentum may be a vector
         return _Step(method, lr, share, momentum, *rest)
 
+    def _resting(self, g: Tensor) -> Tensor:
+        """1 for the parameters without a gradient, else 0. A wrapper may have added other workers' gradients to ``g`` [d]."""
+        edges = [0, *(edge for span in self._absent for edge in span), len(g)]
+        parts = g.split([stop - start for start, stop in pairwise(edges)])  # type: ignore[no-untyped-call]
+        return torch.cat([1 - part.abs().sign() if k % 2 else torch.zeros_like(part) for k, part in enumerate(parts)])
+
     def _scale(self, step: _Step, square: Any, count: Tensor) -> Numbers:
         """The learning rate of each parameter divided by ``step.lr``, after ``count`` gradients in ``square``."""
         if not isinstance(self._first, Adam):
@@ -113,10 +136,16 @@ class ServerOptimizer(GradientServer):
         """For the gradient ``g`` [d]: the settings, the L2 penalty to add, the new second moment, and the `_scale`."""
         x, count = s.state.x, s.state.step
         step, square = self._step(x, count), s.square
+        kept = step.beta2
+        if self._absent:  # no rate, no weight decay, and moments that do not decay
+            rests, momentum = self._resting(g), step.momentum
+            decay = 0.0 if _is_zero(step.weight_decay) else step.weight_decay * (1 - rests)
+            step, kept = step._replace(share=step.share * (1 - rests), weight_decay=decay), kept + rests * (1 - kept)
+            vars(step.method).update(momentum=0.0 if _is_zero(momentum) else momentum + rests * (1 - momentum))
         penalty = 0.0 if isinstance(self._first, AdamW) or _is_zero(step.weight_decay) else step.weight_decay * x
         if isinstance(self._first, Adam):
             total = _plus(g, penalty)
-            square = step.beta2 * square + (1 - step.beta2) * (total * total)
+            square = kept * square + (1 - step.beta2) * (total * total)
         return step, penalty, square, self._scale(step, square, count + 1)
 
     def _inflow(self, step: _Step, d: Tensor) -> Tensor:

@@ -73,12 +73,14 @@ def replaced(value: T, kind: type, change: Callable[[Any], Any]) -> T:
     return replace(value, **new) if new else value
 
 
-def brief(value: object) -> str:
-    """The ``repr`` of a value without the fields that have their defaults. `parse` makes the same value of it."""
+def brief(value: object, without: type | tuple[()] = ()) -> str:
+    """The ``repr`` of a value without the fields that have their defaults. `parse` makes the same value of it, unless
+    parts of the class ``without`` are left out too."""
     if not is_dataclass(value) or isinstance(value, type):
         return repr(value)
     parts = {f.name: getattr(value, f.name) for f in fields(value) if repr(getattr(value, f.name)) != repr(f.default)}
-    return f"{type(value).__name__}({', '.join(f'{name}={brief(part)}' for name, part in parts.items())})"
+    texts = (f"{name}={brief(part, without)}" for name, part in parts.items() if not isinstance(part, without))
+    return f"{type(value).__name__}({', '.join(texts)})"
 
 
 def refuse(owner: object, field: str, value: object, cure: str) -> NoReturn:

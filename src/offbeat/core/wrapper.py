@@ -8,7 +8,7 @@ from typing import Any, Self
 from torch import Tensor
 
 from .fragments import Fragmentation, Fragments
-from .method import Message, ServerMethod
+from .method import Combining, Message, ServerMethod
 from .shards import KeepsShare, StopsWaiting, for_share, sends_shares, stop_waiting
 from .values import require, require_kind
 
@@ -29,6 +29,10 @@ class MethodWrapper(KeepsShare, StopsWaiting):
     @property
     def period(self) -> int:  # type: ignore[override]
         return self.method.period
+
+    @property
+    def combines(self) -> Combining | None:  # type: ignore[override]
+        return self.method.combines
 
     @property
     def additive(self) -> bool:  # type: ignore[override]

@@ -178,7 +178,7 @@ class Comparison:
         """
         folder = Path(folder)
         (folder / "traces").mkdir(parents=True, exist_ok=True)
-        cells, stems = [], _stems({*self.header["methods"], *(cell.key.label for cell in self.cells)})
+        cells, stems = [], stems_of({*self.header["methods"], *(cell.key.label for cell in self.cells)})
         for cell in self.cells:
             path = f"traces/{stems[cell.key.label]}-{cell.key.workers}w-seed{cell.key.seed}.jsonl"
             if new is None or cell in new or not (folder / path).exists():
@@ -217,7 +217,7 @@ def digest(text: str) -> str:
     return hashlib.sha256(text.encode(errors="backslashreplace")).hexdigest()[:8]
 
 
-def _stems(labels: Collection[str]) -> dict[str, str]:
+def stems_of(labels: Collection[str]) -> dict[str, str]:
     """Each of the ``labels`` as a part of a file name. They differ also on a file system that ignores case."""
     plain = {label: re.sub(r"[^\w.=-]+", "_", label).strip("_")[:100] for label in labels}
     uses = Counter(stem.casefold() for stem in plain.values())

@@ -17,7 +17,7 @@ from ..replica.simulated.folder import SimulationOrder, SimulationStatus
 from ..simulator.cluster import Cluster
 from ..simulator.speed import Fixed
 from ..simulator.speedup import fastest_step
-from .comparison import stem
+from .comparison import stems_of
 from .scores import Score
 from .script_comparison import ALONE, ScriptCell, ScriptComparison, ScriptKey
 from .script_run import CRASHED, REFUSED, ScriptProcess, UserProgram
@@ -40,8 +40,8 @@ class ScriptCells:
 
     comparison: ScriptComparison
     folder: Path
-    program: UserProgram
-    methods: Mapping[str, Method]  # by label
+    programs: Mapping[str, UserProgram]  # by label
+    methods: Mapping[str, Method]
     cluster: Callable[[int], Cluster]  # for a number of workers
     order: SimulationOrder  # apart from what differs between cells
     pattern: str | None  # see `Score.of`
@@ -90,10 +90,12 @@ class ScriptCells:
         is_alone = key.label == ALONE
         cluster = Cluster(1, Fixed(self._lone_step(key))) if is_alone else self.cluster(key.workers)
         order = replace(self.order, cluster=repr(cluster), seed=key.seed, gain=key.gain, fallback=repr(Local()))
-        return ScriptProcess(self.program, None if is_alone else self.methods[key.label], order, folder)
+        order = replace(order, adapts=order.adapts and not is_alone)
+        return ScriptProcess(self.programs[key.label], None if is_alone else self.methods[key.label], order, folder)
 
     def _name(self, key: ScriptKey) -> str:
-        return f"cells/{stem(key.label)}-{key.workers}w-gain{key.gain!r}-seed{key.seed}".replace(".0-seed", "-seed")
+        stem = stems_of({ALONE, *self.methods, *(cell.key.label for cell in self.comparison.cells)})[key.label]
+        return f"cells/{stem}-{key.workers}w-gain{key.gain!r}-seed{key.seed}".replace(".0-seed", "-seed")
 
     def _finish(self, key: ScriptKey, process: ScriptProcess) -> ScriptCell:
         comparison = self.comparison
@@ -112,6 +114,8 @@ class ScriptCells:
 
 
 def _without_numbers(warnings: list[str]) -> list[str]:
-    """The first of those ``warnings`` that differ only in their numbers. Those about single steps are left out."""
-    general = [text for text in warnings if not re.match(r"worker \d+, step \d+|set aside", text)]
+    """The first of those ``warnings`` that differ only in their numbers. Left out are those about single steps, and the
+    advice to compare."""
+    texts = (re.sub(r"^worker 0: ", "", text) for text in warnings)
+    general = [text for text in texts if not re.search(r"^worker \d+, step \d+|^set aside|offbeat compare", text)]
     return list({re.sub(r"\d+", "", text): text for text in reversed(general)}.values())[::-1]

@@ -6,7 +6,7 @@ import contextlib
 import os
 import subprocess
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -41,6 +41,9 @@ class UserProgram:
     @property
     def name(self) -> str:
         return self.words[1] if self.words[0] == "-m" else self.words[0]
+
+    def with_variables(self, variables: Mapping[str, str]) -> UserProgram:
+        return replace(self, variables={**self.variables, **variables})
 
 
 class ScriptResult(NamedTuple):

@@ -2,14 +2,16 @@
 
 from __future__ import annotations
 
+import math
 import os
 import re
 import secrets
 from collections.abc import Generator, Sequence
+from functools import partial
 from pathlib import Path
 from typing import Any, cast
 
-from torch import nn
+from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from .._base.log import WORKER
@@ -40,6 +42,11 @@ class LibraryWorker:
     def harness(self) -> Harness:
         assert self._harness is not None, "the worker has not joined"
         return self._harness
+
+    @property
+    def clips_mean(self) -> bool:
+        """See `Harness.clips_mean`."""
+        return self._harness is not None and self._harness.clips_mean
 
 
 def join(
@@ -83,6 +90,20 @@ def harness_of(
             f"as {left_out[0]}: to keep them as they are, call their requires_grad_(False)",
         )
     return harness
+
+
+def clip_mean_by_norm(harness: Harness, parameters: Any, max_norm: float, norm_type: float = 2.0) -> Tensor:
+    """``clip_grad_norm_`` for a run that `Harness.clips_mean`. Returns the norm of this worker's gradients, for logs."""
+    listed = [parameters] if isinstance(parameters, Tensor) else list(parameters)
+    if max_norm < math.inf:  # else the program only measures
+        harness.clip_later(listed, partial(nn.utils.clip_grad_norm_, max_norm=max_norm, norm_type=norm_type), "norm")
+    return nn.utils.get_total_norm([p.grad for p in listed if p.grad is not None], norm_type)
+
+
+def clip_mean_by_value(harness: Harness, parameters: Any, clip_value: float) -> None:
+    """The same for ``clip_grad_value_``."""
+    listed = [parameters] if isinstance(parameters, Tensor) else list(parameters)
+    harness.clip_later(listed, partial(nn.utils.clip_grad_value_, clip_value=clip_value), "value")
 
 
 def redirected_save(rendezvous: Rendezvous, path: Any) -> Any:

@@ -47,6 +47,7 @@ class BackupWorkers(GradientServer):
     """
 
     gated = True
+    combines = "mean"
     rule: Rule = SGD(0.05, momentum=0.9, nesterov=True)
     """The descent rule (optimizer) that applies the mean gradient of a round."""
     _: KW_ONLY

@@ -121,10 +121,7 @@ class DanaSlim(Master):
         return DanaZero(correction=self.correction)
 
     def caveat(self, rule: Rule) -> str:
-        return (
-            "with a script's optimizer, DANA-Slim runs as DANA-Zero, whose server keeps a momentum for each worker: to "
-            "keep them at the workers, leave out optimizer="
-        )
+        return "with a script's optimizer, DANA-Slim runs as DANA-Zero, whose server keeps a momentum for each worker"
 
     # worker
 

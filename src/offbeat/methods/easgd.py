@@ -35,6 +35,7 @@ class CentreState(NamedTuple):
 class _Centre(ServerMethod):
     """The server of elastic averaging."""
 
+    combines = "mean"
     beta: float
     """Moving rate of all workers together. Each subclass has it as a field."""
 

@@ -51,7 +51,7 @@ class GapPenalty(Correction):
     is 0, and such zeros would make P too large at the start, by a factor of sqrt(n + 1).
     """
 
-    compares = True
+    compares = damps = True
     decay: float | None = 0.999
     """Decay of the running mean of squared steps (G), in [0, 1). None: beta2 of an Adam server, else 0.999."""
     eps: float = 1e-8
@@ -117,7 +117,7 @@ class GlobalGapPenalty(Correction):
     correction. P is 1 until a step was taken.
     """
 
-    compares = True
+    compares = damps = True
     decay: float = 0.999
     """Decay of the running mean of step lengths (G), in [0, 1)."""
 

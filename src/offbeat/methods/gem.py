@@ -17,7 +17,7 @@ from typing import NamedTuple
 import torch
 from torch import Tensor
 
-from ..core.descent import Rule, axpy, count
+from ..core.descent import axpy, count
 from ..core.groups import Grouped, has_momentum
 from ..core.method import GradientServer
 from ..core.schedule import Rate, rate, require_rate
@@ -59,6 +59,8 @@ class GEM(GradientServer):
     plain SGD.
     """
 
+    combines = "damped"
+
     lr: Rate = 0.01
     """Learning rate (eta), above 0, or a schedule over the gradients applied by all workers together."""
     _: KW_ONLY
@@ -85,14 +87,6 @@ class GEM(GradientServer):
         if not has_momentum(rule):
             raise ValueError("GEM matches the energy of momentum, and SGD has none: give it some, or take GapAware")
         return self
-
-    def caveat(self, rule: Rule) -> str:
-        if not rule.adaptive:
-            return ""
-        return (
-            "GEM moves the model by at most one step of Adam while all workers compute one gradient each, so a run "
-            "may end far worse than alone. Its paper has only SGD: raise the learning rate, or use dana-ga"
-        )
 
     def init_server(self, x: Tensor) -> GEMState:
         return GEMState(x, count(x))

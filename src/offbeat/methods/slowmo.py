@@ -50,6 +50,8 @@ class SlowMo(OuterMethod, name="slowmo"):
     lost.
     """
 
+    combines = "mean"
+
     alpha: float = 1.0
     """Slow learning rate, above 0."""
     beta: float = 0.6

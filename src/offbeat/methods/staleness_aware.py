@@ -21,6 +21,8 @@ class StalenessPenalty(Correction):
     Zhang, Gupta, Lian, Liu. Staleness-aware Async-SGD for Distributed Deep Learning. IJCAI 2016. arXiv:1511.05950.
     """
 
+    damps = True
+
     def correct(self, memory: Any, mine: Any, stale: Stale) -> tuple[Tensor, Any, Any]:
         return stale.decayed / stale.lag.clamp(min=1.0), memory, mine
 

@@ -9,7 +9,7 @@ from collections import defaultdict
 from collections.abc import Container, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from functools import reduce
-from itertools import starmap
+from itertools import accumulate, starmap
 from operator import attrgetter
 
 import torch
@@ -168,6 +168,14 @@ class Parameters:
     def joined(self, tensors: Sequence[Tensor]) -> Tensor:
         """The numbers of ``tensors`` as one vector of this model's kind. It is valid until they change."""
         return torch.cat([t.reshape(-1).to(self.dtype) for t in tensors])
+
+    def spans_of(self, indices: Sequence[int]) -> list[tuple[int, int]]:
+        """Where the parameters with these ``indices``, in rising order, are in the vector. Neighbours share a span."""
+        edges, spans = [0, *accumulate(self.sizes)], list[tuple[int, int]]()
+        for k in indices:
+            start = spans.pop()[0] if spans and spans[-1][1] == edges[k] else edges[k]
+            spans.append((start, edges[k + 1]))
+        return spans
 
     def has_gradients(self) -> bool:
         """Whether any parameter has a gradient."""

@@ -7,12 +7,14 @@ reaches into a replica, and a test keeps the integrations away from its parts.
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from functools import partial
 from numbers import Real
 from typing import Any
 
 import torch
 from torch import Tensor
 
+from ..core.rates import parts_of
 from ..runtime.protocol.accounts.done import Done, Tally
 from ..runtime.protocol.accounts.minibatches import EPOCHS, PassKey
 from ..runtime.protocol.accounts.requests import AskTally, ContinueFrom
@@ -242,6 +244,20 @@ class Harness:
     def leave_gradients(self) -> None:
         """Let the model keep its gradients after a step, until ``zero_grad``."""
         self.replica._stepper.leaves_gradients = True
+
+    @property
+    def clips_mean(self) -> bool:
+        """Whether the optimizer steps on the mean of all workers' gradients. One machine would clip that mean, so a library
+        must then `clip_later`."""
+        return self.replica._binding.rule is not None and any(
+            m.has_one_model for m in parts_of(self._worker.terms.method)
+        )
+
+    def clip_later(self, parameters: Sequence[Tensor], clip: Callable[[Sequence[Tensor]], object], kind: str) -> None:
+        """Call ``clip`` with the ``parameters`` before the next step, when they have the mean. It has a ``kind``."""
+        rule = self.replica._binding.rule
+        assert rule is not None
+        rule.cache.clips[kind, *map(id, parameters)] = partial(clip, parameters)
 
     def report_skipped_step(self, loss: Tensor | None = None) -> None:
         """Take the step that a library's scaler has skipped, with no update. The replica then judges whether that was an

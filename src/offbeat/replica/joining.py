@@ -5,7 +5,6 @@ from __future__ import annotations
 import multiprocessing
 import weakref
 from dataclasses import replace
-from functools import partial
 from typing import NamedTuple
 
 from torch import nn
@@ -15,7 +14,6 @@ from .._base.switches import is_on
 from ..auto.choice import Automatic
 from ..core.clocked import ClockedMethod
 from ..core.method import Method
-from ..core.server_optimizer import ServerOptimizer
 from ..launcher.hosting import host, worker_folder
 from ..names import launched_method, load, read
 from ..runtime.rendezvous import Rendezvous
@@ -27,6 +25,7 @@ from ..runtime.worker.ranks import RankGroup
 from .emulation import watch_emulation
 from .exit import ExitGuard, failed, interrupted, was_done
 from .models import ONE_MODEL
+from .optim.advice import caveat, dropped_setting, in_force, outlook
 from .optim.lockstep import OptimizerLockstep
 from .optim.naming import name_of
 from .optim.optimizer import OptimizerBinding
@@ -106,27 +105,32 @@ def join_run(
     guard.joined(worker, owner, membership(rendezvous))
     if frozen is not None:
         frozen.joined(ranks)
-        watch_emulation(frozen.model, partial(_warn, worker))
+        watch_emulation(frozen.model, worker.warn)
     numbers = worker.terms.seed, worker.terms.worker, worker.terms.step, ranks.rank
     if rendezvous.has_run and any(numbers):  # the main worker begins as it does alone
         seed_streams(*numbers)
-    _warn_of_optimizer(worker)
+    _check_optimizer(worker, wish, binding, rendezvous)
     return worker
 
 
-def _warn_of_optimizer(worker: Driver) -> None:
-    """Let worker 0 tell the terminal if the run's method does not suit the script's optimizer."""
-    served = worker.terms.method
-    if worker.terms.worker or not isinstance(served, ServerOptimizer):
+def _check_optimizer(worker: Driver, wish: MethodWish, binding: OptimizerBinding, rendezvous: Rendezvous) -> None:
+    """Raise ``ValueError`` if the script's optimizer would replace a setting on the command line. Worker 0 says which
+    optimizer is in force, and what to expect."""
+    terms = worker.terms
+    binding.read_tempo(terms, worker.size)
+    if terms.worker:
         return
-    if caveat := served.method.caveat(served.rule):
-        _warn(worker, caveat)
-
-
-def _warn(worker: Driver, text: str) -> None:
-    """Warn in the worker's log, and on the terminal."""
-    WORKER.warning(text)
-    worker.report.warnings.append(text)
+    named = wish.method or (None if binding.rule is None or isinstance(terms.method, ClockedMethod) else terms.method)
+    dropped = "" if named is None else dropped_setting(named, binding, rendezvous.typed)
+    is_scripts = not rendezvous.method and (wish.method is not None or repr(named) == repr(wish.default))
+    if dropped and not is_scripts and not terms.step:  # a run that has begun like this goes on
+        raise ValueError(dropped)
+    if rendezvous.has_run and (text := in_force(terms.method, binding)):
+        WORKER.info(text)
+    for text in filter(None, (dropped, caveat(terms.method))):
+        worker.warn(text)
+    if text := outlook(terms.method, binding, None if terms.has_invitation else worker.size):
+        WORKER.warning(text)
 
 
 def membership(rendezvous: Rendezvous) -> tuple[object, ...] | None:

@@ -135,6 +135,8 @@ class Replica(Optimizer):
         keep_gradients: If True, `step` leaves the gradients in the model, as an optimizer does, and the script must
             clear them. CUDA graphs need this, because they write into the tensors that they captured.
         max_steps: The `global_step` at which all loops over `shard`, `steps` and `epochs` end.
+        adapt: If True, the learning rate and the momentum of ``optimizer`` are adapted to the number of workers and the
+            kind of method, as with ``--adapt``. The script keeps seeing its own settings. Alone, nothing changes.
 
     Raises:
         ValueError: If the model cannot be flattened, if the run has a different model or method, or if
@@ -176,6 +178,7 @@ class Replica(Optimizer):
         watchdog: bool = True,
         keep_gradients: bool = False,
         max_steps: int | None = None,
+        adapt: bool = False,
     ) -> None:
         _check_options(buffers, max_steps)
         self.model = module = one_module(model, ranks=group is not None)
@@ -198,7 +201,8 @@ class Replica(Optimizer):
         warn_of_early_copy()
         is_checked = checks_script()
         own = CombinedOptimizer(optimizer) if isinstance(optimizer, Sequence) else optimizer
-        self._binding = binding = OptimizerBinding(own, flat, StepMonitor(flat.tensors, id(self)), wish.is_automatic)
+        monitor = StepMonitor(flat.tensors, id(self))
+        self._binding = binding = OptimizerBinding(own, flat, monitor, wish.is_automatic, adapt)
         schedulers = checked(scheduler, binding.given)
         self._parameter_guard = ParameterGuard(module, flat.tensors) if flat.whole else None
         self._frozen = FrozenState(module, buffers != "own", ranks.whole) if rendezvous.servers else None
@@ -502,7 +506,7 @@ class Replica(Optimizer):
         loss = closure()
         if self._present_rates() != before:
             self._rates.before_step()
-            self._share_groups()
+            self._read_settings()
         return loss
 
     def _present_rates(self) -> list[float]:
@@ -515,7 +519,7 @@ class Replica(Optimizer):
             if self._guard.unfinished is None and not self.worker.left:  # the script has no passes
                 self._settings.before_minibatch(0)
             self._rates.before_step()
-            self._share_groups()
+            self._read_settings()
             stepped = self._check()
             self._sync.before_step()
         if stepped is not None and not binding.custom:
@@ -827,13 +831,18 @@ class Replica(Optimizer):
         else:
             self._guard.end(error)
 
+    def _read_settings(self) -> None:
+        """Take over the settings for the next step."""
+        self._binding.read_tempo(self.worker.terms, self.worker.size, self.global_step)
+        self._share_groups()
+
     def _share_groups(self) -> None:
         """Share the groups and state of the script's own optimizer, and pass its numbers on to the method."""
         own = self._binding.given
         if own is not None:
             self.param_groups, self.state = own.param_groups, own.state
             self.defaults = getattr(own, "defaults", {})
-        self._binding.read_numbers(self.param_groups, self.worker.terms)
+        self._binding.read_numbers(self.param_groups, self.worker.terms.method)
 
     def _check(self) -> Optimizer | None:
         """Raise if no step can be taken. Returns another optimizer that has stepped the parameters, if any."""

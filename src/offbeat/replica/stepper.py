@@ -170,6 +170,9 @@ class Stepper:
                 loss = closure()
             remarks = self._with_present_numbers(remarks)
         self.sync.pass_edits()
+        self.binding.absent = absent = [k for k, p in enumerate(self.flat.tensors) if p.grad is None]
+        if absent and self.binding.served is not None:
+            remarks = remarks._replace(absent=self.flat.spans_of(absent))
         filling = (math.nan if self._has_failed(loss) else 0.0) if scaling.has_overflowed else None
         self._advance(partial(self._gradient, filling, scaling.scale), _number(loss), remarks)
         return loss

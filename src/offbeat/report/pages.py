@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from .._base.json import numbers
-from .._base.throughput import Names, Throughput, method_text, percent
+from .._base.throughput import Names, Throughput, method_text, optimizer_text, percent
 from ..experiment import Comparison, ComparisonRow
 from ..experiment.excerpt import Excerpt
 from ..experiment.script_comparison import ScriptComparison
@@ -154,12 +154,11 @@ def _run_page(trace: Trace, summary: dict[str, Any], folder: str | Path) -> Path
     notes = [note for note in (summary["message"] or trace.verdict, *said, trace.cut) if note]
     if isinstance(trace, Excerpt):
         notes.append(f"The curves show a random sample of {len(trace):,} {unit}.")
-    main = {"optimizer": header.get("optimizer"), **_results(Path(folder))}
+    main = {"optimizer": optimizer_text(header), **_results(Path(folder))}
     setting = {
         "method": method_text(header),
         "task": _readable(header.get("problem") or ""),
         "script": header.get("script"),
-        "gain": header.get("gain"),
         "cluster": header.get("cluster"),
         "workers": "" if header.get("cluster") else workers or "",
         "parameters": f"{header['parameters']:,}" if header.get("parameters") else "",

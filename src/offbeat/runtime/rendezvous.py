@@ -81,6 +81,8 @@ class Rendezvous:
     ahead: Wish | None = None
     """At worker 0, whether the helpers of shared steps work one step ahead: "auto", "always" or "never"; None if the user
     has not said."""
+    typed: tuple[str, ...] = ()
+    """The settings of an optimizer, such as ``lr``, that the user has given `method` on the command line."""
     simulation: str = ""
     """The folder of the simulation whose workers the script is to stand for; empty: it is a real worker.
     ``offbeat simulate`` and ``offbeat compare`` set it."""
@@ -127,7 +129,8 @@ class Rendezvous:
         """Read ``OFFBEAT_SERVER``, ``OFFBEAT_TOKEN``, ``OFFBEAT_WORKER``, ``OFFBEAT_METHOD``, ``OFFBEAT_PATIENCE``,
         ``OFFBEAT_HOST``, ``OFFBEAT_BACKEND``, ``OFFBEAT_MEMORY``, ``OFFBEAT_IMPORT``, ``OFFBEAT_COPY_TO``,
         ``OFFBEAT_WORKER_FOLDER``, ``OFFBEAT_USE_ALL``, ``OFFBEAT_SHARE_STEPS``, ``OFFBEAT_AHEAD``,
-        ``OFFBEAT_LOCAL_DATA``, ``OFFBEAT_DATA_MAY_DIFFER``, ``OFFBEAT_SIMULATION`` and ``OFFBEAT_OUTPUT_FOLDER``.
+        ``OFFBEAT_LOCAL_DATA``, ``OFFBEAT_DATA_MAY_DIFFER``, ``OFFBEAT_TYPED``, ``OFFBEAT_SIMULATION`` and
+        ``OFFBEAT_OUTPUT_FOLDER``.
 
         ``OFFBEAT_SERVER=file:PATH`` names the file with address and token of ``offbeat server --address-file PATH``.
         This method waits until the file exists. The address is read again each time the server is dialled.
@@ -171,6 +174,7 @@ class Rendezvous:
             ahead=cast(Wish | None, environment.get("OFFBEAT_AHEAD") or None),
             local_data=environment.get("OFFBEAT_LOCAL_DATA", "") not in ("", "0"),
             data_may_differ=environment.get("OFFBEAT_DATA_MAY_DIFFER", "") not in ("", "0"),
+            typed=tuple(environment.get("OFFBEAT_TYPED", "").split()),
             simulation=environment.get("OFFBEAT_SIMULATION", ""),
             output_folder=environment.get("OFFBEAT_OUTPUT_FOLDER", ""),
         )

@@ -70,7 +70,7 @@ def timing_only(method: Method, x0: Tensor) -> Method:
         handlers |= {"send": send, "merge": lambda w, inbox, into, own: w}
     elif isinstance(method, PushGossipMethod):
         sent = w, method.send(w)[1]
-        handlers |= {"send": lambda w: sent, "receive": lambda w, msg: w}
+        handlers |= {"send": lambda w: sent, "receive": lambda w, msg: w, "receive_all": lambda w, msgs: w}
     elif isinstance(method, PairGossipMethod):
         offer = method.offer(w)
         met = w, method.meet(w, offer)[1]

@@ -47,7 +47,7 @@ def test_several_optimizers_and_other_objects_have_short_names() -> None:
         (None, optim.Adadelta, "Adadelta(lr=0.5)", "Automatic(rule=Adadelta(lr=0.5))"),
         (ob.methods.LocalSGD(), optim.Adadelta, "Adadelta(lr=0.5)", "rule=Adadelta(lr=0.5)"),
         (ob.methods.DanaZero(), partial(optim.SGD, momentum=0.8), "SGD(lr=0.5, momentum=0.8)", "lr=0.5"),
-        (ob.methods.DanaZero(), optim.Adadelta, None, "DanaZero("),  # it takes only the rate
+        (ob.methods.DanaZero(), optim.SGD, None, "DanaZero("),  # it takes only the rate
     ],
 )
 def test_the_trace_names_the_optimizer_if_it_decides_the_steps(

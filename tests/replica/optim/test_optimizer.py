@@ -259,7 +259,7 @@ def test_an_optional_optimizer_is_used_if_workers_take_steps() -> None:
 
 
 @pytest.mark.filterwarnings("ignore:Detected call of")  # the scheduler notices that its optimizer takes no steps
-def test_the_server_uses_the_learning_rate_of_an_optional_optimizer_that_is_code(
+def test_the_server_uses_the_learning_rate_of_an_optional_optimizer_that_is_plain_sgd(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     """Whether the scheduler changes the rate of the replica or of the optimizer."""
@@ -267,7 +267,7 @@ def test_the_server_uses_the_learning_rate_of_an_optional_optimizer_that_is_code
     expected = train(plain, torch.optim.Adam(plain.parameters(), 0.02), exponential)
     for scheduled in ("replica", "optimizer"):
         model = net()
-        own = torch.optim.RMSprop(model.parameters(), 0.02)
+        own = torch.optim.SGD(model.parameters(), 0.02)
         replica = ob.Replica(model, ob.methods.AsyncAdam(), optimizer=OptionalOptimizer(own))
         assert replica.param_groups is own.param_groups
         actual = train(
@@ -277,7 +277,7 @@ def test_the_server_uses_the_learning_rate_of_an_optional_optimizer_that_is_code
         assert not own.state
     assert (
         caplog.text.count(
-            "AsyncAdam takes the steps: it uses the learning rate of RMSprop (0.02), and none of its other settings"
+            "AsyncAdam takes the steps: it uses the learning rate of SGD (0.02), and none of its other settings"
         )
         == 2
     )
@@ -311,9 +311,11 @@ def test_optional_optimizers_that_contradict_the_method_are_refused() -> None:
         ),
         (
             ob.methods.ASGD(0.1 * ob.Warmup(5)),
-            OptionalOptimizer(adam),
+            OptionalOptimizer(torch.optim.SGD([weight, bias], 0.02)),
             "the learning rate of ASGD follows its own schedule",
         ),
+        (ob.methods.DanaGA(), OptionalOptimizer(torch.optim.RMSprop([weight, bias])), "RMSprop is code, and a server"),
+        (ob.methods.DanaGA(), OptionalOptimizer(torch.optim.AdamW([weight, bias], amsgrad=True)), "amsgrad"),
     ):
         with pytest.raises(ValueError, match=message):
             ob.Replica(model, method, optimizer=optimizer)

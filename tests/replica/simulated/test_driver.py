@@ -282,9 +282,9 @@ def test_a_run_without_workers_says_so(tmp_path):
     [("dana-zero", torch.optim.RMSprop), ("dana-zero", torch.optim.SGD), ("dana-zero(momentum=0.3)", SGD)],
 )
 def test_an_optimizer_is_refused_as_in_a_real_run(tmp_path, name, make):
-    with pytest.raises(ValueError, match="DanaZero|RMSprop") as real:
+    with pytest.raises(ValueError, match=r"DanaZero|RMSprop") as real:
         ob.Replica(model := net(), method_of(name), optimizer=make(model.parameters()))
-    with pytest.raises(ValueError, match="DanaZero|RMSprop") as simulated:
+    with pytest.raises(ValueError, match=r"DanaZero|RMSprop") as simulated:
         Script(Simulated(tmp_path, name, 4), make)
     assert str(simulated.value) == str(real.value)
 

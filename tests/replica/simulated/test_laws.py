@@ -6,6 +6,7 @@ from functools import partial
 import pytest
 import torch
 from torch import nn
+from torch.optim.lr_scheduler import LambdaLR
 from torch.utils.data import DataLoader
 
 import offbeat as ob
@@ -45,13 +46,15 @@ class Net(nn.Module):
 
 
 def decay(optimizer, steps):
-    return torch.optim.lr_scheduler.LambdaLR(optimizer, lambda step: 1 - step / (steps + 1) if steps else 1.0)
+    return LambdaLR(optimizer, lambda step: 1 - step / (steps + 1) if steps else 1.0)
 
 
-def loop(net, rendezvous, steps, make, decays, folder):
+def loop(net, rendezvous, steps, make, decays, folder, clip=None, **options):
     optimizer = make and make(net.parameters())
+    if clip:  # as the manual says for all-reduce
+        optimizer.register_step_pre_hook(lambda *_: (nn.utils.clip_grad_norm_(net.parameters(), clip), None)[1])
     scheduler = optimizer and decay(optimizer, decays * steps)
-    replica = ob.Replica(net, optimizer=optimizer, scheduler=scheduler, rendezvous=rendezvous)
+    replica = ob.Replica(net, optimizer=optimizer, scheduler=scheduler, rendezvous=rendezvous, **options)
     net.replica = lambda: replica
     for _ in replica.steps(steps):
         (loss := net()["loss"]).backward()
@@ -61,38 +64,40 @@ def loop(net, rendezvous, steps, make, decays, folder):
     replica.finish()
 
 
-def with_accelerate(net, rendezvous, steps, make, decays, folder):
+def with_accelerate(net, rendezvous, steps, make, decays, folder, clip=None, **options):
     pytest.importorskip("accelerate")
     from offbeat.integrations.accelerate import Accelerator
 
-    accelerator, optimizer = Accelerator(cpu=True, rendezvous=rendezvous), make(net.parameters())
+    accelerator, optimizer = Accelerator(cpu=True, rendezvous=rendezvous, **options), make(net.parameters())
     parts = net, optimizer, DataLoader(range(steps)), decay(optimizer, decays * steps)
     model, optimizer, loader, scheduler = accelerator.prepare(*parts)
     net.replica = lambda: accelerator.replica
     for _ in accelerator.epochs(1):
         for _ in loader:
             accelerator.backward(model()["loss"])
+            if clip:
+                accelerator.clip_grad_norm_(model.parameters(), clip)
             optimizer.step()
             scheduler.step()
             optimizer.zero_grad()
     accelerator.end_training()
 
 
-def with_trainer(net, rendezvous, steps, make, decays, folder):
+def with_trainer(net, rendezvous, steps, make, decays, folder, clip=None, **options):
     transformers = pytest.importorskip("transformers")
     from offbeat.integrations.huggingface import distribute
 
     quiet = {"report_to": "none", "disable_tqdm": True, "save_strategy": "no", "use_cpu": True}
     args = transformers.TrainingArguments(
-        folder, per_device_train_batch_size=1, max_steps=steps, max_grad_norm=0, **quiet
+        folder, per_device_train_batch_size=1, max_steps=steps, max_grad_norm=clip or 0, **quiet
     )
     optimizers = (optimizer := make(net.parameters())), decay(optimizer, decays * steps)
     trainer = transformers.Trainer(net, args, train_dataset=[{"x": 0}] * steps, optimizers=optimizers)
     net.replica = lambda: trainer.replica
-    distribute(trainer, rendezvous=rendezvous).train()
+    distribute(trainer, rendezvous=rendezvous, **options).train()
 
 
-def with_lightning(net, rendezvous, steps, make, decays, folder):
+def with_lightning(net, rendezvous, steps, make, decays, folder, clip=None, **options):
     lightning = pytest.importorskip("lightning")
     from offbeat.integrations.lightning import OffbeatStrategy
 
@@ -108,7 +113,7 @@ def with_lightning(net, rendezvous, steps, make, decays, folder):
             optimizer = make(self.parameters())
             return [optimizer], [{"scheduler": decay(optimizer, decays * steps), "interval": "step"}]
 
-    strategy = OffbeatStrategy(rendezvous=rendezvous)
+    strategy = OffbeatStrategy(rendezvous=rendezvous, **options)
     net.replica = lambda: strategy.replica
     quiet = {
         "logger": False,
@@ -116,7 +121,7 @@ def with_lightning(net, rendezvous, steps, make, decays, folder):
         "enable_progress_bar": False,
         "enable_model_summary": False,
     }
-    lightning.Trainer(strategy=strategy, max_epochs=1, accelerator="cpu", **quiet).fit(
+    lightning.Trainer(strategy=strategy, max_epochs=1, accelerator="cpu", gradient_clip_val=clip, **quiet).fit(
         Module(), DataLoader(range(steps))
     )
 
@@ -128,13 +133,13 @@ WAYS = {"loop": loop, "accelerate": with_accelerate, "trainer": with_trainer, "l
 def runs(clock, tmp_path, monkeypatch):
     """Returns the final weights of a simulated run and of a launched one, or those of worker 0 ``after`` some steps."""
 
-    def both(way, method, workers, steps, make=ADAMW, decays=True, dtype=torch.float32, gain=1.0, after=None):
+    def both(way, method, workers, steps, make=ADAMW, decays=True, dtype=torch.float32, after=None, clip=None, **terms):
         def train(rendezvous, pause=lambda: None):
-            WAYS[way](net := Net(dtype, pause), rendezvous, steps, make, decays, str(tmp_path))
+            WAYS[way](net := Net(dtype, pause), rendezvous, steps, make, decays, str(tmp_path), clip)
             return (vector(net) if after is None else net.points.get((0, after), torch.empty(0))).float()
 
-        simulated = train(Simulated(tmp_path, method, workers, gain=gain).rendezvous)
-        run = clock.serve(RunConfig(method, workers=workers, gain=gain))
+        simulated = train(Simulated(tmp_path, method, workers, **terms).rendezvous)
+        run = clock.serve(RunConfig(method, workers=workers, **terms))
         places = [run.rendezvous(worker) for worker in range(workers)]
         launched = clock.map(lambda place: train(place, lambda: clock.sleep(0.05)), places)[0]
         assert (launched - vector(Net(dtype)).float()).norm() > 0.01
@@ -249,3 +254,58 @@ def test_a_gain_is_a_factor_of_the_learning_rate(runs, tmp_path, name, make):
     loop(net := Net(), same.rendezvous, 29, make and partial(make, lr=0.01), True, None)
     for weights in runs("loop", method, 1, 29, make, gain=0.5):
         torch.testing.assert_close(weights, vector(net), rtol=0, atol=2e-6)
+
+
+@pytest.mark.parametrize("way", WAYS)
+def test_all_reduce_clips_the_mean_as_one_machine_with_the_larger_batch_does(runs, way):
+    optimizer = SGD((plain := Net()).parameters())
+    for step in range(12):
+        inputs = TABLE[:3, step].flatten(0, 1)
+        (plain.layers(inputs) - inputs.prod(1, keepdim=True)).square().mean().backward()
+        assert nn.utils.clip_grad_norm_(plain.parameters(), 0.1) > 0.1
+        optimizer.step()
+        optimizer.zero_grad()
+    for weights in runs(way, ob.AllReduce(), 3, 60, SGD, decays=False, after=12, clip=0.1):
+        torch.testing.assert_close(weights, vector(plain), rtol=0, atol=2e-6)
+
+
+SHORTENED = partial(ADAMW, betas=(0.9**4, 0.999))
+
+
+def ramp_by_hand(monkeypatch, gain):
+    """Let the scripts' schedule have the ramp of four adapted workers, which is shortened to 20 steps."""
+
+    def ramped(optimizer, steps):
+        return LambdaLR(optimizer, lambda k: (1 + (gain - 1) * min(1, k / 20)) * (1 - k / (steps + 1) if steps else 1))
+
+    monkeypatch.setattr(f"{__name__}.decay", ramped)
+
+
+@pytest.mark.parametrize(
+    ("way", "name", "gain"),
+    [
+        *[(way, "dana-ga", 3) for way in WAYS],
+        *[("loop", name, 3) for name in ("gem", "slowmo", "all-reduce", "easgd", "pull-gossip")],
+        ("loop", "dana-zero", 1),
+    ],
+)
+def test_adapting_is_a_change_of_the_optimizers_settings(tmp_path, monkeypatch, way, name, gain):
+    def train(make, order, **options):
+        with own_globals(monkeypatch):
+            rendezvous = Simulated(tmp_path, name, 4, **order).rendezvous
+            decays = name != "all-reduce"  # it averages the workers' rates and their gains separately
+            WAYS[way](net := Net(), rendezvous, 48, make, decays, str(tmp_path), **options)
+        return vector(net)
+
+    monkeypatch.setattr("offbeat.core.adaptation.RAMP", 5)
+    results = train(ADAMW, {"adapts": True}), train(ADAMW, {}, adapt=True)
+    ramp_by_hand(monkeypatch, gain)
+    torch.testing.assert_close(results, (train(SHORTENED, {}),) * 2, rtol=0, atol=2e-5)
+
+
+def test_so_it_is_in_a_launched_run(runs, tmp_path, monkeypatch):
+    monkeypatch.setattr("offbeat.core.adaptation.RAMP", 5)
+    results = runs("loop", ob.AllReduce(), 4, 48, decays=False, adapts=True)
+    ramp_by_hand(monkeypatch, 3)
+    loop(net := Net(), Simulated(tmp_path, "all-reduce", 4).rendezvous, 48, SHORTENED, False, None)
+    torch.testing.assert_close(results, (vector(net),) * 2, rtol=0, atol=2e-5)

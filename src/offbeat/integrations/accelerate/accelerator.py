@@ -27,7 +27,7 @@ from ...compat.mixins import extend
 from ...core.method import Method
 from ...replica.replica import Replica
 from ...runtime.rendezvous import Rendezvous
-from ..trainers import DATA_STATE
+from ..trainers import DATA_STATE, clip_mean_by_norm, clip_mean_by_value
 from .count import StepCount
 from .training import AccelerateTraining, SharedLoader
 
@@ -84,6 +84,7 @@ class Accelerator(accelerate.Accelerator):
         rendezvous: Rendezvous | None = None,
         buffers: Any = "fresh",
         watchdog: bool = True,
+        adapt: bool = False,
         **kwargs: Any,
     ) -> None:
         super().__init__(*args, **kwargs)
@@ -95,7 +96,7 @@ class Accelerator(accelerate.Accelerator):
         rendezvous = rendezvous or Rendezvous.read(launchers=self.num_processes == 1)
         self._offbeat = StepCount(self)
         if rendezvous.has_run:
-            options = {"method": method, "default": default, "buffers": buffers, "watchdog": watchdog}
+            options = {"method": method, "default": default, "buffers": buffers, "watchdog": watchdog, "adapt": adapt}
             _make_worker(self, options | {"rendezvous": rendezvous})
 
     @property
@@ -244,6 +245,19 @@ class _Worker(AcceleratorBase):
     def backward(self, loss: Any, **kwargs: Any) -> None:
         super().backward(loss, **kwargs)
         self._offbeat.after_backward()
+
+    def clip_grad_norm_(self, parameters: Any, max_norm: float, norm_type: float = 2) -> Any:
+        if not self._offbeat.clips_mean:
+            return super().clip_grad_norm_(parameters, max_norm, norm_type)
+        self.unscale_gradients()
+        return clip_mean_by_norm(self._offbeat.harness, parameters, max_norm, norm_type)
+
+    def clip_grad_value_(self, parameters: Any, clip_value: float) -> None:
+        if not self._offbeat.clips_mean:
+            super().clip_grad_value_(parameters, clip_value)
+            return
+        self.unscale_gradients()
+        clip_mean_by_value(self._offbeat.harness, parameters, clip_value)
 
     def prepare_scheduler(self, scheduler: Any) -> Any:
         prepared = super().prepare_scheduler(scheduler)

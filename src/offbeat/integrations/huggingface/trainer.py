@@ -39,7 +39,7 @@ from ...runtime.protocol.accounts.note_table import BEST_CHECKPOINT
 from ...runtime.protocol.accounts.note_values import TrainerStart
 from ...runtime.rendezvous import Rendezvous
 from ...shared_steps.script.micro_batches import MicroBatches
-from ..trainers import DATA_STATE, Steps, redirected_save
+from ..trainers import DATA_STATE, Steps, clip_mean_by_norm, redirected_save
 from .checkpoints import (
     RunCheckpoints,
     saved_step,
@@ -83,6 +83,7 @@ def distribute(
     rendezvous: Rendezvous | None = None,
     buffers: Any = "fresh",
     watchdog: bool = True,
+    adapt: bool = False,
 ) -> T:
     """Make ``trainer`` a worker of the run, and return it. The other arguments are those of `Replica`.
 
@@ -117,7 +118,7 @@ def distribute(
             raise ValueError(f"TrainingArguments({name}=...) cannot be combined with distribute: leave it out")
     if (earlier := vars(trainer).get("_offbeat")) is not None and not earlier.is_by_default:
         raise ValueError("this trainer is distributed already")
-    options = {"method": method, "default": default, "buffers": buffers, "watchdog": watchdog}
+    options = {"method": method, "default": default, "buffers": buffers, "watchdog": watchdog, "adapt": adapt}
     run = TrainerRun(trainer, options | {"rendezvous": rendezvous or Rendezvous.read()})
     vars(extend(trainer, _Distributed))["_offbeat"] = run
     vars(extend(trainer.callback_handler, RunHandler))["_offbeat"] = run.flow
@@ -391,6 +392,12 @@ class _Distributed(TrainerBase):
 
     def training_step(self, model: Any, inputs: Any, *args: Any, **kwargs: Any) -> Any:
         return _training_step(self._offbeat, super().training_step, model, inputs, *args, **kwargs)
+
+    def _clip_grad_norm(self, model: Any) -> Any:
+        if not self._offbeat.clips_mean:
+            return super()._clip_grad_norm(model)
+        self.accelerator.unscale_gradients()
+        return clip_mean_by_norm(self._offbeat.harness, model.parameters(), self.args.max_grad_norm)
 
     def floating_point_ops(self, inputs: Any) -> Any:
         operations = 0 if inputs is FILLER else super().floating_point_ops(inputs)

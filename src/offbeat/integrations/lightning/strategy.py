@@ -28,7 +28,7 @@ from ...replica.neighbours import main_process_first
 from ...replica.process import process_of
 from ...replica.replica import Replica
 from ...runtime.rendezvous import Rendezvous
-from ..trainers import join, redirected_save
+from ..trainers import clip_mean_by_norm, clip_mean_by_value, join, redirected_save
 from .callbacks import KEY, CallbackStates
 from .finetuning import Unfreezing
 from .logs import LOG_SUMS, STATE_CURE, USE_SUMS, syncs_at_end
@@ -119,6 +119,7 @@ class OffbeatStrategy(SingleDeviceStrategy):
         buffers: Any = "fresh",
         device: str | torch.device | None = None,
         watchdog: bool = True,
+        adapt: bool = False,
         **kwargs: Any,
     ) -> None:
         _follow_imports()
@@ -133,6 +134,7 @@ class OffbeatStrategy(SingleDeviceStrategy):
             "rendezvous": rendezvous,
             "buffers": buffers,
             "watchdog": watchdog,
+            "adapt": adapt,
         }
         self._process = process_of(rendezvous)
         self._is_searching = False
@@ -236,6 +238,8 @@ class OffbeatStrategy(SingleDeviceStrategy):
         self._harness = harness = join(self.lightning_module, self.optimizers, options, later)
         if obstacle:
             harness.warn_once("unfreezing", obstacle)
+        if harness.clips_mean:
+            vars(extend(self.precision_plugin, _ClippingMean))["_offbeat"] = harness
         self.replica = replica = harness.replica
         self.global_rank = rank_zero_only.rank = replica.id
         self.fit = fit = LightningFit(trainer, harness)
@@ -347,6 +351,19 @@ class OffbeatStrategy(SingleDeviceStrategy):
         fit, self.fit = self.fit, None
         if fit is not None:
             fit.close(done)
+
+
+class _ClippingMean:
+    """A mixin for the precision plugin of a run that `Harness.clips_mean`."""
+
+    __added__ = ("_offbeat",)
+    _offbeat: Harness
+
+    def clip_grad_by_norm(self, optimizer: Any, clip_val: float) -> None:
+        clip_mean_by_norm(self._offbeat, (p for group in optimizer.param_groups for p in group["params"]), clip_val)
+
+    def clip_grad_by_value(self, optimizer: Any, clip_val: float) -> None:
+        clip_mean_by_value(self._offbeat, (p for group in optimizer.param_groups for p in group["params"]), clip_val)
 
 
 class _DataConnector(ConnectorBase):

@@ -12,6 +12,7 @@ import math
 import pickle
 from collections.abc import Callable
 from functools import partial
+from itertools import chain
 from typing import Any
 
 import torch
@@ -19,6 +20,7 @@ from torch import Tensor
 from torch.utils._pytree import tree_map_only
 
 from ..._base.log import WORKER
+from ...core.descent import Tempo
 from ...kernels.vector import Vector, dense
 from ...model.layout import local
 from .momentum import Setting
@@ -90,13 +92,20 @@ class OptimizerLockstep:
         else:
             groups = binding.given.param_groups
             self._own = [float(setting.read(groups[number])) for number, setting in self._places]
-        device = "cpu" if isinstance(like, Vector) else like.device
-        return torch.tensor([_pieces(value) for value in self._own or [0.0]], dtype=like.dtype, device=device)
+        rows = [_pieces(value) for value in (*self._own, *binding.tempo)]
+        if binding.rule is not None:  # whether each parameter has a gradient
+            absent, count = set(binding.absent), len(binding.flat.tensors)
+            rows += [[float(k + i not in absent) for i in range(PIECES)] for k in range(0, count, PIECES)]
+        return torch.tensor(rows, dtype=like.dtype, device="cpu" if isinstance(like, Vector) else like.device)
 
     def agree(self, mean: Tensor) -> None:
         binding = self._binding
-        values = [math.fsum(pieces) for pieces in mean.tolist()]
+        rows, end = mean.tolist(), len(self._own) + len(binding.tempo)
+        *values, rate, size = map(math.fsum, rows[:end])
+        if not all(map(partial(math.isclose, rel_tol=1e-12), (rate, size), binding.tempo)):
+            binding.tempo = Tempo(rate, size)  # they may count different numbers of workers
         if binding.rule is not None:
+            binding.rule.cache.absent = [k for k, share in enumerate(chain(*rows[end:])) if not share]
             groups = binding.given.param_groups
             for (number, setting), own, value in zip(self._places, self._own, values, strict=False):
                 if value != own:

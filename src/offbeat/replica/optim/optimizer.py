@@ -5,17 +5,18 @@ from __future__ import annotations
 import contextlib
 import math
 from collections.abc import Callable, Sequence
-from dataclasses import fields
 from typing import Any
 
+import torch
 from torch import Tensor
 from torch.optim import Optimizer
 
 from ..._base.log import WORKER
+from ...core.adaptation import OptimizerKind, adapted
 from ...core.descent import Rule, Tempo
 from ...core.groups import form_difference, with_settings
 from ...core.method import Method
-from ...core.rates import Dial, dial_of, rate_of, with_rate
+from ...core.rates import Dial, dial_of, parts_of, rate_of, with_rate
 from ...core.schedule import Schedule
 from ...core.server_optimizer import server_rule, with_server_rule
 from ...model.fused import with_fused_rule
@@ -28,6 +29,11 @@ from .masters import MasterWeights
 from .naming import is_torchs
 from .user_rule import UserRule, has_rates, takes_rule, with_user_optimizer
 
+BEGUN_WITHOUT = "the run has begun without the settings of this optimizer: leave it out, or start a new run"
+NOTHING_TO_ADAPT = (
+    "--adapt changes the script's optimizer, and {} steps by settings of its own here: leave out --adapt, and tune those, "
+    "or try --gain"
+)
 NO_RATE_TO_SCALE = (
     "--gain {:g}: {} has no constant learning rate that it could multiply. Multiply the method's schedule itself, or pass "
     "an optimizer to the Replica"
@@ -35,11 +41,11 @@ NO_RATE_TO_SCALE = (
 
 
 class OptionalOptimizer:
-    """An optimizer that is used like any other if it fits the method. If not, the method takes its learning rate only.
+    """An optimizer that is used like any other if it fits the method. If not, the method may take its learning rate only.
 
     For scripts that always make an optimizer, as those of a Trainer do, and that may use any method. ``DanaZero()``
-    then has the rate and the schedule of the script's ``RMSprop(lr=0.1)``, and momentum and weight decay of its own. A
-    method that was given a rate must have the same one.
+    then has the rate and the schedule of the script's ``SGD(lr=0.1)``, and a momentum of its own. A method that was
+    given a rate must have the same one. Any other optimizer than plain SGD is replaced only by a user's own method.
 
     ``later`` are parameters of the model that the optimizers may get during the run.
     """
@@ -49,8 +55,8 @@ class OptionalOptimizer:
         self.optimizer: Any = optimizers[0] if len(optimizers) == 1 else CombinedOptimizer(optimizers)
 
     def explain_unused(self, method: Method, reason: str) -> str:
-        """The message that ``method`` uses only the learning rate, for a ``reason``. Raises ``ValueError`` if that
-        cannot be intended."""
+        """The message that ``method`` uses only the learning rate, for a ``reason``. Raises ``ValueError`` if that cannot
+        be intended."""
         kind, name = type(method).__name__, type(self.optimizer).__name__
         if isinstance(self.optimizer, CombinedOptimizer):
             raise ValueError(
@@ -63,9 +69,7 @@ class OptionalOptimizer:
                 f"{kind} takes the steps at the learning rate of {name}, which has lr = None: set it to a number, or "
                 "use a method whose workers take the steps, such as LocalSGD"
             )
-        inner = method
-        while part := next((p for f in fields(inner) if isinstance(p := getattr(inner, f.name), Method)), None):
-            inner = part
+        inner = parts_of(method)[-1]
         group, own, default = self.optimizer.param_groups[0], rate_of(method), rate_of(type(inner)())
         rate = float(group.get("initial_lr", group["lr"]))
         if not isinstance(own, Schedule) and own not in (default, rate):
@@ -73,6 +77,12 @@ class OptionalOptimizer:
                 f"{kind} has the learning rate {own:g}, and {name} has {rate:g}: leave out the method's, which "
                 "then uses the optimizer's, or make them equal"
             )
+        is_plain = type(self.optimizer) is torch.optim.SGD and not any(
+            group.get(key) for group in self.optimizer.param_groups for key in ("momentum", "weight_decay", "maximize")
+        )
+        is_users = not type(inner).__module__.startswith("offbeat.")  # such a method is meant to replace it
+        if not (is_plain or is_users or reason == BEGUN_WITHOUT):
+            raise ValueError(reason)
         return (
             f"{kind} takes the steps: it uses the learning rate of {name} ({rate:g}), and none of its other settings; "
             f"{reason}"
@@ -86,7 +96,9 @@ class OptimizerBinding:
     with each gradient. Without an optimizer it gets the learning rate that the script sets.
     """
 
-    def __init__(self, optimizer: Any, flat: Parameters, monitor: StepMonitor, is_automatic: bool = False) -> None:
+    def __init__(
+        self, optimizer: Any, flat: Parameters, monitor: StepMonitor, is_automatic: bool = False, adapts: bool = False
+    ) -> None:
         """``optimizer`` is None, an `OptionalOptimizer`, or as for `UserRule`."""
         self.optional = optimizer if isinstance(optimizer, OptionalOptimizer) else None
         self.given: Any = optimizer if self.optional is None else self.optional.optimizer
@@ -105,8 +117,10 @@ class OptimizerBinding:
         self.masters = [MasterWeights(one) for one in self.all_given if not is_torchs(one)]
         """Made before the worker joins, when they still equal the model."""
         self.dial: Dial | None = None  # None: the method has no rate, or a schedule
-        self.tempo = Tempo()
-        """How all steps of the run differ from the script's, because the user has asked for that."""
+        self.gain, self.adapts, self.tempo = 1.0, adapts, Tempo()
+        """What the user has asked for, and how all steps of the run therefore differ from the script's."""
+        self.absent: list[int] = []
+        """The parameters without a gradient, if the method has got the last one as a vector."""
         self.make_rule: Callable[..., UserRule] = UserRule
 
     def as_text(self) -> str:
@@ -147,17 +161,32 @@ class OptimizerBinding:
         rule, runs = rule_of(self.given, self.flat.tensors), server_rule(method)
         if runs is None or form_difference(rule, runs):
             with_server_rule(method, rule)  # says why they do not fit, if they do not
-            raise ValueError(
-                "the run has begun without the settings of this optimizer: leave it out, or start a new run"
-            )
+            raise ValueError(BEGUN_WITHOUT)
         return runs
 
-    def read_numbers(self, groups: list[dict[str, Any]], terms: Terms) -> None:
-        """Update `tempo`, and `numbers` from the replica's ``groups`` unless the script's optimizer steps.
+    @property
+    def kind(self) -> OptimizerKind:
+        """That of the script's optimizer, if it takes the steps."""
+        if (rule := self.rule or self.served) is not None and rule.adaptive:
+            return "adaptive"
+        return "momentum" if any(group.get("momentum") for group in self.given.param_groups) else "plain"
 
-        Raises ``ValueError`` if the method in the run's ``terms`` cannot use them.
+    def read_tempo(self, terms: Terms, workers: int, step: float = math.inf) -> None:
+        """Update `tempo` for a ``step`` of a run with these ``terms`` and ``workers``. Raises ``ValueError`` if
+        it cannot be adapted."""
+        self.gain, self.adapts = terms.gain, self.adapts or terms.adapts
+        self.tempo = Tempo(self.gain)
+        if self.adapts and workers > 1 and terms.method.combines is not None:
+            if self.rule is None and self.served is None:
+                raise ValueError(NOTHING_TO_ADAPT.format(terms.method.name))
+            self.tempo = self.tempo.times(adapted(terms.method, workers, self.kind, step))
+
+    def read_numbers(self, groups: list[dict[str, Any]], method: Method) -> None:
+        """Update `numbers` from the replica's ``groups``, unless the script's optimizer steps.
+
+        Raises ``ValueError`` if the run's ``method`` cannot use them.
         """
-        self.tempo = tempo = Tempo(terms.gain)
+        tempo = self.tempo
         if self.served is not None:
             self.given._opt_called = True  # else a scheduler warns that the optimizer has not stepped
             settings = [list(row.at_tempo(tempo, self.served.adaptive)) for row in settings_of(self.given)]
@@ -165,10 +194,10 @@ class OptimizerBinding:
                 with_settings(self.served, settings)  # here an error reaches the script
                 self.numbers = self.numbers._replace(rate=settings[0][0], settings=settings)
         elif self.rule is None:
-            is_set = self._set_rate(groups, terms.method)
+            is_set = self._set_rate(groups, method)
             if is_set or (tempo.rate != 1 and self.numbers.rate is None):
                 if self.dial is None:
-                    raise ValueError(NO_RATE_TO_SCALE.format(tempo.rate, type(terms.method).__name__))
+                    raise ValueError(NO_RATE_TO_SCALE.format(tempo.rate, type(method).__name__))
                 self.dial.value = rate = self.lr * tempo.rate
                 is_own = not is_set or "initial_lr" in groups[0]  # a scheduler adds this key
                 self.numbers = self.numbers._replace(rate=rate, scheduled=self.given is None and is_own)

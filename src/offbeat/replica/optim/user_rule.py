@@ -6,7 +6,7 @@ import contextlib
 import inspect
 import math
 from collections import OrderedDict, defaultdict
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Hashable, Iterator, Sequence
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple, Self, TypeVar
 
@@ -56,6 +56,10 @@ class RuleCache:
     """What a step at that rate adds to ``step`` and ``rates``, both 0-dim."""
     names: list[str] | None = None
     """`UserRule._names`, once it was called."""
+    absent: Sequence[int] = ()
+    """The parameters for which no worker has a gradient in the next step of all-reduce."""
+    clips: dict[Hashable, Callable[[], object]] = field(default_factory=dict)
+    """What a library does to the gradients before that step: see `Harness.clips_mean`."""
 
 
 @dataclass(frozen=True, eq=False)
@@ -112,6 +116,17 @@ class UserRule(Rule):
         with self.monitor.ignored():
             return self.optimizer.step() if closure is None else self.optimizer.step(closure)
 
+    def take_with(self, g: Tensor) -> None:
+        """`take` with the gradient ``g`` [d], which the method has made, as all-reduce makes a mean."""
+        cache = self.cache
+        self.flat.put_gradient(g)
+        for k in cache.absent:
+            self.flat.tensors[k].grad = None
+        clips, cache.clips, cache.absent = cache.clips, {}, ()
+        for clip in clips.values():
+            clip()
+        self.take()
+
     def step(self, state: UserRuleState, x: Tensor, g: Tensor) -> tuple[UserRuleState, Tensor]:
         cache, flat = self.cache, self.flat
         if self.direct:
@@ -123,8 +138,7 @@ class UserRule(Rule):
                 moved = x + (moved - before)
         else:
             flat.release(x, self.in_place)
-            flat.put_gradient(g)
-            self.take()
+            self.take_with(g)
             moved = flat.read()
         if (lr := self.present_rate()) != cache.lr:  # making new tensors at each step would cost more than adding them
             cache.lr, cache.increments = lr, (count(x) + 1, count(x) + lr)

@@ -13,6 +13,7 @@ import torch
 from torch import Tensor, nn
 
 from ..._base.log import WORKER
+from ..._base.throughput import tuning_header
 from ...auto.choice import Automatic
 from ...core.clocked import ClockedMethod
 from ...core.descent import Tempo
@@ -78,7 +79,7 @@ class SimulatedWorkers(Standalone):
             raise ValueError("a sharded model cannot be simulated: run the script in one process, with the whole model")
         super().__init__(WORKER, conduct, Leases(order.gradients))
         name, method = method.name, served_with(method, read(hello["optimizer"]) if hello.get("optimizer") else None)
-        self.terms = Terms(0, method, order.seed, 1, 0, None, gain=order.gain)
+        self.terms = Terms(0, method, order.seed, 1, 0, None, gain=order.gain, adapts=order.adapts)
         self._cluster, self._hello, self._model, self._binding = read(order.cluster), hello, model, binding
         self._states = OptimizerStates(binding.given)
         binding.make_rule = partial(SimulatedRule, states=self._states)
@@ -100,7 +101,7 @@ class SimulatedWorkers(Standalone):
         shapes = dict(self._hello.get("layout", ()))
         self._simulation = DrivenSimulation(method, binding, x, shapes, self._cluster, order.seed)
         self._record.trace = trace = self._simulation.trace
-        trace.header |= {"script": order.script} | ({} if order.gain == 1 else {"gain": order.gain})
+        trace.header |= {"script": order.script} | tuning_header(order.gain, order.adapts)
         if binding.rule is not None or binding.served is not None:
             trace.header["optimizer"] = self._hello["optimizer_name"]
         if binding.rule is not None and (rule := local_rule(method)) is not None:
@@ -166,6 +167,7 @@ class SimulatedWorkers(Standalone):
         simulation.recorder.objective = remarks.objective
         simulation.recorder.gradient_size = math.nan if remarks.vitals is None else float(remarks.vitals[1])
         report = Progress(rates=[remarks.rate], scheduled=remarks.scheduled, settings=[*remarks.settings])
+        report.absent = [*remarks.absent]
         result = GradientResult(g if rule is None else cast(Any, rule.taken()), float(loss), error)
         with self._simulating(), self._in_lockstep(adds_settings=True):
             simulation.give(result, lambda server: set_numbers(server, report))

@@ -25,7 +25,7 @@ class _Parked(NamedTuple):
 
 
 @dataclass(eq=False)
-class SavedState:
+class WorkerOptimizerState:
     """What an optimizer has learnt. It does not change once a step has been taken, so workers may share it."""
 
     states: list[dict[Any, Any]]  # the ``state`` of each optimizer, with `_Parked` for its tensors
@@ -53,19 +53,19 @@ class OptimizerStates:
             for number, one in enumerate(self._optimizers)
             if hasattr(one, "_optimizer_step_pre_hooks")
             for hook in (
-                one.register_step_pre_hook(_Hook(self._before_step, number)),
-                one.register_step_post_hook(_Hook(self._after_step, number)),
+                one.register_step_pre_hook(_StepHook(self._before_step, number)),
+                one.register_step_post_hook(_StepHook(self._after_step, number)),
             )
         ]
 
-    def save(self) -> SavedState:
+    def save(self) -> WorkerOptimizerState:
         """Copy the optimizer's state into main memory."""
         counters = {key: _park(self._group(key)[key[2]]) for key in self._firsts if key[2] in self._group(key)}
-        self.present = SavedState([_park(dict(one.state)) for one in self._optimizers], counters)
+        self.present = WorkerOptimizerState([_park(dict(one.state)) for one in self._optimizers], counters)
         return self.present
 
     @torch.no_grad()
-    def load(self, saved: SavedState) -> None:
+    def load(self, saved: WorkerOptimizerState) -> None:
         """Give the optimizer a copy of a state. Its tensors are reused, since a compiled step may refer to them."""
         if saved is self.present:
             return
@@ -83,7 +83,7 @@ class OptimizerStates:
 
     def note_change(self) -> None:
         """Record that the optimizer's state is none that was saved."""
-        self.present = SavedState([], {})
+        self.present = WorkerOptimizerState([], {})
 
     def close(self) -> None:
         """Remove the hooks. The optimizer keeps the state of one worker."""
@@ -117,7 +117,7 @@ _SETTINGS = "params", "lr", "momentum", "betas", "weight_decay"
 """The entries that are the script's, even if a closure sets them during a step."""
 
 
-class _Hook:
+class _StepHook:
     """Calls ``act(number)`` around a step, outside of torch's compiler."""
 
     def __init__(self, act: Any, number: int) -> None:

@@ -10,7 +10,7 @@ from torch import Tensor
 
 from ...core.descent import count
 from ..optim.user_rule import UserRule, rule_state
-from .optimizer_states import OptimizerStates, SavedState
+from .optimizer_states import OptimizerStates, WorkerOptimizerState
 
 
 class SimulatedRuleState(NamedTuple):
@@ -18,7 +18,7 @@ class SimulatedRuleState(NamedTuple):
 
     step: Tensor  # steps taken, 0-dim
     rates: Tensor  # sum of their learning rates, 0-dim
-    saved: SavedState  # after the worker's last step
+    saved: WorkerOptimizerState  # after the worker's last step
     is_reset: bool = False  # whether its slots were emptied since
     loaded: tuple[Tensor, ...] = ()  # averaged slots [d] that have replaced its own since
 
@@ -30,7 +30,7 @@ class TakenStep(NamedTuple):
     before: Tensor  # the parameters [d]
     after: Tensor
     lr: float
-    saved: SavedState
+    saved: WorkerOptimizerState
 
 
 @dataclass
@@ -70,8 +70,7 @@ class SimulatedRule(UserRule):
         if [*map(id, memo.arguments)] != [id(state), id(x), id(g)]:
             self._activate(state)
             self.flat.hold(x)
-            self.flat.put_gradient(g)
-            self.take()
+            self.take_with(g)
             taken = self.taken()
             memo.arguments, memo.result = (state, x, g), (_after(state, taken), taken.after)
         return memo.result[0], memo.result[1]

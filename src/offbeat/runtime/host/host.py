@@ -851,9 +851,8 @@ class Host(Actor[ServerMachine | CoordinatorMachine]):
         self.config = self.machine.config
         self.machine.transfers.model_state = self.archive.read_state()
         effects = self.machine.resume(content, str(path), self.now(), restarted)
-        content = {
-            name: value for name, value in content.items() if name not in ("state", "x", "common")
-        }  # in the machine
+        taken = "state", "x", "common"  # the machine has them
+        content = {name: value for name, value in content.items() if name not in taken}
         point, checkpoint = self.checkpoints.choose(content, self.config.setback)
         size, goes_back = content["trace"], self._goes_back(point, checkpoint)
         if size and checkpoint is not None and goes_back:

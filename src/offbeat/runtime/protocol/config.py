@@ -54,6 +54,8 @@ class RunConfig:
     """Whether all steps are shared, in lockstep and with dense messages. No other worker than the main one takes a step."""
     gain: float = 1.0
     """A factor for the learning rates of the workers' scripts."""
+    adapts: bool = False
+    """Whether those scripts' optimizers are adapted to the number of workers: see `core.adaptation`."""
 
     @property
     def setback(self) -> GoBack:

@@ -492,6 +492,7 @@ class HostMachine(ABC, Generic[S]):
             has_invitation=config.has_invitation,
             is_exact=config.is_exact,
             gain=config.gain,
+            adapts=config.adapts,
             checkpoint=self.dispatcher.line.stands_at if worker == MAIN else "",
             **extra,
         )

@@ -14,6 +14,7 @@ that the message meets.
 from __future__ import annotations
 
 import math
+import sys
 from collections import deque
 from collections.abc import Callable, Sequence
 from copy import copy
@@ -56,6 +57,8 @@ TRAINED = 100
 """Gradients after which a model has left its first weights behind: see `Screen.is_absurd`."""
 USUAL_RATE = 0.03
 """The learning rate by which a gradient is compared with the model. The real one may be a schedule, or adaptive."""
+
+WHOLE = slice(0, sys.maxsize)
 
 
 class SpoiltRefusal(Refusal):
@@ -214,12 +217,17 @@ class ServerMachine(HostMachine[WorkerSession]):
         self._prepare_kernels()
         self._first_blocks = block_digests(x, always=True) if self.server.method.differences else None
 
+    @property
+    def _part(self) -> slice:
+        """Where this host's parameters are in a worker's model, if that has one fragment."""
+        return self.admission.model_fragments().slices(*self.config.shard)[0] if self.admission.whole else WHOLE
+
     def _for_part(self) -> ServerMethod:
         """The method that serves this host's part of the model."""
         admission, method = self.admission, self.admission.served
         assert isinstance(method, ServerMethod)
         if admission.whole:
-            part = admission.model_fragments().slices(*self.config.shard)[0]
+            part = self._part
             method = replaced(method, Grouped, lambda rule: rule.part(part.start, part.stop))
         return method.with_fragments(admission.fragments())
 
@@ -380,7 +388,7 @@ class ServerMachine(HostMachine[WorkerSession]):
 
     def _set_rate(self, session: WorkerSession, report: f.Progress) -> None:
         try:
-            set_numbers(self.started, report)
+            set_numbers(self.started, report, self._part if report.absent else WHOLE)
         except ValueError as error:
             raise f.Corrupt(f"worker {session.worker} sends a gradient with {error}") from None
 
@@ -651,13 +659,14 @@ def _to_save(t: Tensor) -> Tensor:
     return t.alias() if isinstance(t, Vector) else t.cpu()
 
 
-def set_numbers(server: ParameterServer, report: f.Progress) -> None:
+def set_numbers(server: ParameterServer, report: f.Progress, part: slice = WHOLE) -> None:
     """Let ``server`` use the settings or the rate of a worker's script. The report then has the rates that take effect.
 
-    Raises ``ValueError`` if they do not fit the method.
+    ``part`` is what the server has of the worker's model. Raises ``ValueError`` if they do not fit the method.
     """
     if report.settings:
-        server.set_settings(report.settings)
+        spans = ((max(start, part.start), min(stop, part.stop)) for start, stop in report.absent)
+        server.set_settings(report.settings, [(a - part.start, b - part.start) for a, b in spans if a < b])
         return
     if report.scheduled:
         report.rates, report.scheduled = [lr and lr * server.rate_share for lr in report.rates], False

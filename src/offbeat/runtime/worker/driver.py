@@ -50,6 +50,7 @@ class Terms(NamedTuple):
     dtypes: Sequence[str] = ()  # see `Welcome.dtypes`
     is_exact: bool = False  # see `RunConfig.is_exact`
     gain: float = 1.0  # see `RunConfig.gain`
+    adapts: bool = False  # see `RunConfig.adapts`
 
     @property
     def has_several(self) -> bool:
@@ -100,6 +101,7 @@ class Remarks(NamedTuple):
     objective: Objective = "fixed"
     vitals: tuple[SupportsFloat, SupportsFloat] | None = None
     shared: Callable[[], dict[str, float]] = dict  # is called after the step, whose closure may end the sharing
+    absent: Sequence[tuple[int, int]] = ()
 
 
 class Farewell(NamedTuple):
@@ -161,8 +163,8 @@ class Driver(ABC):
 
     @property
     def size(self) -> int:
-        """The number of workers with which the run has begun."""
-        return self.terms.workers
+        """The number of workers with which the run was launched, or with an invitation those that take part now."""
+        return (self.terms.has_invitation and self.run_round.workers) or self.terms.workers
 
     @property
     def incarnation(self) -> Hashable:
@@ -421,6 +423,7 @@ class Driver(ABC):
             [*remarks.settings],
             self.shared_rates,
         )
+        report.absent = [*remarks.absent]
         report.objective, report.is_schedule_unfinished = remarks.objective, remarks.is_schedule_unfinished
         if remarks.vitals is not None:
             report.vitals[len(report.losses) - 1] = float(remarks.vitals[0]), float(remarks.vitals[1])

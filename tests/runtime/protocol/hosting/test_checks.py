@@ -26,6 +26,7 @@ FULL = Progress(
     rates=[0.3],
     scheduled=True,
     settings=[[0.3]],
+    absent=[(0, 2)],
     vitals={0: (1.0, 2.0)},
     objective="moving",
     work=[(64.0, 1e6)],

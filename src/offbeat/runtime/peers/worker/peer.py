@@ -119,6 +119,7 @@ class Peer(Driver):
             welcome.has_invitation,
             is_exact=welcome.is_exact,
             gain=welcome.gain,
+            adapts=welcome.adapts,
         )
         self.joins += 1
         self._phase_start = self.now()

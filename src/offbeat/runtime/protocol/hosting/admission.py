@@ -10,6 +10,7 @@ from typing import Any
 
 import torch
 
+from ...._base.throughput import tuning_header
 from ....auto.choice import Automatic
 from ....core.clocked import ClockedMethod
 from ....core.descent import Rule
@@ -95,12 +96,13 @@ class Admission:
         """Whether the run needs an `AutomaticServerMachine`."""
         return isinstance(self.method, ClockedMethod)
 
-    def optimizer_header(self) -> dict[str, str]:
+    def optimizer_header(self) -> dict[str, Any]:
         """The entries of a trace's header about the script's optimizer. Empty if the method does not step by it."""
         rule = None if self.named is None else local_rule(self.named)
         if not self.optimizer_name or (rule is None and self.optimizer is None):
             return {}
-        return {"optimizer": self.optimizer_name} | ({} if rule is None else {"replaced_rule": repr(rule)})
+        tuning = tuning_header(self.config.gain, self.config.adapts)
+        return {"optimizer": self.optimizer_name, **tuning} | ({} if rule is None else {"replaced_rule": repr(rule)})
 
     def agree(self, hello: Hello) -> str:
         """Raise `Refusal` or `OtherKind` if a worker does not fit the run. The first worker determines what is still

@@ -190,6 +190,8 @@ class Welcome(Frame, tag=3):
     """See `RunConfig.is_exact`."""
     gain: Annotated[float, Meta(gt=0)] = 1.0
     """See `RunConfig.gain`."""
+    adapts: bool = False
+    """See `RunConfig.adapts`."""
     checkpoint: CheckpointName = ""
     """For the main worker: the checkpoint at which the run stands, if it does."""
     dtypes: list[Short] = []
@@ -273,6 +275,8 @@ class Progress(Frame, tag=10):
     """Whether a scheduler has derived ``rates`` from the method's own, so that they follow the workers as that does."""
     settings: Annotated[list[list[float]], LATEST] = []
     """The `core.groups.Settings` of each group of the script's optimizer, if the server steps by them."""
+    absent: Annotated[list[tuple[Count, Count]], LATEST] = []
+    """With ``settings``: the parameters that have no gradient, as `core.server_optimizer.Spans`."""
     vitals: Annotated[dict[Count, tuple[float, float]], BY_GRADIENT] = {}
     """For some gradients, by index: the size of the weights and that of the gradient. See `auto.watchdog.Vitals`."""
     objective: Literal["fixed", "moving", "unknown"] = "fixed"

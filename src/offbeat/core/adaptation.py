@@ -1,0 +1,38 @@
+"""How a recipe for one machine is adapted to N workers of a named method: ``--adapt``.
+
+The run takes as many steps as the script would alone, but N of them happen at once.
+
+- **A method that averages or damps** those N steps moves the model about as far as one. N times the learning rate would
+  make up for that, but few tuned recipes tolerate more than `MOST_GAIN` times, and none at the start: each worker has
+  only an N-th of the script's warm-up. So the gain rises in a line over the first `RAMP` steps of each worker.
+- **Adam's momentum remembers too long.** A worker's own optimizer steps once while the run takes N steps, and late gradients
+  act like a further momentum. So beta1 becomes beta1^N, as in whole steps.
+- **A method that adds the steps in full** moves the model far enough, and with many workers too far. Beyond `FEW` workers,
+  the rate falls so that their sum stays the same, and the momentum gets no shorter.
+
+SGD is less tolerant, because its steps grow with the gradient. It keeps its momentum, and gets a higher rate only from a
+mean, which lowers its noise by the root of N. Without momentum, a tuned rate is near the limit of stability, and stays.
+"""
+
+from __future__ import annotations
+
+import math
+from typing import Literal
+
+from .descent import Tempo
+from .method import Method
+
+OptimizerKind = Literal["adaptive", "momentum", "plain"]
+"""One that is `Rule.adaptive`, or else one with or without momentum."""
+MOST_GAIN, RAMP, FEW = 3.0, 75, 4
+
+
+def adapted(method: Method, workers: int, optimizer: OptimizerKind, step: float = math.inf) -> Tempo:
+    """The tempo at a ``step`` of the run, for ``workers`` workers of ``method`` with this kind of ``optimizer``."""
+    if (combining := method.combines) is None:
+        return Tempo()
+    size = workers if optimizer == "adaptive" else 1
+    if combining == "sum":
+        return Tempo(min(1.0, FEW / workers), min(size, FEW))
+    gain = workers**0.5 if combining == "mean" and optimizer == "momentum" else size
+    return Tempo(1 + (min(gain, MOST_GAIN) - 1) * min(1.0, step / (RAMP * workers)), size)

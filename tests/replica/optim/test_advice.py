@@ -1,0 +1,120 @@
+"""What a named method makes of a script's optimizer, and what its user is told."""
+
+import logging
+from dataclasses import replace
+from functools import partial
+
+import pytest
+import torch
+
+import offbeat as ob
+from offbeat.cli.flags import typed_variables
+from offbeat.names import method_of
+from offbeat.runtime.protocol.config import RunConfig
+from tests.support.simulated import Simulated
+from tests.support.small import error_message, net, random_inputs
+
+ADAMW = partial(torch.optim.AdamW, lr=0.01)
+SGD = partial(torch.optim.SGD, lr=0.01, momentum=0.5)
+
+
+def joined(rendezvous, make=ADAMW, **options):
+    return ob.Replica(model := net(), optimizer=make(model.parameters()), rendezvous=rendezvous, **options)
+
+
+def typed(folder, text, workers=2, **order):
+    """As after ``--method text``."""
+    names = typed_variables(text)["OFFBEAT_TYPED"].split()
+    return replace(Simulated(folder, text, workers, **order).rendezvous, typed=tuple(names))
+
+
+@pytest.fixture
+def said(caplog):
+    caplog.set_level(logging.INFO, "offbeat")
+    return lambda words: [record.getMessage() for record in caplog.records if words in record.getMessage()]
+
+
+@pytest.mark.parametrize(
+    ("text", "make", "words"),
+    [
+        ("all-reduce(lr=0.04)", SGD, ("lr = 0.04", "has 0.01", "--gain")),
+        ("all-reduce(lr=0.05)", SGD, ("lr = 0.05", "has 0.01")),  # the method's default
+        ("dana-zero(momentum=0.9)", SGD, ("momentum = 0.9", "has 0.5")),  # the same
+        ("slowmo(lr=0.04)", ADAMW, ("lr = 0.04", "AdamW", "has 0.01")),
+        ("pull-gossip(SGD(0.01, momentum=0.7))", SGD, ("momentum = 0.7", "has 0.5")),
+        ("local-sgd(Local(Adam(0.01)))", SGD, ("the rule Adam", "SGD")),
+        ("auto(lr=0.04)", SGD, ("lr = 0.04", "has 0.01")),
+    ],
+)
+def test_a_typed_setting_that_the_optimizer_would_replace_is_refused(tmp_path, text, make, words):
+    message = error_message(lambda: joined(typed(tmp_path, text), make))
+    assert all(word in message for word in words), message
+
+
+@pytest.mark.parametrize("text", ["all-reduce(lr=0.01)", "slowmo(period=3, beta=0.5)", "dana-zero(momentum=0.5)"])
+def test_any_other_one_is_accepted_and_the_optimizer_in_force_is_named(tmp_path, said, text):
+    joined(typed(tmp_path, text), SGD).leave()
+    (line,) = said("the optimizer is")
+    assert "the script's SGD(lr=0.01, momentum=0.5" in line
+
+
+def test_so_is_one_that_was_typed_for_a_server(clock):
+    run = clock.serve(RunConfig(method_of("all-reduce(lr=0.04)"), workers=1))
+    with pytest.raises(ValueError, match=r"lr = 0\.04.*has 0\.01"):
+        clock.together(lambda: joined(run.rendezvous(0), SGD))
+
+
+@pytest.mark.parametrize("argument", ["method", "default"])
+def test_a_script_that_has_both_settings_is_told_which_one_counts(tmp_path, said, argument):
+    joined(Simulated(tmp_path, None, 2).rendezvous, SGD, **{argument: ob.AllReduce(ob.SGD(0.04))}).leave()
+    assert len(said("has lr = 0.04, and the script's SGD, which takes its place, has 0.01")) == 1
+
+
+def test_flags_count_as_typed_but_not_those_of_the_script():
+    argv = ["--method", "gem", "--lr", "0.1", "--rule.weight-decay=0", "train.py", "--momentum", "0.5"]
+    assert typed_variables("gem", argv, argv[5:]) == {"OFFBEAT_TYPED": "lr weight_decay"}
+
+
+@pytest.mark.parametrize("name", ["dana-zero", "dana-ga", "gem", "slowmo", "all-reduce", "easgd", "pull-gossip"])
+def test_a_run_that_is_likely_to_fall_behind_says_so_once(clock, said, name):
+    run = clock.serve(RunConfig(method_of(name), workers=3))
+
+    def work(rendezvous):
+        replica = joined(rendezvous)
+        for step in replica.steps(36):
+            replica.model(random_inputs(step, 4)).square().mean().backward()
+            clock.sleep(0.05)
+            replica.step()
+        replica.finish()
+
+    clock.map(work, [run.rendezvous(worker) for worker in range(3)])
+    (line,) = said("behind the script alone")
+    assert all(words in line for words in ("AdamW", f"3 workers of {name}", "Add --adapt", "offbeat compare"))
+
+
+@pytest.mark.parametrize(
+    ("name", "workers", "order"),
+    [("gem", 1, {}), ("auto", 4, {}), ("diloco", 4, {}), ("gem", 4, {"adapts": True}), ("gem", 4, {"gain": 2.0})],
+)
+def test_other_runs_do_not(tmp_path, said, name, workers, order):
+    joined(typed(tmp_path, name, workers, **order)).leave()
+    assert not said("behind the script alone")
+
+
+def test_adapting_is_not_advised_where_it_changes_nothing(tmp_path, said):
+    joined(typed(tmp_path, "pull-gossip"), partial(torch.optim.SGD, lr=0.1)).leave()
+    (line,) = said("behind the script alone")
+    assert "--adapt does not change that" in line
+
+
+def test_adapting_says_what_it_has_changed_or_that_it_has_not(tmp_path, said):
+    joined(typed(tmp_path, "gem", 4, adapts=True)).leave()
+    assert len(said("with up to 3 times the learning rate and its momentum to the power of 4")) == 1
+    joined(typed(tmp_path, "diloco", 4, adapts=True)).leave()
+    assert len(said("--adapt has no effect: diloco")) == 1
+
+
+def test_adapting_needs_an_optimizer(tmp_path):
+    message = error_message(lambda: ob.Replica(net(), rendezvous=typed(tmp_path, "gem", 4, adapts=True)))
+    assert "--adapt" in message
+    assert "optimizer" in message
