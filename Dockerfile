@@ -1,5 +1,5 @@
-# An image for servers and workers: docker build -t offbeat:0.11.0 .
-# With GPUs: docker build --build-arg TORCH=https://download.pytorch.org/whl/cu128 -t offbeat:0.11.0 .
+# An image for servers and workers: docker build -t offbeat:0.12.0 .
+# With GPUs: docker build --build-arg TORCH=https://download.pytorch.org/whl/cu128 -t offbeat:0.12.0 .
 FROM python:3.12-slim
 ARG TORCH=https://download.pytorch.org/whl/cpu
 ARG EXTRAS=cli

@@ -1,8 +1,8 @@
 """How much do the papers' methods learn from a script's steps, with and without ``--adapt``?
 
 Three small scripts train from scratch for 1,000 steps: a transformer on tiny Shakespeare with AdamW, an autoencoder of MNIST
-with Adam, and a classifier of MNIST with SGD and momentum. Each has the learning rate that is best for one machine, among
-those that are a factor of 2 apart. The workers are simulated, equally fast on average, and their messages take no time.
+with Adam, and a classifier of MNIST with SGD and momentum. Each has the best of three learning rates for one machine, which
+are a factor of 2 apart. The workers are simulated, equally fast on average, and their messages take no time.
 
 The figure is the sample efficiency: the share of its steps with which the script alone, with a shorter schedule, reaches the
 run's held-out loss. It is 0 if a sixteenth of the steps does better, or if the run fails.

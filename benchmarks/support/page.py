@@ -23,7 +23,7 @@ from .measure import Row
 from .record import OUT, RESULTS, Record, origin_of
 
 ROOT = Path(__file__).parents[2]
-PAGES = ROOT / "README.md", ROOT / "docs/performance.md", ROOT / "docs/papers/dana.md"
+PAGES = ROOT / "README.md", ROOT / "docs/choose.md", ROOT / "docs/performance.md", ROOT / "docs/papers/dana.md"
 PICTURES = {"median": ROOT / "docs/images/ahead.png"}
 PLACE = re.compile(r"(?s)(<!-- results: (\w+)(?:\.(\w+))?(, brief)? -->\n).*?(<!-- end -->)")
 

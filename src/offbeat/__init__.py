@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any
 from ._base.last_words import leave_last_words
 from .core.old_names import OldModules
 
-__version__ = "0.11.0"
+__version__ = "0.12.0"
 
 sys.meta_path.append(OldModules())
 atexit.register(leave_last_words)
