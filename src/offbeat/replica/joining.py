@@ -118,13 +118,15 @@ def _check_optimizer(worker: Driver, wish: MethodWish, binding: OptimizerBinding
     optimizer is in force, and what to expect."""
     terms = worker.terms
     binding.read_tempo(terms, worker.size)
-    if terms.worker:
+    if terms.worker and not rendezvous.method:  # the script of worker 0 may have named the method
         return
     named = wish.method or (None if binding.rule is None or isinstance(terms.method, ClockedMethod) else terms.method)
     dropped = "" if named is None else dropped_setting(named, binding, rendezvous.typed)
     is_scripts = not rendezvous.method and (wish.method is not None or repr(named) == repr(wish.default))
     if dropped and not is_scripts and not terms.step:  # a run that has begun like this goes on
         raise ValueError(dropped)
+    if terms.worker:
+        return
     if rendezvous.has_run and (text := in_force(terms.method, binding)):
         WORKER.info(text)
     for text in filter(None, (dropped, caveat(terms.method))):

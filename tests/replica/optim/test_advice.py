@@ -64,6 +64,15 @@ def test_so_is_one_that_was_typed_for_a_server(clock):
         clock.together(lambda: joined(run.rendezvous(0), SGD))
 
 
+def test_no_other_worker_of_a_launcher_goes_on_with_it(clock):
+    run = clock.serve(RunConfig(method := ob.DanaZero(), workers=2))
+    rendezvous = run.rendezvous(1, method=repr(method), typed=("momentum",))
+    first = clock.together(lambda: joined(run.rendezvous(0), SGD))[0]
+    with pytest.raises(ValueError, match=r"momentum = 0\.9.*has 0\.5"):
+        clock.together(lambda: joined(rendezvous, SGD))
+    first.leave()
+
+
 @pytest.mark.parametrize("argument", ["method", "default"])
 def test_a_script_that_has_both_settings_is_told_which_one_counts(tmp_path, said, argument):
     joined(Simulated(tmp_path, None, 2).rendezvous, SGD, **{argument: ob.AllReduce(ob.SGD(0.04))}).leave()

@@ -109,7 +109,7 @@ def outlook(method: Method, binding: OptimizerBinding, workers: int | None) -> s
         optimizer=name_of(binding.given).partition("(")[0],
         workers=workers or "several",
         method=_inner(method).name,
-        advice="Add --adapt" if helps else "--adapt does not change that, so train for longer",
+        advice="Add --adapt" if helps else "--adapt does not change that, so try --gain or a longer run",
     )
 
 
