@@ -68,7 +68,7 @@ def measure(
 
 
 def run() -> list[Row]:
-    return measure([str(EXAMPLES / "lora.py")], 16, METHODS[:1], 1, is_trainer=True)
+    return measure([str(EXAMPLES / "lora.py")], 16, ["slowmo"], 1, is_trainer=True)
 
 
 def main(argv: Sequence[str] | None = None) -> None:
