@@ -172,6 +172,7 @@ class RuleMethod(Averageable):
 
     in_place = passes_gradient = True
     combines: ClassVar[Combining | None] = "mean"
+    """Whatever exchanges such workers have, they average."""
     rule: Rule = SGD(0.05, momentum=0.9, nesterov=True)
     """The descent rule that applies each gradient to the parameters. Its schedules count this worker's steps."""
 
@@ -465,6 +466,7 @@ class GradientServer(ServerMethod):
 
     additive = takes_model = True
     combines: ClassVar[Combining | None] = "sum"
+    """Unless a subclass says otherwise, its server applies each gradient in full."""
 
     def init(self, start: Tensor) -> Oracle:
         return Oracle(start, unused(start))

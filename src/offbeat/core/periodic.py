@@ -116,6 +116,7 @@ class OuterMethod(PeriodicMethod):
 
     averages_all = True
     combines: ClassVar[Combining | None] = "mean"
+    """A subclass with its own `outer` step must declare this again."""
     inner: InnerMethod = Local()
     """The method that each worker runs between two averages."""
     _: KW_ONLY
