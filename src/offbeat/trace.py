@@ -151,8 +151,8 @@ class Traffic(NamedTuple):
     seconds: float
     worker: int  # -1: a connection on which no worker has joined, such as one that serves frozen parameters
     what: str
-    """``replies`` (of a server, with the first one), ``models``, ``frozen and buffers``, ``checkpoints``, ``shared steps``
-    or ``messages`` (without a gradient)."""
+    """``replies`` (of a server, with the first one), ``models``, ``method states``, ``frozen and buffers``,
+    ``checkpoints``, ``shared steps`` or ``messages`` (without a gradient)."""
     sent: float  # by the worker
     received: float  # by the worker, from the server or the coordinator
 

@@ -57,8 +57,10 @@ def _subject(frame: f.Frame) -> str:
             return SHARED_TRAFFIC
         case f.Reply():
             return "replies"
-        case f.Model() | f.SetValues() | f.CommonState():
+        case f.Model() | f.SetValues():
             return "models"
+        case f.CommonState():
+            return "method states"
         case f.StateTensor():
             return "frozen and buffers"
         case f.CheckpointPart():
