@@ -52,14 +52,14 @@ class Case(NamedTuple):
     exchanges: int = STEPS  # of each worker
 
 
-COORDINATOR = 1, 0, 1
+COORDINATOR, WITH_MOMENTUM = (1, 0, 1), (2, 0, 2)  # the second one also saves the peers' momentum
 CASES = {
     case.method.name: case
     for case in [
         Case(methods.AllReduce(), 1, COORDINATOR, 1),
         Case(methods.LocalSGD(period=2), 1, COORDINATOR, 1, STEPS // 2),
-        Case(methods.DiLoCo(period=2), 3, COORDINATOR, 1, STEPS // 2),
-        Case(methods.SlowMo(period=2), 3, COORDINATOR, 1, STEPS // 2),
+        Case(methods.DiLoCo(period=2), 3, WITH_MOMENTUM, 1, STEPS // 2),
+        Case(methods.SlowMo(period=2), 3, WITH_MOMENTUM, 1, STEPS // 2),
         Case(methods.StreamingDiLoCo(period=4, fragments=4, overlap=0), 1 + 2 / 4, (3, 0, 1), 1 / 4),
         Case(methods.DecoupledDiLoCo(period=4, fragments=4, overlap=1, overtime=0), 1 + 2 / 4, (5, 0, 1), 1 / 4),
         Case(methods.SGP(), 3, COORDINATOR, 1),
