@@ -56,7 +56,7 @@ COORDINATOR, WITH_MOMENTUM = (1, 0, 1), (2, 0, 2)  # the second one also saves t
 CASES = {
     case.method.name: case
     for case in [
-        Case(methods.AllReduce(), 1, COORDINATOR, 1),
+        Case(methods.AllReduce(), 1, WITH_MOMENTUM, 1),
         Case(methods.LocalSGD(period=2), 1, COORDINATOR, 1, STEPS // 2),
         Case(methods.DiLoCo(period=2), 3, WITH_MOMENTUM, 1, STEPS // 2),
         Case(methods.SlowMo(period=2), 3, WITH_MOMENTUM, 1, STEPS // 2),
@@ -154,11 +154,14 @@ def test_a_method_holds_and_sends_what_its_formulas_say(
     if has_server and case.method.hands_in:  # all fragments but the one that has just been sent
         exchanged += 2 * case.sent * (case.method.fragments - 1)
     begun = 2 * case.sent * isinstance(case.method, methods.ADPSGD)  # a visit begins before its gradient
+    has_adam = case.method.has_one_model  # the script's two moments take the place of the method's momentum
+    common, framing = (case.host == WITH_MOMENTUM) + has_adam, 0.1 * has_adam  # one peer sends that with its last model
     carried = sum(link.sent_bytes for link in links)
-    assert exchanged <= round(carried / M - models, 2) <= exchanged + begun
+    assert exchanged <= round(carried / M - models - common, 2) <= exchanged + begun + framing
     assert run.trace.wire_bytes == carried
 
     state, per_worker, messages = case.host
+    state, messages = state + has_adam, messages + has_adam
     assert state <= host.peak["cpu"] / M <= state + 2 * per_worker + messages + SLACK
     for worker in workers:
         held = (worker.peak["cpu"] - plain.peak["cpu"]) / M
