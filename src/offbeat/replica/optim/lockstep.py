@@ -54,7 +54,9 @@ class OptimizerLockstep:
             return self._adopted
         file = io.BytesIO()
         try:
-            states = [tree_map_only(Tensor, local, one.state_dict()) for one in self._binding.optimizers]
+            states = [
+                tree_map_only(Tensor, lambda t: local(t).cpu(), one.state_dict()) for one in self._binding.optimizers
+            ]
             torch.save((layout_of(self._binding.optimizers), states), file)
         except (AttributeError, TypeError, pickle.PickleError) as error:
             _warn("sent to a new worker or the host", error)
