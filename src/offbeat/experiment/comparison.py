@@ -7,7 +7,8 @@ import json
 import math
 import re
 from collections import Counter
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass
 from itertools import product
 from pathlib import Path
@@ -192,7 +193,7 @@ class Comparison:
     def read(cls, folder: str | Path) -> Comparison:
         """The comparison that `write` has written into ``folder``. Raises ``ValueError`` if it is damaged."""
         path = Path(folder) / "comparison.json"
-        try:
+        with explaining_damage(path):
             header = json.loads(path.read_text(encoding="utf-8"))
             if not formats.check(header.pop("format"), formats.COMPARISON, str(path)):
                 raise ValueError(f"its format is not {formats.COMPARISON!r}")
@@ -203,13 +204,20 @@ class Comparison:
                 key = Key(entry["label"], entry["workers"], entry["seed"])
                 trace = Trace.read(path.parent / entry["trace"])
                 cells.append(Cell(key, numbers(entry["figures"]), entry["failure"], entry["message"], trace))
-        except formats.OtherVersion:
-            raise
-        except (ValueError, KeyError, TypeError, AttributeError) as error:
-            raise ValueError(
-                f"{path} was not written by `offbeat compare`, or is damaged: {error!r}; run it again"
-            ) from None
         return cls(header, cells)
+
+
+@contextmanager
+def explaining_damage(path: Path) -> Iterator[None]:
+    """Inside of ``with``, an error in the content of a comparison's file becomes a ``ValueError`` that names it."""
+    try:
+        yield
+    except formats.OtherVersion:
+        raise
+    except (ValueError, KeyError, TypeError, AttributeError) as error:
+        raise ValueError(
+            f"{path} was not written by `offbeat compare`, or is damaged: {error!r}; run it again"
+        ) from None
 
 
 def digest(text: str) -> str:

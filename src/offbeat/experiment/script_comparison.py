@@ -13,6 +13,7 @@ from typing import Any, NamedTuple
 from .._base import formats
 from .._base.files import replace_text
 from .._base.json import dumps
+from .comparison import explaining_damage
 from .scores import Curve, Score
 
 FILE = "comparison.json"
@@ -199,19 +200,13 @@ class ScriptComparison:
     def read(cls, folder: Path) -> ScriptComparison | None:
         """The comparison in ``folder``; None if it has none of a script. Raises ``ValueError`` if it is damaged."""
         path = folder / FILE
-        try:
+        with explaining_damage(path):
             header: Any = json.loads(path.read_text("utf-8")) if path.is_file() else {"format": ""}
             if not formats.check(header.pop("format"), formats.SCRIPT_COMPARISON, str(path)):
                 return None
             score, cells = header.pop("score"), [_cell(**entry) for entry in header.pop("cells")]
             comparison = cls(header, score and Score(**score), cells)
             comparison.rows()
-        except formats.OtherVersion:
-            raise
-        except (ValueError, KeyError, TypeError, AttributeError) as error:
-            raise ValueError(
-                f"{path} was not written by `offbeat compare`, or is damaged: {error!r}; run it again"
-            ) from None
         return comparison
 
 
