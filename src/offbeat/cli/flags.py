@@ -24,7 +24,7 @@ from ..core.schedule import Rate
 from ..core.values import unknown
 from ..experiment import Grid
 from ..methods import all_methods
-from ..names import constructor, read
+from ..names import constructor, method_of, read
 from ..simulator.cluster import Cluster
 from ..simulator.presets import PRESETS
 from ..tasks import TASKS
@@ -240,8 +240,18 @@ def given_flags(argv: Sequence[str], script: Sequence[str]) -> dict[str, str]:
 def typed_variables(method: str, argv: Sequence[str] = (), script: Sequence[str] = ()) -> dict[str, str]:
     """The variable that tells a script's workers which of the optimizer's settings the user has typed for the ``method``."""
     flags = (word.partition("=")[0].replace("-", "_") for word in argv[: len(argv) - len(script)] if word[:2] == "--")
-    names = {*re.findall(r"(\w+)\s*=", method), *(flag[2:].rpartition(".")[2].removeprefix("no_") for flag in flags)}
+    names = {flag[2:].rpartition(".")[2].removeprefix("no_") for flag in flags}
+    if not _is_repr(method):
+        names.update(re.findall(r"(\w+)\s*=", method))
     return {"OFFBEAT_TYPED": " ".join(sorted(names & {"lr", "momentum", "nesterov", "betas", "eps", "weight_decay"}))}
+
+
+def _is_repr(text: str) -> bool:
+    """Whether a program has written a method as ``text``. That has all its defaults, which nobody has chosen."""
+    try:
+        return repr(method_of(text)) == text
+    except ValueError:
+        return False
 
 
 def refuse_beside_script(command: Any, argv: Sequence[str], names_method: bool, of_tasks: str) -> None:

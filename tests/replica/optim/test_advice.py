@@ -58,6 +58,12 @@ def test_any_other_one_is_accepted_and_the_optimizer_in_force_is_named(tmp_path,
     assert "the script's SGD(lr=0.01, momentum=0.5" in line
 
 
+def test_the_defaults_in_the_repr_of_a_method_do_not_count_as_typed(tmp_path):
+    joined(typed(tmp_path, repr(ob.AddedMoves(bits=32))), ADAMW).leave()
+    chosen = typed(tmp_path, repr(ob.AllReduce(ob.SGD(0.04))))
+    assert "lr = 0.04" in error_message(lambda: joined(chosen, SGD))
+
+
 def test_so_is_one_that_was_typed_for_a_server(clock):
     run = clock.serve(RunConfig(method_of("all-reduce(lr=0.04)"), workers=1))
     with pytest.raises(ValueError, match=r"lr = 0\.04.*has 0\.01"):
