@@ -68,7 +68,7 @@ class Stepper:
         self.trusts_gradients = False
         """Whether each step counts, even if it finds no gradient. A Trainer decides that itself."""
         binding = self.binding
-        has_run = self.worker.is_simulated or not passes.alone
+        self._has_run = has_run = self.worker.is_simulated or not passes.alone
         self._adjustments = [
             Adjustment(one, passes, lambda: binding.direct is not None, restored, lambda: binding.tempo)
             for one in (binding.optimizers if has_run or self.worker.is_clocked else ())
@@ -173,6 +173,8 @@ class Stepper:
         self.binding.absent = absent = [k for k, p in enumerate(self.flat.tensors) if p.grad is None]
         if absent and self.binding.served is not None:
             remarks = remarks._replace(absent=self.flat.spans_of(absent))
+        if self.binding.rule is not None and not self._has_run:  # in a run, the workers agree on them
+            self.binding.rule.cache.absent = absent
         filling = (math.nan if self._has_failed(loss) else 0.0) if scaling.has_overflowed else None
         self._advance(partial(self._gradient, filling, scaling.scale), _number(loss), remarks)
         return loss

@@ -9,6 +9,7 @@ from torch import nn
 import offbeat as ob
 from offbeat.names import method_of
 from offbeat.runtime.protocol.config import RunConfig
+from offbeat.runtime.rendezvous import Rendezvous
 from tests.support.simulated import Simulated
 from tests.support.small import random_inputs, vector
 
@@ -59,6 +60,11 @@ def test_and_in_a_launched_run(clock, each_size, name, dtype):
     run = clock.serve(RunConfig(method_of(name), workers=2))
     work = partial(train, make=OPTIMIZERS["adamw"], pause=lambda: clock.sleep(0.05), dtype=dtype)
     assert_only_the_frozen_layer_stays(clock.map(work, [run.rendezvous(worker) for worker in range(2)])[0], dtype)
+
+
+@pytest.mark.parametrize("name", NAMES)
+def test_and_without_a_launcher(name):
+    assert_only_the_frozen_layer_stays(train(Rendezvous(method=name), OPTIMIZERS["adamw"]))
 
 
 def test_and_if_two_servers_have_a_part_of_it_each(clock):

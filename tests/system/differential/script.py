@@ -73,7 +73,7 @@ def error(state: dict[str, Tensor], d: Draw) -> float:
 
 class Script:
     """One process of a worker. ``zero_is_a_gradient``: the plain loop follows the law of methods that exchange gradients,
-    for which a missing one is 0, and so is one that overflows. ``compute`` takes the time of a gradient."""
+    for which one that overflows is 0. ``compute`` takes the time of a gradient."""
 
     def __init__(
         self, d: Draw, worker: int = 0, zero_is_a_gradient: bool = False, compute: Callable[[], None] = lambda: None
@@ -250,8 +250,8 @@ class Script:
         d = self.d
         if self.replica is None and self.zero_is_a_gradient:
             for p in self.parameters:
-                p.grad = torch.zeros_like(p) if p.grad is None else p.grad
-                if p.dtype is torch.float16 and d.scaler:  # the mean is of unscaled gradients, and is rounded as such
+                # the mean is of unscaled gradients, and is rounded as such
+                if p.grad is not None and p.dtype is torch.float16 and d.scaler:
                     scale = self.scaler.get_scale()
                     p.grad.copy_((p.grad.float() / scale).half().float() * scale)
         if d.scaler.startswith("unscales"):
@@ -267,7 +267,7 @@ class Script:
 
     def _step_by_zero(self, backs_off: bool) -> None:
         for p in self.parameters:
-            p.grad = torch.zeros_like(p) if p.grad is None else p.grad.zero_()
+            p.grad = None if p.grad is None else p.grad.zero_()
         for optimizer in self.optimizers:
             optimizer.step()
         if backs_off:
