@@ -262,5 +262,6 @@ def test_a_coordinator_asks_for_a_model_only_when_it_needs_it(serve):
         assert link.sent_bytes == before
         assert not run.server.has_model_since(run.server.network.now())
         wait_until(lambda: train(model, replica, [6]) or not run.machine.is_collecting, "the model")
-        assert link.sent_bytes - before == first.nbytes
+        common = sum(t.nbytes for t in run.machine.common.tensors.values())
+        assert link.sent_bytes - before == first.nbytes + common
         assert not torch.equal(run.server.x(), first)

@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Self
 
 from ..._base.files import replace_text
+from ..._base.json import dumps_note
 
 ORDER, STATUS = ".order.json", ".status.json"
 TRACE = "trace.jsonl"
@@ -33,7 +34,7 @@ class SimulationOrder:
     fallback: str = ""  # the method for a script that has neither one of its own nor an optimizer
 
     def write(self, folder: Path) -> None:
-        replace_text(folder / ORDER, json.dumps(asdict(self)))
+        replace_text(folder / ORDER, dumps_note(asdict(self)))
 
     @classmethod
     def read(cls, folder: Path) -> Self:
@@ -69,7 +70,7 @@ class SimulationStatus:
         return f"step {self.steps:,}{total}" + (f", training loss {self.loss:.3g}" if math.isfinite(self.loss) else "")
 
     def write(self, folder: Path) -> None:
-        replace_text(folder / STATUS, json.dumps(vars(self)))
+        replace_text(folder / STATUS, dumps_note(vars(self)))
 
     @classmethod
     def read(cls, folder: Path) -> Self | None:
