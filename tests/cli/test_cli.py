@@ -142,8 +142,9 @@ def test_help_of_simulate_names_every_method_and_task_and_the_flags_of_the_defau
     text = output(capsys, "simulate", "--help")
     for cls in ob.methods.all_methods():
         assert cls.name in text
-    for part in (*ob.tasks.TASKS, "--workers", "--momentum", "--hidden", "--speed", "--seed", "(default: dana-zero)"):
+    for part in (*ob.tasks.TASKS, "--workers", "--momentum", "--hidden", "--speed", "--seed"):
         assert part in text
+    assert "(default: auto for a script, dana-zero for a task)" in text
     assert "--task.seed" not in text  # one seed for all
 
 
@@ -346,7 +347,8 @@ def test_dana_learns_at_its_own_rate_and_a_collapse_is_explained(capsys: pytest.
     words = ["--methods", "dana-zero", "nag-asgd", "--workers", "32", "--seeds", "0", "--jobs", "1", "--out", "x"]
     text = output(capsys, "compare", *words)
     assert Comparison.read("x").cells[0].figures["accuracy"] > 0.95
-    assert "Collapsed 1 of 1 nag-asgd, 32 workers, seed 0 (1 of 1 runs have failed): " in text
+    assert "Collapsed 1 of 1 " in text
+    assert "nag-asgd, 32 workers, seed 0 (1 of 1 runs have failed): " in text
     assert "Likely cause: momentum, at a lag of" in text
 
 

@@ -426,6 +426,7 @@ def test_all_scripts_exist_and_are_used() -> None:
     shared = {"many_tensors.py", "finetuner.py", "stack.py", "starting_line.py", "torchft_manager.py"}
     shared |= {
         "gradient_clock.py",
+        "small_jobs.py",
         race.ACCUMULATING_SCRIPT,
         median.SCRIPT.name,
         shared_cost.SCRIPT.name,

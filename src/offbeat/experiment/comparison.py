@@ -179,7 +179,7 @@ class Comparison:
         """
         folder = Path(folder)
         (folder / "traces").mkdir(parents=True, exist_ok=True)
-        cells, stems = [], stems_of({*self.header["methods"], *(cell.key.label for cell in self.cells)})
+        cells, stems = [], stems_of({*self.header.get("methods", ()), *(cell.key.label for cell in self.cells)})
         for cell in self.cells:
             path = f"traces/{stems[cell.key.label]}-{cell.key.workers}w-seed{cell.key.seed}.jsonl"
             if new is None or cell in new or not (folder / path).exists():
