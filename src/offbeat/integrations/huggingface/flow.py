@@ -6,6 +6,7 @@ The program's own callbacks decide when to log, evaluate, save and stop. The tra
 from __future__ import annotations
 
 import contextlib
+import copy
 from collections.abc import Callable, Iterator
 from typing import TYPE_CHECKING, Any
 
@@ -22,7 +23,7 @@ else:
 ACTIONS = "should_save", "should_evaluate", "should_log"
 NOT_COMPUTED = (
     "the callback {} has failed after a step that another worker has computed, with {!r}. What a forward pass leaves behind "
-    "is missing there, so the rest of that event is skipped"
+    "is missing there, so the rest of its on_step_end is skipped"
 )
 Tell = Callable[[str, Any], Any]
 """Passes the event of this name to all callbacks. It gets the trainer's ``control``, and returns it."""
@@ -33,6 +34,16 @@ class RunHandler(HandlerBase):
 
     __added__ = ("_offbeat",)
     _offbeat: RunFlow
+
+    def call_event(self, event: str, args: Any, state: Any, control: Any, **kwargs: Any) -> Any:
+        if not (event == "on_step_end" and self._offbeat.is_of_others):
+            return super().call_event(event, args, state, control, **kwargs)  # type: ignore[no-untyped-call]
+        single = copy.copy(self)  # the handler itself keeps its list, which a callback may read or change
+        for callback in list(self.callbacks):
+            single.callbacks = [callback]
+            with self._offbeat.tolerating(callback):
+                control = super(RunHandler, single).call_event(event, args, state, control, **kwargs)  # type: ignore[no-untyped-call]
+        return control
 
     def on_train_begin(self, args: Any, state: Any, control: Any, **kwargs: Any) -> Any:
         self._offbeat.begin(state.global_step)
@@ -71,6 +82,7 @@ class RunFlow:
     epoch_length: int  # its minibatches, as the trainer counts them
     lacking: int  # how many more minibatches than the present step a full one has
     computed = 0  # the last step of which this worker has computed a micro-batch
+    is_of_others = False  # whether it has computed none of the step that the callbacks were last told has ended
     overflows = 0  # the steps that a scaler has skipped, and that hold the schedule as they do alone
 
     def __init__(
@@ -182,22 +194,23 @@ class RunFlow:
             with self._as_other_process() if number in past else contextlib.nullcontext():
                 control = self._tell_begin(number, control, tell)
                 self._show(number, lacking if number == step else 0)
-                with self._tolerating() if number != self.computed else contextlib.nullcontext():
-                    control = tell("on_step_end", control)
+                self.is_of_others = number != self.computed
+                control = tell("on_step_end", control)
                 control = self._noting(number, control)
         self._ended = step
         self._show(step, lacking)
         return control
 
     @contextlib.contextmanager
-    def _tolerating(self) -> Iterator[None]:
-        """For the end of a step that other workers have computed. A callback may miss what its forward pass leaves behind."""
+    def tolerating(self, callback: Any) -> Iterator[None]:
+        """For the end of a step that other workers have computed. A ``callback`` may miss what a forward pass leaves behind."""
         try:
             yield
         except (AttributeError, LookupError, TypeError, ZeroDivisionError) as error:
             # Only the main worker's callbacks write files, and audits cover what the others' do to the model.
             warn = self.harness.warn_host if self.harness.replica.main else self.harness.warn_once
-            warn("callback", NOT_COMPUTED.format(" or ".join(self._own_callbacks()), error))
+            name = type(callback).__name__
+            warn(f"callback {name}", NOT_COMPUTED.format(name, error))
 
     def _tell_begin(self, number: int, control: Any, tell: Tell) -> Any:
         if number <= self._begun:
