@@ -96,6 +96,54 @@ def test_a_callback_that_fails_without_a_pass_ends_no_worker(pcs, tmp_path):
     assert sum("the callback Parts has failed after a step that another" in text for text in warnings_of(pcs)) == 1
 
 
+class Counting(transformers.TrainerCallback):
+    def __init__(self):
+        self.steps = []
+
+    def on_step_end(self, args, state, control, **_):
+        self.steps.append(state.global_step)
+
+
+def test_the_callbacks_after_it_see_each_step_and_are_not_blamed(pcs, tmp_path):
+    def program(seat):
+        options = {"gradient_accumulation_steps": 1, "learning_rate": 1e-3, "eval_strategy": "no"}
+        callbacks = [Parts(dict.pop), counting := Counting()]
+        plain = trainer(seat.folder, model=seat.paced(Keeping()), data=examples(80), callbacks=callbacks, **options)
+        return Outcome(trained(plain, seat.rendezvous).model, counting.steps)
+
+    alone, main, _ = run_twins(pcs, tmp_path, program, "always")
+    assert main.logs == alone.logs
+    assert sum("the callback Parts has failed" in text for text in warnings_of(pcs)) == 1
+    assert not any("callback Counting" in text for text in warnings_of(pcs))
+
+
+class Storing(transformers.Trainer):
+    """Deletes its lists with each log, as TRL's ORPO does."""
+
+    def __init__(self, *args, **kwargs):
+        super().__init__(*args, **kwargs)
+        self.stored = {}
+
+    def _prepare_inputs(self, inputs):
+        self.stored.setdefault("train", {}).setdefault("size/x", []).append(float(inputs["x"].norm()))
+        return super()._prepare_inputs(inputs)
+
+    def log(self, logs, *args, **kwargs):
+        super().log(logs | {name: sum(each) for name, each in self.stored.pop("train", {}).items()}, *args, **kwargs)
+
+
+def test_a_helpers_figures_reach_a_trainer_that_deletes_its_lists_with_each_log(pcs, tmp_path):
+    def program(seat):
+        options = {"gradient_accumulation_steps": 1, "learning_rate": 1e-3, "eval_strategy": "no", "logging_steps": 1}
+        plain = trainer(seat.folder, model=seat.paced(Net()), data=examples(80), kind=Storing, **options)
+        history = trained(plain, seat.rendezvous).state.log_history
+        return Outcome(plain.model, [line.get("size/x") for line in history if "loss" in line])
+
+    alone, main, _ = run_twins(pcs, tmp_path, program, "always")
+    assert main.logs == pytest.approx(alone.logs)
+    assert pcs.run.trace().column("share_1").nan_to_num().mean() > 0.3
+
+
 def test_a_callback_that_fails_after_its_own_pass_ends_the_run(pcs, tmp_path):
     def failing(seat):
         return logging_parts(seat, take=dict.get if seat.rendezvous is None else lambda parts, _: parts["size"])

@@ -1,7 +1,8 @@
 """Shared steps in a script for accelerate.
 
-The script's loop gets only this worker's micro-batches, and the last ``backward`` of a step completes its gradient. If
-a helper's share comes back then, ``sync_gradients`` turns False again, and the loop goes on with that share.
+The script's loop gets only this worker's micro-batches. Until ``backward``, ``sync_gradients`` is what it is for that
+micro-batch alone, since the loss may depend on it. Afterwards it says whether this worker's part of the step is complete.
+If a helper's share comes back, the loop goes on with that.
 
 That needs one ``backward`` for each micro-batch, inside of ``accumulate``. So the main worker gives out no job
 before it has seen that in one micro-batch, and the run keeps whole steps if the script does anything else.
@@ -48,7 +49,7 @@ class StepFeed:
             self._returned = None
             self.is_last = not part.has_queued
             if part.is_shared:
-                accelerator.step = size - 1 if self.is_last else min(accelerator.step, size - 2)
+                accelerator.step = size - len(self.step) + index
             self._backwards.append(0)
             self._rates = self._harness.rates()
             yield part.input_of(self.step.all[index])
@@ -72,7 +73,9 @@ class StepFeed:
             self._harness.keep_whole_steps(IRREGULAR)
         if self.is_last and (returned := self.step.part.next()) is not None:
             self._returned = returned
-            self.is_last = self._accelerator.sync_gradients = False
+            self.is_last = False
+        if self.step.part.is_shared:
+            self._accelerator.sync_gradients = self.is_last
 
     def before_step(self) -> None:
         """Keep whole steps if the script has called ``backward`` by itself."""

@@ -2,11 +2,12 @@
 
 The trainer goes through all micro-batches of a step at each worker, so its callbacks and its counts of tokens are as
 they are alone. Only ``training_step`` differs. A call computes the worker's next micro-batch unless the trainer has not
-come to that yet, and the last call completes the step.
+come to that yet, and the last call completes the step. Meanwhile ``sync_gradients`` is what it is for that micro-batch alone.
 """
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Callable
 from typing import Any
 
@@ -86,14 +87,17 @@ class TrainerStep:
         """The result of the trainer's next call of ``training_step``, which is ``compute`` for one micro-batch."""
         self._calls += 1
         is_last, part = self._calls == len(self._inputs), self._step.part
-        loss = torch.zeros((), device=self._trainer.args.device)
+        loss, accelerator = torch.zeros((), device=self._trainer.args.device), self._trainer.accelerator
         while (index := part.peek()) is not None and (is_last or index < self._calls):
             part.next()
+            syncs, accelerator.sync_gradients = accelerator.sync_gradients, index == len(self._inputs) - 1
             try:
                 loss = loss + self._recorded(compute, part.input_of(self._inputs[index]), sums)
             except RuntimeError as error:
                 if not (is_out_of_memory(error) and part.give_up()):
                     raise
+            finally:
+                accelerator.sync_gradients = syncs
             part.end_micro_batch()
             if not is_last:
                 return loss
@@ -121,9 +125,9 @@ class TrainerStep:
         return loss
 
     def _add_metrics(self, received: dict[str, list[float]]) -> None:
-        metrics = self._metrics
         for name, values in received.items():
-            if name.startswith(METRIC):
+            if name.startswith(METRIC) and isinstance(by_mode := getattr(self._trainer, "_metrics", None), dict):
+                metrics = by_mode.setdefault("train", defaultdict(list))
                 metrics.setdefault(name.removeprefix(METRIC), []).extend(values)
         if getattr(self._trainer, "_total_train_tokens", 0):
-            metrics["num_tokens"] = [self._trainer._total_train_tokens]
+            self._metrics["num_tokens"] = [self._trainer._total_train_tokens]

@@ -10,11 +10,13 @@ not carried but reported, as `StateWatch` reports other state.
 
 from __future__ import annotations
 
+import ast
 import time
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
+from functools import reduce
 from itertools import islice
 from typing import Any, NamedTuple
 
@@ -179,7 +181,13 @@ class TrainerSums:
 
     def add(self, received: Mapping[str, list[float]]) -> None:
         """At the main worker, add what the helpers have recorded in a step."""
-        for attribute in self._changed.keys() | self._reads if received else ():
+        attributes = {name: vars(self._trainer).get(name) for name in self._changed.keys() | self._reads}
+        for record, values in received.items():  # a trainer may delete its lists and sums with each log
+            if record.startswith(APPENDED):
+                _create(attributes, record.removeprefix(APPENDED), [])
+            elif record.startswith(PROVEN) and any(values):
+                _create(attributes, record.removeprefix(PROVEN), 0.0)
+        for attribute in attributes if received else ():
             for name, place in _places_in(vars(self._trainer), attribute):
                 if isinstance(place.value, list):
                     like = place.value[-1] if place.value else None
@@ -206,6 +214,23 @@ class TrainerSums:
     def load(self, state: Mapping[str, float]) -> None:
         """Continue from a `state`. Each sum gets its value after the first micro-batch that reads it, which may create it."""
         self._saved = dict(state)
+
+
+def _create(attributes: dict[str, Any], name: str, empty: Any) -> None:
+    """Make the place with this ``name`` among the trainer's ``attributes``, if it is an entry of a dictionary there."""
+    keys: list[Any] = []
+    # The name has come from another machine, so it is parsed, and never evaluated.
+    with suppress(SyntaxError, ValueError, LookupError, TypeError):
+        node = ast.parse(name, mode="eval").body
+        while isinstance(node, ast.Subscript) and len(keys) < DEPTH:
+            keys.insert(0, ast.literal_eval(node.slice))
+            node = node.value
+        first, *inner = ast.unparse(node).split(".")
+        entries = reduce(lambda owner, attribute: vars(owner)[attribute], inner, attributes[first])
+        for key in keys[:-1]:
+            entries = entries[key] if isinstance(entries, defaultdict) else dict.setdefault(entries, key, {})
+        if len(entries) < LARGEST:
+            dict.setdefault(entries, keys[-1], empty)
 
 
 def _is_for_logs(name: str) -> bool:

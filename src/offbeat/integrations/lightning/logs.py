@@ -8,7 +8,7 @@ would sum too: logs with ``sync_dist=True``, and metrics of torchmetrics.
 from __future__ import annotations
 
 import contextlib
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Iterator
 from typing import Any
 
@@ -49,6 +49,7 @@ class EpochLogs:
         self._updates = Counter[str]()  # in this epoch's calls of ``training_step``
         self._before: dict[str, Tensor] | None = None  # a helper's sums, during a micro-batch
         self._received: dict[str, Tensor] = {}  # the sums of the helpers' micro-batches
+        self._waiting = defaultdict[str, list[float]](list)  # their records, until this worker has logged that name too
 
     @contextlib.contextmanager
     def training_step(self) -> Iterator[None]:
@@ -79,9 +80,12 @@ class EpochLogs:
     def end_step(self, part: StepPart) -> None:
         """At the main worker, keep what the helpers have recorded in a step."""
         for key, numbers in part.received.items():
-            name = key.removeprefix(RECORD)
-            metric = self._metrics.get(name, self._results.get(name))
-            if key != name and metric is not None and not len(numbers) % _size_of(metric):
+            if key.startswith(RECORD):
+                self._waiting[key.removeprefix(RECORD)] += numbers
+        for name in list(self._waiting):
+            if (metric := self._metrics.get(name, self._results.get(name))) is None:
+                continue
+            if not len(numbers := self._waiting.pop(name)) % _size_of(metric):
                 added = torch.tensor(numbers, dtype=torch.float64).view(-1, _size_of(metric)).sum(0)
                 self._received[name] = self._received.get(name, 0.0) + added
 

@@ -382,6 +382,8 @@ class _Epoch:
         self.steps = Steps(fit.harness, loader, trainer.current_epoch, self.accumulate, self.plan)
         self.ends_step: bool | None = None
         """Whether the present minibatch is the last one of its step; None before the first one."""
+        self.index = 0
+        """That of the present minibatch in its step."""
         self.is_ended = False
         self.reached = self.checked = place.done * self.accumulate
         """The run's minibatches of this epoch: up to the present one, and up to the last check for a validation."""
@@ -414,7 +416,7 @@ class _Epoch:
             ):
                 fit.harness.process.tell_at_main("own steps", OWN_STEPS)
             while (index := step.part.next()) is not None:
-                self.ends_step = not step.part.has_queued
+                self.ends_step, self.index = not step.part.has_queued, index
                 k = len(step) if self.ends_step else index + 1
                 if step.part.is_shared:
                     self._count_to(index)
@@ -436,6 +438,19 @@ class _Epoch:
         with self._logs.training_step():
             yield
         self.check_rates()
+
+    @contextlib.contextmanager
+    def as_alone(self) -> Iterator[None]:
+        """While a micro-batch of a shared step is computed, the Trainer's flags are those of its place in the step."""
+        progress = self.fit.trainer.fit_loop.epoch_loop.batch_progress
+        own = self.ends_step, progress.is_last_batch
+        if self.step is not None and self.step.part.is_shared:
+            self.ends_step = self.index == len(self.step) - 1
+            progress.is_last_batch = self.ends_step and not self.steps.has_more() and not self.steps.is_cut()
+        try:
+            yield
+        finally:
+            self.ends_step, progress.is_last_batch = own
 
     def _note_rates(self) -> None:
         self._rates = self.fit.harness.rates()
@@ -468,7 +483,10 @@ class _Epoch:
             return
         self._logs.end_micro_batch(step.part)
         while (index := step.part.next()) is not None:
-            compute(step.part.input_of(step.all[index]), (self.steps.done - 1) * self.accumulate + index)
+            self.index = index
+            self._count_to(index, is_begun=True)
+            with self.as_alone():
+                compute(step.part.input_of(step.all[index]), (self.steps.done - 1) * self.accumulate + index)
         self._logs.end_step(step.part)
         self._count_to(len(step) - 1, is_begun=True)
 
@@ -594,7 +612,7 @@ class _Optimization(OptimizationBase):
             batch = trainer.strategy.batch_to_device(batch, dataloader_idx=0)
             make_closure(loop._build_kwargs(OrderedDict(), batch, index), optimizer, index)()
 
-        return _Followed(closure, lambda: epoch.complete_step(compute))
+        return _Followed(closure, epoch.as_alone, lambda: epoch.complete_step(compute))
 
     def _make_zero_grad_fn(self, batch_idx: int, optimizer: Any) -> Any:
         """In a shared step, a worker clears its gradients with its own first micro-batch, whatever its index."""
@@ -606,14 +624,16 @@ class _Optimization(OptimizationBase):
 
 
 class _Followed:
-    """A ``closure`` of Lightning, after each call of which ``then`` is called."""
+    """A ``closure`` of Lightning that runs in a ``context``, and after each call of which ``then`` is called."""
 
-    def __init__(self, closure: Any, then: Callable[[], None]) -> None:
+    def __init__(self, closure: Any, context: Callable[[], Any], then: Callable[[], None]) -> None:
         self._closure = closure
+        self._context = context
         self._then = then
 
     def __call__(self, *args: Any, **kwargs: Any) -> Any:
-        loss = self._closure(*args, **kwargs)
+        with self._context():
+            loss = self._closure(*args, **kwargs)
         self._then()
         return loss
 
