@@ -17,7 +17,8 @@ from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[2]
 TESTS = ["tests/base", "tests/kernels", "tests/runtime/protocol", "tests/cli", "tests/replica/test_first.py"]
-"""Together they use each dependency."""
+TESTS += ["tests/shared_steps/test_packing.py", "tests/shared_steps/test_inputs.py"]
+"""Together they use each dependency, and share steps whose jobs carry their tensors."""
 
 
 def lowest() -> list[str]:
