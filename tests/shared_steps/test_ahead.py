@@ -15,7 +15,6 @@ from offbeat._base.throughput import Names
 from offbeat.report.shares import shares_of, shares_over_time
 from offbeat.runtime.protocol.config import RunConfig
 from offbeat.shared_steps import buckets
-from offbeat.shared_steps.audits import Auditor
 from offbeat.shared_steps.dealer import Dealer
 from offbeat.shared_steps.gaps import LIMIT
 from tests.support.virtual_runs import compute
@@ -245,52 +244,18 @@ def shortened(clock, bits=8):
     return fleet
 
 
-def early_audits(monkeypatch):
-    """Collects the step of each audit that is ordered, and whether its job is early."""
-
-    def order(self, worker, step, micro_batch, is_early=False, order=Auditor.order):
-        if (audit := order(self, worker, step, micro_batch, is_early)) is not None:
-            ordered.append((step, is_early))
-        return audit
-
-    ordered = []
-    monkeypatch.setattr(Auditor, "order", order)
-    return ordered
-
-
-@pytest.mark.parametrize("bits", [8, 32])
-def test_a_routine_audit_needs_no_lockstep_unless_that_makes_it_finer(clock, monkeypatch, bits):
-    ordered, fleet = early_audits(monkeypatch), shortened(clock, bits)
-    fleet.train(uses=None)
-    routine = [is_early for step, is_early in ordered if 20 < step <= STEPS // EPOCHS]
-    assert routine == [bits == 8] * 2  # one for each helper, so none was lost or doubted
-    assert "differs" not in fleet.terminal
-
-
 @pytest.mark.parametrize(("bits", "error"), [(8, 0.15), (32, 0.02)])
-def test_a_helper_that_goes_wrong_while_it_works_ahead_is_found_by_its_next_audit(clock, monkeypatch, bits, error):
-    ordered, fleet = early_audits(monkeypatch), shortened(clock, bits)
+def test_a_helper_that_goes_wrong_while_it_works_ahead_is_found_by_its_next_audit(clock, bits, error):
+    fleet = shortened(clock, bits)
     fleet.error = lambda worker, step: error * (worker == 1 and step > 15)
     fleet.train(uses=None)
-    assert "the gradient of worker 1 differs from its own" in fleet.terminal
     assert "worker 2 differs" not in fleet.terminal
-    helped = [step for step, event in enumerate(fleet.run.trace(), 1) if event.extra.get("share_1", 0) > 0]
-    assert 20 < max(helped) < min(step for step, _ in ordered if step > 20)
-
-
-def test_an_audit_whose_early_job_is_dropped_comes_with_the_next_one(clock, monkeypatch):
-    def edit(replica, model):
-        if replica.worker.terms.worker == 0 and ordered and ordered[-1][1] and not edited:
-            edited.append(ordered[-1][0])
-            with torch.no_grad():
-                model.body[0].weight.mul_(0.5)
-
-    ordered, edited, fleet = early_audits(monkeypatch), [], shortened(clock)
-    fleet.workers = 2
-    fleet.before_step = edit
-    fleet.train(uses=None)
-    assert edited[0] + 1 in dict(ordered)
-    assert "differs" not in fleet.terminal
+    steps = list(enumerate(fleet.run.trace(), 1))
+    helped = [step for step, event in steps if event.extra.get("share_1", 0) > 0]
+    assert max(helped) < min(step for step, event in steps if event.extra.get("differences", 0) > 0)
+    assert "the gradient of worker 1 differs from its own" in fleet.terminal
+    assert f"That may have affected {len(helped)} earlier steps" in fleet.terminal
+    assert steps[-1][1].extra["share_2"] > 0
 
 
 def test_no_early_job_is_lost_while_a_helper_lingers_after_the_one_before(clock, monkeypatch):

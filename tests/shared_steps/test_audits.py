@@ -9,13 +9,9 @@ import torch
 from torch import nn
 
 import offbeat as ob
-from offbeat.shared_steps.audits import AuditHistory, Auditor, AuditResult
-from offbeat.shared_steps.codecs import Bits
-from offbeat.shared_steps.helpers import Helper
 from offbeat.shared_steps.worker.helping import HelperEngine
 from offbeat.watch.status import RunStatus
 from tests.shared_steps.test_script import DATA, Team
-from tests.support.sentences import sentences
 from tests.support.virtual_runs import compute
 from tests.support.world import World
 from tests.system.disaster.schedule import small_blocks
@@ -130,82 +126,6 @@ def test_random_numbers_raise_no_false_alarm(clock, monkeypatch, kind, words):
     assert share_of_guest(team) > 0.4
 
 
-def test_audits_cost_a_long_run_less_than_two_percent():
-    auditor, audits = Auditor(["weight"]), 0
-    auditor.records[1], finding = AuditHistory(), AuditResult("", False, [[1.0]])
-    for step in range(1, 1001):
-        auditor.note_evaluation(step)
-        if audit := auditor.order(1, step, 0):
-            auditor.add_own(audit, finding, Bits.DENSE)
-            auditor.add(1, finding)
-            audits += 1
-    assert 10 < audits < 20
-
-
-def audited(own, theirs, is_exact=False, audits=3):
-    """The first letters of the verdicts on one helper, and the warnings. The functions give each worker's result of an audit."""
-    auditor, verdicts = Auditor(["weight"], is_exact), ""
-    auditor.records[1] = AuditHistory()
-    for step in range(audits):
-        auditor.demand(1)
-        audit = auditor.order(1, step, 0)
-        auditor.add_own(audit, own(audit), Bits.DENSE)
-        verdicts += {"DIFFERS": "X"}.get(name := auditor.add(1, theirs(audit)).name, name[0])
-    return verdicts, " ".join(auditor.warnings.values())
-
-
-@pytest.mark.parametrize(("platform", "draws", "with_dropout", "without", "verdicts", "words"), [
-    ("same", "always", 1.05, 1.05, "PPP", ""), ("other", "never", 1.2, 1.2, "PPP", ""),
-    ("same", "always", 2.0, 2.0, "DXX", "differs from its own by"), ("other", "never", 2.0, 2.0, "DXX", "differs from its own by"),
-    ("other", "in dropout", 2.0, 1.0, "DPP", ""), ("other", "in dropout", 2.0, 2.0, "DXX", "differs from its own by"),
-    ("other", "always", 2.0, 2.0, "DUU", "cannot tell that from a fault"),
-])  # fmt: skip
-@pytest.mark.parametrize("is_exact", [False, True])
-def test_dropout_on_unlike_devices_is_no_excuse_until_it_is_checked(
-    platform, draws, with_dropout, without, verdicts, words, is_exact
-):
-    def result(audit, platform="same", length=1.0):
-        is_random = draws == "always" or (draws == "in dropout" and audit.has_dropout)
-        return AuditResult(platform, is_random, [[length]] * audit.times, is_coarse=True)
-
-    found, warnings = audited(
-        result, lambda a: result(a, platform, with_dropout if a.has_dropout else without), is_exact
-    )
-    assert found == (verdicts.replace("U", "X") if is_exact else verdicts)
-    assert words in warnings
-    assert bool(warnings) == bool(words)
-
-
-def own_result(audit):
-    return AuditResult("", False, [[1.0] * 16])
-
-
-def noise(k):
-    return (1 + 0.1 * torch.randn(16, generator=torch.Generator().manual_seed(k))).tolist()
-
-
-@pytest.mark.parametrize(
-    ("sketch", "verdicts", "exact_verdicts", "words"),
-    [
-        (lambda k: [2 - 0.5**k] * 16, "DXX", "DXX", "point to carried state"),
-        (lambda k: [1.0 + bool(k)] * 16, "DXX", "DXX", "point to carried state"),
-        (lambda k: [1 + 0.01 * k] * 16, "DXX", "DXX", "point to carried state"),
-        (noise, "DUU", "DXX", "own generator, or carried state"),
-        (lambda k: [3 + each for each in noise(k)], "DXX", "DXX", "differs from its own by"),
-    ],
-    ids=["a recurrent net", "the last micro-batch", "a counter", "noise", "noise and another loss"],
-)
-def test_a_helper_whose_own_results_differ_gets_the_cause_that_they_show(sketch, verdicts, exact_verdicts, words):
-    def theirs(audit):
-        return AuditResult("", False, [sketch(k) for k in range(audit.times)])
-
-    for is_exact, due in (False, verdicts), (True, exact_verdicts):
-        found, warnings = audited(own_result, theirs, is_exact)
-        assert found == due
-        assert words in warnings
-        assert sentences(warnings) <= 3
-
-
 @pytest.mark.parametrize("resets", [False, True], ids=["through the epoch", "within a step"])
 def test_with_carried_state_the_main_worker_goes_on_alone_and_in_order(clock, resets):
     def loss_of(model, x, worker, step):
@@ -218,10 +138,11 @@ def test_with_carried_state_the_main_worker_goes_on_alone_and_in_order(clock, re
 
     team, hidden, order = Team(clock), {}, []
     clock.map(lambda worker: train(team, worker, loss_of), range(3))
-    assert sum("point to carried state" in text for text in team.run.notices()) == 1
+    assert team.has_said("so worker 0 goes on alone. Look for carried state")
+    assert team.has_said("No step is affected")
     assert not team.has_said(PROMISE)
     assert share_of_guest(team) == 0
-    assert order[12:] == list(range(12, len(DATA)))
+    assert order == list(range(len(DATA)))
 
 
 def test_helpers_return_when_no_state_is_carried_any_more(clock):
@@ -233,8 +154,68 @@ def test_helpers_return_when_no_state_is_carried_any_more(clock):
     team, hidden = Team(clock), {}
     clock.map(lambda worker: train(team, worker, loss_of), range(2))
     assert share_of_guest(team) > 0.2
-    assert team.has_said("may differ from that of the script alone, since a micro-batch depends on carried state")
+    assert team.has_said("may differ from that of the script alone, since its micro-batches depend on each other")
     assert not team.has_said(PROMISE)
+
+
+def carrying(acts):
+    """A loss with a context from the micro-batch before, in the steps and at the places at which that ``acts``."""
+
+    def loss_of(model, x, worker, step):
+        index = int((x == DATA).all(2).all(1).nonzero()) % 4
+        before, contexts[worker] = contexts.get(worker, 0.0), x
+        return plain(model, x + before * acts(step, index), worker, step)
+
+    contexts = {}
+    return loss_of
+
+
+def along_gradient(model, x, worker, step):
+    """As adversarial training does."""
+    return plain(model, x if model.weight.grad is None else x + 3 * model.weight.grad[0], worker, step)
+
+
+@pytest.mark.parametrize("is_exact", [False, True])
+@pytest.mark.parametrize("place", [0, 1, 2, 3])
+def test_a_dependence_at_any_one_place_is_found_and_named(clock, place, is_exact):
+    team, loss_of = Team(clock, is_exact=is_exact), carrying(lambda step, index: index == place)
+    clock.map(lambda worker: train(team, worker, loss_of, DATA.repeat(16, 1, 1)), range(2))
+    assert team.has_said("the script's micro-batches depend on each other")
+    assert not any(event.extra.get("share_1", 0) > 0 for event in list(team.run.trace())[-50:])
+
+
+@pytest.mark.parametrize("is_exact", [False, True])
+def test_a_habit_that_begins_late_is_found_and_the_steps_before_are_counted(clock, is_exact):
+    team, loss_of = Team(clock, is_exact=is_exact), carrying(lambda step, index: 70 <= step < 130)
+    clock.map(lambda worker: train(team, worker, loss_of, DATA.repeat(14, 1, 1)), range(2))
+    helped = [step for step, event in enumerate(team.run.trace()) if event.extra.get("share_1", 0) > 0]
+    before = sum(step < 130 for step in helped)
+    assert 70 < before < 120
+    assert team.has_said(f"That may have affected {before} earlier steps")
+    assert (len(helped) == before) == is_exact
+
+
+@pytest.mark.parametrize("is_exact", [False, True])
+def test_a_read_of_the_accumulated_gradient_is_named_and_stops_the_helpers_of_an_exact_run(clock, is_exact):
+    team = Team(clock, is_exact=is_exact)
+    main, _ = clock.map(lambda worker: train(team, worker, along_gradient), range(2))
+    assert team.has_said("Look for .grad or clipping inside the loop")
+    assert not team.has_said(PROMISE)
+    assert torch.equal(main, train(team, None, along_gradient)) == is_exact
+    assert share_of_guest(team) == 0 if is_exact else share_of_guest(team) > 0.3
+
+
+@pytest.mark.parametrize("workers", [2, 4])
+def test_audits_go_on_for_the_whole_run_within_their_budget_and_the_summary_counts_them(clock, workers):
+    team = Team(clock, wish="always")
+    clock.map(lambda worker: train(team, worker, data=DATA.repeat(20, 1, 1)), range(workers))
+    trace = team.run.trace()
+    seconds = trace.column("seconds").diff()[5:]
+    assert 0.012 < 1 - float(seconds.median() / seconds.mean()) <= 0.02
+    audits = trace.column("audits").nan_to_num()
+    assert audits[-170:].sum() >= workers - 1
+    value, words = trace.throughput().sentences()["audits"]
+    assert f"{value} {words}".startswith(f"{audits.sum():.0f} found no difference")
 
 
 @pytest.mark.parametrize(
@@ -471,27 +452,6 @@ def test_dropout_does_not_keep_such_a_guest_from_helping(clock):
     team.layer = Dropping
     clock.map(lambda worker: halved(team, worker, lambda model, x: model(model.dropout(x)).square().mean()), range(2))
     assert share_of_guest(team) > 0.4
-
-
-@pytest.mark.parametrize(
-    ("percents", "states"),
-    [
-        ([5.4, 7.9, 5.4, 7.4], "DDWW"),  # measured with float16 against bfloat16
-        ([16.5, 28.0], "DU"),  # and with a mean over each text
-        ([4.7, 22.5, 8.6, 18.1], "DDDU"),
-        ([3.4, 7.6, 8.1, 19.6, 8.6, 37.3], "DDWDDU"),
-        ([5.0, 20.0, 5.0, 5.0, 5.0, 20.0, 5.0, 5.0, 5.0], "DDDDWDDDW"),
-    ],
-)
-def test_neither_rounding_nor_one_outlier_bans_such_a_guest(percents, states):
-    auditor, helper, found = Auditor(["weight"]), Helper(False, parts=2), ""
-    auditor.records[1] = AuditHistory(parts=2)
-    for step, percent in enumerate(percents):
-        auditor.demand(1)
-        auditor.add_own(auditor.order(1, step, 0), AuditResult("new", False, [[100.0]], True), Bits.EIGHT)
-        helper.note_audit(auditor.add(1, AuditResult("old", False, [[100.0 + percent]], True)))
-        found += helper.state.name[0]
-    assert found == states
 
 
 def test_such_a_guest_stands_by_if_the_examples_of_a_micro_batch_depend_on_each_other(clock):

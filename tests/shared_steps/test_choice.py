@@ -3,7 +3,7 @@
 import pytest
 import torch
 
-from offbeat.shared_steps.audits import AuditFindings
+from offbeat.shared_steps.auditor import AuditFindings
 from offbeat.shared_steps.buckets import BucketLayout
 from offbeat.shared_steps.choice import LASTING_STEPS, ModeSelector, Prospect, accumulation_advice, limits
 from offbeat.shared_steps.codings import PackerPair
@@ -166,12 +166,12 @@ def test_only_a_clearly_faster_helper_is_a_reason_to_launch_elsewhere(pace, is_n
     assert any("launch on" in limit.cure for limit in limits(prospect)) == is_named
 
 
-@pytest.mark.parametrize("unchecked", [{"audits": AuditFindings(have_passed=False)}, {"advancing": None}])
-def test_the_promise_waits_for_the_checks(unchecked):
-    judge, checked = ModeSelector(True), measured().evidence(SHORTEST)
-    phases = [checked._replace(**unchecked)] * 3 + [checked] * 3
+def test_the_promise_waits_for_the_watch_and_says_what_was_checked():
+    judge, checked = ModeSelector(True), measured().evidence(SHORTEST)._replace(audits=AuditFindings(passed=12))
+    phases = [checked._replace(advancing=None)] * 3 + [checked] * 3
     told = [choice.text for step, each in enumerate(phases, 1) if (choice := judge.judge(each, step, step, 1000))]
     assert ["as it would alone" in text for text in told] == [False, True]
+    assert "(12 audits found no difference)" in told[1]
 
 
 def test_turns_that_a_gap_prevents_name_it_and_no_flag():

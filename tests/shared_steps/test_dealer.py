@@ -7,7 +7,8 @@ from random import Random
 import pytest
 import torch
 
-from offbeat.shared_steps.audits import AuditHistory, Auditor, AuditResult
+from offbeat.shared_steps.auditor import Auditor
+from offbeat.shared_steps.audits import AuditResult
 from offbeat.shared_steps.buckets import BucketLayout
 from offbeat.shared_steps.codecs import Bits
 from offbeat.shared_steps.codings import PackerPair
@@ -134,14 +135,15 @@ def test_an_early_job_is_expected_by_the_end_of_the_one_before_and_may_take_twic
 def test_an_audit_costs_workers_that_take_turns_one_turn(due):
     dealer = with_helpers(1, auditor=Auditor(["weight"]), ahead="always")
     dealer.lag.guard.is_due = lambda step: False
-    dealer.auditor.records[1] = AuditHistory(due=due, gap=500)
-    now, finding, turns, audits = 0.0, AuditResult("", False, [[1.0]]), "", []
-    for _ in range(30):
+    now, turns, audits = 0.0, "", []
+    for step in range(1, 31):
+        if step == due:
+            dealer.auditor.note_evaluation()
         dealer.begin([1.0], now, ends=Ends(keeps_last=False), following=[1.0])
         reports = []
         while (action := dealer.next(now)) is not None:
             if isinstance(action, Deal):
-                audits += action.audits.values()
+                audits += [step] * len(action.audits)
                 reports.append((dealer.step, action.audits.get(1)))
             elif isinstance(action, DealAhead):
                 reports.append((dealer.step + 1, None))
@@ -149,13 +151,15 @@ def test_an_audit_costs_workers_that_take_turns_one_turn(due):
                 turns += "h" * dealer.accepts(1, 1.0, lambda: 1.0)
             else:
                 now, turns = now + 1, turns + "m"
-        for step, audit in reports:
+        for number, audit in reports:
+            finding = AuditResult("", False, [{0: [1.0]}])
             if audit:
-                dealer.add_own_audit(audit, finding, Bits.DENSE)
-            dealer.report(1, step, Timing({0: 1.0}), now, audit and finding)
+                dealer.auditor.add_own(number, finding, Bits.DENSE)
+            dealer.report(1, number, Timing({0: 1.0}), now, audit and finding)
         dealer.end(now, lambda: 1.0)
         dealer.note_move([1], now, now)
-    assert len(audits) == 1
+    assert len(audits) == 2
+    assert due <= audits[1] <= due + 1
     assert "hmmh" in turns[10:]
     assert turns[10:].count("mm") == 1
     assert "mmm" not in turns[10:]
@@ -167,7 +171,8 @@ def test_a_helper_with_slow_first_jobs_is_tried_again_although_the_main_worker_h
         dealer.begin([2.0, 1.0, 1.0], now)
         while (action := dealer.next(now)) is not None:
             if isinstance(action, Deal):
-                for worker, (indices, _) in (jobs := action.jobs).items():
+                jobs = jobs if action.are_shadows else action.jobs
+                for worker, (indices, _) in action.jobs.items():
                     pace = 9.0 if worker == 2 and step < 3 else 1.1
                     dealer.report(worker, dealer.step, Timing(dict.fromkeys(indices, pace)), now + pace * len(indices))
             elif isinstance(action, Add):
@@ -183,7 +188,7 @@ def test_a_helper_with_slow_first_jobs_is_tried_again_although_the_main_worker_h
 )
 def test_the_main_worker_keeps_the_end_of_a_step(helpers, first, own):
     dealer = with_helpers(helpers)
-    dealer.begin([2.0, 3.0, 1.0, 2.0], 0.0, ends=Ends(first))
+    dealer.begin([2.0, 3.0, 2.0, 2.0], 0.0, ends=Ends(first))
     dealt = [index for indices, _ in dealer.next(0.0).jobs.values() for index in indices]
     assert sorted({0, 1, 2, 3}.difference(dealt)) == own
 

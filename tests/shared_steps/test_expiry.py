@@ -6,6 +6,7 @@ from torch import nn
 
 from offbeat.replica.data import helped_pass
 from offbeat.shared_steps import buckets
+from offbeat.shared_steps.auditor import AuditRecord
 from offbeat.shared_steps.helpers import FIRST_READING, RECENT_READ, Helper, WeightRead
 from offbeat.shared_steps.script import arrivals, backward, inputs
 from offbeat.shared_steps.script.after_step import RETRY, AfterStep
@@ -113,7 +114,7 @@ def test_a_helper_gets_carried_micro_batches_again_after_it_could_not_read_some(
 
 @pytest.mark.quick
 def test_a_habit_of_reading_takes_two_reads_and_ends_with_a_job_that_has_none():
-    helper, found = Helper(is_near=False), []
+    helper, found = Helper(False, AuditRecord()), []
     for step, each in enumerate([NONE, SEEN, NONE, SEEN, SEEN, *[SEEN] * 40, NONE]):
         helper.note_read(each, step)
         found.append(helper.habitual_read(step + 1))
@@ -122,7 +123,7 @@ def test_a_habit_of_reading_takes_two_reads_and_ends_with_a_job_that_has_none():
 
 @pytest.mark.quick
 def test_without_jobs_a_habit_of_reading_expires_ever_later():
-    helper, step, lengths = Helper(is_near=False), 0, []
+    helper, step, lengths = Helper(False, AuditRecord()), 0, []
     for _ in range(3):
         helper.note_read(SEEN, step)
         lengths.append(next(k for k in range(10_000) if helper.habitual_read(step + k) is None))

@@ -4,43 +4,36 @@ import math
 
 import pytest
 
-from offbeat.shared_steps.audits import AuditVerdict
+from offbeat.shared_steps.auditor import AuditRecord
 from offbeat.shared_steps.backoff import Backoff
 from offbeat.shared_steps.capacity import FIRST_BAN, LONGEST_BAN, Capacity
-from offbeat.shared_steps.helpers import Helper, HelperState
+from offbeat.shared_steps.helpers import Helper
 
 pytestmark = pytest.mark.quick
 EVENTS = {
     "fault": Helper.note_fault,
     "grave": lambda helper: helper.note_fault(is_grave=True),
-    "good": Helper.note_success,
-    **{verdict.name.lower(): lambda helper, verdict=verdict: helper.note_audit(verdict) for verdict in AuditVerdict},
+    "good": lambda helper: helper.note_success(is_checked=True),
+    "trial": lambda helper: helper.note_success(is_checked=False),
 }
 
 
 @pytest.mark.parametrize(
-    ("parts", "events", "state"),
+    ("events", "is_planned"),
     [
-        (1, "fault fault good fault fault", "WORKING"),
-        (1, "fault fault fault", "RESTING"),
-        (1, "grave", "RESTING"),
-        (1, "grave good", "WORKING"),
-        (1, "doubtful good", "DOUBTED"),
-        (1, "doubtful passed", "WORKING"),
-        (1, "doubtful grave good", "SUSPENDED"),
-        (1, "doubtful differs doubtful good", "SUSPENDED"),
-        (1, "doubtful differs passed", "WORKING"),
-        (2, "passed passed", "DOUBTED"),
-        (2, "passed passed passed", "WORKING"),
-        (2, "grave passed", "DOUBTED"),
-        (2, "passed differs", "UNFIT"),
+        ("fault fault good fault fault", True),
+        ("fault fault fault", False),
+        ("grave", False),
+        ("grave trial", True),
+        ("grave trial fault", False),
+        ("grave trial good fault fault", True),
     ],
 )
-def test_a_helpers_state_follows_from_its_jobs(parts, events, state):
-    helper = Helper(is_near=False, parts=parts)
+def test_a_helpers_share_follows_from_its_jobs(events, is_planned):
+    helper = Helper(False, AuditRecord())
     for event in events.split():
         EVENTS[event](helper)
-    assert helper.state is HelperState[state]
+    assert helper.is_planned == is_planned
 
 
 def test_pauses_grow_to_a_limit_and_recover():

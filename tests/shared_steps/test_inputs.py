@@ -2,6 +2,7 @@
 
 import random
 from collections import Counter
+from types import SimpleNamespace
 from typing import NamedTuple
 
 import pytest
@@ -14,6 +15,7 @@ from offbeat.launcher import copies
 from offbeat.runtime.protocol.accounts.note_table import SENDS_DATA
 from offbeat.runtime.protocol.config import RunConfig
 from offbeat.shared_steps import measures
+from offbeat.shared_steps.dealer import Dealer
 from offbeat.watch.status import RunStatus
 from tests.support.virtual_runs import compute
 from tests.system.twins.pcs import pcs  # noqa: F401
@@ -130,7 +132,7 @@ def test_a_helper_loads_nothing_for_a_step(clock, kind):
     torch.testing.assert_close(pair.train(kind(ROWS), kind(ROWS)), pair.script(None, kind(ROWS)))
     assert pair.share > 0.45
     assert pair.loaded[1] == (0 if kind is list else 3 * 4)  # a stream's first step shows whether it is the same
-    assert not pair.times_said("differ")
+    assert pair.times_said("differ") == pair.times_said("found no difference")
 
 
 @pytest.mark.parametrize("delay", [0, 11], ids=["from the start", "late"])
@@ -243,6 +245,29 @@ def test_each_such_job_is_checked(clock, monkeypatch, cause):
     assert pair.times_said(OTHER_DATA) == 1
     assert pair.times_said(OTHER_INPUTS) == (cause != "size")
     assert pair.share > (0.4 if cause == "size" else 0.05)
+
+
+class Labelled(SimpleNamespace):
+    def __iter__(self):
+        return iter((self.x, self.y))
+
+
+@pytest.mark.parametrize("kind", [list, Stream])
+def test_a_guest_learns_an_attribute_that_only_later_steps_have(clock, monkeypatch, kind):
+    def collate(rows):
+        x, y = torch.utils.data.default_collate(rows)
+        has_picture = any(row is ROWS[k] for row in rows for k in (33, 65))
+        return Labelled(x=x, y=y, picture=x) if has_picture else Labelled(x=x, y=y)
+
+    def report(self, worker, step, timing, *rest, report=Dealer.report):
+        declined.extend([step] * (timing is not None and not timing.computed))
+        return report(self, worker, step, timing, *rest)
+
+    pair, declined = Pair(clock), []
+    monkeypatch.setattr(Dealer, "report", report)
+    pair.loader = lambda worker, data, size: DataLoader(data, size, collate_fn=collate)
+    torch.testing.assert_close(pair.train(kind(ROWS), kind(ROWS)), pair.script(None, kind(ROWS)))
+    assert len(declined) == pair.times_said("own ones lack") == (kind is Stream)  # which cannot be read again
 
 
 @pytest.mark.parametrize("processes", [0, 1])

@@ -8,7 +8,7 @@ import torch
 
 import offbeat as ob
 from offbeat.methods.look_ahead import look_ahead
-from offbeat.shared_steps.gaps import FIRST_INTERVAL, HUGE, LIMIT, STRETCH, GapGuard, gap_between
+from offbeat.shared_steps.gaps import FIRST_INTERVAL, HUGE, LIMIT, GapGuard, gap_between
 from offbeat.shared_steps.lag import lag_wish
 from offbeat.shared_steps.plan import MAIN, WorkerSpeed, seconds_ahead, split, split_ahead
 from tests.shared_steps.test_simulated import Wide, small_buckets  # noqa: F401
@@ -66,33 +66,6 @@ def test_a_warm_up_does_not_lengthen_the_intervals_after_it():
 def test_after_a_large_gap_two_small_ones_do_not_suffice():
     measured, allowed = guarded(lambda step: SMALL if step > 5 else 3 * LIMIT)
     assert allowed[0] == measured[3] + 1
-
-
-@pytest.mark.parametrize(("distance", "counts"), [(SMALL, True), (0.9 * LIMIT, False), (9 * LIMIT, False)])
-def test_an_audit_at_the_estimate_saves_a_measurement_if_its_distance_is_small(distance, counts):
-    guard = GapGuard()
-    for step in 1, 3:
-        guard.order(step)
-        guard.add(step, SMALL)
-    due = next(step for step in range(4, 99) if guard.is_due(step))
-    guard.add_audit(due - 1, distance)
-    assert guard.is_due(due) != counts
-    assert guard.is_small
-
-
-def test_audits_neither_begin_a_lag_nor_replace_the_measurement_after_lockstep():
-    guard, held = GapGuard(), []
-    guard.add_audit(5, 0.0)
-    guard.add_audit(10, 0.0)
-    assert guard.gap is None
-    for step in range(11, 200):
-        if step % 10 == 0:
-            guard.add_audit(step, SMALL)
-        held += [step] * (guard.is_small and not guard.allows(step))
-        if guard.is_due(step):
-            guard.order(step)
-            guard.add(step, SMALL)
-    assert len(held) >= 2 * STRETCH
 
 
 def test_the_gap_is_relative_to_the_true_gradient():

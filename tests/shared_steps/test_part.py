@@ -1,20 +1,24 @@
 """How a script drives the loop of its role, and what each of its passes gets."""
 
 import threading
+from collections import defaultdict, namedtuple
 from dataclasses import dataclass
+from types import SimpleNamespace
 
+import numpy
 import pytest
 import torch
 
 from offbeat.runtime.protocol.accounts.jobs import HelperJob
 from offbeat.runtime.protocol.accounts.minibatches import Lease
-from offbeat.shared_steps.audits import Audit
 from offbeat.shared_steps.claims import JobCourse, JobExtent
+from offbeat.shared_steps.script.copies import copy_of
 from offbeat.shared_steps.script.job import passes_of
 from offbeat.shared_steps.script.micro_batches import MicroBatches
-from offbeat.shared_steps.script.part import MicroPass, StepPart, copy_of, whole_step
+from offbeat.shared_steps.script.part import MicroPass, StepPart, whole_step
 
 pytestmark = pytest.mark.quick
+Pair = namedtuple("Pair", "x marks")
 
 
 def step_of(loop):
@@ -55,20 +59,56 @@ def test_an_object_that_cannot_be_copied_is_shared():
     assert not batch["x"].any()
 
 
+class Attributes(dict):
+    __getattr__ = dict.__getitem__
+
+
+def refuse(*_):
+    raise SystemExit("the copy has run the script's code")
+
+
+class Wary:
+    __slots__ = ("__dict__", "slot")
+    __getattribute__ = __setattr__ = __deepcopy__ = __copy__ = __reduce_ex__ = __iter__ = refuse
+
+
+class WaryList(list):
+    __init__ = __iter__ = append = extend = refuse
+
+
+class WaryTensor(torch.Tensor):
+    __torch_function__ = classmethod(refuse)
+
+
+def test_a_copy_calls_no_code_of_the_scripts_classes():
+    wary, listed, x = object.__new__(Wary), list.__new__(WaryList), torch.zeros(2)
+    object.__setattr__(wary, "slot", x), object.__setattr__(wary, "itself", wary), list.append(listed, x)
+    batch = Attributes(wary=wary, listed=listed, marked=x.as_subclass(WaryTensor), array=numpy.zeros(2))
+    batch |= {"counts": defaultdict(list, a=[1]), "pair": Pair(x, {1}), "plain": SimpleNamespace(x=x)}
+    copied = copy_of(batch)
+    own = object.__getattribute__(copied.wary, "slot").add_(1)
+    assert own is copied.listed[0] is copied.pair.x is copied.plain.x
+    assert object.__getattribute__(copied.wary, "itself") is copied.wary
+    assert not x.any()
+    assert all(type(copied[key]) is type(each) and copied[key] is not each for key, each in batch.items())
+    copied.counts["a"].append(2), copied.counts["b"].append(3), copied.pair.marks.add(2)
+    assert (batch.counts, batch.pair.marks) == ({"a": [1]}, {1})
+
+
 @pytest.mark.parametrize(
-    ("audit", "parts", "expected"),
+    ("preludes", "parts", "expected"),
     [
-        (None, 1, "3 4"),
-        (Audit(0, 0, 2), 1, "0?- 0?- 3 4"),
-        (Audit(3, 0, 1), 1, "3? 4"),
-        (Audit(3, 0, 2), 1, "3?- 3? 4"),
-        (Audit(4, 0, 1), 2, "8?- 9?- 6 7 8 9"),
+        ([], 1, "3 +4"),
+        ([[3], [3]], 1, "3-. 3-. 3 +4"),
+        ([[3, 4]], 1, "3- +4-. 3 +4"),
+        ([[4]], 2, "8- 9-. 6 7 +8 +9"),
     ],
 )
-def test_each_micro_batch_of_a_job_counts_once_after_the_passes_of_its_audit(audit, parts, expected):
+def test_each_micro_batch_of_a_job_counts_once_after_its_preludes(preludes, parts, expected):
     job, course = HelperJob(1, Lease(0, 0, 0), 1, [3], parts=parts), JobCourse(JobExtent([3], is_open=True))
-    passes = list(passes_of(job, audit, lambda: course, lambda done: course.extend(JobExtent([3, 4]))))
-    assert " ".join(f"{each.own}{'?' * each.is_probed}{'-' * (not each.counts)}" for each in passes) == expected
+    passes = list(passes_of(job, preludes, lambda: course, lambda done: course.extend(JobExtent([3, 4]))))
+    marked = (f"{'+' * each.follows}{each.own}{'-' * (not each.counts)}{'.' * each.ends_prelude}" for each in passes)
+    assert " ".join(marked) == expected
     assert [each.has_queued for each in passes] == [True] * (len(passes) - 1) + [False]
 
 

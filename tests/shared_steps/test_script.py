@@ -86,7 +86,7 @@ def test_each_coding_ends_near_the_lone_weights(clock, bits, dtype, in_blocks, e
     assert torch.equal(main, guest)
     assert (main - alone).norm() < error * (alone - start).norm()
     assert team.steps == {0: 24}
-    assert RunStatus(team.run.server.status()).shares[1] == pytest.approx(0.5, abs=0.03)
+    assert RunStatus(team.run.server.status()).shares[1] == pytest.approx(0.5 * 22 / 24, abs=0.03)  # after its audit
     sent = sum(note.received for note in team.run.trace().traffic if note.worker == 1)
     assert sent < 26 * (820 * bits / 8 + 200) + 2 * 820 * 4
 

@@ -30,6 +30,16 @@ FIXED = {
     "a hook collects": Draw("lightning", EXACT, (h.HookCollects, h.ModelCounts, h.Sums)),
     "gradients after the step": Draw("accelerate", RESUME, (h.ReadsGradients,)),
     "an epoch's sum after a resume": Draw("lightning", RESUME, (h.Sums,), event="stop"),
+    "a penalty where a Trainer syncs": Draw("trainer", EXACT, (h.PenalizesLast,), micro_batches=6),
+    "one where accelerate does": Draw("accelerate", EXACT, (h.PenalizesLast,)),
+    "one where Lightning steps": Draw("lightning", AHEAD, (h.PenalizesLast,), guests=2),
+    "one by a count": Draw("loop", EXACT, (h.ActsAtOwnCount,)),
+    "documents": Draw("loop", LOCKSTEP, (h.ClearsAtDocuments,), micro_batches=3),
+    "pairs": Draw("accelerate", EXACT, (h.ClearsUnlessItFollows,), micro_batches=2),
+    "state after a warm-up": Draw("trainer", TURNS, (h.CarriesLate,)),
+    "state now and then": Draw("loop", EXACT, (h.CarriesSometimes,)),
+    "the accumulated gradient": Draw("lightning", EXACT, (h.FollowsGradient,)),
+    "a pruned model in bfloat16": Draw("loop", LOCKSTEP, (h.BfloatModel, h.PrunesOnce)),
     "a reference follows in turns": Draw("trainer", TURNS, (h.FollowsWithReference,)),
 }
 """Scripts that have shown a fault. They stay the same when a new habit changes the draws."""

@@ -22,9 +22,9 @@ LISTED = 8
 """Largest number of workers that a sentence lists."""
 FIGURES = ("relative_work", "mean_waiting", "max_waiting", "mean_gain", "last_gain")
 """The names that `Throughput.figures` may have."""
-MARKS = ("overdue", "gain", "spared", "early", "early_gap")
+MARKS = ("overdue", "gain", "spared", "early", "early_gap", "audits", "differences")
 """The figures of a step that show an exchange during the next one (a reply is overdue, or its round has ended), the
-seconds that helpers have spared its worker, and whether they have worked ahead, with which gap."""
+seconds that helpers have spared its worker, whether they have worked ahead, with which gap, and their audits."""
 SHARED_TRAFFIC = "shared steps"
 """The `Traffic.what` of moves and of helpers' gradients."""
 
@@ -129,6 +129,7 @@ class Throughput:
         self._shared = 0  # timed steps with helpers
         self._lagged = 0  # steps with early gradients
         self._gap = math.nan  # the last one that a helper has measured
+        self._audits = self._differences = 0.0  # the audits that have passed, and those that have not
         self._elapsed: dict[int, float] = {}
         """For each worker that trains: the seconds from the end of its first step to that of its last one."""
         self._before = 0.0  # seconds of training before the last time without any worker
@@ -143,6 +144,10 @@ class Throughput:
             self._lagged += 1
         if (gap := extra.get("early_gap")) is not None and gap >= 0:
             self._gap = gap
+        if 0 < (audits := extra.get("audits") or 0) < math.inf:
+            self._audits += audits
+        if 0 < (differences := extra.get("differences") or 0) < math.inf:
+            self._differences += differences
         self._end = seconds
         if worker not in self._elapsed:
             self._elapsed[worker] = 0.0
@@ -221,8 +226,8 @@ class Throughput:
         return figures
 
     def sentences(self, names: Names | None = None, last_round: bool = True) -> dict[str, tuple[str, str]]:
-        """The value and the explanation of ``throughput``, ``waiting``, ``lag`` and ``gain``, as far as they are known.
-        ``last_round`` adds that round's figures."""
+        """The value and the explanation of ``throughput``, ``waiting``, ``lag``, ``audits`` and ``gain``, as far as they
+        are known. ``last_round`` adds that round's figures."""
         names = names or Names()
         figures, shares, said = self.figures(), self.waiting, {}
         if "relative_work" in figures:
@@ -246,6 +251,10 @@ class Throughput:
             share = percent(self._lagged / sum(pace.gradients for pace in self.workers.values()))
             error = f" (last gradient error: {100 * self._gap:.1f} %)" if self._gap >= 0 else ""
             said["lag"] = "1 step", f"in {share} of the steps, for which helpers have worked ahead{error}"
+        if total := self._audits + self._differences:
+            found = "a difference from" if self._differences else "no difference from"
+            count = f"{self._differences:.0f} of {total:.0f}" if self._differences else f"{total:.0f}"
+            said["audits"] = count, f"found {found} the script alone (an audit samples one step at one helper)"
         if (last := self.round) and not self.is_shared:
             more = [f"gain {times(last['gain'])} from {times(last['size'])} times its steps"]
             more += [f"{last['round']:.3g} s"] if "round" in last else []

@@ -16,7 +16,17 @@ from .run_pictures import WIDTH, align
 from .theme import COLOURS, INK, canvas
 
 SHARE = re.compile(r"share_(\d+)")
-OTHER_FIGURES = "batch", "micro_batches", "spared", "early", "early_gap", "latency", "byte_seconds"
+OTHER_FIGURES = (
+    "batch",
+    "micro_batches",
+    "spared",
+    "early",
+    "early_gap",
+    "audits",
+    "differences",
+    "latency",
+    "byte_seconds",
+)
 POINTS = 100
 
 

@@ -17,10 +17,11 @@ The decisions:
     open_step.py where each micro-batch of a step is
     lag.py       whether helpers work one step ahead
     gaps.py      whether their early gradients are close enough
-    helpers.py   the state that decides which work a helper gets
+    helpers.py   which work a helper gets
     backoff.py   how long to wait before another try
     capacity.py  how large a micro-batch a helper can compute
-    audits.py    whether a helper computes the main worker's function
+    auditor.py   when a step is audited, and whose gradients count after that
+    audits.py    whether a helper gets the gradients of the script alone, and if not, why
     choice.py    whether sharing pays, and what limits it
     holdups.py   the notices on what keeps a run in lockstep, or a helper idle
 

@@ -7,7 +7,7 @@ from collections.abc import Callable, Mapping, Sequence
 from operator import itemgetter
 from typing import Literal, NamedTuple, get_args
 
-from .audits import AuditFindings
+from .auditor import AuditFindings
 from .codecs import Bits
 from .codings import Coding
 from .gaps import LIMIT
@@ -186,12 +186,10 @@ class Evidence(NamedTuple):
         """Up to two sentences on what the user may expect of the result."""
         if caveats := [sentence for sentence in (self._lag, self.caveat) if sentence]:
             return caveats
-        apart = " and ".join(self.apart)
-        return [f"The script trains as it would alone{apart and f', apart from {apart}'}"] if self.is_checked else []
-
-    @property
-    def is_checked(self) -> bool:
-        return self.audits.have_passed and self.advancing is not None
+        apart, count = " and ".join(self.apart), self.audits.passed
+        checked = f" ({count} audit{'s' if count > 1 else ''} found no difference)" if count else ""
+        promise = f"The script trains as it would alone{apart and f', apart from {apart}'}{checked}"
+        return [] if self.advancing is None else [promise]
 
     @property
     def caveat(self) -> str:

@@ -10,6 +10,8 @@ Micro-batches stay in that queue for as long as they can. Whenever the main work
 If the engine names the following step's micro-batches too, the dealer gives those out as *early* jobs. A helper begins such
 a job when it is done with its present one, at an estimate of the weights unless the true ones have come. Lockstep is the same
 without a following step.
+
+A *shadow* is a job whose micro-batches the main worker computes too, so that nobody waits for it: a trial, or an audit.
 """
 
 from __future__ import annotations
@@ -19,16 +21,17 @@ import threading
 from collections import deque
 from collections.abc import Callable, Iterable, Mapping, Sequence, Set
 from functools import partial, wraps
-from statistics import median_low
+from statistics import fmean, median_low
 from typing import Concatenate, NamedTuple, ParamSpec, TypeVar
 
-from .audits import Audit, AuditHistory, Auditor, AuditResult, AuditVerdict
+from .auditor import Auditor, AuditRecord, AuditRoom
+from .audits import Audit, AuditResult
 from .backoff import Backoff
 from .choice import Evidence, ModeSelector, Prospect, StepChoice, Wish
 from .claims import JobExtent, portion
 from .codecs import Bits
 from .codings import Coding
-from .helpers import Helper, HelperState, OpenJob, WeightRead
+from .helpers import Helper, OpenJob, WeightRead
 from .holdups import Holdups
 from .lag import Lag
 from .measures import EVIDENCE, Measures
@@ -62,7 +65,8 @@ class Deal(NamedTuple):
     model first, if that has changed, and pass each helper's answer to `Dealer.report`."""
 
     jobs: dict[int, JobExtent]
-    audits: dict[int, Audit]  # of some of those helpers, all on one micro-batch of the main worker
+    are_shadows: bool = False
+    audits: dict[int, Audit] = {}  # noqa: RUF012  # for all of them or none. The main worker has its part too.
 
 
 class DealAhead(NamedTuple):
@@ -71,7 +75,6 @@ class DealAhead(NamedTuple):
 
     jobs: dict[int, JobExtent]
     measurer: int | None  # see `HelperJob.measures`
-    audits: dict[int, Audit]  # of some of the other helpers: see `Dealer.early_audit`
 
 
 class CloseJobs(NamedTuple):
@@ -147,6 +150,7 @@ class Dealer:
         self._coded = 0.0  # seconds since then
         self._moves: list[int] = []  # the steps in each move since the last step
         self._lacks_length = ahead != "never"  # whether the next step of the main worker alone is to add to the lengths
+        self._audited = 0  # the last step that an audit has held up
         self._was_ahead = False  # whether an early gradient has counted
         self._present = OpenStep(0, (), Ends())
         self._following: OpenStep | None = None
@@ -173,15 +177,12 @@ class Dealer:
     def join(self, worker: int, is_near: bool, parts: int = 1, has_other_data: bool = False) -> Helper:
         """Add a helper, which computes each micro-batch in this many ``parts``."""
         self.leave(worker)
-        self.helpers[worker] = Helper(is_near, parts, self.step)
+        audits = AuditRecord(parts) if self.auditor is None else self.auditor.admit(worker, parts)
+        self.helpers[worker] = Helper(is_near, audits, self.step)
         self.helpers[worker].has_other_data = has_other_data
         self.measures.helpers[worker] = HelperTimes()
         self._break.recover()
         self._chosen = -math.inf
-        if self.auditor is not None:
-            self.auditor.records[worker] = AuditHistory(parts)
-            if self.auditor.is_exact:  # a single shared step would spoil a script with carried state
-                self.helpers[worker].suspend()
         return self.helpers[worker]
 
     @_atomic
@@ -192,6 +193,8 @@ class Dealer:
             if worker in step.awaited and not step.awaited[worker].has_arrived:
                 step.take_back(worker)
         self.helpers.pop(worker, None)
+        if self.auditor is not None:
+            self.auditor.records.pop(worker, None)
         if not stays_in_run:
             self.measures.helpers.pop(worker, None)
 
@@ -209,8 +212,9 @@ class Dealer:
             later.note_start(now if timing is None else now - timing.up.lag - timing.main_in.lag)
         if timing is not None:
             self._note_sizes(worker, job, timing)
-        if self.auditor is not None and (finding is not None or not job.is_early):
-            self._note_verdict(worker, self.auditor.add(worker, finding, timing is not None and timing.is_early))
+        if self.auditor is not None and finding is not None:
+            self.auditor.add(worker, step, finding, self.step)
+            self._audited = max(self._audited, self.step)
         if timing is None or not timing.computed or not timing.computed.keys() <= job.sizes.keys():
             helper.note_fault()
             if owner is not None:
@@ -218,7 +222,7 @@ class Dealer:
             return False
         self._note_times(worker, step, job, timing, now)
         if owner is None or worker not in owner.awaited:
-            helper.note_success()  # it was only late, which its times show
+            helper.note_success(is_checked=False)  # it was a shadow, or only late, which its times show
             return False
         owner.requeue(index for index in job.sizes if index not in timing.computed)
         job.sizes, job.has_arrived = {index: job.sizes[index] for index in timing.computed}, True
@@ -270,31 +274,11 @@ class Dealer:
             self._present.gap = timing.gap
 
     def _note_sizes(self, worker: int, job: OpenJob, timing: Timing) -> None:
-        capacity, sizes = self.measures.capacities[worker], job.sizes | job.audited
+        capacity, sizes = self.measures.capacities[worker], job.sizes
         capacity.add(sizes[index] for index in timing.computed if index in sizes)
         failed = min((sizes[index] for index in timing.failed if index in sizes), default=None)
         if failed is not None and capacity.fail(failed, self.step, min(self._present.sizes), timing.is_broken_off):
             self.too_small.append(worker)
-
-    def add_own_audit(self, audit: Audit, finding: AuditResult, bits: Bits) -> None:
-        """See `Auditor.add_own`."""
-        assert self.auditor is not None
-        for worker, verdict in self.auditor.add_own(audit, finding, bits).items():
-            self._note_verdict(worker, verdict)
-
-    def _note_verdict(self, worker: int, verdict: AuditVerdict | None) -> None:
-        if self.auditor is not None and (helper := self.helpers.get(worker)) is not None and verdict is not None:
-            helper.note_audit(verdict)
-            if (distance := self.auditor.records[worker].early_distance) is not None:
-                self.lag.guard.add_audit(self.step, distance)
-            if not helper.counts:
-                self.auditor.demand(worker)
-
-    def postpone_audit(self, worker: int) -> None:
-        """Let a helper's next job have an audit, and come soon, because its present one could not have that."""
-        assert self.auditor is not None
-        self.auditor.demand(worker)
-        self.helpers[worker].rest.recover()
 
     @_atomic
     def take_back(self, worker: int) -> None:
@@ -327,11 +311,11 @@ class Dealer:
                 self._lengths.append(own)
         is_plausible = self._is_plausible(length / count)
         if is_plausible:
-            helper.note_success()
+            helper.note_success(is_checked=True)
         elif is_own_finite:  # else the step is to blame, or a scaler
             helper.note_fault()
         step.has_planned &= is_own_finite  # a step that overflows says nothing about what sharing gains
-        if not (is_plausible and helper.counts):
+        if helper.audits.owed or not is_plausible:
             step.take_back(worker)
             return False
         step.counted[worker] += count
@@ -357,11 +341,6 @@ class Dealer:
         return list(self._present.awaited)
 
     @property
-    def early_audit(self) -> Audit | None:
-        """After `begin`, the audit that came with the step's early jobs. The engine must do the main worker's part."""
-        return self._present.audit
-
-    @property
     def has_following(self) -> bool:
         """Whether `begin` has named the following step's micro-batches."""
         return self._following is not None
@@ -371,11 +350,9 @@ class Dealer:
         """Give up the early jobs, because something has changed that they have relied on. Call it before the step's first
         action."""
         for step in filter(None, (self._present, self._following)):
-            for worker, job in list(step.awaited.items()):
+            for worker in list(step.awaited):
                 step.take_back(worker)
-                if step.audit is not None and job.audited and worker in self.helpers:
-                    self.postpone_audit(worker)
-            step.has_planned, step.audit = False, None
+            step.has_planned = False
 
     @_atomic
     def begin(
@@ -425,7 +402,7 @@ class Dealer:
             case Deal() | DealAhead() | CloseJobs() | Add(), began:
                 self._coded += now - began
         self._present.own_began = None
-        action = self._deal(now) or self._deal_ahead(now) or self._deal_shadows(now) or self._proceed(now)
+        action = self._audit(now) or self._deal(now) or self._deal_ahead(now) or self._try(now) or self._proceed(now)
         if isinstance(action, Compute):
             self._present.own, self._present.own_began = action.micro_batch, now
         self._last = action, now
@@ -459,7 +436,7 @@ class Dealer:
     def _deadline(self, job: OpenJob) -> float:
         """A job may be late for as long as the main worker would need for it. That at most doubles what it costs. An early
         job may also take twice as long on the link, since its loss would hold up the helper's next one too."""
-        sizes = [*job.sizes.values(), *list(job.audited.values()) * job.audits]
+        sizes = [*job.sizes.values(), *filter(None, [job.repeated])]
         patience = max(self.measures.own_time(sizes), LEAST_PATIENCE)
         if job.is_early:
             patience += job.transfer
@@ -473,12 +450,19 @@ class Dealer:
             self._lacks_length = False
             if math.isfinite(own := length()):
                 self._lengths.append(own)
-        coded, self._coded, self._present.ended = self._coded + now - self._last[1], 0.0, now
+        step, alone = self._present, self.measures.own_time(self._present.sizes)
+        coded, self._coded, step.ended = self._coded + now - self._last[1], 0.0, now
+        gain = alone - (self._last[1] - step.began) - coded
         self._moves.clear()
-        if not self._present.has_planned:
+        if self.auditor is not None:
+            self.auditor.note_help(step.counted.keys() - {MAIN})
+            if step.has_planned or self.step <= self._audited:
+                seconds = now - step.began + self.measures.between
+                self.auditor.budget.add_step(seconds, alone, gain, is_disturbed=self.step <= self._audited)
+        if not step.has_planned:
             return
         self.measures.coding.append(coded)
-        self._gains.append(self.measures.own_time(self._present.sizes) - (self._last[1] - self._present.began) - coded)
+        self._gains.append(gain)
         if len(self._gains) < LOSING:
             return
         if sorted(self._gains)[LOSING // 2] < 0:
@@ -497,39 +481,35 @@ class Dealer:
         """Share the queue with the helpers that are idle. One that joins or reports during a step gets a part of its
         rest."""
         step = self._present
-        if len(step.queue) < 2 or not self._is_dealing:
+        if len(step.queue) < 2 or step.is_audited or not self._is_dealing:
             return None
         seen = step.considered | step.served
-        idle = [worker for worker, each in self.helpers.items() if not each.jobs and worker not in seen]
+        idle = [worker for worker in self._idle if self.helpers[worker].is_planned and worker not in seen]
         if not idle:
             return None
         step.considered.update(idle)
         if not self._has_dealt:
             self._choose_coding()
-        idle = [w for w in idle if self.helpers[w].state not in (HelperState.SUSPENDED, HelperState.UNFIT)]
-        speeds = self.measures.speeds([worker for worker in idle if self.helpers[worker].is_planned], self.coding)
+        speeds = self.measures.speeds(idle, self.coding)
         # The main worker is among those that start afresh, so it gets a micro-batch: `has_queued` may have promised that.
         fresh = {worker: speed._replace(start=now - step.began) for worker, speed in speeds.items()}
         shares, step.seconds = split(step.queued, self._outlook(now).busy_speeds(step) | fresh, self._kept(step))
-        own, planned = shares[MAIN], {worker: shares[worker] for worker in idle if worker in shares}
-        trials = self._trials([worker for worker in idle if worker not in planned], [own, *planned.values()])
-        jobs = planned | trials
+        jobs = {worker: shares[worker] for worker in idle if worker in shares}
         if not jobs:
             return None
-        step.reserved.add(own[0])
+        step.reserved.add(shares[MAIN][0])
         for worker, share in jobs.items():
-            speed = speeds[worker] if worker in planned and self.measures.helpers[worker].jobs else None
-            self._add_job(step, worker, share, speed, jobs, now)
+            self._add_job(step, worker, share, speeds[worker], jobs, now)
         self._has_dealt = True
-        return Deal(_extents(step, jobs), self._present_audits(jobs, own))
+        return Deal(_extents(step, jobs))
 
     def _add_job(
-        self, step: OpenStep, worker: int, share: list[int], speed: WorkerSpeed | None, jobs: Shares, began: float
+        self, step: OpenStep, worker: int, share: list[int], speed: WorkerSpeed, jobs: Shares, began: float
     ) -> OpenJob:
         """Begin one of the ``jobs`` of a ``step``, with a portion of this ``share``. Its helper's ``speed`` counts from
-        ``began`` on. Without one it is a trial, which has the whole share."""
+        ``began`` on."""
         job = step.awaited[worker] = self._new_job(step, worker, jobs, began)
-        if speed is None:
+        if not self.measures.helpers[worker].jobs:  # without times, no claim could be planned
             job.sizes = step.take(share)
             return job
         job.transfer = len(jobs) * speed.up
@@ -537,7 +517,8 @@ class Dealer:
         self._deal_portion(step, worker, share, speed)
         job.expected = began + speed.seconds(list(job.sizes.values()), len(jobs))
         job.helper.last_share = step.number
-        job.helper.rest.recover()
+        if not job.helper.faults:
+            job.helper.rest.recover()
         job.helper.rest.pause(step.number)  # in case that the next plans leave it out
         step.has_planned = True
         return job
@@ -563,61 +544,8 @@ class Dealer:
     def _plan_rest(self, step: OpenStep, now: float) -> RestPlan:
         return self._outlook(now).plan_rest(step, self._kept(step))
 
-    def _present_audits(self, workers: Shares, own: Sequence[int]) -> dict[int, Audit]:
-        """Those of these ``workers``, on one of the main worker's ``own`` micro-batches, which it then keeps."""
-        step = self._present
-        # A repeated micro-batch is to show carried state, which a script may reset in a step's first one.
-        repeats = self.auditor is not None and any(self.auditor.records[worker].times > 1 for worker in workers)
-        index = own[-1 if repeats else 0]
-        if step.audit is not None and step.audit.micro_batch in step.queue:
-            index = step.audit.micro_batch
-        if audits := self._audits(step, workers, index):
-            step.reserved.add(index)
-        return audits
-
-    def _audits(self, step: OpenStep, workers: Iterable[int], index: int) -> dict[int, Audit]:
-        """Those that are due in the jobs which these ``workers`` have got for a ``step``, on this micro-batch."""
-        audits, size = dict[int, Audit](), step.sizes[index]
-        if self.auditor is None:
-            return audits
-        for worker in workers:
-            job = self.helpers[worker].jobs[step.number]
-            if not job.helper.counts:
-                self.auditor.demand(worker)
-            if size >= self.measures.capacities[worker].limit:
-                continue
-            if (audit := self.auditor.order(worker, step.number, index, job.is_early)) is not None:
-                audits[worker], job.audited = audit, {index: size}
-                job.audits = audit.times - 1 if index in job.sizes else audit.times
-        return audits
-
     def _kept(self, step: OpenStep) -> set[int]:
         return step.kept(len(self.helpers) + 1)
-
-    def _is_known(self, worker: int) -> bool:
-        return self.measures.helpers[worker].jobs + self.helpers[worker].faults >= EVIDENCE
-
-    def _wants_trial(self, worker: int) -> bool:
-        """Whether a helper that the plan leaves out may be faster than it seems."""
-        helper = self.helpers[worker]
-        return not (self._is_known(worker) and helper.rest.is_paused(self.step)) or helper.may_retry
-
-    def _note_trial(self, worker: int) -> None:
-        helper, is_known = self.helpers[worker], self._is_known(worker)
-        if not is_known:
-            helper.rest.recover()
-        if not (is_known and helper.may_retry):
-            helper.rest.pause(self.step)
-
-    def _trials(self, unused: Iterable[int], shares: Sequence[list[int]]) -> Shares:
-        """The smallest micro-batch for each of the ``unused`` helpers that is due for a trial. It is taken from one of the
-        planned ``shares``, of which the main worker has the first."""
-        step, trials = self._present, {}
-        for worker in filter(self._wants_trial, unused):
-            if spare := self._take_spare(step, shares, worker, self._kept(step)):
-                trials[worker] = spare
-                self._note_trial(worker)
-        return trials
 
     def _take_spare(self, step: OpenStep, shares: Sequence[list[int]], worker: int, kept: Set[int]) -> list[int]:
         """Remove a micro-batch for a helper from the ``shares`` of a ``step``: the smallest one, from the first share if
@@ -632,38 +560,65 @@ class Dealer:
                 return [smallest]
         return []
 
-    def _deal_shadows(self, now: float) -> Deal | None:
-        """Trials for which no micro-batch is to spare, as is usual if helpers work ahead. Each repeats the main worker's
-        next one, so its gradient is not awaited. A helper also gets one for an audit that keeps it from working ahead."""
-        step, jobs = self._present, {}
-        takes_turns = len(step.sizes) == 1 and not step.ends.keeps_last
-        is_needed = takes_turns or (self.lag.pays and self.lag.is_possible)
-        if not (step.queue and self._is_dealing) or step.counted:
-            return None
-        for worker, helper in self.helpers.items():
-            # A suspended helper has only these trials, which leave the main worker's micro-batches in their order.
-            if not (is_needed or helper.state is HelperState.SUSPENDED):
-                continue
-            is_held = helper.is_planned and self._awaits_audit(worker, self.step)
-            fits = step.sizes[step.queue[0]] < self.measures.capacities[worker].limit
-            is_idle = not helper.jobs and helper.state is not HelperState.UNFIT and worker not in step.served
-            if is_idle and fits and (is_held or self._wants_trial(worker)):
-                jobs[worker] = step.queue[:1]
-                if not is_held:
-                    self._note_trial(worker)
-        for worker, speed in self.measures.speeds(jobs, self.coding).items():
-            if worker != MAIN:
-                job = self._new_job(step, worker, jobs, now)
-                job.sizes = {index: step.sizes[index] for index in jobs[worker]}
-                job.is_shadow, job.expected = True, now + speed.computing(job.last_size)
-        if not jobs:
-            return None
-        step.reserved.add(step.queue[0])
-        extents = {worker: JobExtent(share) for worker, share in jobs.items()}
-        return Deal(extents, self._present_audits(jobs, step.queue))
+    # shadows
 
-    def _awaits_audit(self, worker: int, step: int) -> bool:
-        return self.auditor is not None and self.auditor.is_due(worker, step)
+    @property
+    def _idle(self) -> list[int]:
+        return [worker for worker, helper in self.helpers.items() if not helper.jobs]
+
+    @property
+    def wants_audit(self) -> bool:
+        """Whether the next step without early jobs is to be audited."""
+        return self.auditor is not None and self.auditor.is_due(self.step, self._idle)
+
+    @property
+    def may_audit(self) -> bool:
+        """Whether it may be, once all helpers have reported."""
+        return self.auditor is not None and self.auditor.is_due(self.step + 1, self.helpers)
+
+    def _audit(self, now: float) -> Deal | None:
+        """Audit the step if that is due, and no helper has had a part of it. For a newcomer, its second half will do."""
+        step = self._present
+        has_begun = len(step.queue) < min(len(step.sizes), max(2, len(step.sizes) / 2))
+        if self.auditor is None or has_begun or step.served or not (self._is_dealing and self.wants_audit):
+            return None
+        # Helpers get the last micro-batch even if the main worker keeps that otherwise: it may depend on the others.
+        sizes = step.queued
+        if step.ends.first == "needed" and len(sizes) > 1:
+            sizes.pop(0, None)
+        speeds, size = self.measures.speeds(self._idle, self.coding), fmean(sizes.values())
+        seconds = len(step.queue) * speeds.pop(MAIN).computing(size)
+        room = {worker: AuditRoom(seconds / speed.computing(size), speed.limit) for worker, speed in speeds.items()}
+        if not (audits := self.auditor.order(self.step, sizes, room)):
+            return None
+        step.is_audited, self._audited = True, self.step + 1  # which gets no early jobs, or smaller ones
+        deal = self._deal_shadows({worker: each.indices for worker, each in audits.items()}, now)
+        return deal._replace(audits={worker: each.audit for worker, each in audits.items()})
+
+    def _try(self, now: float) -> Deal | None:
+        """Begin a step with the trials that are due."""
+        step, jobs = self._present, {}
+        if step.counted or not self._is_dealing:
+            return None
+        kept = self._kept(step) - step.reserved
+        size, index = min(((size, k) for k, size in enumerate(step.sizes) if k not in kept), default=(math.inf, 0))
+        for worker in self._idle:
+            helper = self.helpers[worker]
+            is_fit = (
+                worker not in step.served and not helper.audits.owed and size < self.measures.capacities[worker].limit
+            )
+            if is_fit and helper.takes_trial(self.step, self.measures.helpers[worker].jobs + helper.faults >= EVIDENCE):
+                jobs[worker] = [index]
+        return self._deal_shadows(jobs, now) if jobs else None
+
+    def _deal_shadows(self, jobs: Shares, now: float) -> Deal:
+        self._choose_coding()
+        step, speeds = self._present, self.measures.speeds(jobs, self.coding)
+        for worker, indices in jobs.items():
+            job = self._new_job(step, worker, jobs, now)
+            job.sizes = {index: step.sizes[index] for index in indices}
+            job.is_shadow, job.expected = True, now + total_computing(speeds[worker], [[*job.sizes.values()]])
+        return Deal({worker: JobExtent(indices) for worker, indices in jobs.items()}, are_shadows=True)
 
     # dealing ahead
 
@@ -673,15 +628,11 @@ class Dealer:
         if step is None or self._has_dealt_ahead or not self._is_dealing or self._moves != [1]:
             return None
         self._has_dealt_ahead = True
+        if self.wants_audit:
+            return None
         self._choose_coding()
         is_allowed, measurer = self.lag.allows(step.number), None
         ready = list(filter(self._is_ready, self.helpers))
-        # Audits go after the first measurements, which are in lockstep.
-        # A worker that takes turns has its audit beside the main worker's turn, which is the present step.
-        audited = step.number if len(step.sizes) > 1 else self.step
-        due = {worker for worker in ready if is_allowed and self._awaits_audit(worker, audited)}
-        if not self._may_audit_ahead(step):
-            ready = [worker for worker in ready if worker not in due]
         if self._present.open_jobs:
             self._plan_rest(self._present, now)
         speeds, begin = self.measures.speeds(ready, self.coding), self._outlook(now).next_begin
@@ -689,12 +640,10 @@ class Dealer:
         starts = {worker: max(earliest[worker], self._outlook(now).free_at(self.helpers[worker])) for worker in ready}
         if ready and self.lag.measures(step.number):
             measurer = min(ready, key=starts.__getitem__)
-        smallest = min(step.queue, key=step.sizes.__getitem__)
-        auditing = {w: speeds[w].computing(step.sizes[smallest]) for w in ready if w in due and w != measurer}
         for worker in ready:
             if is_allowed and worker != measurer:
-                speeds[worker] = speeds[worker].starting_at(starts[worker] + auditing.get(worker, 0.0) - begin)
-        kept = self._kept(step) | ({smallest} if auditing else set())
+                speeds[worker] = speeds[worker].starting_at(starts[worker] - begin)
+        kept = self._kept(step)
         shares = split_ahead(step.queued, speeds, kept, is_turn=len(step.sizes) == 1).shares
         if measurer is not None:
             if measurer not in shares:
@@ -707,23 +656,15 @@ class Dealer:
         for worker, indices in jobs.items():
             job = self._add_job(step, worker, indices, speeds[worker], jobs, begin)
             job.is_early, job.earliest = True, earliest[worker]
-            job.computing += auditing.get(worker, 0.0)
             if worker == measurer:
-                job.audited, job.audits = {indices[0]: step.sizes[indices[0]]}, 1
+                job.repeated = step.sizes[indices[0]]
                 self.lag.guard.order(step.number)
-        audits = self._audits(step, jobs.keys() & auditing, smallest)
-        step.audit = next(iter(audits.values()), None)
-        return DealAhead(_extents(step, jobs), measurer, audits) if jobs else None
-
-    def _may_audit_ahead(self, step: OpenStep) -> bool:
-        """Whether the early jobs of a ``step`` may have audits. Otherwise a helper waits for the true weights."""
-        is_harmless = self.auditor is not None and self.auditor.tolerates_estimate(self.coding.move)
-        return is_harmless and self.lag.guard.is_small and len(step.sizes) > 1
+        return DealAhead(_extents(step, jobs), measurer) if jobs else None
 
     def _is_ready(self, worker: int) -> bool:
         """Whether a helper can have an early job. It may still be at a shadow, which ends about when its step does."""
         helper = self.helpers[worker]
-        is_able = helper.state is HelperState.WORKING and worker in self._followers
+        is_able = helper.is_planned and worker in self._followers
         old = ((step, job) for step, job in helper.jobs.items() if step < self.step)
         is_behind = any(step < self.step - 1 or not job.is_shadow for step, job in old)
         return is_able and self.measures.helpers[worker].jobs > 0 and not is_behind
@@ -751,7 +692,7 @@ class Dealer:
             return []
         if self._break.is_paused(self.step):
             return [worker for worker, each in self.helpers.items() if self.step + 1 in each.jobs]
-        oldest = self.step if self.lag.pays else self.step + 1
+        oldest = self.step if self.lag.pays or self._present.is_audited else self.step + 1
         current = (w for w, each in self.helpers.items() if all(step >= oldest for step in each.jobs))
         return [w for w in current if self.step < self.helpers[w].last_step + FOLLOWS or self._is_expected(w)]
 
@@ -769,17 +710,11 @@ class Dealer:
     def move_bits(self, steps: int) -> Bits:
         """The codec for a move of this many ``steps``. Helpers would follow a long one too slowly with few bits."""
         self._choose_coding()
-        active = (worker for worker, each in self.helpers.items() if self.step < each.last_step + FOLLOWS)
-        if any(map(self._needs_fine_move, active)):
+        if self.wants_audit and not (self._following and self._following.awaited):
             return max(self.coding.move, Bits.EIGHT)
         if steps > 1 and self.coding.move < Bits.EIGHT:
             return Bits.FOUR if self.coding.move is Bits.TERNARY else Bits.EIGHT
         return self.coding.move
-
-    def _needs_fine_move(self, worker: int) -> bool:
-        """For an audit. A small gap shows that the rounding of a coarse move is harmless too."""
-        is_routine = self.lag.is_on and self.lag.guard.is_small and self.helpers[worker].state is HelperState.WORKING
-        return self.auditor is not None and not is_routine and self.auditor.needs_fine_move(worker, self.step)
 
     @_atomic
     def note_move(self, audience: Iterable[int], began: float, now: float, steps: int = 1) -> None:
@@ -791,10 +726,13 @@ class Dealer:
     def figures(self) -> dict[str, float]:
         """The step, for a trace. ``spared`` are the seconds by which the fastest worker alone would have computed
         longer than the main one has, and ``share_N`` is the fraction that worker N has contributed. ``early`` is the
-        fraction with a lag of one step, and ``early_gap`` a measurement of the gap. The others describe a helper's usual
-        link."""
+        fraction with a lag of one step, and ``early_gap`` a measurement of the gap. ``audits`` have passed since the last
+        step, and ``differences`` have failed. The others describe a helper's usual link."""
         step = self._present
         figures = {"micro_batches": float(len(step.sizes))}
+        if self.auditor is not None:
+            figures |= self.auditor.figures
+            self.auditor.figures.clear()
         if not (self.helpers or step.counted.keys() - {MAIN}):
             return figures
         speeds = self.measures.speeds(self.measures.timed, self.coding)
@@ -829,8 +767,7 @@ class Dealer:
                 self.lag.review(prospect, self.step)
             evidence = self._with_lag(evidence, prospect._replace(is_ahead=self.lag.is_on))
             if self.auditor is not None:
-                audits = self.auditor.findings(prospect.speeds.keys() & self.helpers)
-                evidence = evidence._replace(advancing=advancing, audits=audits, lapse=lapse)
+                evidence = evidence._replace(advancing=advancing, audits=self.auditor.findings, lapse=lapse)
         choice = self.judge.judge(evidence, self.step, now, left)
         if choice is None and self.judge.shares and (text := self._holdups.notice(self.step, now, self.coding)):
             return StepChoice(True, text)

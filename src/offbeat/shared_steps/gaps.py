@@ -97,13 +97,6 @@ class GapGuard:
         """Record that a helper is to measure the gap of a ``step``."""
         self._measured, self._measured_rates = step, self._rates
 
-    def add_audit(self, step: int, distance: float) -> None:
-        """Add the ``distance`` in an audit at the estimate for a ``step``. A small one counts as a measurement, since it
-        includes the gap. A large one may have other causes, and says nothing."""
-        if self.is_small and distance <= LIMIT / 2 and step >= self._measured + SOONEST and not self._needs_stretch:
-            self.order(step)
-            self.add(step, distance)
-
     def add(self, step: int, gap: float) -> None:
         """Add the ``gap`` that was measured for a ``step``."""
         self._gaps.append(gap)

@@ -1,12 +1,12 @@
-"""What the main worker knows of a helper, and the one state that decides which work it gets."""
+"""What the main worker knows of a helper, and which work that gets."""
 
 from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field
-from enum import Enum, auto
+from enum import Enum
 
-from .audits import PROOFS, AuditVerdict
+from .auditor import AuditRecord
 from .backoff import Backoff
 from .claims import JobExtent
 from .codings import Coding
@@ -30,17 +30,6 @@ class WeightRead(Enum):
     UNSEEN = "the script may read its weights after each step, in compiled code or by a tensor that shares their memory"
 
 
-class HelperState(Enum):
-    """Which jobs a helper gets, and whether its gradients count. A *trial* is a job of one small micro-batch, which the
-    main worker does not rely on."""
-
-    WORKING = auto()  # it gets a share wherever that pays
-    RESTING = auto()  # after `FAULTS`: it gets only trials, until one gives a good gradient
-    DOUBTED = auto()  # each job has an audit, and no gradient counts
-    SUSPENDED = auto()  # it gets only trials with audits, until it passes one
-    UNFIT = auto()  # it gets no job: its parts could give the right gradient by chance
-
-
 @dataclass
 class OpenJob:
     """Some micro-batches that a ``helper`` has, and when their gradient is expected. Only the `Dealer` changes it. It is open
@@ -52,12 +41,11 @@ class OpenJob:
     followers: int  # helpers that have got its move
     senders: int  # and jobs with it
     began: float
-    expected: float  # when its gradient is; for a trial, when it began
+    expected: float  # when its gradient is
     has_arrived: bool = False
-    audited: dict[int, float] = field(default_factory=dict)  # the size of its `Audit.micro_batch`
-    audits: int = 0  # how often it computes that
+    repeated: float = 0.0  # the size of a micro-batch that it computes twice, to measure the gap
     is_early: bool = False  # whether it was given out during the step before its own
-    is_shadow: bool = False  # whether it repeats a micro-batch of the main worker, so that nobody awaits it
+    is_shadow: bool = False  # whether it repeats micro-batches of the main worker, so that nobody awaits it
     computing: float = 0.0  # the seconds that the helper is expected to need for its micro-batches
     sending: float = 0.0  # and after them, until its gradient is there
     transfer: float = 0.0  # for which its whole gradient is on the link
@@ -94,7 +82,7 @@ class OpenJob:
         """Correct the expectation of an early job, now that it is known when the helper was done with the one before."""
         if not self.has_begun:
             expected = max(free, self.earliest) + self.computing + self.sending
-            self.expected = max(self.expected, expected) if self.audits else expected
+            self.expected = max(self.expected, expected) if self.repeated else expected
 
     def note_claim(self, done: int, speed: WorkerSpeed, now: float) -> None:
         """Correct the expectation, since the helper has ``done`` this many micro-batches, and begins the next one ``now``."""
@@ -103,22 +91,21 @@ class OpenJob:
 
 
 class Helper:
-    """One stay of a helper, from the main worker's ``step`` on. Only the methods of this class change its `state`.
+    """One stay of a helper, from the main worker's ``step`` on. ``is_near``: both are on the host's machine.
 
-    ``is_near``: it is on the host's machine, and the main worker too. It computes each micro-batch in this many
-    ``parts``. With several, it is doubted until it has passed `PROOFS` audits in a row.
+    One that the plans leave out gets a *trial* from time to time: a small micro-batch that the main worker computes too, so
+    that no step waits for it. The `Auditor` keeps its ``audits``.
     """
 
-    def __init__(self, is_near: bool, parts: int = 1, step: int = 0) -> None:
+    def __init__(self, is_near: bool, audits: AuditRecord, step: int = 0) -> None:
         self.is_near = is_near
-        self.parts = parts
-        self.state = HelperState.WORKING if parts == 1 else HelperState.DOUBTED
+        self.audits = audits
         self.jobs: dict[int, OpenJob] = {}
         """By their steps: at most two, each until it reports, even if that is no longer awaited."""
         self.last_step = step
         """In which it has got a job."""
         self.last_share = step
-        """In which it has got one that is no trial."""
+        """In which it has got one whose gradient was to count."""
         self.faults = 0
         """Its last jobs that have brought no usable gradient."""
         self.rest = Backoff(FIRST_REST, LONGEST_REST)
@@ -127,23 +114,23 @@ class Helper:
         self._last_read: WeightRead | None = None
         self._reading = Backoff(FIRST_READING, LONGEST_READING)
         self._may_read_until = 0
-        self._proofs = 0 if parts == 1 else PROOFS  # audits that it has yet to pass
 
     @property
     def is_planned(self) -> bool:
         """Whether the plan of a step may give it a share."""
-        return self.state in (HelperState.WORKING, HelperState.DOUBTED)
+        return self.faults < FAULTS and not self.audits.owed
 
-    @property
-    def counts(self) -> bool:
-        """Whether a good gradient of it is used. Otherwise each of its jobs has an audit."""
-        return self.state in (HelperState.WORKING, HelperState.RESTING)
-
-    @property
-    def may_retry(self) -> bool:
-        """Whether it gets its next trial at once. One that loads slowly drops a job that it has not expected, to be ready
-        for the next step."""
-        return self.faults % FAULTS > 0
+    def takes_trial(self, step: int, is_known: bool) -> bool:
+        """Whether it gets a trial in this ``step``. Unless its speed ``is_known``, it may be faster than it seems."""
+        # One that loads slowly drops a job that it has not expected, to be ready for the next step.
+        if is_known and self.faults % FAULTS:
+            return True
+        if not is_known:
+            self.rest.recover()
+        elif self.rest.is_paused(step):
+            return False
+        self.rest.pause(step)
+        return True
 
     def note_read(self, read: WeightRead, step: int) -> None:
         """Record what its script has done after a job. A single read, as for a log, is no habit."""
@@ -166,26 +153,7 @@ class Helper:
     def note_fault(self, is_grave: bool = False) -> None:
         """Record a job without a usable gradient. If that ``is_grave``, it counts as the last one of `FAULTS`."""
         self.faults += (FAULTS - self.faults % FAULTS) if is_grave else 1
-        if self.faults >= FAULTS and self.is_planned:
-            self.state = HelperState.RESTING if self.counts else HelperState.SUSPENDED
 
-    def suspend(self) -> None:
-        """Give it no share before it has passed an audit."""
-        self.state = HelperState.SUSPENDED
-
-    def note_success(self) -> None:
-        """Record a job whose gradient has nothing wrong with it, apart from what audits say."""
-        self.faults = 0
-        if self.state is HelperState.RESTING:
-            self.state = HelperState.WORKING
-
-    def note_audit(self, verdict: AuditVerdict) -> None:
-        if verdict is AuditVerdict.DIFFERS:
-            self.state = HelperState.SUSPENDED if self.parts == 1 else HelperState.UNFIT
-        elif verdict is AuditVerdict.DOUBTFUL:
-            self._proofs = 0 if self.parts == 1 else PROOFS
-            if self.counts:
-                self.state = HelperState.DOUBTED
-        elif not self.counts:
-            self._proofs = max(0, self._proofs - 1)
-            self.state = HelperState.DOUBTED if self._proofs else HelperState.WORKING
+    def note_success(self, is_checked: bool) -> None:
+        """Record a complete job. Unless its gradient ``is_checked``, a helper that has rested gets one more chance."""
+        self.faults = 0 if is_checked or self.faults < FAULTS else FAULTS - 1

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
 
+from .auditor import PROOFS
 from .codings import Coding
-from .helpers import FAULTS, Helper, HelperState
+from .helpers import FAULTS, Helper
 from .lag import Lag
 from .measures import Measures
 
@@ -52,12 +53,15 @@ class Holdups:
         for worker, helper in self._helpers.items():
             is_timed = self._measures.helpers[worker].jobs > 0
             waited = max((now - job.began for job in helper.jobs.values()), default=0.0)
-            is_left_out = helper.state is HelperState.WORKING and step > helper.last_share + 2
+            is_left_out = helper.is_planned and step > helper.last_share + 2
             # With one micro-batch and no lag, no helper can have a share, however fast it is.
             could_share = self._measures.micro_batches > 1 or self._lag.is_on
-            if helper.state is HelperState.RESTING:
+            if helper.faults >= FAULTS:
                 subject = "faults"
                 cause = f"{FAULTS} of its jobs in a row have brought no usable gradient: see its log"
+            elif helper.audits.owed and helper.audits.tries >= PROOFS:
+                subject = "audits"
+                cause = "no audit could compare its gradient, as when that has NaN or Inf: test its card"
             elif not is_timed and waited >= SLOW_ANSWER:
                 subject = "start"
                 cause = (

@@ -73,6 +73,11 @@ class Measures:
             link.add(step, transit.bytes, transit, users)
 
     @property
+    def between(self) -> float:
+        """The usual seconds from the end of a step to the beginning of the next."""
+        return self.serial.usual() + self.loading.usual() + self.coding.usual()
+
+    @property
     def timed(self) -> list[int]:
         return [worker for worker, times in self.helpers.items() if times.jobs]
 

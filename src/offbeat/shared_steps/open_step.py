@@ -7,7 +7,6 @@ from collections import Counter
 from collections.abc import Iterable, Sequence
 from typing import Literal, NamedTuple
 
-from .audits import Audit
 from .helpers import OpenJob
 
 First = Literal["free", "wanted", "needed"]
@@ -41,8 +40,8 @@ class OpenStep:
         """How many of those were computed at an estimate of the weights."""
         self.gap: float | None = None
         """If a helper has measured it."""
-        self.audit: Audit | None = None
-        """That of its early jobs. The main worker keeps its micro-batch."""
+        self.is_audited = False
+        """Whether the main worker computes all of it, for an audit."""
         self.reserved: set[int] = set()
         """Further micro-batches that the main worker keeps."""
         self.began, self.ended = 0.0, math.inf
@@ -58,7 +57,7 @@ class OpenStep:
         self.served: set[int] = set()
         """Those that have got a job. None gets a second one, whose gradient could be taken for that of the first."""
         self.has_planned = False
-        """Whether a helper has got a job that is no trial."""
+        """Whether a helper has got a job whose gradient is to count."""
 
     @property
     def queued(self) -> dict[int, float]:
@@ -82,8 +81,6 @@ class OpenStep:
         kept = self.reserved | ({count - 1} if keeps_last else set())
         if first == "needed" or (first == "wanted" and count >= 2 * workers):
             kept.add(0)
-        if self.audit is not None:
-            kept.add(self.audit.micro_batch)
         return kept.intersection(self.queue)
 
     def take_back(self, helper: int) -> None:

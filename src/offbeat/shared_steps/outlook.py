@@ -60,7 +60,7 @@ class StepOutlook(NamedTuple):
     def next_begin(self) -> float:
         """When the main worker begins the following step."""
         step, measures = self.present, self.measures
-        between = measures.serial.usual() + measures.loading.usual() + measures.coding.usual()
+        between = measures.between
         if step.ended <= self.now:
             return max(self.now, step.ended + between)
         awaited = (job.expected for job in step.awaited.values() if not job.has_arrived)

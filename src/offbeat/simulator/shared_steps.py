@@ -234,7 +234,7 @@ class SimulatedSharing:
             match self._dealer.next(self._clock.now):
                 case Deal(jobs):
                     self._deal(jobs)
-                case DealAhead(jobs, measurer, _):
+                case DealAhead(jobs, measurer):
                     self._deal_ahead(jobs, measurer)
                 case CloseJobs(jobs):
                     for worker, extent in jobs.items():

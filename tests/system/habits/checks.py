@@ -44,12 +44,14 @@ def _results(draw: Draw, twins: Twins) -> Iterator[str]:
     alone, shared = twins.alone, twins.shared
     tolerance = max(draw.mode.tolerance, *(habit.tolerance for habit in draw.habits), 0.0)
     excused = {habit.may_change for habit in draw.habits if not habit.cause or _is_said(habit.cause, twins)}
-    if draw.mode is EXACT and Dropout not in draw.habits:  # its helpers get no share before they have passed an audit
+    is_rare = any(habit.is_rare for habit in draw.habits)
+    if draw.mode is EXACT and not (is_rare or Dropout in draw.habits):  # helpers get no share before their audits
         excused.discard(MODEL)
     distance = float((shared.weights - alone.weights).norm() / (alone.weights - alone.start).norm())
     if not distance <= tolerance and MODEL not in excused:
         yield f"the weights are {distance:.2g} of their way from the lone ones, and no true cause is named"
-    if not distance <= tolerance and _is_said(PROMISE.pattern, twins):
+    is_withdrawn = is_rare and _is_said("may have affected", twins)
+    if not distance <= tolerance and _is_said(PROMISE.pattern, twins) and not is_withdrawn:
         yield f"the weights are {distance:.2g} of their way from the lone ones, despite the promise"
     for name in sorted(alone.notes.logs.keys() | shared.notes.logs.keys()):
         ours, theirs = shared.notes.logs[name], alone.notes.logs[name]
@@ -89,7 +91,7 @@ def _help(draw: Draw, twins: Twins) -> Iterator[str]:
     helped = _helped(draw, twins, draw.steps // 2)
     early = _mean(twins, "early", draw.steps // 2)
     if any(habit.stops_helpers or (habit.is_uncheckable and draw.mode is EXACT) for habit in draw.habits):
-        if helped:
+        if helped := _helped(draw, twins, draw.steps // 4 if any(h.is_rare for h in draw.habits) else draw.steps // 2):
             yield f"helpers still compute {helped:.0%} of the steps"
         return
     is_in_lockstep = any(_is_said(habit.lockstep, twins) for habit in draw.habits)

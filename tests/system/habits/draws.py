@@ -6,7 +6,7 @@ from dataclasses import dataclass, field
 from random import Random
 from typing import Any
 
-from .habits import HABITS, WAYS, BfloatModel, CarriesStateWithinSteps, Habit, Sums
+from .habits import HABITS, WAYS, ActsAtOwnCount, BfloatModel, CarriesStateWithinSteps, FollowsGradient, Habit, Sums
 
 SECOND = 0.25
 """The virtual seconds of a micro-batch."""
@@ -53,7 +53,9 @@ class Draw:
 
     @property
     def steps(self) -> int:
-        """A run that works ahead needs time to begin with that, and to return to it."""
+        """A run that works ahead needs time to begin with that, and to return to it. A rare habit needs several audits."""
+        if any(habit.is_rare for habit in self.habits):
+            return 240
         return 80 if self.mode.works_ahead else 32
 
     def __str__(self) -> str:
@@ -68,7 +70,7 @@ def fits(habit: type[Habit], way: str, mode: Mode) -> bool:
         return False
     if mode is TURNS and habit is Sums:  # a Trainer with its own compute_loss takes no turns
         return False
-    if mode is TURNS and habit is CarriesStateWithinSteps:  # one micro-batch carries nothing
+    if mode is TURNS and habit in (CarriesStateWithinSteps, ActsAtOwnCount, FollowsGradient):  # they need several
         return False
     if mode.works_ahead and habit is BfloatModel:  # its rounding may pass for a gap
         return False

@@ -37,6 +37,8 @@ class Habit:
     """Whether the main worker must go on alone."""
     is_uncheckable = False
     """Whether it keeps audits from telling anything, so that the main worker of an exact run goes on alone."""
+    is_rare = False
+    """Whether it acts only in some steps, so that an audit may take long to find it. Even an exact run is then wrong."""
     lockstep = ""
     """If it may keep helpers from working ahead: a pattern for the words with which the terminal must say so."""
 
@@ -259,7 +261,7 @@ class CarriesState(Habit):
 
     kind = "passes"
     has_state = stops_helpers = True
-    may_change, cause = MODEL, "point to carried state|depends on carried state"
+    may_change, cause = MODEL, "depend on each other"
     state: Tensor | float = 0.0
 
     def hidden(self, features):
@@ -273,6 +275,81 @@ class CarriesStateWithinSteps(CarriesState):
 
     def after_step(self, step):
         self.state = 0.0
+
+
+class ClearsAtDocuments(CarriesState):
+    """A micro-batch begins a new document if its first example says so, as two of five do."""
+
+    def read(self, batch):
+        if self.model.training and batch["number"][0] % 5 < 2:
+            self.state = 0.0
+        return batch
+
+
+class ClearsUnlessItFollows(CarriesState):
+    """It uses its state only after the micro-batch before, so that repeating one shows nothing."""
+
+    last = -2
+
+    def read(self, batch):
+        if self.model.training:
+            place = self.script.place_of(batch)
+            self.state, self.last = (self.state if place == self.last + 1 else 0.0), place
+        return batch
+
+
+class CarriesLate(CarriesState):
+    """After a warm-up."""
+
+    is_rare, step = True, 0
+
+    def is_due(self) -> bool:
+        return self.step >= 25
+
+    def hidden(self, features):
+        return super().hidden(features) if self.is_due() else features
+
+    def after_step(self, step):
+        self.step = step
+
+
+class CarriesSometimes(CarriesLate):
+    def is_due(self):
+        return self.step % 4 > 0
+
+
+class ActsAtOwnCount(Habit):
+    """It adds a penalty once in each step, by a count of its own passes."""
+
+    kind = "passes"
+    has_state = stops_helpers = True
+    may_change, cause = MODEL, "depend on each other"
+    count = 0
+
+    def loss(self, loss, output, x):
+        self.count += 1
+        return loss + output.square().mean() * (self.count % self.script.draw.accumulate == 0)
+
+
+class PenalizesLast(Habit):
+    """It adds a penalty where its library's flag says that the step ends."""
+
+    ways = "accelerate", "trainer", "lightning"
+
+    def loss(self, loss, output, x):
+        return loss + output.square().mean() * self.script.ends_step()
+
+
+class FollowsGradient(Habit):
+    """It moves the features along the gradient of the step so far, as adversarial training does."""
+
+    kind = "passes"
+    is_uncheckable = True
+    may_change, cause = MODEL, r"\.grad|an audit cannot tell"
+
+    def hidden(self, features):
+        gradient = self.model.body.bias.grad
+        return features if gradient is None else features + gradient
 
 
 class OwnGenerator(Habit):
@@ -390,6 +467,7 @@ HABITS: tuple[type[Habit], ...] = (
     *(Replaces, ScalesInPlace, Pops, Nests),
     *(LooksOnce, LooksSometimes, LooksAlways, PrunesOnce, Clamps, Averages, FollowsWithReference, KeepsBest),
     *(ReadsGradients, CarriesState, CarriesStateWithinSteps, OwnGenerator, OwnNumpyGenerator, Dropout),
-    *(KeepsLastLoss, HookKeepsLast, HookCollects, ModelCounts, Sums),
+    *(ClearsAtDocuments, ClearsUnlessItFollows, CarriesLate, CarriesSometimes, ActsAtOwnCount, FollowsGradient),
+    *(PenalizesLast, KeepsLastLoss, HookKeepsLast, HookCollects, ModelCounts, Sums),
 )
 """A script prepares its examples in this order, and reads them in the opposite one."""

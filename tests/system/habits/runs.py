@@ -54,7 +54,7 @@ def run_twins(draw: Draw, folder: Path) -> Twins:
         run.options, run.second, run.before_start = draw.mode.options, SECOND, GradientState._reset_state
         if draw.mode is RESUME:
             run.events[25] = getattr(run, draw.event)
-        notes = Notes()
+        notes = Notes(places=dict(alone.notes.places))
         shared = run.train(lambda rendezvous, paced: train(notes, rendezvous, paced))
         assert run.starts == (2 if draw.mode is RESUME else 1)
         results = {worker: process.result for worker, process in run.processes.items()}

@@ -30,6 +30,8 @@ class Notes:
     """Of the main worker, by name and step."""
     inputs: dict[int, set[tuple[Any, ...]]] = field(default_factory=lambda: defaultdict(set))
     """For each example, the forms in which any pass of any worker has trained on it."""
+    places: dict[tuple[int, ...], int] = field(default_factory=dict)
+    """Of the micro-batches, by their examples. The lone run numbers them."""
 
 
 class Net(nn.Module):
@@ -57,10 +59,16 @@ class Script:
         self.model = Net(self._loss)
         self.habits = [habit(self) for habit in draw.habits]
         self.start = self.weights()
+        self.ends_step: Callable[[], bool] = lambda: False
+        """The flag with which its library says that the present micro-batch is the last of its step."""
         self._notes = notes
 
     def has(self, habit: type[Habit]) -> bool:
         return habit in self.draw.habits
+
+    def place_of(self, batch: Batch) -> int:
+        """That of a micro-batch in the first epoch that has it."""
+        return self._notes.places.setdefault(tuple(batch["number"].tolist()), len(self._notes.places))
 
     def weights(self) -> Tensor:
         return torch.cat([p.detach().double().flatten() for p in self.model.parameters()])

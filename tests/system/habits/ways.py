@@ -71,6 +71,7 @@ def with_accelerate(script: Script) -> None:
     )
     model, optimizer, loader = accelerator.prepare(script.model, script.optimizer(), script.loader())
     accelerator.max_steps = script.draw.steps
+    script.ends_step = lambda: accelerator.sync_gradients
     step, losses = 0, []
     for _ in range(EPOCHS) if is_alone else accelerator.epochs(EPOCHS):
         for batch in loader:
@@ -131,6 +132,7 @@ def with_trainer(script: Script) -> None:
         optimizers=(script.optimizer(), None),
     )
     trainer.remove_callback(transformers.PrinterCallback)
+    script.ends_step = lambda: trainer.accelerator.sync_gradients
     (trainer if script.rendezvous is None else distribute(trainer, rendezvous=script.rendezvous)).train()
     for line in trainer.state.log_history:
         for name in line.keys() & {"loss", "eval_loss"}:
@@ -173,6 +175,7 @@ def with_lightning(script: Script) -> None:
         enable_progress_bar=False,
         enable_model_summary=False,
     )
+    script.ends_step = lambda: not trainer.fit_loop._should_accumulate()
     trainer.fit(Module(script), script.loader())
 
 

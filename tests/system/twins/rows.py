@@ -57,7 +57,7 @@ class Row:
     withdraws: str = ""
     """The terminal's words if the run is not the lone one. Its weights or logs must then really differ."""
     says: str = ""
-    """Words of a run that is the lone one all the same. Any other warning fails the row."""
+    """Words of a run that is the lone one all the same, with a bar between those of two warnings. Any other warning fails the row."""
     helped: float = 0.25
     """The least part of the micro-batches whose gradients must come from the guest."""
     tolerance: float = 1e-4
@@ -110,8 +110,9 @@ def compare(row: Row, pcs: PCs, folder: Path) -> None:
     assert _distance(alone.model, guest.model, only_trained=True) / way < row.tolerance
     assert differences == []
     assert _differences(_files(folder / "alone"), _files(folder / "worker 0"), row.tolerance) == []
-    assert (row.says or PROMISE) in terminal
-    assert [one.text for one in notices if one.what != "choice" and not (row.says and row.says in one.text)] == []
+    said = row.says.split("|") if row.says else []
+    assert all(words in terminal for words in said or [PROMISE]), terminal
+    assert [one.text for one in notices if one.what != "choice" and not any(w in one.text for w in said)] == []
 
 
 def _distance(a: nn.Module, b: nn.Module, only_trained: bool = False) -> float:

@@ -49,6 +49,16 @@ class Annealing(Module):
         return super().training_step(batch, batch_idx) * self.calls
 
 
+class LogsRarely(Module):
+    """Its first such log is of a micro-batch that a helper may get."""
+
+    def training_step(self, batch, batch_idx):
+        for first in 9, 10, 13, 14:
+            if batch_idx in (first, 26):
+                self.log(f"rare {first}", 1.0, on_step=False, on_epoch=True, reduce_fx="sum", batch_size=2)
+        return super().training_step(batch, batch_idx)
+
+
 class Taught(Module):
     """The loss pulls towards a moving average of the net, which follows each step."""
 
@@ -126,8 +136,9 @@ def own_generator():
     Row("own generator", fit, {"loading": own_generator}),
     Row("limit_train_batches", fit, {"loading": own_generator, "limit_train_batches": 20}),
     Row("loader processes", fit, {"loading": lambda: {"num_workers": 1}}),
+    Row("a log that a helper has first", fit, {"kind": LogsRarely}),
     Row("a teacher", fit, {"kind": Taught}),
-    Row("a teacher for each micro-batch", fit, {"kind": TaughtByMicroBatches}, withdraws="teacher"),
+    Row("a teacher for each micro-batch", fit, {"kind": TaughtByMicroBatches}, withdraws="teacher", helped=0),
     Row("BackboneFinetuning", fit, {"kind": Finetuned, "callbacks": lambda: [CALLBACKS.BackboneFinetuning(1)]}),
     Row(
         "accumulation falls",
@@ -137,7 +148,7 @@ def own_generator():
             "callbacks": lambda: [CALLBACKS.GradientAccumulationScheduler({0: 8, 1: 4, 2: 2})],
         },
     ),
-    Row("a counter anneals the loss", fit, {"kind": Annealing}, withdraws="calls", helped=0),
+    Row("a counter anneals the loss", fit, {"kind": Annealing}, says="calls|depend on each other", helped=0),
 )
 def test_a_fit_is_its_twin(row, pcs, tmp_path):
     compare(row, pcs, tmp_path)

@@ -44,3 +44,24 @@ def test_the_order_is_the_lone_one_after_a_restart(clock, event, at, generator):
     run.events[at] = getattr(run, event)
     torch.testing.assert_close(run.train(script), script(None), atol=1e-5, rtol=0)
     assert run.starts == 2
+
+
+@pytest.mark.usefixtures("pcs")
+def test_an_exact_run_keeps_its_finding_against_the_script_after_a_restart(clock):
+    def script(rendezvous, paced=lambda model: model):
+        torch.manual_seed(0)
+        model, context = paced(nn.Linear(20, 20)), 0.0
+        replica = ob.Replica(model, optimizer=torch.optim.AdamW(model.parameters(), 0.01), rendezvous=rendezvous)
+        replica.share_steps()
+        for micro_batches in replica.shard(DATA.repeat(8, 1), accumulate=4):
+            for x in micro_batches:
+                model(x + context).square().mean().backward()
+                context = x * (replica.global_step < 5)
+            replica.step()
+        replica.finish()
+
+    run = Restarts(clock, is_exact=True, every=5.0)
+    run.events[60] = run.kill
+    run.train(script)
+    assert run.starts == 2
+    assert not run.run.machine.records.helped.get(1)

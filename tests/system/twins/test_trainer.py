@@ -283,7 +283,13 @@ UNCLIPPED = {"optim": "adamw_torch", "max_grad_norm": 0}
         helped=0,
     ),
     Row("eval_on_start", classifier, {"eval_on_start": True, "change": never_evaluates_at_guest}),
-    Row("a counter anneals the loss", classifier, {"kind": Annealing}, withdraws="changes trainer.calls", helped=0),
+    Row(
+        "a counter anneals the loss",
+        classifier,
+        {"kind": Annealing},
+        says="changes trainer.calls|depend on each other",
+        helped=0,
+    ),
     Row("a teacher", classifier, {"change": with_teacher}),
     Row(
         "a teacher at the main worker",

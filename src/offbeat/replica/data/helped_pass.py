@@ -13,6 +13,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Iterator
+from contextlib import suppress
 from functools import cached_property
 from itertools import chain
 from typing import Any, NamedTuple
@@ -121,11 +122,18 @@ class HelpedPass:
         ):  # such a main worker cannot show where a loader puts its tensors
             on_device = (not leaf.is_cpu for leaf in leaves_of(self._own_step) if isinstance(leaf, Tensor))
             destination = destination._replace(moves_all=any(on_device))
-        try:
+        with suppress(UnknownClass):
             return unpack(job.packed, classes, destination)
-        except UnknownClass:
-            classes.learn(self._own_step)
+        classes.learn(self._own_step)
+        with suppress(UnknownClass):
             return unpack(job.packed, classes, destination)
+        # Only some steps may have a class or an attribute. With the same data, this one then has it here too.
+        classes.has_lacked = True
+        if self.opening.length is not None and not isinstance(
+            indices := self._indexed.indices_of(job.lease.minibatch), int
+        ):
+            classes.learn(self._indexed.source.reload(indices, job.seed) or ())
+        return unpack(job.packed, classes, destination)
 
     @cached_property
     def _own_step(self) -> list[Any]:
@@ -145,6 +153,8 @@ class HelpedPass:
             step = loader.take(job)
         if step is None:
             raise JobDeclined
+        if self._passes.own_classes.has_lacked:
+            self._passes.own_classes.learn(step.loaded)
         return self._checked(job, step)
 
     def _checked(self, job: HelperJob, step: DrawnStep) -> list[Any]:

@@ -13,8 +13,9 @@ from torch.utils.data import DataLoader, IterableDataset
 
 from ...runtime.protocol.accounts.minibatches import PassKey
 from ...runtime.worker.lease_book import Share
+from ...shared_steps.script.copies import copy_of
 from ...shared_steps.script.micro_batches import MicroBatches
-from ...shared_steps.script.part import StepPart, copy_of, whole_step
+from ...shared_steps.script.part import StepPart, whole_step
 from ...shared_steps.script.steps import SharedSteps
 from .bystander_pass import BystanderPass
 from .generators import generators_of

@@ -15,6 +15,7 @@ has sent its part. `Replica.step` then does nothing at a helper.
     checksums.py      their checksums, for a helper that loads its own
     helper.py         the loop of a helper
     job.py            its account of one job
+    copies.py         its copies of the micro-batches that it computes twice
     rehearsals.py     its steps without a job
     arrivals.py       lets its forward pass begin while the weights arrive
     after_step.py     gives its script the weights after the step, if that reads them

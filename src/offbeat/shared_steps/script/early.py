@@ -98,7 +98,6 @@ class EarlyJobSender:
             worker: job._replace(
                 indices=indices,
                 is_open=is_open,
-                audit=deal.audits.get(worker),
                 measures=worker == deal.measurer,
                 has_other_data=self._dealer.helpers[worker].has_other_data,
             )

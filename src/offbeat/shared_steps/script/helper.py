@@ -13,9 +13,10 @@ from ..worker.participant import SharingParticipant
 from .after_step import AfterStep
 from .arrivals import WeightArrivals
 from .backward import BackwardWatch
+from .copies import copy_of
 from .interface import JobData, JobDeclined, LoopSettings, Script
 from .job import JobOverlap, JobWork
-from .part import MicroPass, StepLoop, StepPart, copy_of, in_order
+from .part import MicroPass, StepLoop, StepPart, in_order
 from .rehearsals import rehearsal
 from .watchers import ScriptMonitors
 
@@ -90,7 +91,7 @@ class HelperLoop:
         finally:
             work.close()
             data.share.minibatches += part.taken / len(micro_batches)
-            data.share.audited += part.audited / len(micro_batches)
+            data.share.audited += (part.taken if job.is_shadow else part.audited) / len(micro_batches)
 
         # The main worker takes the step. The script waits for that only if it reads a weight.
         with closing(self.after_step):

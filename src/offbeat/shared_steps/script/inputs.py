@@ -26,8 +26,8 @@ from .packing import CannotTravel, KnownClasses, TooLarge, pack, unpack
 
 REMEASURED = 100
 """Steps after which micro-batches that are too large to travel are packed again, to see whether that still holds."""
-LONGEST_UNREAD = 3200
-"""A helper that could not read some gets them again after as many steps, and then ever later, up to these."""
+FIRST_UNREAD, LONGEST_UNREAD = 8, 3200
+"""The steps after which a helper that could not read some gets them again. It learns from its own meanwhile."""
 KEPT_STEPS = 8
 """For how many steps the main worker can examine a difference."""
 
@@ -63,7 +63,6 @@ class JobInputs:
         self._served: set[int] = set()  # the helpers whose last job has carried its micro-batches
         self._unreadable: dict[int, Backoff] = {}  # of those that could not read some: when to try again
         self._random: set[int] = set()  # fields
-        self._wants_seed = False  # whether an audit waits for a step that is loaded with one
 
     @property
     def packed(self) -> bytes:
@@ -78,12 +77,11 @@ class JobInputs:
         for earlier in self._steps.values():
             earlier.packed = b""
         self._steps = {k: each for k, each in self._steps.items() if k > number - KEPT_STEPS} | {number: step}
-        seeded = reload(step.seed) if self._wants_seed else None
+        seeded = reload(step.seed) if self._random and self._dealer.may_audit else None
         if seeded is not None:
             micro_batches[:] = seeded
             step.is_seeded = True
             self._dealer.drop_early()
-        self._wants_seed = False
         helpers = self._dealer.helpers
         is_wanted = not helpers or any(map(self._would_carry, helpers))
         if self._may_send and (is_wanted or number >= self._packed_at + REMEASURED):
@@ -126,7 +124,7 @@ class JobInputs:
     def _would_carry(self, worker: int) -> bool:
         helper = self._dealer.helpers[worker]
         cannot_read = worker in self._unreadable and self._unreadable[worker].is_paused(self._dealer.step)
-        if helper.parts > 1 or cannot_read:
+        if helper.audits.parts > 1 or cannot_read:
             return False
         if helper.has_other_data:
             return True
@@ -143,9 +141,7 @@ class JobInputs:
         if step.checksums is None:  # the helper has joined during the step
             step.checksums = checksums_of(unpack(step.packed, self._classes))
         unchecked = set() if step.is_seeded or helper.has_other_data else self._random
-        if unchecked and job.audit is not None:
-            self._dealer.postpone_audit(worker)
-            self._wants_seed = True
+        if unchecked:  # an audit has become due only now, and is made up for
             job = job._replace(audit=None)
         checksums = [[None if k in unchecked else each for k, each in enumerate(row)] for row in step.checksums]
         return job._replace(checksums=checksums, is_seeded=step.is_seeded)
@@ -156,15 +152,12 @@ class JobInputs:
         if helper is None or step is None:
             return
         if problem.unreadable:
-            self._unreadable.setdefault(worker, Backoff(REMEASURED, LONGEST_UNREAD)).pause(number)
-            self._dealer.postpone_audit(worker)
+            self._unreadable.setdefault(worker, Backoff(FIRST_UNREAD, LONGEST_UNREAD)).pause(number)
             self._warn_of_loading(f"at worker {worker}, its micro-batches have {problem.unreadable}")
             return
         seeded = step.reload(step.seed) if problem.seeded and not helper.has_other_data else None
         if seeded is not None and not differing_fields(checksums_of(seeded), problem.seeded):
             self._random.update(problem.fields)
-            self._dealer.postpone_audit(worker)
-            self._wants_seed = True
             return
         helper.has_other_data = True
         if not (self._can_travel and self._would_carry(worker)):

@@ -20,7 +20,7 @@ from ..worker.helping import HelperEngine
 from .arrivals import WeightArrivals
 from .backward import BackwardWatch
 from .interface import Script
-from .probe import AuditProbe, devices_in, seed_streams
+from .probe import AuditProbe, devices_in, frozen_in, seed_streams
 from .watchers import ScriptMonitors
 
 Records = dict[str, list[Tensor | float]]
@@ -39,11 +39,12 @@ class JobPass(NamedTuple):
 
     micro_batch: int  # the main worker's index, which the job and its answer use
     own: int  # the index of the part among the helper's micro-batches
-    is_probed: bool
+    follows: bool  # whether its gradient is added to those of other micro-batches
     is_first_part: bool
     is_last_part: bool
     place: int | None  # of the micro-batch in the job, if the pass counts
     has_queued: bool  # whether another pass is sure to follow
+    ends_prelude: bool = False
 
     @property
     def counts(self) -> bool:
@@ -51,28 +52,24 @@ class JobPass(NamedTuple):
 
 
 def passes_of(
-    job: HelperJob, audit: Audit | None, course: Callable[[], JobCourse], claim: Callable[[int], None]
+    job: HelperJob, preludes: list[list[int]], course: Callable[[], JobCourse], claim: Callable[[int], None]
 ) -> Iterator[JobPass]:
-    """Those that only the ``audit`` of a ``job`` needs, and then those that count, for as long as its latest ``course`` has
-    more. ``claim`` gets the number of micro-batches that are done."""
+    """Those of the ``preludes`` of a ``job``, and then those that count, for as long as its latest ``course`` has more.
+    ``claim`` gets the number of micro-batches that are done."""
 
-    def parts_of(index: int, place: int | None, is_probed: bool, has_more: bool) -> Iterator[JobPass]:
+    def parts_of(index: int, follows: bool, place: int | None, has_more: bool, ends: bool) -> Iterator[JobPass]:
         for part in range(job.parts):
-            is_last = part == job.parts - 1
-            yield JobPass(
-                index, index * job.parts + part, is_probed, part == 0, is_last, place, has_more or not is_last
-            )
+            own, is_last = index * job.parts + part, part == job.parts - 1
+            yield JobPass(index, own, follows, part == 0, is_last, place, has_more or not is_last, ends and is_last)
 
-    # If the job begins with the audit's micro-batch, the pass that counts serves as the audit's last one.
-    audits_first = audit is not None and audit.micro_batch == job.indices[0]
-    if audit is not None:
-        for _ in range(audit.times - 1 if audits_first else audit.times):
-            yield from parts_of(audit.micro_batch, None, is_probed=True, has_more=True)
+    for prelude in preludes:
+        for k, index in enumerate(prelude):
+            yield from parts_of(index, k > 0, None, has_more=True, ends=k == len(prelude) - 1)
     place = 0
     while place < len((known := course()).extent.indices):
         if known.begin(place):
             claim(place)
-        yield from parts_of(known.extent.indices[place], place, audits_first and not place, known.has_more(place))
+        yield from parts_of(known.extent.indices[place], place > 0, place, known.has_more(place), ends=False)
         place += 1
 
 
@@ -85,8 +82,8 @@ class JobWork:
 
     The job may grow meanwhile: see `claims`, also for ``needs_notice``.
 
-    A measurement of the gap is an audit of the job's first micro-batch. Its first pass has the estimate of the weights,
-    and all later ones have the true weights.
+    A measurement of the gap has the job's first micro-batch as a prelude, and sketches it as an audit does. That pass has
+    the estimate of the weights, and all later ones have the true weights.
     """
 
     def __init__(
@@ -101,15 +98,14 @@ class JobWork:
         answer: Callable[[JobDone], None],
         needs_notice: bool = False,
     ) -> None:
-        audit = Audit(job.indices[0], job.seed % (1 << 32), times=2) if job.measures else job.audit
-        if audit is not None and (audit.micro_batch + 1) * job.parts > count:
-            audit = None
+        audit = Audit(job.seed, preludes=[job.indices[:1]]) if job.measures else job.audit
         self.is_closed = False
         self._job = job
-        self._audit = audit
+        self._preludes = [] if audit is None else [[k for k in each if k in job.indices] for each in audit.preludes]
         self._count = count // job.parts  # of the main worker's micro-batches
         self._course = JobCourse(JobExtent(job.indices, job.is_open), needs_notice)
         self._is_first = True  # whether no pass has ended
+        self._has_had_backward = False
         self._unsent: list[int] = []  # the buckets that are final unless the job grows
         self._engine = engine
         self._script = script
@@ -135,7 +131,7 @@ class JobWork:
 
     def passes(self) -> Iterator[JobPass]:
         """See `passes_of`."""
-        return passes_of(self._job, self._audit, self._updated_course, self._claim)
+        return passes_of(self._job, self._preludes, self._updated_course, self._claim)
 
     def _claim(self, done: int) -> None:
         self._engine.claim(self._job, done, self._computed)
@@ -182,9 +178,11 @@ class JobWork:
         self._unsent = []
         self._backward.begin(partial(self._send_early, each.place or 0) if may_be_final else None)
         self._recorded = {name: len(numbers) for name, numbers in records.items()}
-        if self._probe is not None and each.is_probed and each.is_first_part:
-            self._probe.begin()
+        began = self._now()
+        if self._probe is not None and each.is_first_part and not (self._job.measures and each.follows):
+            self._probe.begin(each.micro_batch, is_first=not each.follows)
         self._began = self._now()
+        self._note_delay(self._began - began)
         self._waited = self._arrivals.waited
         self._present = each.micro_batch
 
@@ -205,19 +203,21 @@ class JobWork:
         ended = self._now()
         seconds = self._time_pass(ended, self._is_first)
         self._is_first = False
+        self._has_had_backward |= has_backward is not False
         if not has_backward:
             self._failed.append(each.micro_batch)
             self._is_sound &= self._job.parts == 1  # the other parts cannot be taken out of the gradient
-        if each.is_probed and each.is_last_part:
-            self._end_probe(has_backward)
-
-        if not each.counts:
-            if each.is_last_part:  # nothing stays of it but the probe's sketch
-                self._weights.zero_grad(set_to_none=not self._weights.keeps_gradients)
-                records.clear()
+        if self._probe is not None and each.is_last_part:
+            # A script may set its gradients itself.
+            sets_gradients = has_backward is False and not self._has_had_backward and self._weights.has_gradients()
+            self._probe.end(has_backward or sets_gradients)
+        if each.ends_prelude:  # nothing stays of it but the probe's sketches
+            self._weights.zero_grad(set_to_none=not self._weights.keeps_gradients)
+            records.clear()
             if self._job.measures:
                 self._is_sound &= self._engine.follow_step(self._weights.tensors)
-            self._timing = self._timing._replace(waited=self._timing.waited + seconds + self._now() - ended)
+        self._note_delay(self._now() - ended + (0.0 if each.counts else seconds))
+        if not each.counts:
             return
         self._is_sound &= has_backward is not None
         self._seconds[each.micro_batch] = self._seconds.get(each.micro_batch, 0.0) + seconds
@@ -226,6 +226,11 @@ class JobWork:
         if not has_backward:
             places = {name: range(self._recorded.get(name, 0), len(numbers)) for name, numbers in records.items()}
             self._skipped[each.micro_batch] = places
+
+    def _note_delay(self, seconds: float) -> None:
+        """Record work that a job without a probe does not have."""
+        if self._probe is not None:
+            self._timing = self._timing._replace(waited=self._timing.waited + seconds)
 
     def _time_pass(self, ended: float, is_first: bool) -> float:
         """The seconds for which the present pass has computed. The shares of them that a transfer can hide are recorded."""
@@ -240,13 +245,6 @@ class JobWork:
             self._is_sound &= arrivals.end()
         self._timing = self._timing._replace(backward=share(ended - (self._engine.first_sent or ended)))
         return seconds
-
-    def _end_probe(self, has_backward: bool | None) -> None:
-        if self._probe is not None:
-            self._probe.end()
-        has_gradient = has_backward is not None and (has_backward or self._weights.has_gradients())
-        if not has_gradient:
-            self._probe = None
 
     def send_gradient(self, records: Records) -> None:
         """After the last pass, send what has not left yet, and the answer."""
@@ -275,12 +273,12 @@ class JobWork:
         )
         absent = [k for k, p in enumerate(weights.tensors) if p.grad is None]
         traces = {index: trace for index, trace in self._statistics.packed().items() if index in computed}
-        frozen = [k for k, p in enumerate(weights.tensors) if not p.requires_grad]
         finding = None if self._probe is None else self._probe.finding()
         if finding is not None and self._job.measures:
-            timing = timing._replace(gap=gap_between(*finding.sketches))
+            sketches = [sketch for run in finding.runs for sketch in run.values()]
+            timing = timing._replace(gap=gap_between(*sketches) if len(sketches) == 2 else None)
             finding = None
-        self._end(JobDone(self._job.number, timing, absent, counted, traces, frozen, finding))
+        self._end(JobDone(self._job.number, timing, absent, counted, traces, frozen_in(weights), finding))
 
     def _counted(self, name: str, numbers: list[Tensor | float]) -> list[float]:
         """The ``numbers`` that were recorded as ``name``, without those of micro-batches that the main worker will repeat."""

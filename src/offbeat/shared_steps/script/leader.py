@@ -9,8 +9,9 @@ from typing import Any
 
 from ...runtime.protocol.accounts.jobs import HelperJob
 from ...runtime.protocol.accounts.minibatches import Lease
+from ...runtime.protocol.accounts.note_table import IS_DEPENDENT
 from ...runtime.protocol.wire import frames as f
-from ..audits import Audit, Auditor
+from ..auditor import Auditor
 from ..choice import StepChoice, Wish
 from ..claims import JobExtent
 from ..codecs import Bits
@@ -25,7 +26,7 @@ from .interface import LoopSettings, OwnStep, Script
 from .micro_batches import sizes_of
 from .packing import half_of
 from .part import MicroPass, StepLoop, StepPart
-from .probe import AuditProbe
+from .probe import AuditProbe, frozen_in
 from .watchers import ScriptMonitors
 
 
@@ -46,7 +47,11 @@ class LeaderLoop:
         ahead: Wish,
         may_send: bool,
     ) -> None:
-        self._auditor = Auditor(script.weights.names, participant.worker.terms.is_exact)
+        terms = participant.worker.terms
+        self._auditor = Auditor(script.weights.names, terms.is_exact, earlier=terms.step)
+        self._is_dependent = terms.is_exact and script.notes.read(IS_DEPENDENT) is True
+        if self._is_dependent:
+            self._auditor.owed_by_all = math.inf
         self.dealer = Dealer(participant.codings, is_forced, self._auditor, ahead)
         self._inputs = JobInputs(self.dealer, script, may_send)
         self._early = EarlyJobSender(self.dealer, self._inputs, script)
@@ -60,14 +65,14 @@ class LeaderLoop:
         self._evaluations = 0  # `Script.evaluations` at the last step
         # of the present step:
         self._engine: LeaderEngine | None = None  # from the first deal on
-        self._audit: Audit | None = None  # of the present micro-batch, or of a later one
-        self._probe: AuditProbe | None = None
+        self._probe: AuditProbe | None = None  # if it is audited
+        self._probed: set[int] = set()  # the micro-batches that helpers then have
 
     def step(self, own: OwnStep, lease: Lease) -> StepLoop:
         """One shared step, which has this ``lease``. `part` explains what it yields."""
         dealer, worker, script = self.dealer, self._worker, self._script
         scale = self._settings.scale
-        self._engine = self._audit = None
+        self._engine = None
 
         # Pack the micro-batches before the script can change them. A newcomer can wait for the next step.
         has_jobs = bool(dealer.helpers) or not dealer.step
@@ -90,8 +95,8 @@ class LeaderLoop:
                     self._take_news()
                     dealer.may_deal = has_jobs and self._settings.may_deal
                     match action := dealer.next(worker.now()):
-                        case Deal(extents, audits):
-                            self._give_out(extents, audits, job)
+                        case Deal():
+                            self._give_out(action, job)
                         case DealAhead():
                             self._give_out_early(action, job)
                         case CloseJobs(extents):
@@ -103,14 +108,14 @@ class LeaderLoop:
                             accepted |= self._accept(helper, part, own_length)
                         case None:
                             self._add_gradients(accepted)
+                            self._end_audit()
                             dealer.end(worker.now(), own_length)
                             break
                 if isinstance(action, Compute):
-                    watch = partial(self._begin_micro_batch, action.micro_batch, part, scale)
-                    end = partial(self._end_micro_batch, part)
-                    yield MicroPass(action.micro_batch, dealer.has_queued, begin=watch, end=end)
+                    watch = partial(self._begin_micro_batch, action.micro_batch, part)
+                    yield MicroPass(action.micro_batch, dealer.has_queued, begin=watch, end=self._end_micro_batch)
                     self._note_computed(action.micro_batch)
-                    end()
+                    self._end_micro_batch()
                     last = action.micro_batch
             self._state.end_step(has_last=last == len(own.micro_batches) - 1)
 
@@ -144,7 +149,7 @@ class LeaderLoop:
         dealer.begin(sizes_of(own.micro_batches), now(), loading, ends, following)
         if self._evaluations != self._script.evaluations:
             self._evaluations = self._script.evaluations
-            self._auditor.note_evaluation(dealer.step)
+            self._auditor.note_evaluation()
 
     def _take_news(self) -> None:
         """Tell the dealer what has arrived about the other workers. The engine keeps the answers that it needs."""
@@ -181,7 +186,6 @@ class LeaderLoop:
         dealer = self.dealer
         if dealer.early_helpers or dealer.has_following:
             self._early.check(self._engine_for(dealer.early_helpers), scale)
-            self._audit = dealer.early_audit
 
     def _job(self, lease: Lease, count: int, scale: float | None, engine: LeaderEngine) -> HelperJob:
         """What all jobs of a step with ``count`` micro-batches have in common."""
@@ -197,22 +201,22 @@ class LeaderLoop:
         half = None if self._worker.terms.is_exact else half_of(self._script.model)
         return None if half is None else str(half).removeprefix("torch.")
 
-    def _give_out(
-        self, extents: Mapping[int, JobExtent], audits: Mapping[int, Audit], job_at: Callable[[LeaderEngine], HelperJob]
-    ) -> None:
+    def _give_out(self, deal: Deal, job_at: Callable[[LeaderEngine], HelperJob]) -> None:
         dealer = self.dealer
-        if (engine := self._engine_for(list(extents))) is None:
-            for helper in extents:
+        if (engine := self._engine_for(list(deal.jobs))) is None:
+            for helper in deal.jobs:
                 dealer.report(helper, dealer.step, None, self._worker.now())
             return
-        common = job_at(engine)
+        common = job_at(engine)._replace(is_shadow=deal.are_shadows)
         jobs = {}
-        for helper, (indices, is_open) in extents.items():
-            parts = dealer.helpers[helper].parts
-            job = common._replace(indices=indices, is_open=is_open, audit=audits.get(helper), parts=parts)
+        for helper, (indices, is_open) in deal.jobs.items():
+            parts = dealer.helpers[helper].audits.parts
+            job = common._replace(indices=indices, is_open=is_open, audit=deal.audits.get(helper), parts=parts)
             jobs[helper] = self._inputs.complete(job, helper)
-            self._audit = jobs[helper].audit or self._audit
         engine.give_out(jobs, self._inputs.packed)
+        if audit := next((job.audit for job in jobs.values() if job.audit), None):
+            self._probe = AuditProbe(audit, self._script.model, self._weights, common.scale or 1.0)
+            self._probed = {index for job in jobs.values() for index in job.indices}
 
     def _give_out_early(self, deal: DealAhead, job_at: Callable[[LeaderEngine], HelperJob]) -> None:
         if (engine := self._engine_for(list(deal.jobs))) is not None:
@@ -246,7 +250,8 @@ class LeaderLoop:
             self._script.change_engine(participant.lead)
         if (engine := participant.leading) is None:
             return
-        if not engine.has_published(self._weights.tensors):
+        # A step with a rate of 0 needs its move too, since a helper's script may wait for that.
+        if self._worker.unsent or not engine.has_published(self._weights.tensors):
             has_published_steps = engine.bits is not None and not self._worker.unsent
             if has_published_steps:
                 self._script.note_edit()
@@ -258,27 +263,24 @@ class LeaderLoop:
 
     # its own micro-batches
 
-    def _begin_micro_batch(self, index: int, part: StepPart, scale: float | None) -> None:
+    def _begin_micro_batch(self, index: int, part: StepPart) -> None:
         if self._engine is None:
             return
         # A step's last one may run what a script does once for each step.
         if self.dealer.has_queued or not (part.taken and self._settings.keeps_last):
             self._state.before()
-        if self._audit is not None and self._audit.micro_batch == index:
-            self._probe = AuditProbe(self._audit, self._script.model, self._weights, scale or 1.0)
-            self._probe.begin(adds=part.taken > 0)
+        if self._probe is not None and index in self._probed:
+            self._probe.begin(index, is_first=not part.taken)
 
-    def _end_micro_batch(self, part: StepPart) -> None:
+    def _end_micro_batch(self) -> None:
         self._state.after()
-        audit, probe = self._audit, self._probe
-        if audit is None or probe is None or self._engine is None:
-            return
-        self._audit = self._probe = None
-        probe.end()
-        finding = probe.finding()
-        is_rounded = part.taken > 1 and finding.is_coarse  # by the sum with the earlier micro-batches
-        exact = Bits.SIXTEEN if is_rounded else Bits.DENSE
-        self.dealer.add_own_audit(audit, finding, min(self._engine.bits or Bits.DENSE, exact))
+        if self._probe is not None:
+            self._probe.end()
+
+    def _end_audit(self) -> None:
+        if self._probe is not None and self._engine is not None:
+            self._auditor.add_own(self.dealer.step, self._probe.finding(), self._engine.bits or Bits.DENSE)
+        self._close_probe()
 
     def _note_computed(self, index: int) -> None:
         if self.dealer.helpers:
@@ -301,14 +303,8 @@ class LeaderLoop:
             dealer.take_back(helper)  # the connection was lost meanwhile
             return {}
         self._state.note(frame.advancing)
-        if name := self._differently_frozen(frame.frozen):
+        if not self._auditor.trains_the_same(helper, frozen_in(self._weights), frame.frozen):
             dealer.distrust(helper)
-            self._script.warn(
-                f"frozen {helper}",
-                f"worker {helper} trains other parameters than it does, so that worker does not help while they differ: "
-                f"requires_grad of {name} is set at only one of them. Let all workers freeze the same ones. To draw "
-                "those at random, seed a generator with the step",
-            )
             return {}
         is_sound = not engine.is_closed and self._statistics.are_sound(frame.statistics)
         with self._worker.waiting():
@@ -325,12 +321,6 @@ class LeaderLoop:
                 "and has computed them itself: test that worker's card and its memory",
             )
         return {}
-
-    def _differently_frozen(self, frozen: Sequence[int]) -> str:
-        """The name of a parameter that only one of this worker and a helper with these ``frozen`` ones trains, or nothing."""
-        names = self._weights.names
-        differing = {k for k, p in enumerate(self._weights.tensors) if not p.requires_grad} ^ set(frozen)
-        return names[min(*differing, len(names) - 1)] if differing else ""
 
     def _add_gradients(self, accepted: Mapping[int, f.JobDone]) -> None:
         if (engine := self._open_engine) is None:  # no helper has had a job, or the step is void
@@ -372,6 +362,9 @@ class LeaderLoop:
         for warnings in self._auditor.warnings, self._state.warnings:
             while warnings:
                 warn(*warnings.popitem())
+        if self._auditor.owed_by_all == math.inf and not self._is_dependent:
+            self._is_dependent = True
+            self._script.notes.write(IS_DEPENDENT, True)
         while self.dealer.too_small:
             helper = self.dealer.too_small.pop()
             warn(

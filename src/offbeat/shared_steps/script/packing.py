@@ -81,6 +81,8 @@ class KnownClasses:
     them, so no bytes of another machine can."""
 
     def __init__(self) -> None:
+        self.has_lacked = False
+        """Whether a job has had another one. The worker then learns from all steps that it loads."""
         self._classes: dict[str, tuple[type, set[str]]] = {}  # by `ClassName`
 
     def add(self, name: str, kind: type, attributes: Iterable[str] = ()) -> None:

@@ -11,14 +11,13 @@ A script may leave a step anywhere. The generator is then closed where it stands
 
 from __future__ import annotations
 
-import copy
 from collections import defaultdict
 from collections.abc import Callable, Generator, Sequence
 from typing import Any, NamedTuple, TypeVar
 
 from torch import Tensor
-from torch.overrides import TorchFunctionMode
-from torch.utils._pytree import tree_map_only
+
+from .copies import copy_of
 
 T = TypeVar("T")
 BROKEN_OFF = "an exception has ended this shared step, so its gradient is incomplete: go on with the next step"
@@ -158,25 +157,3 @@ def whole_step(micro_batches: list[Any]) -> StepLoop:
     """The loop of a worker that computes a step by itself."""
     yield StepPart(micro_batches)
     yield from in_order(range(len(micro_batches)))
-
-
-class CompactCopies(TorchFunctionMode):
-    """Inside of ``with``, a deep copy of a tensor has only its elements. Otherwise it has all the memory of which the tensor
-    is a view, and that may be a whole data set."""
-
-    def __torch_function__(self, function: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
-        return _cloned(args[0]) if function is Tensor.__deepcopy__ else function(*args, **kwargs or {})
-
-
-def _cloned(tensor: Tensor) -> Tensor:
-    return tensor.detach().clone().requires_grad_(tensor.requires_grad)
-
-
-def copy_of(data: T) -> T:
-    """A copy of a loader's ``data``, which a script may change. Objects that cannot be copied, such as files, are shared."""
-    try:
-        with CompactCopies():
-            return copy.deepcopy(data)
-    except TypeError:
-        copied: T = tree_map_only(Tensor, _cloned, data)
-        return copied

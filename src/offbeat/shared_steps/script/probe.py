@@ -12,8 +12,9 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+from ...core.seeds import derive
 from ...model.parameters import Parameters
-from ..audits import Audit, AuditResult
+from ..audits import Audit, AuditResult, Sketches
 
 NUMBERS = 128
 """A sketch has at least this many, so that a distance is known to about a tenth."""
@@ -22,11 +23,11 @@ AT_ONCE = 1 << 22
 
 
 class AuditProbe:
-    """Watches how the script computes the micro-batch of an ``audit``, and sketches its gradient.
+    """Watches how the script computes the micro-batches of an ``audit``, and sketches their gradients.
 
-    That gradient goes into ``flat``, the parameters of the ``model``, with this ``scale``. The script's thread calls
-    `begin` and `end` around each pass. In between, the global random streams have the audit's seed, and dropout may be
-    off. `end` and `close` restore both, so the script draws the same numbers afterwards as it would have next.
+    Those go into ``flat``, the parameters of the ``model``, with this ``scale``. The script's thread calls `begin` and
+    `end` around each pass. In between, the global random streams have the micro-batch's seed, and dropout may be off.
+    `end` and `close` restore both, so the script draws the same numbers afterwards as it would have next.
     """
 
     def __init__(self, audit: Audit, model: nn.Module, flat: Parameters, scale: float) -> None:
@@ -37,14 +38,18 @@ class AuditProbe:
         self._devices = devices_in(flat)
         self._restorers: list[Callable[[], object]] = []  # of the random streams, and of dropout
         self._seeded: list[Tensor] = []  # torch's states
+        self._index: int | None = None  # of the present pass
         self._before: Tensor | float = 0.0
-        self._sketches: list[list[float]] = []
+        self._runs: list[Sketches] = []
+        self._accumulated = 0.0
         self._is_random = False
 
-    def begin(self, adds: bool = False) -> None:
-        """Seed the global random streams. With ``adds``, the model has the gradients of earlier micro-batches."""
-        self._before = sketch(self._flat) if adds else 0.0
-        self._restorers = seed_streams(self._audit.seed, self._devices)
+    def begin(self, index: int, is_first: bool) -> None:
+        """Before the micro-batch with this ``index``. Unless it ``is_first``, the model has the gradients of earlier ones."""
+        if is_first or not self._runs:
+            self._runs.append({})
+        self._index, self._before = index, 0.0 if is_first else sketch(self._flat)
+        self._restorers = seed_streams(derive(self._audit.seed, index), self._devices)
         if not self._audit.has_dropout:
             self._turn_off_dropout()
         self._seeded = [get_state() for _, get_state, _ in _streams(self._devices)]
@@ -55,12 +60,18 @@ class AuditProbe:
                 self._restorers.append(partial(setattr, module, "p", module.p))
                 module.p = 0.0
 
-    def end(self) -> None:
-        """After the micro-batch's backward passes, sketch its gradient."""
+    def end(self, has_gradient: bool = True) -> None:
+        """After the micro-batch's backward passes, sketch its gradient, unless that is done."""
+        index, self._index = self._index, None
+        if index is None:
+            return
         states = (get_state() for _, get_state, _ in _streams(self._devices))
         self._is_random |= not all(map(torch.equal, states, self._seeded))
         self.close()
-        self._sketches.append(((sketch(self._flat) - self._before) / self._scale).tolist())
+        if has_gradient:
+            after = sketch(self._flat)
+            self._accumulated = max(self._accumulated, float(after.norm().nan_to_num(math.inf, math.inf)) / self._scale)
+            self._runs[-1][index] = ((after - self._before) / self._scale).tolist()
 
     def close(self) -> None:
         """Let the random streams go on from where they were."""
@@ -72,7 +83,12 @@ class AuditProbe:
         dtypes = {p.dtype for p in self._model.parameters()}
         platform = ", ".join([*names, *sorted(map(str, dtypes)), torch.__version__])
         is_coarse = bool(self._devices) or any(dtype.itemsize < 4 for dtype in dtypes)
-        return AuditResult(platform, self._is_random, self._sketches, is_coarse)
+        details = is_coarse, torch.get_num_threads(), frozen_in(self._flat), self._accumulated
+        return AuditResult(platform, self._is_random, self._runs, *details)
+
+
+def frozen_in(flat: Parameters) -> list[int]:
+    return [k for k, p in enumerate(flat.tensors) if not p.requires_grad]
 
 
 def devices_in(flat: Parameters) -> set[torch.device]:

@@ -59,6 +59,7 @@ class HelperJob(NamedTuple):
     version: Count = 0  # of the model at which they are computed
     bits: Bits = Bits.DENSE  # of the gradient
     scale: float | None = None  # of the main worker's ``GradScaler``
+    is_shadow: bool = False  # whether the main worker computes its micro-batches too, and drops its gradient
     audit: Audit | None = None
     micro_batches: Count = 0  # of the main worker, in the whole step
     parts: Annotated[int, Meta(ge=1)] = 1  # how many of the helper's make one of those

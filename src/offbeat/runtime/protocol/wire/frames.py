@@ -255,7 +255,10 @@ class AskModel(Frame, tag=9):
 BY_GRADIENT, LATEST = Meta(extra={"merge": "by gradient"}), Meta(extra={"merge": "latest"})
 """Mark a field of `Progress` that has indices of gradients, and a list that a later one replaces."""
 Figure = Annotated[
-    str, Meta(pattern=r"\A(batch|micro_batches|spared|early|early_gap|latency|byte_seconds|share_[0-9]{1,9})\Z")
+    str,
+    Meta(
+        pattern=r"\A(batch|micro_batches|spared|early(_gap)?|audits|differences|latency|byte_seconds|share_[0-9]{1,9})\Z"
+    ),
 ]
 """The name of one of `Dealer.figures`."""
 

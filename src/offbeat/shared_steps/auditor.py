@@ -1,0 +1,379 @@
+"""`Auditor`: when a step is audited, and whose gradients count after that. `audits` explains what is compared."""
+
+from __future__ import annotations
+
+import math
+from collections import Counter
+from collections.abc import Collection, Iterable, Mapping, Sequence
+from dataclasses import dataclass, field
+from random import Random
+from typing import NamedTuple
+
+from .audits import Audit, AuditComparison, AuditResult, DifferenceCause, are_comparable, limit_of, thorough_preludes
+from .backoff import Backoff
+from .codecs import Bits
+from .times import RunningMedian
+
+BUDGET, LEAST_COST = 0.02, 0.1
+"""Routine audits take at most this share of a run's time. Each costs at least `LEAST_COST` of a step alone."""
+MOST_PLACES = 8
+"""The micro-batches in an audit's job. Each takes the main worker two passes over its gradient."""
+PROOFS = 3
+"""The audits in a row that a helper must pass after a difference, and as many more for each finding against it."""
+FIRST_PAUSE, LONGEST_PAUSE = 4, 256
+"""The steps until the next audit of a helper after a finding, or after `PROOFS` audits without a result."""
+GROSS = 2.0
+"""A difference that does not recur is a finding if it was this many times what rounding explains."""
+FAINT, ABSORBED = 1e-3, 1 / 16
+"""A gradient counts as at least this share of the longest one so far, since a vanishing one is all rounding, and as
+`ABSORBED` of the step's sum, whose rounding it includes."""
+OF_SCRIPT = {
+    DifferenceCause.ORDER: (
+        "the script's micro-batches depend on each other: a helper gets other gradients for them in another order{}",
+        "Look for carried state, such as a hidden state, a context or a counter, and for code that acts at some place "
+        "in the loop: make each micro-batch independent, and do the rest between steps",
+    ),
+    DifferenceCause.GRADIENT: (
+        "the script's micro-batches depend on each other: each seems to use the accumulated gradient, of which a worker "
+        "has only its own part{}",
+        "Look for .grad or clipping inside the loop: take a micro-batch's own gradient from torch.autograd.grad, and "
+        "clip after the loop",
+    ),
+    DifferenceCause.NOISE: (
+        "a helper gets another gradient each time for the same micro-batch and seed, so audits cannot check it{}",
+        "The cause is the script's own generator, or carried state, such as a hidden state: draw from torch's global "
+        "generator, and make each micro-batch independent",
+    ),
+}
+"""For each cause: the fact, and what to do."""
+UNLIKE_DRAWS = (
+    "a helper's gradient differs from its own, also without nn.Dropout{}",
+    "Unlike devices may draw different random numbers, but an audit cannot tell that from a fault: turn off other "
+    "dropout, such as that of attention",
+)
+FROZEN = (
+    "worker {} trains other parameters than it does, so that worker does not help while they differ: requires_grad of {} "
+    "is set at only one of them. Let all workers freeze the same ones. To draw those at random, seed a generator with "
+    "the step"
+)
+
+
+class AuditFindings(NamedTuple):
+    """What the audits so far allow a run to promise."""
+
+    passed: int = 0  # audits, counted for each helper
+    is_random: bool = False  # whether micro-batches draw random numbers, which differ from worker to worker
+    caveat: str = ""  # why the result may differ from that of the script alone
+
+
+class AuditRoom(NamedTuple):
+    """What a helper can compute during an audited step."""
+
+    passes: float  # over micro-batches of the usual size
+    limit: float = math.inf  # see `Capacity`
+
+
+@dataclass
+class OpenAudit:
+    """A helper's audit in a ``step``, until both workers have reported."""
+
+    step: int
+    audit: Audit
+    indices: list[int]
+    own: AuditResult | None = None
+    bits: Bits = Bits.DENSE  # of the helper's weights
+    theirs: AuditResult | None = None
+
+
+@dataclass
+class AuditRecord:
+    """What audits have shown of a helper in one stay."""
+
+    parts: int = 1  # in which it computes a micro-batch
+    owed: float = 0  # the audits that it must pass in a row before its gradients count; inf: they never will
+    passed: int = 0  # its last ones, in a row
+    doubt: float = 0.0  # the `AuditComparison.excess` of a difference whose cause is not known yet
+    findings: int = 0  # that have stopped its help
+    is_suspended: bool = False  # whether the last of those stands
+    excuse: DifferenceCause | None = None  # why audits cannot check it, while it helps all the same
+    has_dropout: bool = True  # see `Audit`
+    tries: int = 0  # audits since the last one with a result
+    helped: int = 0  # steps that have its gradient
+    unchecked: int = 0  # those of them since its last audit that has passed, or could not tell
+    pause: Backoff = field(default_factory=lambda: Backoff(FIRST_PAUSE, LONGEST_PAUSE))
+    open: OpenAudit | None = None
+
+
+class AuditBudget:
+    """Saves up `BUDGET` of a run's time, and takes from that what audits have cost."""
+
+    def __init__(self, rng: Random) -> None:
+        self.credit = 0.0
+        self._rng = rng
+        self._gains = RunningMedian()  # of shared steps, as shares of their time alone
+        self._alone = 0.0  # that time, in the last step
+        self._delay = 1.0  # drawn, so that audits keep no rhythm with a habit of the script
+        self._is_charged = False  # whether the last audit has kept helpers from their work
+
+    @property
+    def _gain(self) -> float:
+        """The seconds that helpers usually save in a step. Two equal workers would save half."""
+        return max(self._gains.usual(0.5), LEAST_COST) * self._alone
+
+    @property
+    def is_due(self) -> bool:
+        return self.credit >= self._delay * self._gain
+
+    def add_step(self, seconds: float, alone: float, gain: float, is_disturbed: bool) -> None:
+        """Add a step of these ``seconds``. Its micro-batches would take the main worker those ``alone``, and helpers have
+        saved the ``gain``. An audit may have kept them from saving more."""
+        self._alone = alone
+        if not is_disturbed:
+            self._gains.append(gain / alone)
+        self.credit += BUDGET * seconds - (max(0.0, self._gain - gain) if is_disturbed and self._is_charged else 0.0)
+
+    def begin_audit(self, is_charged: bool) -> None:
+        """What it has saved beyond one audit is dropped."""
+        self.credit = min(self.credit, self._gain)
+        self._delay, self._is_charged = self._rng.uniform(1.0, 1.1), is_charged
+
+
+class Auditor:
+    """Orders and judges the audits of all helpers, for a model whose trained tensors have these ``names``.
+
+    The main worker's `Dealer` owns it. No gradient of a helper counts before it has passed an audit, or after a difference.
+    Further audits then find the cause. A *finding* suspends that helper, or all if the script is the cause, until they have
+    passed several audits in a row. If the run ``is_exact``, it lasts for ever, and an audit that cannot tell is one too.
+    Helpers may have worked in the run's ``earlier`` steps. It has no clock and no I/O.
+    """
+
+    def __init__(self, names: Sequence[str], is_exact: bool = False, earlier: int = 0) -> None:
+        self.records: dict[int, AuditRecord] = {}
+        self.warnings: dict[str, str] = {}
+        """By their subjects. The engine removes what it has told the user, and tells of each subject once."""
+        self.owed_by_all: float = 0
+        """`AuditRecord.owed` of a newcomer, while a finding against the script stands."""
+        self.figures = Counter[str]()
+        """The audits that have passed and failed, since the dealer has cleared this."""
+        self._names = names
+        self._is_exact = is_exact
+        self._rng = Random(earlier)
+        self.budget = AuditBudget(self._rng)
+        self.findings = AuditFindings()
+        self._helped = earlier  # steps with the gradient of any helper
+        self._has_evaluated = False  # since the last audit, and within the budget
+        self._checked = Counter[int]()  # how often each place was. Those that lag behind are drawn first.
+        self._longest = 0.0
+
+    def admit(self, worker: int, parts: int) -> AuditRecord:
+        """Begin the record of a helper. Smaller micro-batches are often nearly right, so they need more proof."""
+        owed = self.owed_by_all or (PROOFS if parts > 1 else 2 if self._is_exact else 1)
+        self.records[worker] = AuditRecord(parts, owed, is_suspended=self.owed_by_all > 0)
+        return self.records[worker]
+
+    def note_help(self, workers: Collection[int]) -> None:
+        """Record that a step has the gradients of these helpers."""
+        self._helped += 1 if workers else 0
+        for worker in self.records.keys() & workers:
+            self.records[worker].helped += 1
+            self.records[worker].unchecked += 1
+
+    def note_evaluation(self) -> None:
+        """The main worker has evaluated, which its helpers may not have. That brings an audit forward."""
+        self._has_evaluated |= self.budget.credit >= 0
+
+    # ordering
+
+    @property
+    def _has_help(self) -> bool:
+        return any(record.unchecked and not record.owed for record in self.records.values())
+
+    def is_due(self, step: int, idle: Iterable[int]) -> bool:
+        """Whether a ``step`` is to be audited, if these helpers are ``idle``."""
+        has_help = self._has_help
+        if has_help and (self.budget.is_due or self._has_evaluated):
+            return True
+        # While others help, one that is likely to fail again waits for their next audit.
+        owing = (
+            r for r in map(self.records.__getitem__, idle) if 0 < r.owed < math.inf and not r.pause.is_paused(step)
+        )
+        return any(record.passed or not (record.is_suspended and has_help) for record in owing)
+
+    def order(self, step: int, sizes: Mapping[int, float], room: Mapping[int, AuditRoom]) -> dict[int, OpenAudit]:
+        """Audit a ``step``, of which the micro-batches with these ``sizes`` are still to come. Returns the jobs of the idle
+        helpers, which have this ``room``."""
+        records = {worker: self.records[worker] for worker in room if self.records[worker].owed < math.inf}
+        has_dropout = all(record.parts == 1 and record.has_dropout for record in records.values())
+        first, *inner = sizes
+        drawn = sorted(inner[:-1], key=lambda index: (self._checked[index], self._rng.random()))
+        places = [*inner[-1:], first, *drawn]
+        jobs = {}
+        for worker, record in records.items():
+            # A helper that is still at it when the next step begins misses that one, and its script's code after it.
+            count = max(2, min(round(room[worker].passes) - 1, MOST_PLACES))
+            fitting = [index for index in places if sizes[index] < room[worker].limit]
+            if indices := sorted(
+                fitting[: MOST_PLACES if record.doubt or record.is_suspended else count], reverse=True
+            ):
+                audit = Audit(step, has_dropout, _preludes(record, indices))
+                jobs[worker] = record.open = OpenAudit(step, audit, indices)
+                record.tries += 1
+                if record.tries % PROOFS == 0:
+                    record.pause.pause(step)
+        if jobs:
+            self._checked.update({index for job in jobs.values() for index in job.indices})
+            self.budget.begin_audit(is_charged=self._has_help)
+            self._has_evaluated = False
+        return jobs
+
+    # judging
+
+    def add_own(self, step: int, result: AuditResult, bits: Bits) -> None:
+        """Add the main worker's ``result`` for a ``step``. The helpers have had its weights with these ``bits``."""
+        self.findings = self.findings._replace(is_random=self.findings.is_random or result.is_random)
+        for worker, record in self.records.items():
+            if record.open is not None and record.open.step == step:
+                record.open.own, record.open.bits = result, bits
+                self._conclude(worker, step)
+
+    def add(self, worker: int, step: int, result: AuditResult, now: int) -> None:
+        """Add a helper's ``result`` for a ``step``. The main worker is at the step ``now``."""
+        if (audit := self.records[worker].open) is not None and audit.step == step:
+            audit.theirs = result
+            self._conclude(worker, now)
+
+    def trains_the_same(self, worker: int, own: Iterable[int], theirs: Iterable[int]) -> bool:
+        """Whether a helper has the same frozen parameters as the main worker. If not, the user is warned."""
+        if differing := set(own) ^ set(theirs):
+            self.warnings[f"frozen {worker}"] = FROZEN.format(
+                worker, self._names[min(*differing, len(self._names) - 1)]
+            )
+        return not differing
+
+    def _conclude(self, worker: int, step: int) -> None:
+        record = self.records[worker]
+        if (audit := record.open) is None or (own := audit.own) is None or (theirs := audit.theirs) is None:
+            return
+        record.open = None
+        if not math.isfinite(own.accumulated):  # as in a scaler's first steps, which is no fault of the helper
+            record.tries = 0
+            record.pause.recover()
+            return
+        if not (self.trains_the_same(worker, own.frozen, theirs.frozen) and are_comparable(own, theirs)):
+            return
+        self._longest = max(self._longest, *(math.hypot(*sketch) for sketch in own.runs[-1].values()))
+        least = max(FAINT * self._longest, ABSORBED * own.accumulated, 1e-30)
+        found = AuditComparison(own, theirs, limit_of(own, theirs, audit.bits, record.parts, self._is_exact), least)
+        draws_differently = (own.is_random or theirs.is_random) and own.platform != theirs.platform
+        if found.excess <= 1:
+            self._pass(worker, step)
+        elif audit.bits < Bits.EIGHT or (draws_differently and audit.audit.has_dropout):
+            # The next audit has finer weights, or no dropout.
+            record.has_dropout &= not draws_differently
+            record.owed = record.owed or 1
+        else:
+            self._fail(worker, step, found, draws_differently)
+
+    def _pass(self, worker: int, step: int) -> None:
+        record = self.records[worker]
+        self.figures["audits"] += 1
+        self.findings = self.findings._replace(passed=self.findings.passed + 1)
+        record.passed, record.tries, record.owed = record.passed + 1, 0, max(0, record.owed - 1)
+        if record.owed:
+            return
+        if record.doubt > GROSS:
+            fact = f"the gradient of worker {worker} has differed from its own in one audit, but not in the next ones"
+            advice = (
+                "Look for micro-batches that depend on each other in some steps, as by carried state, for a teacher "
+                "whose update one worker has missed, and for an unreliable card"
+            )
+            self._suspend([worker], step, f"worker {worker}", (f"{fact}{{}}", advice))
+            return
+        if record.is_suspended:
+            self.owed_by_all = 0
+        record.doubt, record.is_suspended, record.excuse, record.unchecked = 0.0, False, None, 0
+
+    def _fail(self, worker: int, step: int, found: AuditComparison, draws_differently: bool) -> None:
+        record, cause = self.records[worker], found.cause()
+        self.figures["differences"] += 1
+        record.passed = record.tries = 0
+        if cause is DifferenceCause.ORDER and record.excuse is DifferenceCause.NOISE:  # which may look so by chance
+            cause = record.excuse
+        if record.is_suspended:
+            record.owed = max(record.owed, PROOFS * (1 + record.findings))
+            record.pause.pause(step)
+        elif cause is DifferenceCause.ORDER or (cause in OF_SCRIPT and self._is_exact):
+            self._suspend(list(self.records), step, "script", OF_SCRIPT[cause])
+        elif cause in OF_SCRIPT:
+            self._excuse(worker, cause, OF_SCRIPT[cause])
+        elif cause is None or not (record.doubt or record.excuse):
+            record.doubt, record.owed = found.excess, PROOFS
+        elif draws_differently and not self._is_exact:
+            self._excuse(worker, cause, UNLIKE_DRAWS)
+        else:
+            words = UNLIKE_DRAWS if draws_differently else self._of_machine(worker, found)
+            self._suspend([worker], step, f"worker {worker}", words)
+
+    def _excuse(self, worker: int, cause: DifferenceCause, words: tuple[str, str]) -> None:
+        """Let a helper go on, whose gradients differ in a way that rarely harms."""
+        record = self.records[worker]
+        record.excuse, record.doubt, record.owed, record.unchecked = cause, 0.0, 0, 0
+        fact, advice = words
+        self.warnings[fact] = (
+            f"{fact.format(', and the model may be wrong')}. {advice}. Helpers go on, unless you use --exact"
+        )
+        self.findings = self.findings._replace(
+            caveat="an audit cannot tell whether the workers compute the same function"
+        )
+
+    def _suspend(self, workers: list[int], step: int, subject: str, words: tuple[str, str]) -> None:
+        """Record a finding against these ``workers``. The ``words`` are the fact, and what to do."""
+        records, is_of_script = [self.records[worker] for worker in workers], subject == "script"
+        for record in records:
+            record.findings += 1
+            # Parts could give the right gradient by chance.
+            is_final = self._is_exact or (record.parts > 1 and not is_of_script)
+            record.owed = max(record.owed, math.inf if is_final else PROOFS * (1 + record.findings))
+            record.is_suspended, record.passed, record.doubt, record.excuse = True, 0, 0.0, None
+            record.pause.pause(step)
+        helped, unchecked = records[0].helped, max(record.unchecked for record in records)
+        if is_of_script:
+            self.owed_by_all, helped = min(record.owed for record in records), self._helped
+            self.findings = self.findings._replace(caveat="its micro-batches depend on each other")
+        elif helped:
+            self.findings = self.findings._replace(caveat=f"{subject} has failed an audit after it had helped")
+        fact, advice = words
+        outcome = ", so worker 0 goes on alone" if is_of_script else ", so that worker no longer helps"
+        affected = (
+            f"That may have affected {helped} earlier steps, {unchecked} of them since the last audit that passed"
+        )
+        self.warnings[subject] = f"{fact.format(outcome)}. {advice}. {affected if helped else 'No step is affected'}"
+
+    def _of_machine(self, worker: int, found: AuditComparison) -> tuple[str, str]:
+        by = f"by {float(f'{100 * found.distance:.2g}'):,g} %"
+        if (parts := self.records[worker].parts) > 1:
+            return (
+                f"worker {worker} has smaller micro-batches, and the gradient of {parts} of those differs from that of "
+                f"one of its own {by}{{}}",
+                "The cause may be batch norm, a contrastive loss, a mean over uneven texts or random numbers: give all "
+                "workers its batch size and accumulation",
+            )
+        right, wrong, each = found.right, found.wrong, len(found.right) // len(self._names)
+        by_tensor = [math.dist(right[k : k + each], wrong[k : k + each]) for k in range(0, len(right), each)]
+        name = self._names[by_tensor.index(max(by_tensor))].replace("{", "{{").replace("}", "}}")
+        ratio = math.hypot(*wrong) / max(math.hypot(*right), 1e-30)
+        length = "" if 0.8 < ratio < 1.25 else f", and has {ratio:.2g} times the norm"
+        return (
+            f"the gradient of worker {worker} differs from its own {by} on the same micro-batch, most in {name}{length}{{}}",
+            "Look for code or files that differ between the machines, and for a teacher, a loss weight or a counter "
+            "whose updates one worker has missed",
+        )
+
+
+def _preludes(record: AuditRecord, indices: list[int]) -> list[list[int]]:
+    """Those of a job with these falling ``indices``, for the helper with this ``record``."""
+    if record.doubt or record.excuse:
+        return thorough_preludes(indices)
+    # A newcomer computes one twice, which shows a dependence that is weaker than the difference between two machines.
+    repeated = indices[0] if indices[0] == indices[-1] + 1 else indices[-1]
+    return [[repeated]] if record.owed else []
