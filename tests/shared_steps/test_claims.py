@@ -183,7 +183,12 @@ def test_the_gradient_of_a_job_that_has_grown_leaves_during_its_last_backward_pa
         if link.process.machine == "guest":
             if isinstance(frame, f.GradientPiece):
                 left[frame.number] = clock.now()
-            elif isinstance(frame, f.JobDone) and len(frame.timing.computed) > 1 and frame.number > 2:
+            elif (
+                isinstance(frame, f.JobDone)
+                and frame.finding is None
+                and len(frame.timing.computed) > 1
+                and frame.number > 2
+            ):
                 leads.append(clock.now() - left[frame.number])
         send(link, frame, payload)
 

@@ -14,8 +14,9 @@ from .backoff import Backoff
 from .codecs import Bits
 from .times import RunningMedian
 
-BUDGET, LEAST_COST = 0.02, 0.1
-"""Routine audits take at most this share of a run's time. Each costs at least `LEAST_COST` of a step alone."""
+BUDGET, LEAST_COST, MARGIN = 0.02, 0.1, 1.5
+"""Routine audits take at most this share of a run's time. One costs what helpers save in a step, at least `LEAST_COST` of
+it, and often slows the steps beside it too. So it is due when `MARGIN` times that is saved up."""
 MOST_PLACES = 8
 """The micro-batches in an audit's job. Each takes the main worker two passes over its gradient."""
 PROOFS = 3
@@ -111,31 +112,37 @@ class AuditBudget:
         self.credit = 0.0
         self._rng = rng
         self._gains = RunningMedian()  # of shared steps, as shares of their time alone
-        self._alone = 0.0  # that time, in the last step
-        self._delay = 1.0  # drawn, so that audits keep no rhythm with a habit of the script
+        self._alone = RunningMedian()  # that time
+        self._margin = MARGIN
         self._is_charged = False  # whether the last audit has kept helpers from their work
 
     @property
     def _gain(self) -> float:
-        """The seconds that helpers usually save in a step. Two equal workers would save half."""
-        return max(self._gains.usual(0.5), LEAST_COST) * self._alone
+        """The share of that time which helpers usually save. Two equal workers would save half."""
+        return max(self._gains.usual(0.5), LEAST_COST)
+
+    @property
+    def _price(self) -> float:
+        return self._margin * self._gain * self._alone.usual()
 
     @property
     def is_due(self) -> bool:
-        return self.credit >= self._delay * self._gain
+        return self.credit >= self._price
 
     def add_step(self, seconds: float, alone: float, gain: float, is_disturbed: bool) -> None:
         """Add a step of these ``seconds``. Its micro-batches would take the main worker those ``alone``, and helpers have
         saved the ``gain``. An audit may have kept them from saving more."""
-        self._alone = alone
+        self._alone.append(alone)
         if not is_disturbed:
             self._gains.append(gain / alone)
-        self.credit += BUDGET * seconds - (max(0.0, self._gain - gain) if is_disturbed and self._is_charged else 0.0)
+        elif self._is_charged:
+            self.credit -= max(0.0, self._gain * alone - gain)
+        self.credit += BUDGET * seconds
 
     def begin_audit(self, is_charged: bool) -> None:
         """What it has saved beyond one audit is dropped."""
-        self.credit = min(self.credit, self._gain)
-        self._delay, self._is_charged = self._rng.uniform(1.0, 1.1), is_charged
+        self.credit, self._is_charged = min(self.credit, self._price), is_charged
+        self._margin = MARGIN * self._rng.uniform(1.0, 1.2)  # so that audits keep no rhythm with a habit of the script
 
 
 class Auditor:
@@ -215,7 +222,7 @@ class Auditor:
             if indices := sorted(
                 fitting[: MOST_PLACES if record.doubt or record.is_suspended else count], reverse=True
             ):
-                audit = Audit(step, has_dropout, _preludes(record, indices))
+                audit = Audit(step, has_dropout, _preludes(record, indices), sends_gradient=not record.helped)
                 jobs[worker] = record.open = OpenAudit(step, audit, indices)
                 record.tries += 1
                 if record.tries % PROOFS == 0:

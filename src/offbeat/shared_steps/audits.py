@@ -42,6 +42,7 @@ class Audit(NamedTuple):
     seed: Annotated[int, Meta(ge=0)]  # from which that of each micro-batch follows
     has_dropout: bool = True  # no seed gives the same masks to unlike devices, or to the parts of a micro-batch
     preludes: list[list[Annotated[int, Meta(ge=0)]]] = []  # noqa: RUF012
+    sends_gradient: bool = True  # nobody needs it, but it times the link of a newcomer
 
 
 def thorough_preludes(indices: Iterable[int]) -> list[list[int]]:

@@ -18,27 +18,26 @@ from __future__ import annotations
 
 import math
 import threading
-from collections import deque
-from collections.abc import Callable, Iterable, Mapping, Sequence, Set
-from functools import partial, wraps
-from statistics import fmean, median_low
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from functools import wraps
+from statistics import fmean
 from typing import Concatenate, NamedTuple, ParamSpec, TypeVar
 
 from .auditor import Auditor, AuditRecord, AuditRoom
 from .audits import Audit, AuditResult
-from .backoff import Backoff
-from .choice import Evidence, ModeSelector, Prospect, StepChoice, Wish
+from .choice import StepChoice, Wish
 from .claims import JobExtent, portion
 from .codecs import Bits
 from .codings import Coding
 from .helpers import Helper, OpenJob, WeightRead
-from .holdups import Holdups
 from .lag import Lag
 from .measures import EVIDENCE, Measures
 from .open_step import Ends, OpenStep
 from .outlook import RestPlan, StepOutlook
-from .plan import MAIN, Shares, WorkerSpeed, split, split_ahead
-from .times import INSTANT, KEPT, HelperTimes, Timing, total_computing
+from .plan import MAIN, Shares, WorkerSpeed, split
+from .review import RunReview
+from .safeguards import Brake, GradientScreen
+from .times import INSTANT, HelperTimes, Timing, total_computing
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -46,18 +45,10 @@ LEAST_PATIENCE = 0.05
 """Seconds by which any job may be late."""
 FOLLOWS = 3
 """Steps after its last job for which a helper still gets each move. Later it catches up when it has a job."""
-LOSING = 8
-"""If most of the last `LOSING` steps were slower than those of the main worker alone, it takes a break from dealing."""
-FIRST_BREAK, LONGEST_BREAK = 16, 1024
-"""The steps of such a break."""
-ABSURD = 100.0
-"""A gradient is bad if it is this many times as long, for each micro-batch, as any of the main worker's last ones."""
 UNHEARD, UNHEARD_SHARE = 2.0, 0.02
 """Moves that no helper needs are at least `UNHEARD` seconds apart, and take at most this share of the time."""
 REVIEWED = 4
 """Once all helpers are known, the coding and the way of the run are chosen again after this many steps."""
-LAG_REVIEWED = 4
-"""In one of this many such reviews, the dealer also works out whether helpers should work ahead."""
 
 
 class Deal(NamedTuple):
@@ -135,30 +126,25 @@ class Dealer:
         """If not, the main worker computes the micro-batches itself for the time being."""
         self.helpers: dict[int, Helper] = {}
         self.measures = Measures(codings)
-        self.judge = ModeSelector(is_forced)
+        self.review = RunReview(self.helpers, self.measures, self.lag, auditor, is_forced)
         self.coding = codings[0]
         """That of the last move, and of the jobs that follow it."""
         self._codings = codings
         self._lock = threading.RLock()
-        self._holdups = Holdups(self.helpers, self.measures, self.lag)
         self._chosen = -math.inf  # the step at which that was chosen
-        self._lengths: deque[float] = deque(maxlen=KEPT)  # of the main worker's last gradients
-        self._gains: deque[float] = deque(maxlen=LOSING)  # the seconds that each of the last shared steps has saved
-        self._break = Backoff(FIRST_BREAK, LONGEST_BREAK)  # see `LOSING`
+        self._screen = GradientScreen(may_take_turns=ahead != "never")
+        self._brake = Brake()
         self._followers: set[int] = set()  # of the last move
         self._published = math.nan  # when the last move was complete
         self._coded = 0.0  # seconds since then
         self._moves: list[int] = []  # the steps in each move since the last step
-        self._lacks_length = ahead != "never"  # whether the next step of the main worker alone is to add to the lengths
         self._audited = 0  # the last step that an audit has held up
-        self._was_ahead = False  # whether an early gradient has counted
         self._present = OpenStep(0, (), Ends())
         self._following: OpenStep | None = None
         self._reset(0.0)
 
     def _reset(self, now: float) -> None:
         self._present.began = now
-        self._own_seconds = 0.0
         self._has_dealt = self._has_dealt_ahead = False
         self._free = math.inf  # since when the main worker has done its own share
         self._last: tuple[Action | None, float] = None, 0.0  # with its time
@@ -181,7 +167,7 @@ class Dealer:
         self.helpers[worker] = Helper(is_near, audits, self.step)
         self.helpers[worker].has_other_data = has_other_data
         self.measures.helpers[worker] = HelperTimes()
-        self._break.recover()
+        self._brake.pause.recover()
         self._chosen = -math.inf
         return self.helpers[worker]
 
@@ -266,6 +252,8 @@ class Dealer:
         if job.helper.rest.has_grown:
             times.forget()
         self._note_computing(worker, job, timing.computed)
+        if not job.is_sent:
+            return
         times.add(step, timing, None if job.is_early else now - job.began, job.coding, job.followers, job.senders)
         link.out.add(step, job.coding.move_bytes, timing.main_out, 1)
         link.back.add(step, job.coding.gradient_bytes, timing.main_in, job.senders)
@@ -299,17 +287,9 @@ class Dealer:
         step = self._present
         job = step.awaited[worker]
         helper, count = job.helper, len(job.sizes)
-        is_own_finite = True
-        is_suspect = not self._is_plausible(length / count)
-        if not step.counted[MAIN]:
-            if is_suspect or self.step % KEPT < 2:  # two, since the workers take turns
-                self._lacks_length = True
-        elif is_suspect or self.step % KEPT == 0:
-            own = own_length()
-            is_own_finite = math.isfinite(own)
-            if is_own_finite:
-                self._lengths.append(own)
-        is_plausible = self._is_plausible(length / count)
+        is_plausible, is_own_finite = self._screen.judge(
+            self.step, length / count, own_length if step.counted[MAIN] else None
+        )
         if is_plausible:
             helper.note_success(is_checked=True)
         elif is_own_finite:  # else the step is to blame, or a scaler
@@ -321,19 +301,16 @@ class Dealer:
         step.counted[worker] += count
         if job.is_early:
             step.early += count
-            self._was_ahead = True
+            self.lag.has_counted = True
         del step.awaited[worker]
         return True
-
-    def _is_plausible(self, length: float) -> bool:
-        return length <= ABSURD * max(self._lengths, default=0.0)
 
     # a step
 
     def wants_following(self) -> bool:
         """Before `begin`, whether to name the micro-batches of the step after that one too."""
         is_wanted = self.lag.is_possible and self.lag.needs_jobs(self.step + 2)
-        return is_wanted and bool(self.helpers) and not self._break.is_paused(self.step)
+        return is_wanted and bool(self.helpers) and not self._brake.pause.is_paused(self.step)
 
     @property
     def early_helpers(self) -> list[int]:
@@ -397,7 +374,7 @@ class Dealer:
         match self._last:
             case Compute(index), began:
                 self.measures.own.add(self._present.sizes[index], now - began)
-                self._own_seconds += max(now - began, INSTANT)
+                self._present.own_seconds += max(now - began, INSTANT)
                 self._present.counted[MAIN] += 1
             case Deal() | DealAhead() | CloseJobs() | Add(), began:
                 self._coded += now - began
@@ -446,10 +423,8 @@ class Dealer:
     def end(self, now: float, length: Callable[[], float] | None = None) -> None:
         """Record that the main worker has the step's whole gradient ``now``. Workers that take turns need its ``length``
         from time to time."""
-        if length is not None and self._lacks_length and self._present.counted.keys() == {MAIN}:
-            self._lacks_length = False
-            if math.isfinite(own := length()):
-                self._lengths.append(own)
+        if length is not None and self._present.counted.keys() == {MAIN}:
+            self._screen.note_lone_step(length)
         step, alone = self._present, self.measures.own_time(self._present.sizes)
         coded, self._coded, step.ended = self._coded + now - self._last[1], 0.0, now
         gain = alone - (self._last[1] - step.began) - coded
@@ -459,23 +434,15 @@ class Dealer:
             if step.has_planned or self.step <= self._audited:
                 seconds = now - step.began + self.measures.between
                 self.auditor.budget.add_step(seconds, alone, gain, is_disturbed=self.step <= self._audited)
-        if not step.has_planned:
-            return
-        self.measures.coding.append(coded)
-        self._gains.append(gain)
-        if len(self._gains) < LOSING:
-            return
-        if sorted(self._gains)[LOSING // 2] < 0:
-            self._break.pause(self.step)
-            self._gains.clear()
-        elif min(self._gains) > 0:
-            self._break.recover()
+        if step.has_planned:
+            self.measures.coding.append(coded)
+            self._brake.add(self.step, gain)
 
     # dealing
 
     @property
     def _is_dealing(self) -> bool:
-        return self.may_deal and self._free == math.inf and not self._break.is_paused(self.step - 1)
+        return self.may_deal and self._free == math.inf and not self._brake.pause.is_paused(self.step - 1)
 
     def _deal(self, now: float) -> Deal | None:
         """Share the queue with the helpers that are idle. One that joins or reports during a step gets a part of its
@@ -547,19 +514,6 @@ class Dealer:
     def _kept(self, step: OpenStep) -> set[int]:
         return step.kept(len(self.helpers) + 1)
 
-    def _take_spare(self, step: OpenStep, shares: Sequence[list[int]], worker: int, kept: Set[int]) -> list[int]:
-        """Remove a micro-batch for a helper from the ``shares`` of a ``step``: the smallest one, from the first share if
-        that can spare any that is not ``kept``. Returns it as a share, which may be empty."""
-        limit = self.measures.capacities[worker].limit
-        for group in shares[:1], shares[1:]:
-            owners = {index: share for share in group if len(share) > 1 or len(step.sizes) == 1 for index in share}
-            spare = [index for index in owners if index not in kept and step.sizes[index] < limit]
-            if spare:
-                smallest = min(spare, key=lambda index: (step.sizes[index], -index))
-                owners[smallest].remove(smallest)
-                return [smallest]
-        return []
-
     # shadows
 
     @property
@@ -593,6 +547,8 @@ class Dealer:
             return None
         step.is_audited, self._audited = True, self.step + 1  # which gets no early jobs, or smaller ones
         deal = self._deal_shadows({worker: each.indices for worker, each in audits.items()}, now)
+        for worker, each in audits.items():
+            self.helpers[worker].jobs[self.step].is_sent = each.audit.sends_gradient
         return deal._replace(audits={worker: each.audit for worker, each in audits.items()})
 
     def _try(self, now: float) -> Deal | None:
@@ -631,34 +587,19 @@ class Dealer:
         if self.wants_audit:
             return None
         self._choose_coding()
-        is_allowed, measurer = self.lag.allows(step.number), None
-        ready = list(filter(self._is_ready, self.helpers))
         if self._present.open_jobs:
             self._plan_rest(self._present, now)
-        speeds, begin = self.measures.speeds(ready, self.coding), self._outlook(now).next_begin
-        earliest = {worker: now + self._rest_of_move(speeds[worker]) for worker in ready}
-        starts = {worker: max(earliest[worker], self._outlook(now).free_at(self.helpers[worker])) for worker in ready}
-        if ready and self.lag.measures(step.number):
-            measurer = min(ready, key=starts.__getitem__)
-        for worker in ready:
-            if is_allowed and worker != measurer:
-                speeds[worker] = speeds[worker].starting_at(starts[worker] - begin)
-        kept = self._kept(step)
-        shares = split_ahead(step.queued, speeds, kept, is_turn=len(step.sizes) == 1).shares
-        if measurer is not None:
-            if measurer not in shares:
-                shares[measurer] = self._take_spare(step, [shares.pop(MAIN), *shares.values()], measurer, kept)
-            shares[measurer].sort(key=step.sizes.__getitem__)  # it computes the first one twice
-            measurer = measurer if shares[measurer] else None
-        # While early gradients are not allowed, only the measurement goes out.
-        eligible = ready if is_allowed else [measurer]
-        jobs = {worker: share for worker, share in shares.items() if share and worker in eligible}
+        ready = {worker: helper for worker, helper in self.helpers.items() if self._is_ready(worker)}
+        outlook, lag = self._outlook(now), self.lag
+        wishes = lag.allows(step.number), lag.measures(step.number)
+        jobs, speeds, earliest, measurer = outlook.plan_ahead(ready, len(self._followers), self._kept(step), *wishes)
+        begin = outlook.next_begin
         for worker, indices in jobs.items():
             job = self._add_job(step, worker, indices, speeds[worker], jobs, begin)
             job.is_early, job.earliest = True, earliest[worker]
             if worker == measurer:
                 job.repeated = step.sizes[indices[0]]
-                self.lag.guard.order(step.number)
+                lag.guard.order(step.number)
         return DealAhead(_extents(step, jobs), measurer) if jobs else None
 
     def _is_ready(self, worker: int) -> bool:
@@ -668,10 +609,6 @@ class Dealer:
         old = ((step, job) for step, job in helper.jobs.items() if step < self.step)
         is_behind = any(step < self.step - 1 or not job.is_shadow for step, job in old)
         return is_able and self.measures.helpers[worker].jobs > 0 and not is_behind
-
-    def _rest_of_move(self, speed: WorkerSpeed) -> float:
-        """The seconds for which a helper's early job waits for the last move."""
-        return max(0.0, len(self._followers) * speed.down - speed.head_start)
 
     def _choose_coding(self) -> None:
         if self.step >= self._chosen + (REVIEWED if self.measures.is_settled else 1):
@@ -690,7 +627,7 @@ class Dealer:
         has_reader = any(helper.may_read(self.step) for helper in self.helpers.values())
         if expects_edit and not has_reader:
             return []
-        if self._break.is_paused(self.step):
+        if self._brake.pause.is_paused(self.step):
             return [worker for worker, each in self.helpers.items() if self.step + 1 in each.jobs]
         oldest = self.step if self.lag.pays or self._present.is_audited else self.step + 1
         current = (w for w, each in self.helpers.items() if all(step >= oldest for step in each.jobs))
@@ -710,7 +647,9 @@ class Dealer:
     def move_bits(self, steps: int) -> Bits:
         """The codec for a move of this many ``steps``. Helpers would follow a long one too slowly with few bits."""
         self._choose_coding()
-        if self.wants_audit and not (self._following and self._following.awaited):
+        # A small gap shows that the rounding of a coarse move will not disturb a routine audit either.
+        is_harmless = self.lag.guard.is_small and not any(each.audits.owed for each in self.helpers.values())
+        if self.wants_audit and not is_harmless:
             return max(self.coding.move, Bits.EIGHT)
         if steps > 1 and self.coding.move < Bits.EIGHT:
             return Bits.FOUR if self.coding.move is Bits.TERNARY else Bits.EIGHT
@@ -724,29 +663,8 @@ class Dealer:
 
     @_atomic
     def figures(self) -> dict[str, float]:
-        """The step, for a trace. ``spared`` are the seconds by which the fastest worker alone would have computed
-        longer than the main one has, and ``share_N`` is the fraction that worker N has contributed. ``early`` is the
-        fraction with a lag of one step, and ``early_gap`` a measurement of the gap. ``audits`` have passed since the last
-        step, and ``differences`` have failed. The others describe a helper's usual link."""
-        step = self._present
-        figures = {"micro_batches": float(len(step.sizes))}
-        if self.auditor is not None:
-            figures |= self.auditor.figures
-            self.auditor.figures.clear()
-        if not (self.helpers or step.counted.keys() - {MAIN}):
-            return figures
-        speeds = self.measures.speeds(self.measures.timed, self.coding)
-        fastest = min(total_computing(speed, [step.sizes]) for speed in speeds.values())
-        figures["spared"] = fastest - self._own_seconds
-        figures |= {f"share_{worker}": n / len(step.sizes) for worker, n in step.counted.items() if worker != MAIN}
-        if step.early:
-            figures["early"] = step.early / len(step.sizes)
-        if step.gap is not None:
-            figures["early_gap"] = step.gap
-        if links := [speed for worker, speed in speeds.items() if worker != MAIN]:
-            figures["latency"] = median_low(speed.delay for speed in links) / 2
-            figures["byte_seconds"] = median_low(speed.down + speed.up for speed in links) / self.coding.bytes
-        return figures
+        """See `RunReview.figures`."""
+        return self.review.figures(self._present, self.coding)
 
     @_atomic
     def verdict(
@@ -754,34 +672,9 @@ class Dealer:
     ) -> StepChoice | None:
         """The way of the run, if there is something to tell. Call it before each step, also before a whole one. A run
         of unknown length is expected to last as long again. See `Evidence` for the last two."""
-        is_settled = self.measures.is_settled
-        if is_settled and self.step % REVIEWED:
+        if self.measures.is_settled and self.step % REVIEWED:
             return None
-        left = self.step if steps_left is None else steps_left
-        if any(helper.has_other_data for helper in self.helpers.values()):
-            left = 0  # it could take no whole step
-        evidence = self.measures.evidence(self.coding, [w for w, each in self.helpers.items() if not each.is_planned])
-        if evidence is not None:
-            prospect = evidence.prospect._replace(keeps_last=self._present.ends.keeps_last)
-            if not is_settled or self.step % (REVIEWED * LAG_REVIEWED) == 0:
-                self.lag.review(prospect, self.step)
-            evidence = self._with_lag(evidence, prospect._replace(is_ahead=self.lag.is_on))
-            if self.auditor is not None:
-                evidence = evidence._replace(advancing=advancing, audits=self.auditor.findings, lapse=lapse)
-        choice = self.judge.judge(evidence, self.step, now, left)
-        if choice is None and self.judge.shares and (text := self._holdups.notice(self.step, now, self.coding)):
-            return StepChoice(True, text)
-        return choice
-
-    def _with_lag(self, evidence: Evidence, prospect: Prospect) -> Evidence:
-        """The ``evidence`` with a ``prospect`` that has the present lag, and with what is known of that."""
-        return evidence._replace(
-            prospect=prospect,
-            limit=partial(self.measures.limit_of, prospect),
-            is_known=evidence.is_known and not self.lag.is_open(self.step),
-            gap=self.lag.guard.gap if self.lag.pays and self.lag.is_possible else None,
-            was_ahead=self._was_ahead,
-        )
+        return self.review.verdict(self._present, self.coding, now, steps_left, advancing, lapse)
 
 
 def _extents(step: OpenStep, helpers: Iterable[int]) -> dict[int, JobExtent]:

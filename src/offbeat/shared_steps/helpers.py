@@ -46,6 +46,7 @@ class OpenJob:
     repeated: float = 0.0  # the size of a micro-batch that it computes twice, to measure the gap
     is_early: bool = False  # whether it was given out during the step before its own
     is_shadow: bool = False  # whether it repeats micro-batches of the main worker, so that nobody awaits it
+    is_sent: bool = True  # see `Audit.sends_gradient`
     computing: float = 0.0  # the seconds that the helper is expected to need for its micro-batches
     sending: float = 0.0  # and after them, until its gradient is there
     transfer: float = 0.0  # for which its whole gradient is on the link

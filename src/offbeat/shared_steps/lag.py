@@ -10,7 +10,7 @@ from .gaps import GapGuard
 
 DEFAULT: Wish = "auto"
 """What a user wants who has not said so."""
-CLEAR_GAIN, LEAST_GAIN = 1.1, 1.05
+CLEAR_GAIN, LEAST_GAIN = 1.05, 1.02
 """The factor by which working ahead must promise to speed a run up: to begin, and to go on."""
 REVIEWS = 5
 """The median of this many reviews counts, since measured times vary."""
@@ -39,6 +39,8 @@ class Lag:
         self.wish = wish
         self.guard = GapGuard()
         self.pays = wish == "always"
+        self.has_counted = False
+        """Whether any early gradient has."""
         self.obstacle = ""
         """What in the script keeps helpers in lockstep at present, to follow the word "while"; empty if nothing does."""
         self._paying_since = 0  # the step of the review that has first found so

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from typing import NamedTuple
 
 from .codings import Coding
@@ -17,6 +18,15 @@ class RestPlan(NamedTuple):
 
     shares: Shares
     speeds: dict[int, WorkerSpeed]
+
+
+class AheadPlan(NamedTuple):
+    """The early ``jobs`` for a step, the ``speeds`` in that plan, and when each helper has the weights for its job."""
+
+    jobs: Shares
+    speeds: dict[int, WorkerSpeed]
+    earliest: dict[int, float]
+    measurer: int | None  # the helper that measures the gap
 
 
 class StepOutlook(NamedTuple):
@@ -41,6 +51,26 @@ class StepOutlook(NamedTuple):
         for worker, job in step.open_jobs.items():
             job.planned = total_computing(speeds[worker], [[step.sizes[index] for index in shares.get(worker, [])]])
         return RestPlan(shares, speeds)
+
+    def plan_ahead(
+        self, ready: Mapping[int, Helper], followers: int, kept: set[int], is_allowed: bool, measures_gap: bool
+    ) -> AheadPlan:
+        """Divide the following step with the ``ready`` helpers. The last move is on its way to so many ``followers``."""
+        step, speeds, begin = self.following, self.measures.speeds(ready, self.coding), self.next_begin
+        assert step is not None
+        earliest = {w: self.now + max(0.0, followers * speeds[w].down - speeds[w].head_start) for w in ready}
+        starts = {worker: max(earliest[worker], self._free_at(helper)) for worker, helper in ready.items()}
+        # The one that is free first measures. It waits for the true weights, so it is planned as in lockstep.
+        measurer = min(ready, key=starts.__getitem__) if ready and measures_gap else None
+        for worker in ready.keys() - {measurer} if is_allowed else ():
+            speeds[worker] = speeds[worker].starting_at(starts[worker] - begin)
+        shares = split_ahead(step.queued, speeds, kept, is_turn=len(step.sizes) == 1).shares
+        if measurer is not None:
+            share = shares.get(measurer) or _take_spare(step, shares, speeds[measurer].limit, kept)
+            shares[measurer] = sorted(share, key=step.sizes.__getitem__)  # it computes the first one twice
+        # While early gradients are not allowed, only the measurement goes out.
+        jobs = {w: share for w, share in shares.items() if share and w in ready and (is_allowed or w == measurer)}
+        return AheadPlan(jobs, speeds, earliest, measurer if measurer in jobs else None)
 
     def busy_speeds(self, step: OpenStep) -> dict[int, WorkerSpeed]:
         """Those of the main worker and of the helpers with a share of a ``step``. Each starts when it is done with what it
@@ -68,7 +98,7 @@ class StepOutlook(NamedTuple):
             return max(self._own_free, step.began + step.seconds, *awaited) + between
         return max([self._own_free + measures.own_time(step.queued.values()), *awaited]) + between
 
-    def free_at(self, helper: Helper) -> float:
+    def _free_at(self, helper: Helper) -> float:
         """When a ``helper`` is done with its jobs, and with what they are planned to grow by."""
         return max((job.computed + job.planned for job in helper.jobs.values()), default=self.now)
 
@@ -89,3 +119,13 @@ class StepOutlook(NamedTuple):
     def _not_yet(self, expected: float) -> float:
         """When work ends that was ``expected`` to end at some time. The later it is, the longer it is likely to take."""
         return max(expected, self.now + (self.now - expected) / 2)
+
+
+def _take_spare(step: OpenStep, shares: Shares, limit: float, kept: set[int]) -> list[int]:
+    """Remove the smallest micro-batch below a ``limit`` that one of the ``shares`` can spare, and return it as a share."""
+    owners = {index: w for w, share in shares.items() if len(share) > 1 or len(step.sizes) == 1 for index in share}
+    spare = (index for index in owners if index not in kept and step.sizes[index] < limit)
+    taken = sorted(spare, key=lambda index: (owners[index] != MAIN, step.sizes[index], -index))[:1]
+    for index in taken:
+        shares[owners[index]].remove(index)
+    return taken

@@ -106,7 +106,7 @@ class SimulatedChoice:
             self.dealer.measures.add_whole_step(self.dealer.step, worker, computed.compute, transit, latency)
         if worker == MAIN:
             self.begin_step()
-        return self.dealer.judge.shares
+        return self.dealer.review.judge.shares
 
 
 @dataclass(eq=False)

@@ -102,6 +102,7 @@ class JobWork:
         self.is_closed = False
         self._job = job
         self._preludes = [] if audit is None else [[k for k in each if k in job.indices] for each in audit.preludes]
+        self._sends = audit is None or audit.sends_gradient
         self._count = count // job.parts  # of the main worker's micro-batches
         self._course = JobCourse(JobExtent(job.indices, job.is_open), needs_notice)
         self._is_first = True  # whether no pass has ended
@@ -174,7 +175,7 @@ class JobWork:
             seed_streams(derive(self._job.seed, *self._job.indices), devices_in(self._weights))
         if not self._is_first:  # the first one may run what a script does once for each step
             self._state.before()
-        may_be_final = not each.has_queued and self._factor == 1
+        may_be_final = self._sends and not each.has_queued and self._factor == 1
         self._unsent = []
         self._backward.begin(partial(self._send_early, each.place or 0) if may_be_final else None)
         self._recorded = {name: len(numbers) for name, numbers in records.items()}
@@ -260,9 +261,10 @@ class JobWork:
         if self._factor != 1:
             with torch.no_grad():
                 torch._foreach_mul_([p.grad for p in weights.tensors if p.grad is not None], self._factor)
-        with self._script.driving():
-            sent_again = self._engine.send_rest(weights.gradients_of(range(len(weights.tensors))))
-        self._backward.note_changes(sent_again)
+        if self._sends:
+            with self._script.driving():
+                sent_again = self._engine.send_rest(weights.gradients_of(range(len(weights.tensors))))
+            self._backward.note_changes(sent_again)
         counted = {name: self._counted(name, numbers) for name, numbers in records.items()}
         computed = self._computed
         timing = self._timing._replace(

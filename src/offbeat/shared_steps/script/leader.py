@@ -149,7 +149,8 @@ class LeaderLoop:
         dealer.begin(sizes_of(own.micro_batches), now(), loading, ends, following)
         if self._evaluations != self._script.evaluations:
             self._evaluations = self._script.evaluations
-            self._auditor.note_evaluation()
+            if not dealer.early_helpers:  # or the audit would cost those their lead too
+                self._auditor.note_evaluation()
 
     def _take_news(self) -> None:
         """Tell the dealer what has arrived about the other workers. The engine keeps the answers that it needs."""

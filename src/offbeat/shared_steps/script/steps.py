@@ -176,7 +176,7 @@ class SharedSteps:
 
     @property
     def _wants_to_share(self) -> bool:
-        return self._is_shareable and self._leader is not None and self._leader.dealer.judge.shares
+        return self._is_shareable and self._leader is not None and self._leader.dealer.review.judge.shares
 
     def _declare(self, text: str = "") -> None:
         """At the main worker, tell the host whether steps are shared."""

@@ -1,0 +1,62 @@
+"""What keeps helpers from doing harm that no plan foresees: by a bad gradient, or by costing more than they save."""
+
+from __future__ import annotations
+
+import math
+from collections import deque
+from collections.abc import Callable
+
+from .backoff import Backoff
+from .times import KEPT
+
+ABSURD = 100.0
+"""A gradient is bad if it is this many times as long, for each micro-batch, as any of the main worker's last ones."""
+LOSING, FIRST_BREAK, LONGEST_BREAK = 8, 16, 1024
+"""If most of the last `LOSING` steps were slower than those of the main worker alone, it takes a break of so many steps."""
+
+
+class GradientScreen:
+    """Tells a bad gradient, as from a faulty card, by the lengths of the main worker's own ones. Each of those takes a
+    pass over the gradient, so it asks for few. If workers ``may_take_turns``, it needs one before the first."""
+
+    def __init__(self, may_take_turns: bool) -> None:
+        self._lengths: deque[float] = deque(maxlen=KEPT)
+        self._wants_length = may_take_turns
+
+    def judge(self, step: int, length: float, own: Callable[[], float] | None) -> tuple[bool, bool]:
+        """Whether a helper's gradient of this ``length`` for each micro-batch is plausible, and whether the main worker's
+        is finite. ``own`` returns the length of that, unless it has none in this ``step``."""
+        is_finite, is_suspect = True, not length <= ABSURD * max(self._lengths, default=0.0)
+        if own is None:
+            self._wants_length |= is_suspect or step % KEPT < 2  # two, since the workers take turns
+        elif is_suspect or step % KEPT == 0:
+            is_finite = self._add(own())
+        return length <= ABSURD * max(self._lengths, default=0.0), is_finite
+
+    def note_lone_step(self, length: Callable[[], float]) -> None:
+        """The main worker has computed a whole step, whose gradient has this ``length``."""
+        if self._wants_length:
+            self._wants_length = False
+            self._add(length())
+
+    def _add(self, length: float) -> bool:
+        if math.isfinite(length):
+            self._lengths.append(length)
+        return math.isfinite(length)
+
+
+class Brake:
+    """Pauses all dealing while shared steps are slower than the main worker alone, whatever the plans say."""
+
+    def __init__(self) -> None:
+        self.pause = Backoff(FIRST_BREAK, LONGEST_BREAK)
+        self._gains: deque[float] = deque(maxlen=LOSING)
+
+    def add(self, step: int, gain: float) -> None:
+        """Add the seconds that helpers have saved in a ``step``."""
+        self._gains.append(gain)
+        if len(self._gains) == LOSING and sorted(self._gains)[LOSING // 2] < 0:
+            self.pause.pause(step)
+            self._gains.clear()
+        elif len(self._gains) == LOSING and min(self._gains) > 0:
+            self.pause.recover()
