@@ -10,6 +10,7 @@ from typing import Any
 import pytest
 
 import offbeat as ob
+from offbeat.runtime.peers.protocol.mailbox import Mailbox
 from offbeat.runtime.protocol.wire import frames as f
 from offbeat.runtime.protocol.wire.events import Closed, Received
 from tests.support.cases import matrix_except
@@ -113,7 +114,14 @@ def test_no_weight_of_a_living_peer_is_lost_or_doubled(cls: type[Any], monkeypat
         created.append(float(kept.weight + new.weight - w.weight))
         return kept, new
 
-    monkeypatch.setattr(cls, "welcome", count_created)
+    def send_and_count(*args: Any) -> None:
+        """Only a donor creates weight. `common_part` also calls ``welcome``, but gives its result to nobody."""
+        with monkeypatch.context() as patch:
+            patch.setattr(cls, "welcome", count_created)
+            send_first_state(*args)
+
+    send_first_state = Mailbox.send_first_state
+    monkeypatch.setattr(Mailbox, "send_first_state", send_and_count)
     for seed in range(12):
         world, rng = World(cls(), 3), Random(seed)
         for worker in range(3):
