@@ -39,7 +39,7 @@ IMAGES = Port("images", 12 * 44, "best", 94.458, 96.977)
 TEXT_HF = Port("huggingface", 24 * 40, "validation loss", 1.2192, 1.2237)
 DIGITS = Port("lit", 10 * 44, "accuracy", 98.71, 99.74)
 NEEDS = {"ppo": "gymnasium", "huggingface": "transformers", "lit": "lightning"}
-LOCAL = "LocalSGD(Local(SGD(0.1, momentum=0.9, nesterov=True, weight_decay=1e-4)), period=4)"
+LOCAL = "LocalSGD(Local(SGD(0.05, momentum=0.9, nesterov=True, weight_decay=1e-4)), period=4)"
 DANA = "dana-zero(lr=0.05, weight_decay=1e-4)"
 RUNS = [
     *((port, "") for port in (TEXT, DIFFUSION, PPO, IMAGES, TEXT_HF, DIGITS)),  # in the automatic mode
@@ -91,7 +91,12 @@ def test_three_workers_learn_the_same_although_one_is_killed(processes: Processe
     launch = ("launch", "--workers", "3", "--out", str(out), *named, str(PORTS / f"{port.name}.py"))
     process = processes.offbeat(*launch, "--seed", "1", OMP_NUM_THREADS="1")
     trace = out / "trace.jsonl"
-    wait_until(lambda: trace.exists() and trace.read_text().count('"worker": 1') > 5, "some steps of worker 1", LIMIT)
+
+    def has_stepped() -> bool:
+        assert process.poll() is None, processes.output(process)
+        return trace.exists() and trace.read_text().count('"worker": 1') > 5
+
+    wait_until(has_stepped, "some steps of worker 1", LIMIT)
     (victim,) = processes.running(port.name, "1")
     os.kill(victim, signal.SIGKILL)
     assert processes.wait(process, LIMIT) == 0, processes.output(process)
