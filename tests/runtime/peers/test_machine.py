@@ -499,3 +499,21 @@ def test_peers_proceed_for_some_rounds_without_asking_the_coordinator(
     finish(world, 0)
     assert {w: int((world.trace.column("worker") == w).sum()) for w in steps} == steps
     assert world.sent[f.BeginRound] < len(world.trace) / 4
+
+
+@pytest.mark.parametrize("knows_it", [True, False], ids=["left out before", "left out meanwhile"])
+def test_a_late_peer_leaves_although_the_others_no_longer_answer_it(knows_it: bool) -> None:
+    world = founded(ob.methods.LocalSGD(seconds=0.1, grace=0.5), 3)
+    late = world.peers[1]
+    world.run_until(lambda: late.may_leave and late.machine.reducer.last is not None)
+    late.stuck = True
+    deliver_all(world)
+    late.host.delayed = not knows_it
+    world.run_until(lambda: world.coordinator.sessions[1].state is coordinator.State.LATE)
+    deliver_all(world)
+    late.leave(False)
+    deliver_all(world)
+    late.host.delayed = False
+    deliver_all(world)
+    assert late in world.ended
+    assert 1 not in world.coordinator.sessions

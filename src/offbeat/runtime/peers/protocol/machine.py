@@ -435,9 +435,10 @@ class PeerMachine:
         """Leave cleanly. ``done``: see `leave`."""
         self.state = PeerState.LEAVING
         yield from self._begin_span()
-        if not done and self.request.free:  # one that is done stays, and can send others the average
+        # one that is done stays, and can send others the average
+        if not done and self.request.free and not self._is_left_out:
             self.reducer.confirm_last()
-        while self.delivery.pending_count:
+        while self.delivery.pending_count and not self._is_left_out:
             yield
         self.reducer.groups = {}
         if not done:
@@ -450,6 +451,11 @@ class PeerMachine:
             while not self.may_leave:
                 yield
         self._send_report(f.Leaving(done, keeps_state=self.keeps_state))
+
+    @property
+    def _is_left_out(self) -> bool:
+        """Whether the peer has missed its round. The others then do not list it, and answer none of its frames."""
+        return self._round_over is not None and not self._round_over.members
 
     # requests of the loop
 
