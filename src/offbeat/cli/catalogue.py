@@ -19,7 +19,7 @@ from ..tasks import Where, catalogue, data
 from ..tasks.download import SOURCES, DownloadFailed, download
 from .arguments import Positional, arg
 from .command import FAILED, Command, UsageError, usage_errors
-from .display import err, out, shown, table
+from .display import err, out, shown, table, transfer_progress
 from .flags import NONE, described
 
 
@@ -56,7 +56,7 @@ class Tasks(Command):
 
     download: Annotated[tuple[str, ...], NONE, arg(metavar="NAME [NAME ...]")] = ()
     """Fetch these data sets into $OFFBEAT_DATA, or else your cache folder: mnist, cifar10, cifar100, tinyshakespeare."""
-    mirror: Annotated[str | None, arg(metavar="URL", default_help="(default: the publisher)")] = None
+    mirror: Annotated[str | None, arg(metavar="URL", default_help="(default: a public address)")] = None
     """Download from this folder of a web server, which has the publisher's files."""
 
     def __post_init__(self) -> None:
@@ -77,7 +77,7 @@ class Tasks(Command):
             folder = data.folder()
             for source in list(map(_source_of, self.download)):
                 try:
-                    download(source, folder, self.mirror, lambda line: err.print(shown(line)))
+                    download(source, folder, self.mirror, lambda line: err.print(shown(line)), transfer_progress)
                 except DownloadFailed as error:
                     err.print(f"offbeat: {shown(error)}")
                     return FAILED

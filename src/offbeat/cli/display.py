@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any
 
 from rich.console import Console
 from rich.markup import escape
-from rich.progress import BarColumn, Progress, TextColumn, TimeRemainingColumn
+from rich.progress import BarColumn, DownloadColumn, Progress, TextColumn, TimeRemainingColumn, TransferSpeedColumn
 from rich.table import Table
 from rich.text import Text
 
@@ -155,6 +155,32 @@ def progress(total: int) -> Iterator[ShowProgress]:
                 rate = done / max(1e-9, now - start)
                 bar.update(task, completed=done, description=f"{done:,} of {total:,}, {rate:,.0f}/s{escape(remark)}")
                 bar.refresh()
+
+        yield move
+
+
+@contextmanager
+def transfer_progress() -> Iterator[Callable[[int, int | None], None]]:
+    """Yields a function that shows the bytes of a download, and their total: as a bar, or without a terminal as lines."""
+    if not err.is_terminal or os.environ.get("CI"):
+        due = time.perf_counter() + 10
+
+        def line(done: int, total: int | None) -> None:
+            nonlocal due
+            if time.perf_counter() >= due or done == total:
+                due = time.perf_counter() + 10
+                of_total = f" of {total / 1e6:,.1f} MB, {done / total:.0%}" if total else " MB"
+                err.print(f"{done / 1e6:,.1f}{of_total}")
+
+        yield line
+        return
+
+    with Progress(BarColumn(), DownloadColumn(), TransferSpeedColumn(), TimeRemainingColumn(), console=err) as bar:
+
+        def move(done: int, total: int | None) -> None:
+            if not bar.task_ids:  # what an earlier command has fetched must not count for the speed
+                bar.add_task("", completed=done, total=total)
+            bar.update(bar.task_ids[0], completed=done, total=total)
 
         yield move
 

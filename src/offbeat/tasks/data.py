@@ -74,6 +74,11 @@ class Where(NamedTuple):
         return not self.missing
 
 
+def algorithm_of(checksum: str) -> str:
+    """The hash function that has made a hexadecimal ``checksum``."""
+    return "md5" if len(checksum) == 32 else "sha256"
+
+
 @dataclass(frozen=True)
 class File:
     """One file's content and the hash of the published content."""
@@ -93,7 +98,7 @@ class File:
     @property
     def algorithm(self) -> str:
         """The hash function of ``official``: ``"sha256"`` or ``"md5"``."""
-        return "md5" if len(self.official) == 32 else "sha256"
+        return algorithm_of(self.official)
 
     @cached_property
     def digest(self) -> str:
@@ -143,7 +148,7 @@ class Source:
     name: str = ""
     """Its name for ``offbeat tasks --download``; empty if that cannot fetch it."""
     addresses: tuple[str, ...] = ()
-    """Folders on the web that have it, the publisher's first."""
+    """Folders on the web that have it, in the order in which they are tried."""
     archive: str = "{}"
     """The name of the file there that has one of ``files``, whose name takes the place of ``{}``."""
 

@@ -3,83 +3,144 @@
 from __future__ import annotations
 
 import gzip
-import io
+import hashlib
 import tarfile
 import zlib
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Generator, Iterator
+from contextlib import AbstractContextManager, ExitStack, closing, contextmanager, nullcontext
 from pathlib import Path, PurePosixPath
+from typing import IO, cast
 
-from .._base.files import whole_file
+from .._base.files import remove, whole_file
 from . import cifar, language, mnist
-from .data import File, Source
+from .data import Source, algorithm_of
+from .transfer import CHUNK, ShowBytes, TransferFailed, fetch, size_of
 
 SOURCES = {source.name: source for source in (mnist.SOURCE, cifar.CIFAR10, cifar.CIFAR100, language.SHAKESPEARE)}
 """The sets that can be downloaded, by their names on the command line."""
-TIMEOUT = 30.0
-"""Seconds for which a server may stay silent."""
 LARGEST = 1 << 28
 """Bytes that are unpacked for one file at most. No published one has as many."""
+LOCK = ".download.lock"
+
+Tell = Callable[[str], None]
+Meter = Callable[[], AbstractContextManager[ShowBytes]]
+"""Opens the display of one transfer's progress."""
 
 
 class DownloadFailed(OSError):
-    """No address has delivered the published content. The message has the reason for each."""
+    """No address has delivered the published content, or it cannot be stored. The message has the reasons."""
 
 
-def download(source: Source, folder: Path, mirror: str | None, tell: Callable[[str], None]) -> None:
+def _unshown() -> AbstractContextManager[ShowBytes]:
+    return nullcontext(lambda done, total: None)
+
+
+def download(source: Source, folder: Path, mirror: str | None, tell: Tell, meter: Meter = _unshown) -> None:
     """Fetch the files of ``source`` that are missing in the data ``folder``, from a ``mirror`` or else its addresses.
 
-    A file is written only if it has the published checksum, and then as a whole. Existing ones are left alone. ``tell``
-    gets a line before each transfer. Raises `DownloadFailed`.
+    A file is written only if it has the published checksum, and then as a whole. Existing ones are left alone. A broken
+    transfer continues where it has stopped, also in a later call. ``tell`` gets a line before each transfer. Raises
+    `DownloadFailed`.
     """
-    missing, target = source.where(folder).missing, folder / source.folders[0]
-    for remote, names in source.downloads.items():
-        if wanted := {name: source.files[name] for name in names if name in missing}:
-            target.mkdir(parents=True, exist_ok=True)
-            urls = [f"{address.rstrip('/')}/{remote}" for address in ([mirror] if mirror else source.addresses)]
-            for name, content in _from_any(urls, wanted, tell).items():
-                with whole_file(target / name) as file:
-                    file.write(content)
-
-
-def _from_any(urls: list[str], checksums: dict[str, str], tell: Callable[[str], None]) -> dict[str, bytes]:
-    """The files with these ``checksums``, by name, from the first of ``urls`` that has them."""
+    if not source.where(folder).missing:
+        return
+    target = folder / source.folders[0]
+    addresses = [address.rstrip("/") for address in ([mirror] if mirror else source.addresses)]
     try:
-        import pooch
+        target.mkdir(parents=True, exist_ok=True)
+        with _alone_in(target, tell):
+            missing = source.where(folder).missing  # another process may have fetched some meanwhile
+            for remote, names in source.downloads.items():
+                if wanted := {name: source.files[name] for name in names if name in missing}:
+                    living = _from_any(addresses, remote, wanted, target, tell, meter)
+                    addresses.sort(key=living.__ne__)
+    except DownloadFailed:
+        raise
+    except OSError as error:
+        cure = "Make room there, or set OFFBEAT_DATA to another folder"
+        raise DownloadFailed(f"cannot store {source.title} in {target} ({error}). {cure}") from error
 
-        fetch = pooch.HTTPDownloader(progressbar=True, chunk_size=1 << 16, timeout=TIMEOUT)
-    except (ImportError, ValueError) as error:  # the second if its progress bar is missing
-        raise ImportError("a download needs two more packages: pip install pooch tqdm") from error
-    reasons = []
-    for url in urls:
-        tell(f"downloading {url}")
+
+@contextmanager
+def _alone_in(target: Path, tell: Tell) -> Iterator[None]:
+    """Wait for other downloads into ``target``, which would add to the same partial files."""
+    from filelock import FileLock, Timeout  # it takes long to import
+
+    lock = FileLock(target / LOCK)
+    try:
+        held = lock.acquire(timeout=0)
+    except Timeout:
+        tell(f"waiting for another download into {target}")
+        held = lock.acquire()
+    with held:
+        yield
+
+
+def _from_any(
+    addresses: list[str], remote: str, checksums: dict[str, str], target: Path, tell: Tell, meter: Meter
+) -> str:
+    """Store the files with these ``checksums`` from the first of ``addresses`` whose ``remote`` has them. Returns it."""
+    reasons, kept = [], 0
+    for address in addresses:
+        url = f"{address}/{remote}"
+        # one for each address, so that a wrong answer of one does not replace what another has delivered
+        part = target / f"{remote}.{hashlib.sha256(url.encode()).hexdigest()[:8]}.download"
         try:
-            fetch(url, received := io.BytesIO(), None)
-            received.seek(0)
-            return _checked(dict(_unpacked(url, received, checksums)), checksums)
-        except (OSError, ValueError, EOFError, zlib.error, tarfile.TarError) as error:
-            reasons.append(f"{url} ({error})")
-    raise DownloadFailed(f"cannot download {' or '.join(reasons)}. Try again, or name another server with --mirror URL")
+            _from_one(url, part, checksums, tell, meter)
+        except TransferFailed as failure:
+            reasons.append(f"{url} ({failure})")
+            kept += size_of(part)
+        else:
+            for partial in list(target.glob(f"{remote}.*.download")):
+                remove(partial)
+            return address
+    again = "Run the command again to continue" if kept else "Try again"
+    raise DownloadFailed(f"cannot download {' or '.join(reasons)}. {again}, or name another server with --mirror URL")
 
 
-def _unpacked(url: str, received: io.BytesIO, checksums: dict[str, str]) -> Iterator[tuple[str, bytes]]:
-    """The wanted files in a download. An archive is only read, so its own paths never reach the disk."""
-    if url.endswith(".tar.gz"):
-        with tarfile.open(fileobj=received, mode="r:gz") as archive:
+def _from_one(url: str, part: Path, checksums: dict[str, str], tell: Tell, meter: Meter) -> None:
+    for is_last in (False, True):
+        present = size_of(part)
+        tell(f"downloading {url}" + (f", from byte {present:,} on" if present else ""))
+        with meter() as show:
+            was_broken = fetch(url, part, tell, show)
+        try:
+            _store(part, url.endswith(".tar.gz"), checksums)
+            return
+        except (ValueError, EOFError, zlib.error, gzip.BadGzipFile, tarfile.TarError) as error:
+            remove(part)
+            if is_last or not (present or was_broken):
+                raise TransferFailed(error) from None
+            # the server's file has changed between two pieces, or the partial file was damaged
+            tell(f"the pieces do not give the published file ({error}); starting again")
+
+
+def _store(part: Path, is_archive: bool, checksums: dict[str, str]) -> None:
+    """Unpack all wanted files of a download beside it, or none. Raises ``ValueError`` unless they are the published ones."""
+    lacking = dict(checksums)
+    with ExitStack() as files:
+        for name, content in files.enter_context(closing(_contents(part, is_archive, checksums))):
+            if official := lacking.pop(name, ""):
+                file = files.enter_context(whole_file(part.with_name(name)))
+                digest = hashlib.new(algorithm_of(official), usedforsecurity=False)
+                while file.tell() < LARGEST and (chunk := content.read(CHUNK)):
+                    digest.update(chunk)
+                    file.write(chunk)
+                if (found := digest.hexdigest()) != official:
+                    raise ValueError(f"the {digest.name} of {name} is {found}, and the published one is {official}")
+        if lacking:
+            raise ValueError(f"it has no file {next(iter(lacking))}")
+
+
+def _contents(part: Path, is_archive: bool, checksums: dict[str, str]) -> Generator[tuple[str, IO[bytes]], None, None]:
+    """The files in a download, by name. An archive is only read, so its own paths never reach the disk."""
+    if is_archive:
+        with tarfile.open(part, mode="r:gz") as archive:
             for member in archive:
-                name = PurePosixPath(member.name).name
-                if member.isfile() and name in checksums and (file := archive.extractfile(member)):
-                    yield name, file.read(LARGEST)
+                if member.isfile() and (file := archive.extractfile(member)):
+                    yield PurePosixPath(member.name).name, file
         return
     (name,) = checksums
-    is_packed = received.getvalue().startswith(b"\x1f\x8b")  # some servers have their client unpack a .gz
-    yield name, (gzip.GzipFile(fileobj=received) if is_packed else received).read(LARGEST)
-
-
-def _checked(contents: dict[str, bytes], checksums: dict[str, str]) -> dict[str, bytes]:
-    for name, official in checksums.items():
-        if name not in contents:
-            raise ValueError(f"it has no file {name}")
-        file = File(name, contents[name], official)
-        if file.digest != official:
-            raise ValueError(f"the {file.algorithm} of {name} is {file.digest}, and the published one is {official}")
-    return contents
+    with open(part, "rb") as received:
+        is_packed = received.peek(2).startswith(b"\x1f\x8b")  # some servers unpack a .gz
+        yield name, cast(IO[bytes], gzip.GzipFile(fileobj=received)) if is_packed else received

@@ -30,7 +30,8 @@ SOURCE = Source(
         "t10k-labels-idx1-ubyte": "ff7bcfd416de33731a308c3f266cc351222c34898ecbeaf847f06e48f7ec33f2",
     },
     name="mnist",
-    addresses=("https://yann.lecun.com/exdb/mnist", "https://ossci-datasets.s3.amazonaws.com/mnist"),  # and PyTorch's
+    # PyTorch's copy comes first, because the publisher no longer serves the files
+    addresses=("https://ossci-datasets.s3.amazonaws.com/mnist", "https://yann.lecun.com/exdb/mnist"),
     archive="{}.gz",
 )
 TRAIN = 60_000
