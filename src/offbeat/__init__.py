@@ -10,9 +10,11 @@ import atexit
 import sys
 from importlib import import_module
 from importlib.util import find_spec
+from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from ._base.last_words import leave_last_words
+from .core.lazy import homes
 from .core.old_names import OldModules
 
 __version__ = "0.12.0"
@@ -29,17 +31,26 @@ else:
     def __getattr__(name: str) -> Any:
         """Import the public names at the first use of one. They need torch, which takes seconds to import.
 
-        The classes of `offbeat.methods` are also available directly, such as ``ob.DanaZero``.
+        Those that a worker uses come one by one, so that it loads no simulator, task or other method. The classes of
+        `offbeat.methods` are also available directly, such as ``ob.DanaZero``.
         """
         if name.startswith("__") and name != "__all__":
             raise AttributeError(f"module 'offbeat' has no attribute {name!r}")
         if find_spec(f".{name}", __name__) is not None:  # a module: ``from . import`` calls this first
             return import_module(f".{name}", __name__)
+        import_module(".names", __name__)  # for `methods.find`, which knows only imported methods of other folders
+        folder = Path(__file__).parent
+        if name in homes(folder / "methods" / "__init__.pyi"):
+            return getattr(import_module(".methods", __name__), name)
+        home = homes(folder / "api.py").get(name)
+        if home and not home.startswith((".simulator", ".tasks", ".experiment")):
+            return globals().setdefault(name, getattr(import_module(home, __name__), name))
         api = import_module(".api", __name__)
         globals().update({public: getattr(api, public) for public in api.__all__}, __all__=api.__all__)
+        of_methods = api.methods.__all__  # which imports them
         if name in globals():
             return globals()[name]
-        if name in api.methods.__all__:
+        if name in of_methods:
             return getattr(api.methods, name)
         raise AttributeError(f"module 'offbeat' has no attribute {name!r}")
 

@@ -6,14 +6,18 @@ import importlib
 import inspect
 import os
 import sys
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from functools import cached_property
 from pathlib import Path
-from typing import Any
+from typing import Any, cast
 
+from . import methods
 from .auto import choice  # noqa: F401 - so that `Automatic` is a known method
+from .core import groups, server_optimizer  # noqa: F401 - likewise
 from .core.compression import Codec
 from .core.descent import Rule
 from .core.fragments import Fragmentation
+from .core.lazy import homes
 from .core.master import Correction
 from .core.merge import Merge
 from .core.method import Method
@@ -21,16 +25,18 @@ from .core.rates import rate_of, with_rate
 from .core.schedule import Rate, Schedule
 from .core.topology import Topology
 from .core.values import ByWorkers, concrete_subclasses, parse, refuse
-from .methods import all_methods, find
-from .simulator.cluster import Cluster, MemberEvent
-from .simulator.faults import Fault
-from .simulator.network import Link, Network
-from .simulator.processors import Machines
-from .simulator.speed import Speed
-from .tasks import TASKS
 
-KINDS = (Method, Correction, Merge, Codec, Fragmentation, Rule, Schedule, Topology, Speed, MemberEvent, Fault)
-"""Base classes of values that can be written as text. Their subclasses are known, a user's once they are imported."""
+KINDS = (Method, Correction, Merge, Codec, Fragmentation, Rule, Schedule, Topology)
+"""Base classes of a method and its parts."""
+
+
+def kinds() -> tuple[type[Any], ...]:
+    """Base classes of values that can be written as text. Their subclasses are known, a user's once they are imported."""
+    from .simulator.cluster import MemberEvent  # a real worker has no use for the simulator
+    from .simulator.faults import Fault
+    from .simulator.speed import Speed
+
+    return *KINDS, Speed, MemberEvent, Fault
 
 
 def load(modules: Sequence[str]) -> None:
@@ -53,15 +59,48 @@ def _importable(file: Path) -> str:
 
 def names() -> dict[str, Callable[..., Any]]:
     """Every constructor by its class name. A class of the library takes precedence over a user's of the same name."""
-    all_methods()  # imports them, so that they are subclasses below
-    found = sorted((cls for kind in KINDS for cls in concrete_subclasses(kind)), key=_in_library)
+    from .simulator import chips, speedup  # noqa: F401 - for their subclasses
+    from .simulator.cluster import Cluster
+    from .simulator.network import Link, Network
+    from .simulator.processors import Machines
+    from .tasks import TASKS
+
+    methods.all_methods()  # imports them, so that they are subclasses below
+    found = sorted((cls for kind in kinds() for cls in concrete_subclasses(kind)), key=_in_library)
     return {cls.__name__: cls for cls in (*found, ByWorkers, Cluster, Network, Link, Machines, *TASKS.values())}
+
+
+class _Constructors(Mapping[str, Callable[..., Any]]):
+    """Those of `names`, and before them the ``given`` ones. The library's methods and their parts are imported one by
+    one. Only another name imports everything."""
+
+    def __init__(self, **given: Callable[..., Any]) -> None:
+        imported = (cls for kind in KINDS for cls in concrete_subclasses(kind) if _in_library(cls))
+        self._given = given
+        self._known = {cls.__name__: cls for cls in (*imported, ByWorkers)} | given
+
+    def __getitem__(self, name: str) -> Callable[..., Any]:
+        if name in self._known:
+            return self._known[name]
+        if name in homes(Path(methods.__file__).with_suffix(".pyi")):
+            return cast(Callable[..., Any], getattr(methods, name))
+        return self._all[name]
+
+    def __iter__(self) -> Iterator[str]:
+        return iter(self._all)
+
+    def __len__(self) -> int:
+        return len(self._all)
+
+    @cached_property
+    def _all(self) -> dict[str, Callable[..., Any]]:
+        return names() | self._given
 
 
 def read(text: str, known: Mapping[str, Callable[..., Any]] | None = None) -> Any:
     """The value that ``text`` describes. ``known``: its constructors; None: those of `names`. Raises ``ValueError``."""
     try:
-        return parse(text, names() if known is None else known)
+        return parse(text, _Constructors() if known is None else known)
     except (TypeError, RecursionError) as error:  # wrong arguments, or too many nested brackets
         raise ValueError(f"cannot read the value {text[:200]!r}: {error}") from None
 
@@ -90,8 +129,8 @@ def method_of(text: str) -> Method:
     Raises ``ValueError`` for an unknown name or wrong settings.
     """
     name, bracket, rest = text.strip().partition("(")
-    cls = find(name.strip())
-    value = read(f"{cls.__name__}({rest if bracket else ')'}", {**names(), cls.__name__: constructor(cls)})
+    cls = methods.find(name.strip())
+    value = read(f"{cls.__name__}({rest if bracket else ')'}", _Constructors(**{cls.__name__: constructor(cls)}))
     if not isinstance(value, Method):
         raise ValueError(f"{text} is not a method: offbeat methods lists them")
     return value

@@ -95,7 +95,7 @@ SCHEDULES: list[ob.Schedule] = [
     ob.Sequence(ob.Warmup(5), 5, ob.Cosine(20)),
 ]
 each_schedule = pytest.mark.parametrize("schedule", SCHEDULES, ids=repr)
-NAMES = {name: value for name, value in vars(ob).items() if isinstance(value, type)}
+NAMES = {name: value for name in ob.__all__ if isinstance(value := getattr(ob, name), type)}
 
 
 @pytest.mark.parametrize(

@@ -30,7 +30,7 @@ pytestmark = [pytest.mark.quick, pytest.mark.sweep]
 
 METHODS = ob.methods.all_methods()
 SERVER = [cls for cls in METHODS if issubclass(cls, ob.ServerMethod)]
-VALUES = [cls for cls in vars(ob.methods).values() if isinstance(cls, type) and dataclasses.is_dataclass(cls)]
+VALUES = [cls for name in ob.methods.__all__ if dataclasses.is_dataclass(cls := getattr(ob.methods, name))]
 VALUES = [cls for cls in VALUES if cls.__module__.startswith(ob.methods.__name__)]  # methods and their parts
 CONSTRUCTORS = {
     name: value for space in (ob, ob.methods) for name, value in vars(space).items() if isinstance(value, type)

@@ -871,7 +871,7 @@ def test_adam_at_the_master_of_one_worker_is_adam(wd: float) -> None:
 
 MASTERS = [cls for cls in ob.methods.all_methods() if issubclass(cls, Master)]
 CORRECTIONS = [
-    c for c in vars(ob.methods).values() if isinstance(c, type) and issubclass(c, Correction) and c is not Correction
+    c for name in ob.methods.__all__ if isinstance(c := getattr(ob.methods, name), type) and issubclass(c, Correction)
 ]
 
 

@@ -1,6 +1,6 @@
 """The types of the package for type checkers.
 
-Methods are discovered in their folder at import, which type checkers cannot follow. So ``methods/__init__.pyi`` lists
+Methods are discovered in their folder, which type checkers cannot follow. So ``methods/__init__.pyi`` lists
 them. ``python tests/project/test_types.py`` writes this file, and a test compares it with the folder.
 """
 

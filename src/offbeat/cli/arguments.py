@@ -15,7 +15,7 @@ from pathlib import Path
 from types import NoneType, UnionType
 from typing import Annotated, Any, Literal, NoReturn, TypeVar, Union, get_args, get_origin
 
-from ..names import KINDS, read
+from ..names import kinds, read
 from ..simulator.network import Link
 from ..simulator.processors import Machines
 from .command import UsageError
@@ -83,7 +83,7 @@ class Section:
 
 def is_one_word(hint: Any) -> bool:
     """Whether values of a type are written as in Python, as in ``Gamma(cv=0.1)``, and not field by field."""
-    return any(isinstance(t, type) and issubclass(t, (*KINDS, Link, Machines)) for t in _choices(hint))
+    return any(isinstance(t, type) and issubclass(t, (*kinds(), Link, Machines)) for t in _choices(hint))
 
 
 def read_flags(command: str, about: str, sections: Sequence[Section], argv: Sequence[str]) -> Callable[[Flag], Any]:

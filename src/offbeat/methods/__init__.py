@@ -1,19 +1,29 @@
-"""The methods, one file or package for each paper. One that is placed in this folder is discovered at import."""
+"""The methods, one file or package for each paper. One that is placed in this folder is discovered.
+
+A class that ``__init__.pyi`` lists is imported alone, at its first use. Any other question imports them all.
+"""
 
 from __future__ import annotations
 
 import importlib
 import inspect
 import pkgutil
+from functools import cache
+from pathlib import Path
+from typing import Any
 
 from ..core.compression import Codec
 from ..core.fragments import Fragmentation
+from ..core.lazy import homes
 from ..core.master import Correction
 from ..core.merge import Merge
 from ..core.method import Method
 from ..core.values import concrete_subclasses, unknown
 
+_STUB = Path(__file__).with_name("__init__.pyi")
 
+
+@cache
 def _discover() -> dict[str, type]:
     """Every public, concrete method or part of one, such as a merge, that this folder defines, by class name."""
     found: dict[str, type] = {}
@@ -32,17 +42,28 @@ def _discover() -> dict[str, type]:
                         f"{module.__name__}.{name}: {found[name].__module__} defines {name} too; rename one"
                     )
                 found[name] = cls
+    globals().update(found, __all__=sorted([*found, "all_methods", "find"]))
     return found
 
 
-_classes = _discover()
-globals().update(_classes)
-__all__ = sorted([*_classes, "all_methods", "find"])
+def __getattr__(name: str) -> Any:
+    if name in homes(_STUB):
+        return globals().setdefault(name, getattr(importlib.import_module(homes(_STUB)[name], __name__), name))
+    if name == "__all__" or not name.startswith("_"):
+        _discover()
+    if name not in globals():
+        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+    return globals()[name]
+
+
+def __dir__() -> list[str]:
+    _discover()
+    return sorted(globals())
 
 
 def all_methods() -> list[type[Method]]:
     """Every concrete method class of this folder, in the order of the names on the command line."""
-    return sorted((c for c in _classes.values() if issubclass(c, Method)), key=lambda c: c.name)
+    return sorted((c for c in _discover().values() if issubclass(c, Method)), key=lambda c: c.name)
 
 
 def find(name: str) -> type[Method]:
@@ -50,11 +71,22 @@ def find(name: str) -> type[Method]:
 
     Raises ``ValueError`` with similar names if there is none.
     """
+    listed = [__getattr__(other) for other in homes(_STUB) if _letters(other) == _letters(name)]
+    for cls in (
+        *listed,
+        *concrete_subclasses(Method),
+    ):  # a user's class must wait for the discovery, which may replace it
+        if issubclass(cls, Method) and cls.__module__.startswith("offbeat.") and _is_called(cls, name):
+            return cls
     known = [*all_methods(), *concrete_subclasses(Method)]
     for cls in known:
-        if _letters(name) in (_letters(cls.name), _letters(cls.__name__)):
+        if _is_called(cls, name):
             return cls
     raise ValueError(unknown("method", name, {cls.name: cls for cls in known}))
+
+
+def _is_called(cls: type[Method], name: str) -> bool:
+    return _letters(name) in (_letters(cls.name), _letters(cls.__name__))
 
 
 def _letters(name: str) -> str:

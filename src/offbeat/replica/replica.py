@@ -70,7 +70,6 @@ from .process_group import GroupGuard, has_process_group, refuse_ranks
 from .result import Result
 from .script_state import ScheduleState
 from .shared_script import SharedScript
-from .simulated.parameters import copied_parameters
 from .stepper import Closure, Loss, Stepper
 from .worker_files import WorkerFiles
 
@@ -193,6 +192,8 @@ class Replica(Optimizer):
         # the script's model and optimizer
         cast_quantized_biases(module)
         if rendezvous.simulation:
+            from .simulated.parameters import copied_parameters  # a real worker has no use for it
+
             self.flat = flat = copied_parameters(module, keep_gradients)
         else:
             self.flat = flat = parameters_of(module, wish.may_be_clocked, keep_gradients)
