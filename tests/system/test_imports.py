@@ -37,7 +37,7 @@ import sys
 with open("modules.txt", "w") as file:
     print(*sys.modules, file=file)
 """
-OF_WHOLE_STEPS = {"added_moves", "async_local_sgd", "compressed", "local_sgd", "look_ahead", "sparse_loco", "ternary"}
+OF_WHOLE_STEPS = {"added_moves", "async_local_sgd", "compressed", "look_ahead", "sparse_loco", "ternary"}
 """The automatic mode, and the files from which it takes its parts."""
 RUNS = {
     "automatic": (PLAIN, [], set()),

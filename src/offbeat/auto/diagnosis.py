@@ -9,7 +9,6 @@ from ..core.master import Master, Uncorrected
 from ..core.method import GradientServer, Method, ServerMethod
 from ..core.periodic import OuterMethod
 from ..core.server_optimizer import ServerOptimizer
-from ..methods.local_sgd import LocalSGD
 from .watchdog import Symptom
 
 HAPPENED = {
@@ -51,6 +50,8 @@ def _cause(finding: Symptom, method: Method) -> tuple[str, str]:
             cure = "use DanaGA(), which corrects for it, or else a lower learning rate or fewer workers"
             return f"momentum, at {lag}", cure
         return f"the learning rate, at {lag}", f"divide it by {max(2, round(finding.lag / 8))}, or use fewer workers"
+    from ..methods.local_sgd import LocalSGD  # a worker imports this module, and may run another method
+
     if isinstance(method, OuterMethod) and not isinstance(method, LocalSGD):
         cure = "halve the outer learning rate or use LocalSGD; if that does not help, lower the learning rate"
         return "the outer momentum, or the learning rate", cure
