@@ -35,12 +35,12 @@ class Tally:
         self.sent = list[int]()
         self._steps = {tuple(example["input_ids"]): k // size + 1 for k, example in enumerate(examples)}
         self._warm_up = warm_up
-        model.register_forward_pre_hook(self._begin_pass, with_kwargs=True)
+        model.on_pass = self._begin_pass
         model.layers[0].up.weight.register_hook(self._end_pass)
 
-    def _begin_pass(self, _: nn.Module, __: Any, inputs: dict[str, Any]) -> None:
+    def _begin_pass(self, input_ids: torch.Tensor) -> None:
         if torch.is_grad_enabled():
-            text, now = inputs["input_ids"][0], time.perf_counter()
+            text, now = input_ids[0], time.perf_counter()
             self.passes.append([now, now, self._steps[tuple(text[text != PADDING].tolist())]])
 
     def _end_pass(self, _: torch.Tensor) -> None:

@@ -168,12 +168,15 @@ class SleepingModel(nn.Module):
     def __init__(self, workload: Workload, parameters: float, speed: float, spells: Spells) -> None:
         super().__init__()
         self.workload, self.speed = workload, speed
+        self.on_pass: Callable[[Tensor], None] = lambda input_ids: None
+        """Is called as a pass begins. With a hook in its place, a run would keep each step's last micro-batch at its first PC."""
         self.embedding = nn.Embedding(VOCABULARY, WIDTH, padding_idx=PADDING).requires_grad_(False)
         self.layers = nn.ModuleList(SleepingLayer(parameters / LAYERS, spells) for _ in range(LAYERS))
 
     def forward(
         self, input_ids: Tensor, labels: Tensor, num_items_in_batch: Tensor | float | None = None, **_: Any
     ) -> dict[str, Tensor]:
+        self.on_pass(input_ids)
         seconds = self.workload.seconds(input_ids.numel(), self.speed)
         counts = labels != IGNORED
         x = self.embedding(input_ids).sum(1) / counts.sum(1, keepdim=True)

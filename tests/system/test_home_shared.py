@@ -1,6 +1,7 @@
 """Shared steps on a few PCs, on the virtual clock, against the same script alone: see `tests.system.home.shared`."""
 
 import re
+from dataclasses import replace
 
 import pytest
 import torch
@@ -64,7 +65,8 @@ def test_drawn_schedules_with_helpers_that_work_ahead_count_each_example_once(se
 def test_a_takeover_from_a_copy_whose_checkpoint_is_newer_than_its_snapshot():
     """Before that, the main worker fails, so that a sum covers more minibatches than its pass has."""
     lines = []
-    assert not play(drawn_ahead(137), lines.append)
+    events = (48, "error", 0), (107, "restart", 2), (109, "takeover", 1)
+    assert not play(replace(drawn_ahead(137), events=events), lines.append)
     assert [line for line in lines if "and repeats all later steps. The trace begins here" in line]
     assert [line for line in lines if "is an estimate, because some minibatches were computed again" in line]
     assert all(int(part) < int(whole) for part, whole in re.findall(r"from (\d+) of (\d+) minib", "\n".join(lines)))

@@ -71,7 +71,7 @@ from .on_ray import executor
 from .quoting import for_sh
 from .simulate_script import CURE, ScriptComparer, digest_of, has_summary, program_of, simulate_script
 
-SCRIPT_METHODS = "auto", "dana-zero", "dana-ga", "gem", "slowmo", "pull-gossip", "all-reduce"
+SCRIPT_METHODS = "auto", "dana-zero", "gem", "slowmo", "pull-gossip", "all-reduce"
 """What a script is compared with by default: whole steps, and the five papers."""
 MemoryLimit = Annotated[
     float | None,

@@ -20,7 +20,8 @@ SOURCES = {source.name: source for source in (mnist.SOURCE, cifar.CIFAR10, cifar
 """The sets that can be downloaded, by their names on the command line."""
 LARGEST = 1 << 28
 """Bytes that are unpacked for one file at most. No published one has as many."""
-LOCK = ".download.lock"
+LOCK, LONGEST_WAIT = ".download.lock", 3 * 3600.0
+"""The file by which downloads into one folder take turns, and the seconds for which one waits for another."""
 
 Tell = Callable[[str], None]
 Meter = Callable[[], AbstractContextManager[ShowBytes]]
@@ -71,7 +72,7 @@ def _alone_in(target: Path, tell: Tell) -> Iterator[None]:
         held = lock.acquire(timeout=0)
     except Timeout:
         tell(f"waiting for another download into {target}")
-        held = lock.acquire()
+        held = lock.acquire(timeout=LONGEST_WAIT)
     with held:
         yield
 

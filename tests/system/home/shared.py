@@ -46,7 +46,7 @@ class SharedTraits:
     momentum: float | None = 0.1  # of batch norm
     dtype: torch.dtype = torch.float64
     is_ahead: bool = False
-    is_coarse: bool = False  # whether audits are as tolerant as on GPUs, so that early jobs can have them
+    is_coarse: bool = False  # whether audits are as tolerant as on GPUs
     is_exact: bool = False  # whether it is launched with --exact, instead of flags for sharing and lockstep
 
     def used(self, steps: int) -> int:
