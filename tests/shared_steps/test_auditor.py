@@ -6,9 +6,10 @@ import math
 import pytest
 import torch
 
-from offbeat.shared_steps.auditor import Auditor, AuditRoom
+from offbeat.shared_steps.auditor import Auditor
 from offbeat.shared_steps.audits import AuditResult
 from offbeat.shared_steps.codecs import Bits
+from offbeat.shared_steps.plan import WorkerSpeed
 from tests.support.sentences import sentences
 
 pytestmark = pytest.mark.quick
@@ -30,7 +31,7 @@ class Audited:
         return "".join(self._audit() for _ in range(times))
 
     def _audit(self):
-        if job := self.auditor.order(self.count, SIZES, {1: AuditRoom(4)}).get(1):
+        if job := self.auditor.order(self.count, SIZES, dict.fromkeys((0, 1), WorkerSpeed(1.0))).get(1):
             self.audit_now, is_random = job.audit, self.draws(job.audit)
             lists = *job.audit.preludes, job.indices
             runs = [{k: self.sketch(k, each[:place]) for place, k in enumerate(each)} for each in lists]
@@ -176,7 +177,10 @@ def test_a_helper_without_a_finite_gradient_gets_no_share_and_its_audits_pause()
 def test_the_places_are_drawn_anew_with_both_ends_and_fit_into_the_step(count, passes, length):
     auditor, sizes = Auditor(["weight"]), dict.fromkeys(range(count), 1.0)
     auditor.admit(1, 1)
-    jobs = [auditor.order(step, sizes, {1: AuditRoom(passes)})[1].indices for step in range(40)]
+    jobs = [
+        auditor.order(step, sizes, {0: WorkerSpeed(1.0), 1: WorkerSpeed(count / passes)})[1].indices
+        for step in range(40)
+    ]
     assert {(len(job), job[0], job[-1]) for job in jobs} == {(length, count - 1, 0)}
     assert all(job == sorted(job, reverse=True) for job in jobs)
     assert {index for job in jobs for index in job} == (set(sizes) if length > 2 else {0, count - 1})

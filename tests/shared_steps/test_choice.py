@@ -3,9 +3,10 @@
 import pytest
 import torch
 
+from offbeat.auto.outlook import accumulation_advice
 from offbeat.shared_steps.auditor import AuditFindings
 from offbeat.shared_steps.buckets import BucketLayout
-from offbeat.shared_steps.choice import LASTING_STEPS, ModeSelector, Prospect, accumulation_advice, limits
+from offbeat.shared_steps.choice import LASTING_STEPS, ModeSelector, Prospect, limits
 from offbeat.shared_steps.codings import PackerPair
 from offbeat.shared_steps.measures import Measures
 from offbeat.shared_steps.plan import WorkerSpeed
@@ -21,13 +22,13 @@ def measured(mbit=1000.0, main_mbit=1e9, pace=1.0, count=4, loading=0.0, latency
     measures, seconds = Measures(codings), 2.4 / count
     times = measures.helpers[1] = HelperTimes()
     link, main_link = (Transit(1e6, 8 / rate) for rate in (mbit, main_mbit))
-    for step in range(1, 6):
+    for _ in range(5):
         measures.add_step([1.0] * count)
         measures.own.add(1.0, seconds)
         times.compute.add(1.0, pace * seconds)
-        times.add(step, Timing({}, forward=1 / 3, backward=2 / 3, down=link, up=link), latency, SHORTEST, 1, 1)
-        measures.link.out.add(step, SHORTEST.move_bytes, main_link, 1)
-        measures.link.back.add(step, SHORTEST.gradient_bytes, main_link, 1)
+        times.add(Timing({}, forward=1 / 3, backward=2 / 3, down=link, up=link), latency, SHORTEST, 1, 1)
+        measures.link.out.add(SHORTEST.move_bytes, main_link, 1)
+        measures.link.back.add(SHORTEST.gradient_bytes, main_link, 1)
     measures.loading.append(loading)
     measures.coding.append(coding)
     return measures

@@ -15,7 +15,7 @@ from offbeat.shared_steps.codings import PackerPair
 from offbeat.shared_steps.dealer import Add, CloseJobs, Compute, Deal, DealAhead, Dealer, Wait
 from offbeat.shared_steps.open_step import Ends
 from offbeat.shared_steps.plan import WorkerSpeed, split, timed
-from offbeat.shared_steps.times import ComputeTimes, Timing, Transit, TransitMeter
+from offbeat.shared_steps.times import ComputeTimes, HelperTimes, Timing, Transit, TransitMeter
 
 EIGHT = dict.fromkeys(range(8), 1.0)
 STREAMING = {"forward": 1 / 3, "backward": 2 / 3, "pieces": 32}
@@ -229,7 +229,7 @@ def test_a_run_that_is_slower_than_its_main_worker_alone_stops_dealing(coding, s
 @pytest.mark.parametrize("seed", range(10))
 def test_each_micro_batch_counts_once_whatever_the_helpers_do(seed):
     rng, dealer, now, jobs, added, grown = Random(seed), with_helpers(3), 0.0, {}, 0, 0
-    for _ in range(300):
+    for _ in range(900):
         counted, arrived, count = [], {}, rng.randint(1, 9)
         dealer.begin([rng.uniform(1, 3) for _ in range(count)], now)
         while (action := dealer.next(now)) is not None:
@@ -267,3 +267,29 @@ def test_each_micro_batch_counts_once_whatever_the_helpers_do(seed):
         assert sorted(counted) == list(range(count))
     assert added > 10
     assert grown > 0
+
+
+def test_a_job_of_tiny_micro_batches_may_wait_for_its_core():
+    dealer = with_helpers(1)
+    dealer.begin([1.0] * 2, 0.0)
+    assert [type(dealer.next(0.0)) for _ in range(2)] == [Deal, Compute]
+    assert dealer.next(0.001).until > 0.04
+
+
+def test_the_move_of_many_steps_is_finer_than_that_of_one():
+    """Helpers would otherwise compute at weights that are most of those steps old."""
+    dealer = Dealer(with_helpers(0).measures._codings[-1:], is_forced=True)
+    assert [dealer.move_bits(steps) for steps in (1, 20)] == [Bits.TERNARY, Bits.FOUR]
+
+
+def test_a_helper_whose_passes_hide_no_message_is_planned_so():
+    """As under ``torch.compile``."""
+    coding, link = with_helpers(0).coding, Transit(4000, 0.2)
+
+    def seconds(forward, backward):
+        times = HelperTimes()
+        for _ in range(2):
+            times.add(Timing({0: 1.0}, forward=forward, backward=backward, down=link, up=link), 0.0, coding, 1, 1)
+        return times.speed(WorkerSpeed(1.0), coding._replace(pieces=20), None).seconds([1.0], 1)
+
+    assert [seconds(1 / 3, 2 / 3), seconds(0.0, 0.0)] == pytest.approx([1.02, 1.4])

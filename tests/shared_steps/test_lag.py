@@ -9,7 +9,7 @@ import torch
 import offbeat as ob
 from offbeat.methods.look_ahead import look_ahead
 from offbeat.shared_steps.gaps import FIRST_INTERVAL, HUGE, LIMIT, GapGuard, gap_between
-from offbeat.shared_steps.lag import lag_wish
+from offbeat.shared_steps.lag import Lag, lag_wish
 from offbeat.shared_steps.plan import MAIN, WorkerSpeed, seconds_ahead, split, split_ahead
 from tests.shared_steps.test_simulated import Wide, small_buckets  # noqa: F401
 
@@ -66,6 +66,15 @@ def test_a_warm_up_does_not_lengthen_the_intervals_after_it():
 def test_after_a_large_gap_two_small_ones_do_not_suffice():
     measured, allowed = guarded(lambda step: SMALL if step > 5 else 3 * LIMIT)
     assert allowed[0] == measured[3] + 1
+
+
+def test_one_odd_review_does_not_end_the_lag(monkeypatch):
+    lag, pays = Lag("auto"), []
+    monkeypatch.setattr("offbeat.shared_steps.lag.gain_ahead", float)
+    for step, gain in enumerate([1.1, 1.1, 1.1, 0.9, 1.1, 0.9, 0.9]):
+        lag.review(gain, step)
+        pays.append(lag.pays)
+    assert pays == [True] * 6 + [False]
 
 
 def test_the_gap_is_relative_to_the_true_gradient():

@@ -14,8 +14,8 @@ from ..methods.added_moves.gain import SHORT_RUN
 from ..methods.added_moves.plan import CROWDED
 from ..methods.added_moves.times import Bottleneck
 from ..shared_steps.buckets import BUCKETS
-from ..shared_steps.choice import FEWER, LARGER, NO_GAIN, accumulation_advice
-from ..shared_steps.plan import BACKWARD, FORWARD, WorkerSpeed
+from ..shared_steps.choice import FEWER, LARGER, NO_GAIN, NOTABLE, SPLIT, Prospect
+from ..shared_steps.plan import BACKWARD, FORWARD, MAIN, WorkerSpeed
 from ..trace import Event
 
 ROUNDS, SECONDS = 5, 10.0
@@ -161,6 +161,23 @@ class Outlook:
         elif bottleneck == Bottleneck.LATENCY and self._crowding > CROWDED:  # that includes every unexplained wait
             name, cures = f"waits for a free core, or {name}", [OWN_CORES, LARGER]
         return name and f", mostly because of {name}", cures
+
+
+def accumulation_advice(batch: int, step: float, helpers: int, helper: WorkerSpeed) -> str:
+    """For a script whose ``step`` of these seconds has one ``batch``: how to share it with ``helpers``, each with the
+    speed of ``helper`` for a whole step. Empty if that would not pay."""
+    count = next((count for count in (4, 3, 2, 5) if batch % count == 0), 0)
+    if not count:
+        return ""
+    speeds = {MAIN: WorkerSpeed(step)} | dict.fromkeys(range(1, helpers + 1), helper)
+    prospect = Prospect([[1 / count] * count], speeds)
+    if prospect.shared < NOTABLE or prospect.favours_whole():
+        return ""
+    return (
+        f"To be up to {prospect.shared:.1f} times as fast as one worker, turn the batch of {batch} into "
+        f"{batch // count} x {count}: a batch size of {batch // count}, and a gradient accumulation of {count}. That "
+        f"{SPLIT}"
+    )
 
 
 def why_standing_by(standby: Standby) -> str:

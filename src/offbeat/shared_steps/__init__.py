@@ -23,9 +23,8 @@ The decisions:
     capacity.py    how large a micro-batch a helper can compute
     auditor.py     when a step is audited, and whose gradients count after that
     audits.py      whether a helper gets the gradients of the script alone, and if not, why
-    review.py      what the main worker concludes between its steps
+    review.py      what the main worker concludes between its steps, and what holds the run up
     choice.py      whether sharing pays, and what limits it
-    holdups.py     the notices on what keeps a run in lockstep, or a helper idle
 
 The messages:
 
@@ -36,11 +35,9 @@ The messages:
     messages.py    what workers keep between pieces
 
 None of these has a clock, a thread or a connection, so the simulator and the runtime use the same code. The rest carries
-out their decisions:
+out their decisions, and `simulator.shared_steps` does that on a virtual clock:
 
     script/        in a training script, at the main worker and at a helper
     worker/        over a worker's connection
     host/          at the host
-
-`simulator.shared_steps` does the same on a virtual clock.
 """

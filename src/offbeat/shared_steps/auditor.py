@@ -12,6 +12,7 @@ from typing import NamedTuple
 from .audits import Audit, AuditComparison, AuditResult, DifferenceCause, are_comparable, limit_of, thorough_preludes
 from .backoff import Backoff
 from .codecs import Bits
+from .plan import MAIN, WorkerSpeed
 from .times import RunningMedian
 
 BUDGET, LEAST_COST, MARGIN = 0.02, 0.1, 1.5
@@ -26,31 +27,36 @@ FIRST_PAUSE, LONGEST_PAUSE = 4, 256
 GROSS = 2.0
 """A difference that does not recur is a finding if it was this many times what rounding explains."""
 FAINT, ABSORBED = 1e-3, 1 / 16
-"""A gradient counts as at least this share of the longest one so far, since a vanishing one is all rounding, and as
-`ABSORBED` of the step's sum, whose rounding it includes."""
+"""A gradient counts as at least `ABSORBED` of the step's sum, whose rounding it includes. Unless the run is exact, it also
+counts as `FAINT` of the longest one so far, since quantization swamps a vanishing one."""
 OF_SCRIPT = {
     DifferenceCause.ORDER: (
-        "the script's micro-batches depend on each other: a helper gets other gradients for them in another order{}",
+        "the script's micro-batches depend on each other: a helper gets other gradients for them in another order",
         "Look for carried state, such as a hidden state, a context or a counter, and for code that acts at some place "
         "in the loop: make each micro-batch independent, and do the rest between steps",
     ),
     DifferenceCause.GRADIENT: (
         "the script's micro-batches depend on each other: each seems to use the accumulated gradient, of which a worker "
-        "has only its own part{}",
+        "has only its own part",
         "Look for .grad or clipping inside the loop: take a micro-batch's own gradient from torch.autograd.grad, and "
         "clip after the loop",
     ),
     DifferenceCause.NOISE: (
-        "a helper gets another gradient each time for the same micro-batch and seed, so audits cannot check it{}",
+        "a helper gets another gradient each time for the same micro-batch and seed",
         "The cause is the script's own generator, or carried state, such as a hidden state: draw from torch's global "
         "generator, and make each micro-batch independent",
     ),
 }
 """For each cause: the fact, and what to do."""
 UNLIKE_DRAWS = (
-    "a helper's gradient differs from its own, also without nn.Dropout{}",
+    "a helper's gradient differs from its own, also without nn.Dropout",
     "Unlike devices may draw different random numbers, but an audit cannot tell that from a fault: turn off other "
     "dropout, such as that of attention",
+)
+ONCE = (
+    "the gradient of worker {} has differed from its own in one audit, but not in the next ones",
+    "Look for micro-batches that depend on each other in some steps, as by carried state, for a teacher whose update one "
+    "worker has missed, and for an unreliable card",
 )
 FROZEN = (
     "worker {} trains other parameters than it does, so that worker does not help while they differ: requires_grad of {} "
@@ -65,13 +71,6 @@ class AuditFindings(NamedTuple):
     passed: int = 0  # audits, counted for each helper
     is_random: bool = False  # whether micro-batches draw random numbers, which differ from worker to worker
     caveat: str = ""  # why the result may differ from that of the script alone
-
-
-class AuditRoom(NamedTuple):
-    """What a helper can compute during an audited step."""
-
-    passes: float  # over micro-batches of the usual size
-    limit: float = math.inf  # see `Capacity`
 
 
 @dataclass
@@ -146,7 +145,8 @@ class AuditBudget:
 
 
 class Auditor:
-    """Orders and judges the audits of all helpers, for a model whose trained tensors have these ``names``.
+    """Orders and judges the audits of all helpers, for a model whose trained tensors have these ``names``. Without any,
+    as in the simulator, there are none.
 
     The main worker's `Dealer` owns it. No gradient of a helper counts before it has passed an audit, or after a difference.
     Further audits then find the cause. A *finding* suspends that helper, or all if the script is the cause, until they have
@@ -175,7 +175,7 @@ class Auditor:
     def admit(self, worker: int, parts: int) -> AuditRecord:
         """Begin the record of a helper. Smaller micro-batches are often nearly right, so they need more proof."""
         owed = self.owed_by_all or (PROOFS if parts > 1 else 2 if self._is_exact else 1)
-        self.records[worker] = AuditRecord(parts, owed, is_suspended=self.owed_by_all > 0)
+        self.records[worker] = AuditRecord(parts, owed if self._names else 0, is_suspended=self.owed_by_all > 0)
         return self.records[worker]
 
     def note_help(self, workers: Collection[int]) -> None:
@@ -193,23 +193,21 @@ class Auditor:
 
     @property
     def _has_help(self) -> bool:
-        return any(record.unchecked and not record.owed for record in self.records.values())
+        return bool(self._names) and any(record.unchecked and not record.owed for record in self.records.values())
 
     def is_due(self, step: int, idle: Iterable[int]) -> bool:
         """Whether a ``step`` is to be audited, if these helpers are ``idle``."""
-        has_help = self._has_help
-        if has_help and (self.budget.is_due or self._has_evaluated):
+        if self._has_help and (self.budget.is_due or self._has_evaluated):
             return True
+        owing = (record for record in map(self.records.__getitem__, idle) if 0 < record.owed < math.inf)
         # While others help, one that is likely to fail again waits for their next audit.
-        owing = (
-            r for r in map(self.records.__getitem__, idle) if 0 < r.owed < math.inf and not r.pause.is_paused(step)
-        )
-        return any(record.passed or not (record.is_suspended and has_help) for record in owing)
+        likely = (record for record in owing if record.passed or not (record.is_suspended and self._has_help))
+        return any(not record.pause.is_paused(step) for record in likely)
 
-    def order(self, step: int, sizes: Mapping[int, float], room: Mapping[int, AuditRoom]) -> dict[int, OpenAudit]:
+    def order(self, step: int, sizes: Mapping[int, float], speeds: Mapping[int, WorkerSpeed]) -> dict[int, OpenAudit]:
         """Audit a ``step``, of which the micro-batches with these ``sizes`` are still to come. Returns the jobs of the idle
-        helpers, which have this ``room``."""
-        records = {worker: self.records[worker] for worker in room if self.records[worker].owed < math.inf}
+        helpers, which are those in the ``speeds``."""
+        records = {w: record for w, record in self.records.items() if w in speeds and record.owed < math.inf}
         has_dropout = all(record.parts == 1 and record.has_dropout for record in records.values())
         first, *inner = sizes
         drawn = sorted(inner[:-1], key=lambda index: (self._checked[index], self._rng.random()))
@@ -217,16 +215,15 @@ class Auditor:
         jobs = {}
         for worker, record in records.items():
             # A helper that is still at it when the next step begins misses that one, and its script's code after it.
-            count = max(2, min(round(room[worker].passes) - 1, MOST_PLACES))
-            fitting = [index for index in places if sizes[index] < room[worker].limit]
-            if indices := sorted(
-                fitting[: MOST_PLACES if record.doubt or record.is_suspended else count], reverse=True
-            ):
+            passes = sum(speeds[MAIN].computing(size) / speeds[worker].computing(size) for size in sizes.values())
+            count = MOST_PLACES if record.doubt or record.is_suspended else max(2, round(passes) - 1)
+            fitting = [index for index in places if sizes[index] < speeds[worker].limit]
+            if indices := sorted(fitting[: min(count, MOST_PLACES)], reverse=True):
                 audit = Audit(step, has_dropout, _preludes(record, indices), sends_gradient=not record.helped)
                 jobs[worker] = record.open = OpenAudit(step, audit, indices)
-                record.tries += 1
-                if record.tries % PROOFS == 0:
-                    record.pause.pause(step)
+            record.tries += 1
+            if record.tries % PROOFS == 0:
+                record.pause.pause(step)
         if jobs:
             self._checked.update({index for job in jobs.values() for index in job.indices})
             self.budget.begin_audit(is_charged=self._has_help)
@@ -252,9 +249,8 @@ class Auditor:
     def trains_the_same(self, worker: int, own: Iterable[int], theirs: Iterable[int]) -> bool:
         """Whether a helper has the same frozen parameters as the main worker. If not, the user is warned."""
         if differing := set(own) ^ set(theirs):
-            self.warnings[f"frozen {worker}"] = FROZEN.format(
-                worker, self._names[min(*differing, len(self._names) - 1)]
-            )
+            name = self._names[min(*differing, len(self._names) - 1)]
+            self.warnings[f"frozen {worker}"] = FROZEN.format(worker, name)
         return not differing
 
     def _conclude(self, worker: int, step: int) -> None:
@@ -269,7 +265,7 @@ class Auditor:
         if not (self.trains_the_same(worker, own.frozen, theirs.frozen) and are_comparable(own, theirs)):
             return
         self._longest = max(self._longest, *(math.hypot(*sketch) for sketch in own.runs[-1].values()))
-        least = max(FAINT * self._longest, ABSORBED * own.accumulated, 1e-30)
+        least = max(0.0 if self._is_exact else FAINT * self._longest, ABSORBED * own.accumulated, 1e-30)
         found = AuditComparison(own, theirs, limit_of(own, theirs, audit.bits, record.parts, self._is_exact), least)
         draws_differently = (own.is_random or theirs.is_random) and own.platform != theirs.platform
         if found.excess <= 1:
@@ -289,12 +285,7 @@ class Auditor:
         if record.owed:
             return
         if record.doubt > GROSS:
-            fact = f"the gradient of worker {worker} has differed from its own in one audit, but not in the next ones"
-            advice = (
-                "Look for micro-batches that depend on each other in some steps, as by carried state, for a teacher "
-                "whose update one worker has missed, and for an unreliable card"
-            )
-            self._suspend([worker], step, f"worker {worker}", (f"{fact}{{}}", advice))
+            self._suspend([worker], step, f"worker {worker}", (ONCE[0].format(worker), ONCE[1]))
             return
         if record.is_suspended:
             self.owed_by_all = 0
@@ -326,12 +317,8 @@ class Auditor:
         record = self.records[worker]
         record.excuse, record.doubt, record.owed, record.unchecked = cause, 0.0, 0, 0
         fact, advice = words
-        self.warnings[fact] = (
-            f"{fact.format(', and the model may be wrong')}. {advice}. Helpers go on, unless you use --exact"
-        )
-        self.findings = self.findings._replace(
-            caveat="an audit cannot tell whether the workers compute the same function"
-        )
+        self.warnings[fact] = f"{fact}, so the model may be wrong. {advice}. Helpers go on, unless you use --exact"
+        self.findings = self.findings._replace(caveat="an audit cannot tell whether helpers get the right gradients")
 
     def _suspend(self, workers: list[int], step: int, subject: str, words: tuple[str, str]) -> None:
         """Record a finding against these ``workers``. The ``words`` are the fact, and what to do."""
@@ -350,28 +337,26 @@ class Auditor:
         elif helped:
             self.findings = self.findings._replace(caveat=f"{subject} has failed an audit after it had helped")
         fact, advice = words
-        outcome = ", so worker 0 goes on alone" if is_of_script else ", so that worker no longer helps"
-        affected = (
-            f"That may have affected {helped} earlier steps, {unchecked} of them since the last audit that passed"
-        )
-        self.warnings[subject] = f"{fact.format(outcome)}. {advice}. {affected if helped else 'No step is affected'}"
+        outcome = "worker 0 goes on alone" if is_of_script else "that worker no longer helps"
+        affected = f"That may have affected {helped} earlier steps, {unchecked} of them since an audit last passed"
+        self.warnings[subject] = f"{fact}, so {outcome}. {advice}. {affected if helped else 'No step is affected'}"
 
     def _of_machine(self, worker: int, found: AuditComparison) -> tuple[str, str]:
         by = f"by {float(f'{100 * found.distance:.2g}'):,g} %"
         if (parts := self.records[worker].parts) > 1:
             return (
                 f"worker {worker} has smaller micro-batches, and the gradient of {parts} of those differs from that of "
-                f"one of its own {by}{{}}",
+                f"one of its own {by}",
                 "The cause may be batch norm, a contrastive loss, a mean over uneven texts or random numbers: give all "
                 "workers its batch size and accumulation",
             )
         right, wrong, each = found.right, found.wrong, len(found.right) // len(self._names)
         by_tensor = [math.dist(right[k : k + each], wrong[k : k + each]) for k in range(0, len(right), each)]
-        name = self._names[by_tensor.index(max(by_tensor))].replace("{", "{{").replace("}", "}}")
+        name = self._names[by_tensor.index(max(by_tensor))]
         ratio = math.hypot(*wrong) / max(math.hypot(*right), 1e-30)
         length = "" if 0.8 < ratio < 1.25 else f", and has {ratio:.2g} times the norm"
         return (
-            f"the gradient of worker {worker} differs from its own {by} on the same micro-batch, most in {name}{length}{{}}",
+            f"the gradient of worker {worker} differs from its own {by} on the same micro-batch, most in {name}{length}",
             "Look for code or files that differ between the machines, and for a teacher, a loss weight or a counter "
             "whose updates one worker has missed",
         )

@@ -315,20 +315,3 @@ def _against_sharing(evidence: Evidence) -> str:
         sentences.append(f"{flag}, up to {speedup:.1f} times as fast")
     sentences.append("The run returns to shared steps when they pay" + (f": for that, {limit.cure}" if limit else ""))
     return ". ".join(sentences)
-
-
-def accumulation_advice(batch: int, step: float, helpers: int, helper: WorkerSpeed) -> str:
-    """For a script whose ``step`` of these seconds has one ``batch``: how to share it with ``helpers``, each with the
-    speed of ``helper`` for a whole step. Empty if that would not pay."""
-    count = next((count for count in (4, 3, 2, 5) if batch % count == 0), 0)
-    if not count:
-        return ""
-    speeds = {MAIN: WorkerSpeed(step)} | dict.fromkeys(range(1, helpers + 1), helper)
-    prospect = Prospect([[1 / count] * count], speeds)
-    if prospect.shared < NOTABLE or prospect.favours_whole():
-        return ""
-    return (
-        f"To be up to {prospect.shared:.1f} times as fast as one worker, turn the batch of {batch} into "
-        f"{batch // count} x {count}: a batch size of {batch // count}, and a gradient accumulation of {count}. That "
-        f"{SPLIT}"
-    )

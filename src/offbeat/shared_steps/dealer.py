@@ -20,10 +20,9 @@ import math
 import threading
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import wraps
-from statistics import fmean
 from typing import Concatenate, NamedTuple, ParamSpec, TypeVar
 
-from .auditor import Auditor, AuditRecord, AuditRoom
+from .auditor import Auditor
 from .audits import Audit, AuditResult
 from .choice import StepChoice, Wish
 from .claims import JobExtent, portion
@@ -42,13 +41,14 @@ from .times import INSTANT, HelperTimes, Timing, total_computing
 P = ParamSpec("P")
 T = TypeVar("T")
 LEAST_PATIENCE = 0.05
-"""Seconds by which any job may be late."""
+"""Seconds by which any job may be late, since a process may wait that long for its core."""
 FOLLOWS = 3
-"""Steps after its last job for which a helper still gets each move. Later it catches up when it has a job."""
+"""Steps after its last job for which a helper still gets each move. In turns it has none in every second step."""
 UNHEARD, UNHEARD_SHARE = 2.0, 0.02
 """Moves that no helper needs are at least `UNHEARD` seconds apart, and take at most this share of the time."""
 REVIEWED = 4
-"""Once all helpers are known, the coding and the way of the run are chosen again after this many steps."""
+"""Once all helpers are known, the coding and the way of the run are chosen again after this many steps. Each
+choice makes dozens of plans."""
 
 
 class Deal(NamedTuple):
@@ -118,7 +118,7 @@ class Dealer:
     def __init__(
         self, codings: Sequence[Coding], is_forced: bool, auditor: Auditor | None = None, ahead: Wish = "never"
     ) -> None:
-        self.auditor = auditor
+        self.auditor = auditor or Auditor(names=())
         self.lag = Lag(ahead)
         self.too_small: list[int] = []
         """The helpers that have just got a `Capacity.limit`. The engine removes those of which it has told the user."""
@@ -126,7 +126,7 @@ class Dealer:
         """If not, the main worker computes the micro-batches itself for the time being."""
         self.helpers: dict[int, Helper] = {}
         self.measures = Measures(codings)
-        self.review = RunReview(self.helpers, self.measures, self.lag, auditor, is_forced)
+        self.review = RunReview(self.helpers, self.measures, self.lag, self.auditor, is_forced)
         self.coding = codings[0]
         """That of the last move, and of the jobs that follow it."""
         self._codings = codings
@@ -135,8 +135,7 @@ class Dealer:
         self._screen = GradientScreen(may_take_turns=ahead != "never")
         self._brake = Brake()
         self._followers: set[int] = set()  # of the last move
-        self._published = math.nan  # when the last move was complete
-        self._coded = 0.0  # seconds since then
+        self._coded = 0.0  # seconds since the last step
         self._moves: list[int] = []  # the steps in each move since the last step
         self._audited = 0  # the last step that an audit has held up
         self._present = OpenStep(0, (), Ends())
@@ -145,7 +144,7 @@ class Dealer:
 
     def _reset(self, now: float) -> None:
         self._present.began = now
-        self._has_dealt = self._has_dealt_ahead = False
+        self._has_dealt_ahead = False
         self._free = math.inf  # since when the main worker has done its own share
         self._last: tuple[Action | None, float] = None, 0.0  # with its time
 
@@ -163,8 +162,7 @@ class Dealer:
     def join(self, worker: int, is_near: bool, parts: int = 1, has_other_data: bool = False) -> Helper:
         """Add a helper, which computes each micro-batch in this many ``parts``."""
         self.leave(worker)
-        audits = AuditRecord(parts) if self.auditor is None else self.auditor.admit(worker, parts)
-        self.helpers[worker] = Helper(is_near, audits, self.step)
+        self.helpers[worker] = Helper(is_near, self.auditor.admit(worker, parts), self.step)
         self.helpers[worker].has_other_data = has_other_data
         self.measures.helpers[worker] = HelperTimes()
         self._brake.pause.recover()
@@ -179,8 +177,7 @@ class Dealer:
             if worker in step.awaited and not step.awaited[worker].has_arrived:
                 step.take_back(worker)
         self.helpers.pop(worker, None)
-        if self.auditor is not None:
-            self.auditor.records.pop(worker, None)
+        self.auditor.records.pop(worker, None)
         if not stays_in_run:
             self.measures.helpers.pop(worker, None)
 
@@ -194,11 +191,9 @@ class Dealer:
         if helper is None or (job := helper.jobs.pop(step, None)) is None:
             return False
         owner = self._open_step(step)
-        if (later := helper.jobs.get(step + 1)) is not None:
-            later.note_start(now if timing is None else now - timing.up.lag - timing.main_in.lag)
         if timing is not None:
             self._note_sizes(worker, job, timing)
-        if self.auditor is not None and finding is not None:
+        if finding is not None:
             self.auditor.add(worker, step, finding, self.step)
             self._audited = max(self._audited, self.step)
         if timing is None or not timing.computed or not timing.computed.keys() <= job.sizes.keys():
@@ -249,14 +244,14 @@ class Dealer:
 
     def _note_times(self, worker: int, step: int, job: OpenJob, timing: Timing, now: float) -> None:
         times, link = self.measures.helpers[worker], self.measures.link
-        if job.helper.rest.has_grown:
+        if job.helper.rest.has_grown and job.is_sent:
             times.forget()
         self._note_computing(worker, job, timing.computed)
         if not job.is_sent:
             return
-        times.add(step, timing, None if job.is_early else now - job.began, job.coding, job.followers, job.senders)
-        link.out.add(step, job.coding.move_bytes, timing.main_out, 1)
-        link.back.add(step, job.coding.gradient_bytes, timing.main_in, job.senders)
+        times.add(timing, None if job.is_early else now - job.began, job.coding, job.followers, job.senders)
+        link.out.add(job.coding.move_bytes, timing.main_out, 1)
+        link.back.add(job.coding.gradient_bytes, timing.main_in, job.senders)
         if job.is_early and timing.gap is not None:
             self.lag.guard.add(step, timing.gap)
             self._present.gap = timing.gap
@@ -356,9 +351,6 @@ class Dealer:
         measures.loading.append(loading)
         if ended <= now:
             measures.serial.append(max(0.0, now - ended - loading - self._coded))
-        if self._published <= now:
-            measures.head_start.append(now - self._published + self._coded / 2)
-        self._published = math.nan
         self._reset(now)
 
     @property
@@ -429,11 +421,10 @@ class Dealer:
         coded, self._coded, step.ended = self._coded + now - self._last[1], 0.0, now
         gain = alone - (self._last[1] - step.began) - coded
         self._moves.clear()
-        if self.auditor is not None:
-            self.auditor.note_help(step.counted.keys() - {MAIN})
-            if step.has_planned or self.step <= self._audited:
-                seconds = now - step.began + self.measures.between
-                self.auditor.budget.add_step(seconds, alone, gain, is_disturbed=self.step <= self._audited)
+        self.auditor.note_help(step.counted.keys() - {MAIN})
+        if step.has_planned or self.step <= self._audited:
+            seconds = now - step.began + self.measures.between
+            self.auditor.budget.add_step(seconds, alone, gain, is_disturbed=self.step <= self._audited)
         if step.has_planned:
             self.measures.coding.append(coded)
             self._brake.add(self.step, gain)
@@ -455,19 +446,20 @@ class Dealer:
         if not idle:
             return None
         step.considered.update(idle)
-        if not self._has_dealt:
-            self._choose_coding()
+        self._choose_coding()
         speeds = self.measures.speeds(idle, self.coding)
         # The main worker is among those that start afresh, so it gets a micro-batch: `has_queued` may have promised that.
         fresh = {worker: speed._replace(start=now - step.began) for worker, speed in speeds.items()}
         shares, step.seconds = split(step.queued, self._outlook(now).busy_speeds(step) | fresh, self._kept(step))
         jobs = {worker: shares[worker] for worker in idle if worker in shares}
-        if not jobs:
+        # A late helper costs more than an early one saves. Its time varies, and shadows and idle followers use the link too.
+        others, queue = len(self._followers - jobs.keys()) + len(self.helpers) - len(self._idle), step.queued.values()
+        risks = (speeds[w].deviation(step.sizes[job[-1]]) + others * speeds[w].down for w, job in jobs.items())
+        if not jobs or (not step.awaited and fresh[MAIN].seconds([*queue], 0) < step.seconds + min(risks)):
             return None
         step.reserved.add(shares[MAIN][0])
         for worker, share in jobs.items():
             self._add_job(step, worker, share, speeds[worker], jobs, now)
-        self._has_dealt = True
         return Deal(_extents(step, jobs))
 
     def _add_job(
@@ -480,7 +472,6 @@ class Dealer:
             job.sizes = step.take(share)
             return job
         job.transfer = len(jobs) * speed.up
-        job.planned = total_computing(speed, [[step.sizes[index] for index in share]])
         self._deal_portion(step, worker, share, speed)
         job.expected = began + speed.seconds(list(job.sizes.values()), len(jobs))
         job.helper.last_share = step.number
@@ -523,27 +514,19 @@ class Dealer:
     @property
     def wants_audit(self) -> bool:
         """Whether the next step without early jobs is to be audited."""
-        return self.auditor is not None and self.auditor.is_due(self.step, self._idle)
-
-    @property
-    def may_audit(self) -> bool:
-        """Whether it may be, once all helpers have reported."""
-        return self.auditor is not None and self.auditor.is_due(self.step + 1, self.helpers)
+        return self.auditor.is_due(self.step, self._idle)
 
     def _audit(self, now: float) -> Deal | None:
         """Audit the step if that is due, and no helper has had a part of it. For a newcomer, its second half will do."""
         step = self._present
         has_begun = len(step.queue) < min(len(step.sizes), max(2, len(step.sizes) / 2))
-        if self.auditor is None or has_begun or step.served or not (self._is_dealing and self.wants_audit):
+        if has_begun or step.served or not (self._is_dealing and self.wants_audit):
             return None
         # Helpers get the last micro-batch even if the main worker keeps that otherwise: it may depend on the others.
         sizes = step.queued
         if step.ends.first == "needed" and len(sizes) > 1:
             sizes.pop(0, None)
-        speeds, size = self.measures.speeds(self._idle, self.coding), fmean(sizes.values())
-        seconds = len(step.queue) * speeds.pop(MAIN).computing(size)
-        room = {worker: AuditRoom(seconds / speed.computing(size), speed.limit) for worker, speed in speeds.items()}
-        if not (audits := self.auditor.order(self.step, sizes, room)):
+        if not (audits := self.auditor.order(self.step, sizes, self.measures.speeds(self._idle, self.coding))):
             return None
         step.is_audited, self._audited = True, self.step + 1  # which gets no early jobs, or smaller ones
         deal = self._deal_shadows({worker: each.indices for worker, each in audits.items()}, now)
@@ -552,20 +535,19 @@ class Dealer:
         return deal._replace(audits={worker: each.audit for worker, each in audits.items()})
 
     def _try(self, now: float) -> Deal | None:
-        """Begin a step with the trials that are due."""
-        step, jobs = self._present, {}
-        if step.counted or not self._is_dealing:
+        """Begin a step with a trial that is due. On a busy link it would hold up the step's gradients, as would several."""
+        step = self._present
+        is_crowded = sum(job.transfer for job in step.awaited.values() if not job.is_early) > step.seconds / 10
+        if step.counted or is_crowded or step.served - step.awaited.keys() or not self._is_dealing:
             return None
         kept = self._kept(step) - step.reserved
         size, index = min(((size, k) for k, size in enumerate(step.sizes) if k not in kept), default=(math.inf, 0))
         for worker in self._idle:
-            helper = self.helpers[worker]
-            is_fit = (
-                worker not in step.served and not helper.audits.owed and size < self.measures.capacities[worker].limit
-            )
+            helper, limit = self.helpers[worker], self.measures.capacities[worker].limit
+            is_fit = worker not in step.served and not helper.audits.owed and size < limit
             if is_fit and helper.takes_trial(self.step, self.measures.helpers[worker].jobs + helper.faults >= EVIDENCE):
-                jobs[worker] = [index]
-        return self._deal_shadows(jobs, now) if jobs else None
+                return self._deal_shadows({worker: [index]}, now)
+        return None
 
     def _deal_shadows(self, jobs: Shares, now: float) -> Deal:
         self._choose_coding()
@@ -587,16 +569,14 @@ class Dealer:
         if self.wants_audit:
             return None
         self._choose_coding()
-        if self._present.open_jobs:
-            self._plan_rest(self._present, now)
         ready = {worker: helper for worker, helper in self.helpers.items() if self._is_ready(worker)}
         outlook, lag = self._outlook(now), self.lag
         wishes = lag.allows(step.number), lag.measures(step.number)
-        jobs, speeds, earliest, measurer = outlook.plan_ahead(ready, len(self._followers), self._kept(step), *wishes)
+        jobs, speeds, measurer = outlook.plan_ahead(ready, self._kept(step), *wishes)
         begin = outlook.next_begin
         for worker, indices in jobs.items():
             job = self._add_job(step, worker, indices, speeds[worker], jobs, begin)
-            job.is_early, job.earliest = True, earliest[worker]
+            job.is_early = True
             if worker == measurer:
                 job.repeated = step.sizes[indices[0]]
                 lag.guard.order(step.number)
@@ -631,12 +611,7 @@ class Dealer:
             return [worker for worker, each in self.helpers.items() if self.step + 1 in each.jobs]
         oldest = self.step if self.lag.pays or self._present.is_audited else self.step + 1
         current = (w for w, each in self.helpers.items() if all(step >= oldest for step in each.jobs))
-        return [w for w in current if self.step < self.helpers[w].last_step + FOLLOWS or self._is_expected(w)]
-
-    def _is_expected(self, worker: int) -> bool:
-        """Whether a helper without recent jobs is likely to get an early one."""
-        helper = self.helpers[worker]
-        return self.lag.needs_jobs(self.step + 2) and helper.is_planned and not helper.rest.has_grown
+        return [w for w in current if self.step < self.helpers[w].last_step + FOLLOWS]
 
     def is_move_due(self, seconds: float) -> bool:
         """Whether to publish a move that only the host's snapshots need. The last one was ``seconds`` ago."""
@@ -659,7 +634,8 @@ class Dealer:
     def note_move(self, audience: Iterable[int], began: float, now: float, steps: int = 1) -> None:
         """Record that the main worker has published the move of this many ``steps``, between two steps."""
         self._moves.append(steps)
-        self._followers, self._published, self._coded = set(audience), now, self._coded + now - began
+        self._followers = set(audience)
+        self._coded += now - began
 
     @_atomic
     def figures(self) -> dict[str, float]:

@@ -50,9 +50,7 @@ class OpenJob:
     computing: float = 0.0  # the seconds that the helper is expected to need for its micro-batches
     sending: float = 0.0  # and after them, until its gradient is there
     transfer: float = 0.0  # for which its whole gradient is on the link
-    earliest: float = 0.0  # when the helper has the weights for an early job
     is_open: bool = False  # whether it may grow: see `claims`
-    planned: float = 0.0  # the seconds by which the last plan lets it grow
     has_begun: bool = False  # whether a claim has shown that
     timed: set[int] = field(default_factory=set)  # the micro-batches whose times are recorded
 
@@ -67,7 +65,6 @@ class OpenJob:
         sending = speed.sending(self.last_size, self.senders)
         self.expected += more + sending - self.sending
         self.computing += more
-        self.planned = max(0.0, self.planned - more)
         self.sending = sending
 
     @property
@@ -78,12 +75,6 @@ class OpenJob:
     def computed(self) -> float:
         """When the helper is expected to be free for another job."""
         return self.expected - self.sending
-
-    def note_start(self, free: float) -> None:
-        """Correct the expectation of an early job, now that it is known when the helper was done with the one before."""
-        if not self.has_begun:
-            expected = max(free, self.earliest) + self.computing + self.sending
-            self.expected = max(self.expected, expected) if self.repeated else expected
 
     def note_claim(self, done: int, speed: WorkerSpeed, now: float) -> None:
         """Correct the expectation, since the helper has ``done`` this many micro-batches, and begins the next one ``now``."""

@@ -11,9 +11,10 @@ from .gaps import GapGuard
 DEFAULT: Wish = "auto"
 """What a user wants who has not said so."""
 CLEAR_GAIN, LEAST_GAIN = 1.05, 1.02
-"""The factor by which working ahead must promise to speed a run up: to begin, and to go on."""
+"""The factor by which working ahead must promise to speed a run up: to begin, and to go on. It costs 1 to 5 % in sample
+efficiency, and a plan tends to promise less than it gains."""
 REVIEWS = 5
-"""The median of this many reviews counts, since measured times vary."""
+"""The median of this many reviews counts. Measured times vary, and each change is a line on the terminal."""
 OPEN_STEPS = 12
 """The most steps for which the terminal's line waits for the first measurements."""
 

@@ -14,8 +14,8 @@ from .codings import Coding
 from .plan import MAIN, WorkerSpeed, split, timed
 from .times import INSTANT, ComputeTimes, HelperTimes, LinkTimes, MainLink, RunningMedian, Transit, total_computing
 
-NEARLY_FREE, FREE_SECONDS = 0.015, 0.002
-"""A finer coding is chosen if it lengthens a step by at most this fraction, or by these seconds."""
+NEARLY_FREE = 0.015
+"""A finer coding is chosen if it lengthens a step by at most this fraction."""
 SHORT_MESSAGE, TINY_MESSAGE = 1 << 18, 1 << 13
 """Bytes up to which a message is dense before its link is timed, and on any link: a few packets take only its latency."""
 HEAVY = 20_000_000
@@ -43,7 +43,6 @@ class Measures:
         self.own = ComputeTimes()
         self.link = MainLink(LinkTimes(), LinkTimes())
         self.loading, self.serial, self.coding = RunningMedian(), RunningMedian(), RunningMedian()  # see `Prospect`
-        self.head_start = RunningMedian()  # see `WorkerSpeed`
         self._codings = codings
         self._own_latency = 0.0  # of the main worker's last exchange in whole steps
         self._steps: deque[Sequence[float]] = deque(maxlen=TYPICAL)
@@ -53,7 +52,7 @@ class Measures:
         if not self._steps or len(sizes) >= len(self._steps[-1]):
             self._steps.append(sizes)
 
-    def add_whole_step(self, step: int, worker: int, seconds: float, transit: Transit, latency: float) -> None:
+    def add_whole_step(self, worker: int, seconds: float, transit: Transit, latency: float) -> None:
         """Add what the host has seen of a ``worker`` that takes whole steps: their ``seconds``, and its exchange."""
         if not self._steps:
             return
@@ -70,7 +69,7 @@ class Measures:
         compute.samples.clear()
         compute.add(fmean(sizes), max(INSTANT, seconds - self.loading.usual() - self.serial.usual()) / len(sizes))
         for link in links:
-            link.add(step, transit.bytes, transit, users)
+            link.add(transit.bytes, transit, users)
 
     @property
     def between(self) -> float:
@@ -93,7 +92,7 @@ class Measures:
         for worker in helpers:
             times = self.helpers[worker]
             computing = times.compute.speed(own)
-            speed = times.speed(computing, coding, link, self.head_start.usual()) if times.jobs else own
+            speed = times.speed(computing, coding, link) if times.jobs else own
             speeds[worker] = speed._replace(limit=self.capacities[worker].limit)
         return speeds
 
@@ -136,10 +135,6 @@ class Measures:
                 return codings[0]
             return next((coding for coding in reversed(codings) if coding.move >= Bits.FOUR), codings[0])
 
-        def hurried(coding: Coding) -> dict[int, WorkerSpeed]:
-            """The messages must be hidden in a fast spell too."""
-            return {worker: speed.hurried() for worker, speed in self.speeds(known, coding).items()}
-
         def seconds(speeds: dict[int, WorkerSpeed]) -> float:
             """Those of the splits. If times vary, a helper that seems to have time to spare may be the last one."""
             total = 0.0
@@ -148,12 +143,12 @@ class Measures:
                 total += timed(shares, sizes, late | {MAIN: speeds[MAIN]}).seconds
             return total
 
-        steps, shortest = [dict(enumerate(sizes)) for sizes in self._steps], hurried(codings[-1])
+        steps, shortest = [dict(enumerate(sizes)) for sizes in self._steps], self.speeds(known, codings[-1])
         splits = [split(sizes, shortest) for sizes in steps]
-        spare = sum(max(NEARLY_FREE * each.seconds, FREE_SECONDS) for each in splits)
+        spare = NEARLY_FREE * sum(each.seconds for each in splits)
         limit = seconds(shortest) + spare
         for coding in codings[:-1]:
-            speeds = hurried(coding)
+            speeds = self.speeds(known, coding)
             if all(len(each.shares) == 1 for each in splits):  # only trials are given out
                 if max(speed.down + speed.up for speed in speeds.values()) <= spare / len(splits):
                     return coding

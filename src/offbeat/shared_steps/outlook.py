@@ -10,7 +10,6 @@ from .helpers import Helper, OpenJob
 from .measures import Measures
 from .open_step import OpenStep
 from .plan import MAIN, Shares, WorkerSpeed, split, split_ahead
-from .times import total_computing
 
 
 class RestPlan(NamedTuple):
@@ -21,18 +20,17 @@ class RestPlan(NamedTuple):
 
 
 class AheadPlan(NamedTuple):
-    """The early ``jobs`` for a step, the ``speeds`` in that plan, and when each helper has the weights for its job."""
+    """The early ``jobs`` for a step, and the ``speeds`` in that plan."""
 
     jobs: Shares
     speeds: dict[int, WorkerSpeed]
-    earliest: dict[int, float]
     measurer: int | None  # the helper that measures the gap
 
 
 class StepOutlook(NamedTuple):
     """What a `Dealer` can foresee ``now`` of its ``present`` step and of the ``following`` one, from its ``measures``.
 
-    The dealer makes one for each decision. It deals nothing, and only `plan_rest` leaves notes for later outlooks.
+    The dealer makes one for each decision. It deals nothing, and only `plan_rest` notes a step's length.
     """
 
     present: OpenStep
@@ -48,18 +46,15 @@ class StepOutlook(NamedTuple):
             return RestPlan({MAIN: []}, speeds)
         is_ahead = self.following is not None and bool(self.following.awaited)
         shares, step.seconds = (split_ahead if is_ahead else split)(step.queued, speeds, kept)
-        for worker, job in step.open_jobs.items():
-            job.planned = total_computing(speeds[worker], [[step.sizes[index] for index in shares.get(worker, [])]])
         return RestPlan(shares, speeds)
 
     def plan_ahead(
-        self, ready: Mapping[int, Helper], followers: int, kept: set[int], is_allowed: bool, measures_gap: bool
+        self, ready: Mapping[int, Helper], kept: set[int], is_allowed: bool, measures_gap: bool
     ) -> AheadPlan:
-        """Divide the following step with the ``ready`` helpers. The last move is on its way to so many ``followers``."""
+        """Divide the following step with the ``ready`` helpers."""
         step, speeds, begin = self.following, self.measures.speeds(ready, self.coding), self.next_begin
         assert step is not None
-        earliest = {w: self.now + max(0.0, followers * speeds[w].down - speeds[w].head_start) for w in ready}
-        starts = {worker: max(earliest[worker], self._free_at(helper)) for worker, helper in ready.items()}
+        starts = {w: max([self.now, *(job.computed for job in each.jobs.values())]) for w, each in ready.items()}
         # The one that is free first measures. It waits for the true weights, so it is planned as in lockstep.
         measurer = min(ready, key=starts.__getitem__) if ready and measures_gap else None
         for worker in ready.keys() - {measurer} if is_allowed else ():
@@ -70,7 +65,7 @@ class StepOutlook(NamedTuple):
             shares[measurer] = sorted(share, key=step.sizes.__getitem__)  # it computes the first one twice
         # While early gradients are not allowed, only the measurement goes out.
         jobs = {w: share for w, share in shares.items() if share and w in ready and (is_allowed or w == measurer)}
-        return AheadPlan(jobs, speeds, earliest, measurer if measurer in jobs else None)
+        return AheadPlan(jobs, speeds, measurer if measurer in jobs else None)
 
     def busy_speeds(self, step: OpenStep) -> dict[int, WorkerSpeed]:
         """Those of the main worker and of the helpers with a share of a ``step``. Each starts when it is done with what it
@@ -98,27 +93,19 @@ class StepOutlook(NamedTuple):
             return max(self._own_free, step.began + step.seconds, *awaited) + between
         return max([self._own_free + measures.own_time(step.queued.values()), *awaited]) + between
 
-    def _free_at(self, helper: Helper) -> float:
-        """When a ``helper`` is done with its jobs, and with what they are planned to grow by."""
-        return max((job.computed + job.planned for job in helper.jobs.values()), default=self.now)
-
     @property
     def _own_free(self) -> float:
         step = self.present
         if step.own is None or step.own_began is None:
             return self.now
-        return self._not_yet(step.own_began + self.measures.own_time([step.sizes[step.own]]))
+        return max(self.now, step.own_began + self.measures.own_time([step.sizes[step.own]]))
 
     def _computed(self, job: OpenJob, step: int) -> float:
         """When a helper is done with what it has of its ``job`` for a ``step``."""
         before = job.helper.jobs.get(step - 1)
         if before is None or job.has_begun:
-            return self._not_yet(job.computed)
-        return max(job.earliest, self._computed(before, step - 1) + before.planned) + job.computing
-
-    def _not_yet(self, expected: float) -> float:
-        """When work ends that was ``expected`` to end at some time. The later it is, the longer it is likely to take."""
-        return max(expected, self.now + (self.now - expected) / 2)
+            return max(self.now, job.computed)
+        return self._computed(before, step - 1) + job.computing
 
 
 def _take_spare(step: OpenStep, shares: Shares, limit: float, kept: set[int]) -> list[int]:

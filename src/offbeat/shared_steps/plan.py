@@ -45,6 +45,9 @@ class WorkerSpeed(NamedTuple):
     def computing(self, size: float) -> float:
         return max(self.floor, size * self.pace)
 
+    def deviation(self, size: float) -> float:
+        return self.spread * self.computing(size)
+
     def exchange(self, first: float, last: float, helpers: int) -> float:
         """The time that its ``first`` and its ``last`` micro-batch, by their sizes, do not hide, if this number of
         ``helpers`` use the host's link."""
@@ -64,10 +67,6 @@ class WorkerSpeed(NamedTuple):
         if max(sizes) >= self.limit:
             return math.inf
         return sum(map(self.computing, sizes)) + self.exchange(sizes[0], sizes[-1], helpers)
-
-    def hurried(self) -> WorkerSpeed:
-        """At the fast end of its `spread`."""
-        return self._replace(pace=self.pace * (1 - self.spread), floor=self.floor * (1 - self.spread))
 
     def starting_at(self, start: float, held: float = 0.0) -> WorkerSpeed:
         """For a worker that has its weights, and can begin a micro-batch at this ``start``, after the one that is ``held``."""
@@ -148,7 +147,7 @@ def seconds_in_lockstep(steps: Sequence[Sequence[float]], speeds: Mapping[int, W
     total = 0.0
     for sizes in steps:
         shares, seconds = split(dict(enumerate(sizes)), speeds)
-        deviation = fmean(speeds[w].spread * speeds[w].computing(sizes[share[-1]]) for w, share in shares.items())
+        deviation = fmean(speeds[w].deviation(sizes[share[-1]]) for w, share in shares.items())
         total += seconds + deviation * math.sqrt(2 * math.log(len(shares)))
     return total / len(steps)
 

@@ -2,20 +2,24 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from functools import partial
 from statistics import median_low
 
-from .auditor import Auditor
+from .auditor import PROOFS, Auditor
 from .choice import ModeSelector, StepChoice
 from .codings import Coding
-from .helpers import Helper
-from .holdups import Holdups
+from .helpers import FAULTS, Helper
 from .lag import Lag
 from .measures import Measures
 from .open_step import OpenStep
 from .plan import MAIN
 from .times import total_computing
+
+LASTING = 6
+"""The steps for which a cause must hold before it is named. A helper's start takes about as many."""
+SLOW_ANSWER = 10.0
+"""Seconds from which a helper's first job counts as slow."""
 
 
 class RunReview:
@@ -23,21 +27,20 @@ class RunReview:
     ``is_forced``, the run shares its steps even where whole ones are faster."""
 
     def __init__(
-        self, helpers: Mapping[int, Helper], measures: Measures, lag: Lag, auditor: Auditor | None, is_forced: bool
+        self, helpers: Mapping[int, Helper], measures: Measures, lag: Lag, auditor: Auditor, is_forced: bool
     ) -> None:
         self.judge = ModeSelector(is_forced)
         self._helpers, self._measures, self._lag, self._auditor = helpers, measures, lag, auditor
-        self._holdups = Holdups(helpers, measures, lag)
+        self._since: dict[str, int] = {}  # by subject: the step from which on it has held
+        self._told: set[str] = set()
 
     def figures(self, step: OpenStep, coding: Coding) -> dict[str, float]:
         """A ``step``, for a trace. ``spared`` are the seconds by which the fastest worker alone would have computed
         longer than the main one has, and ``share_N`` is the fraction that worker N has contributed. ``early`` is the
         fraction with a lag of one step, and ``early_gap`` a measurement of the gap. ``audits`` have passed since the last
         step, and ``differences`` have failed. The others describe a helper's usual link."""
-        figures = {"micro_batches": float(len(step.sizes))}
-        if self._auditor is not None:
-            figures |= self._auditor.figures
-            self._auditor.figures.clear()
+        figures = {"micro_batches": float(len(step.sizes)), **self._auditor.figures}
+        self._auditor.figures.clear()
         if not (self._helpers or step.counted.keys() - {MAIN}):
             return figures
         speeds = self._measures.speeds(self._measures.timed, coding)
@@ -72,10 +75,57 @@ class RunReview:
                 is_known=evidence.is_known and not lag.is_open(number),
                 gap=lag.guard.gap if lag.pays and lag.is_possible else None,
                 was_ahead=lag.has_counted,
+                advancing=advancing,
+                audits=self._auditor.findings,
+                lapse=lapse,
             )
-            if self._auditor is not None:
-                evidence = evidence._replace(advancing=advancing, audits=self._auditor.findings, lapse=lapse)
         choice = self.judge.judge(evidence, number, now, left)
-        if choice is None and self.judge.shares and (text := self._holdups.notice(number, now, coding)):
+        if choice is None and self.judge.shares and (text := self._holdup(number, now, coding)):
             return StepChoice(True, text)
         return choice
+
+    def _holdup(self, step: int, now: float, coding: Coding) -> str:
+        """What has kept the run in lockstep or a helper idle until this ``step``, if that is new to the user; empty if there is none.
+        Differences in audits and a lack of memory have warnings of their own."""
+        causes = dict(self._of_lockstep()) | dict(self._of_idleness(step, now, coding))
+        self._since = {subject: self._since.get(subject, step) for subject in causes}
+        for subject, since in self._since.items():
+            if step >= since + LASTING and subject not in self._told:
+                self._told.add(subject)
+                return causes[subject]
+        return ""
+
+    def _of_lockstep(self) -> Iterator[tuple[str, str]]:
+        lag = self._lag
+        if not (lag.pays and self._helpers):
+            return
+        if lag.obstacle:
+            yield lag.obstacle, f"helpers do not work ahead while {lag.obstacle}"
+        elif lag.guard.has_decided and not lag.is_on and lag.guard.gap is not None:
+            change = f"change a gradient by about {100 * lag.guard.gap:.0f} %"
+            yield "gap", f"helpers do not work ahead, since that would {change}. The run measures that again later"
+
+    def _of_idleness(self, step: int, now: float, coding: Coding) -> Iterator[tuple[str, str]]:
+        for worker, helper in self._helpers.items():
+            is_timed = self._measures.helpers[worker].jobs > 0
+            waited = max((now - job.began for job in helper.jobs.values()), default=0.0)
+            is_left_out = helper.is_planned and step > helper.last_share + 2
+            # With one micro-batch and no lag, no helper can have a share, however fast it is.
+            could_share = self._measures.micro_batches > 1 or self._lag.is_on
+            if helper.faults >= FAULTS:
+                subject = "faults"
+                cause = f"{FAULTS} of its jobs in a row have brought no usable gradient: see its log"
+            elif helper.audits.owed and helper.audits.tries >= PROOFS:
+                subject = "audits"
+                cause = "no audit could compare its gradient, as when that has NaN or Inf: test its card"
+            elif not is_timed and waited >= SLOW_ANSWER:
+                subject = "start"
+                cause = (
+                    f"it has not answered its first job after {waited:.0f} s: its link, or its script's start, is slow"
+                )
+            elif is_timed and is_left_out and could_share:
+                subject = "slow"
+                cause = self._measures.slowness_of(worker, coding)
+            else:
+                continue
+            yield f"{subject} {worker}", f"worker {worker} is idle, since {cause}. It gets a trial from time to time"

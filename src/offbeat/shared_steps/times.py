@@ -26,8 +26,6 @@ LASTING = 12
 """A speed that has held for this many micro-batches is expected to last."""
 FLAT = 1.2
 """Times within this factor count as equal."""
-REMEMBERED = 64
-"""Steps for which a link counts as slow for long messages after one has shown that."""
 INSTANT = 1e-12
 """The least seconds of a computation, so that paces have ratios."""
 Seconds = Annotated[float, Meta(ge=0, le=1e9)]
@@ -160,22 +158,17 @@ class LinkTimes:
 
     def __init__(self) -> None:
         self._recent = RunningMedian()  # seconds for a byte
-        self._by_size: dict[float, tuple[int, float]] = {}  # of each size: its last step, and the seconds for a byte
-        self._last = 0, 0.0  # the step and the size of the last one
+        self._last = 0.0  # the size of the last one
 
-    def add(self, step: int, size: float, transit: Transit, users: int) -> None:
+    def add(self, size: float, transit: Transit, users: int) -> None:
         """Add messages of this ``size``, which have shared the link with those of other ``users``."""
         if transit.bytes:
             self._recent.append(transit.busy / transit.bytes / max(1, users))
-            self._by_size[size] = step, self._recent[-1]
-            self._last = step, size
+            self._last = size
 
     def seconds(self, size: float) -> float:
         """For a message of this ``size``. A short one may pass in one burst, and so says little about a long one."""
-        now, last = self._last
-        longer = (each for at, (step, each) in self._by_size.items() if last < at <= size and now < step + REMEMBERED)
-        own = [self._by_size[last][1]] if size > last > 0 else []
-        return size * max(self._recent.usual(), *longer, *own, 0.0)
+        return size * max(self._recent.usual(), self._recent[-1] if size > self._last > 0 else 0.0)
 
 
 class MainLink(NamedTuple):
@@ -207,14 +200,12 @@ class HelperTimes:
         """The seconds within which its claims are answered, except after a single stall."""
         return sorted(self._answers)[-2:][0] if self._answers else self.latency.usual()
 
-    def add(
-        self, step: int, timing: Timing, seconds: float | None, coding: Coding, followers: int, senders: int
-    ) -> None:
+    def add(self, timing: Timing, seconds: float | None, coding: Coding, followers: int, senders: int) -> None:
         """Add a job that has taken these ``seconds``, apart from its `compute` times; None: it has waited behind another.
         Its move went to ``followers`` helpers, and ``senders`` of them had jobs."""
         self.jobs += 1
-        self.down.add(step, coding.move_bytes, timing.down, followers)
-        self.up.add(step, coding.gradient_bytes, timing.up, senders)
+        self.down.add(coding.move_bytes, timing.down, followers)
+        self.up.add(coding.gradient_bytes, timing.up, senders)
         self.coding.append(timing.coding)
         if timing.answer_time is not None:
             self._answers.append(timing.answer_time)
@@ -226,15 +217,15 @@ class HelperTimes:
         if self.jobs > 1:  # in its first job, a helper only watches how the script uses its weights
             self._hidden = timing.forward, timing.backward
 
-    def speed(self, computing: WorkerSpeed, coding: Coding, main: MainLink | None, head_start: float) -> WorkerSpeed:
+    def speed(self, computing: WorkerSpeed, coding: Coding, main: MainLink | None) -> WorkerSpeed:
         """Its speed with this ``coding``, if it has that of ``computing``. Its job follows the move over the link of the
         ``main`` worker, so nothing hides that part."""
         out = back = 0.0
         if main is not None:
             out, back = main.out.seconds(coding.move_bytes), main.back.seconds(coding.gradient_bytes)
-        delay = self.latency.usual() + self.coding.usual() + self.late.usual() + max(0.0, out - head_start)
+        delay = self.latency.usual() + self.coding.usual() + self.late.usual() + out
         down, up = self.down.seconds(coding.move_bytes), max(back, self.up.seconds(coding.gradient_bytes))
-        link = delay, down, up, *self._hidden, coding.pieces, max(head_start, out)
+        link = delay, down, up, *self._hidden, coding.pieces, out
         return WorkerSpeed(computing.pace, computing.floor, *link, spread=computing.spread)
 
 

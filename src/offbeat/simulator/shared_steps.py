@@ -103,7 +103,7 @@ class SimulatedChoice:
             if worker != MAIN:
                 transit = Transit(costs.bytes / transport.scale, costs.wire)
                 latency = 2 * transport.traffic.latency(SERVER, worker)
-            self.dealer.measures.add_whole_step(self.dealer.step, worker, computed.compute, transit, latency)
+            self.dealer.measures.add_whole_step(worker, computed.compute, transit, latency)
         if worker == MAIN:
             self.begin_step()
         return self.dealer.review.judge.shares

@@ -11,9 +11,9 @@ from typing import Any, Generic, TypeVar
 import torch
 from torch.utils.data import DataLoader, IterableDataset
 
+from ...core.copies import copy_of
 from ...runtime.protocol.accounts.minibatches import PassKey
 from ...runtime.worker.lease_book import Share
-from ...shared_steps.script.copies import copy_of
 from ...shared_steps.script.micro_batches import MicroBatches
 from ...shared_steps.script.part import StepPart, whole_step
 from ...shared_steps.script.steps import SharedSteps

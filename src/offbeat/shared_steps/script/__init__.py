@@ -15,13 +15,11 @@ has sent its part. `Replica.step` then does nothing at a helper.
     checksums.py      their checksums, for a helper that loads its own
     helper.py         the loop of a helper
     job.py            its account of one job
-    copies.py         its copies of the micro-batches that it computes twice
     rehearsals.py     its steps without a job
     arrivals.py       lets its forward pass begin while the weights arrive
     after_step.py     gives its script the weights after the step, if that reads them
     awaited.py        how both wait for a weight
     backward.py       lets its gradient leave during the backward pass
-    watchers.py       what follows the script through its micro-batches:
     probe.py          a worker's part in an audit
     state.py          finds state that each micro-batch advances
     statistics.py     the running statistics of batch norm

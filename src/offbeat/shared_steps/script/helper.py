@@ -6,6 +6,7 @@ from contextlib import closing
 from functools import partial
 from typing import Any
 
+from ...core.copies import copy_of
 from ...runtime.protocol.accounts.jobs import HelperJob
 from ...runtime.protocol.wire.frames import JobDone
 from ..worker.helping import HelperEngine
@@ -13,12 +14,12 @@ from ..worker.participant import SharingParticipant
 from .after_step import AfterStep
 from .arrivals import WeightArrivals
 from .backward import BackwardWatch
-from .copies import copy_of
 from .interface import JobData, JobDeclined, LoopSettings, Script
 from .job import JobOverlap, JobWork
 from .part import MicroPass, StepLoop, StepPart, in_order
 from .rehearsals import rehearsal
-from .watchers import ScriptMonitors
+from .state import StateWatch
+from .statistics import BatchNormMerger
 
 
 class HelperLoop:
@@ -28,13 +29,14 @@ class HelperLoop:
     """
 
     def __init__(
-        self, participant: SharingParticipant, script: Script, settings: LoopSettings, monitors: ScriptMonitors
+        self, participant: SharingParticipant, script: Script, settings: LoopSettings, state: StateWatch
     ) -> None:
         weights, buckets = script.weights.tensors, participant.packers.buckets
         self._participant = participant
         self._script = script
         self._settings = settings
-        self._monitors = monitors
+        self._state = state  # to which only integrations report here
+        self._statistics = BatchNormMerger(script.model)
         self._position = 0  # of its last job
         self._overlap = JobOverlap(
             WeightArrivals(script.model, weights, buckets.last_of, participant.worker.now),
@@ -71,7 +73,7 @@ class HelperLoop:
         # The weights arrive during the first forward pass, and the gradient leaves during the last backward pass.
         # In between, the helper claims further micro-batches.
         answer = partial(self._answer, engine)
-        parts = engine, self._script, self._monitors, self._overlap
+        parts = engine, self._script, self._statistics, self._overlap
         work = JobWork(job, len(micro_batches), scale, *parts, answer, self._settings.needs_notice)
         if job.position > self._position + 1:
             work.expect_missed_hooks()
@@ -81,8 +83,7 @@ class HelperLoop:
             yield part
             for each in work.passes():
                 begin = partial(work.begin_pass, each, part.records)
-                end = self._monitors.state.after
-                yield MicroPass(each.own, each.has_queued, each.counts, begin, end, work.give_up)
+                yield MicroPass(each.own, each.has_queued, each.counts, begin, give_up=work.give_up)
                 if work.is_closed:  # the script has failed, and the main worker computes the rest
                     break
                 work.end_pass(each, part.records)
@@ -115,7 +116,7 @@ class HelperLoop:
         return self._settings.scale or 1.0
 
     def _answer(self, engine: HelperEngine, done: JobDone) -> None:
-        done.advancing = self._monitors.state.advancing[:200]
+        done.advancing = self._state.advancing[:200]
         done.read = self.after_step.take_read()
         with self._participant.worker.lock:
             self._participant.end_job(engine, done)

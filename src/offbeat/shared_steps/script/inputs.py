@@ -77,7 +77,8 @@ class JobInputs:
         for earlier in self._steps.values():
             earlier.packed = b""
         self._steps = {k: each for k, each in self._steps.items() if k > number - KEPT_STEPS} | {number: step}
-        seeded = reload(step.seed) if self._random and self._dealer.may_audit else None
+        may_audit = self._dealer.auditor.is_due(number, self._dealer.helpers)  # a busy helper may report in time
+        seeded = reload(step.seed) if self._random and may_audit else None
         if seeded is not None:
             micro_batches[:] = seeded
             step.is_seeded = True

@@ -21,7 +21,7 @@ from .arrivals import WeightArrivals
 from .backward import BackwardWatch
 from .interface import Script
 from .probe import AuditProbe, devices_in, frozen_in, seed_streams
-from .watchers import ScriptMonitors
+from .statistics import BatchNormMerger
 
 Records = dict[str, list[Tensor | float]]
 """See `MicroBatches.record`."""
@@ -93,7 +93,7 @@ class JobWork:
         scale: float,
         engine: HelperEngine,
         script: Script,
-        monitors: ScriptMonitors,
+        statistics: BatchNormMerger,
         overlap: JobOverlap,
         answer: Callable[[JobDone], None],
         needs_notice: bool = False,
@@ -111,8 +111,7 @@ class JobWork:
         self._engine = engine
         self._script = script
         self._weights = weights = script.weights
-        self._statistics = monitors.statistics
-        self._state = monitors.state
+        self._statistics = statistics
         self._arrivals, self._backward = overlap
         self._answer = answer
         self._now = engine.now
@@ -173,8 +172,6 @@ class JobWork:
             self._statistics.begin()
             # here, because the script may set the main worker's seed before each epoch or step
             seed_streams(derive(self._job.seed, *self._job.indices), devices_in(self._weights))
-        if not self._is_first:  # the first one may run what a script does once for each step
-            self._state.before()
         may_be_final = self._sends and not each.has_queued and self._factor == 1
         self._unsent = []
         self._backward.begin(partial(self._send_early, each.place or 0) if may_be_final else None)
@@ -197,7 +194,6 @@ class JobWork:
         self._unsent = []
 
     def end_pass(self, each: JobPass, records: Records) -> None:
-        self._state.after()
         self._present = None
         has_backward = self._backward.end()  # None: it has broken off
         self._weights.synchronize()

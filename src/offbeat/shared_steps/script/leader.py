@@ -27,7 +27,8 @@ from .micro_batches import sizes_of
 from .packing import half_of
 from .part import MicroPass, StepLoop, StepPart
 from .probe import AuditProbe, frozen_in
-from .watchers import ScriptMonitors
+from .state import StateWatch
+from .statistics import BatchNormMerger
 
 
 class LeaderLoop:
@@ -42,7 +43,7 @@ class LeaderLoop:
         participant: SharingParticipant,
         script: Script,
         settings: LoopSettings,
-        monitors: ScriptMonitors,
+        state: StateWatch,
         is_forced: bool,
         ahead: Wish,
         may_send: bool,
@@ -60,8 +61,8 @@ class LeaderLoop:
         self._script = script
         self._settings = settings
         self._weights = script.weights
-        self._statistics = monitors.statistics
-        self._state = monitors.state
+        self._statistics = BatchNormMerger(script.model)
+        self._state = state
         self._evaluations = 0  # `Script.evaluations` at the last step
         # of the present step:
         self._engine: LeaderEngine | None = None  # from the first deal on
@@ -157,7 +158,7 @@ class LeaderLoop:
         host, dealer = self._worker.host, self.dealer
         while host.whole_steps:
             _, times = host.whole_steps.popitem()
-            dealer.measures.add_whole_step(dealer.step, times.worker, times.seconds, times.transit, times.latency)
+            dealer.measures.add_whole_step(times.worker, times.seconds, times.transit, times.latency)
         while host.news:
             frame, arrival = host.news.popleft()
             match frame:

@@ -17,7 +17,7 @@ from typing import Any, NamedTuple, TypeVar
 
 from torch import Tensor
 
-from .copies import copy_of
+from ...core.copies import copy_of
 
 T = TypeVar("T")
 BROKEN_OFF = "an exception has ended this shared step, so its gradient is incomplete: go on with the next step"

@@ -4,7 +4,7 @@ State that each micro-batch *advances*, such as a counter, a sum, a codebook or 
 Batch norm is the exception: see `statistics`. A value that is merely *overwritten*, such as the last loss, goes up and down.
 It is right after a step if the main worker has ended that with its last micro-batch.
 
-The watch compares attributes, and the variables of hooks and callbacks, before and after a worker's first micro-batches. A
+The watch compares attributes, and the variables of hooks and callbacks, before and after the main worker's first micro-batches. A
 buffer with ``persistent=False`` may be a cache that grows now and then, so it is reported only if every micro-batch changes it.
 """
 
@@ -53,7 +53,7 @@ _MODULE_PARTS = frozenset(vars(nn.Module()))
 class StateWatch:
     """Looks for what micro-batches leave behind, in a ``model``, in its hooks and in the objects that are added.
 
-    The script's thread calls `before` and `after` around a micro-batch, and at the main worker `end_step`. It only
+    At the main worker, the script's thread calls `before` and `after` around a micro-batch, and `end_step`. It only
     reads, and stops after `WATCHED` micro-batches. Once `advancing` has a name, it does not change.
     """
 

@@ -25,8 +25,6 @@ from .micro_batches import MicroBatches
 from .part import StepLoop, StepPart, whole_step
 from .rehearsals import Rehearsals
 from .state import StateWatch
-from .statistics import BatchNormMerger
-from .watchers import ScriptMonitors
 
 NO_SCALER = (
     "the step has a GradScaler that share_steps does not know, so the workers' gradients would have different scales: "
@@ -71,7 +69,6 @@ class SharedSteps:
         self._wish: Wish = "always" if self._is_exact else wishes.share_steps
         self._ahead: Wish | None = "never" if self._is_exact else wishes.ahead
         self._local_data = wishes.local_data
-        self._monitors = ScriptMonitors(BatchNormMerger(script.model), self.state)
         self._obstacle = "--share-steps never says so" if self._wish == "never" and self._is_main else ""
         self._micro_batches = 0  # in a step of the last pass
         self._offered = 0  # `AskJob.micro_batches` in that pass
@@ -186,7 +183,7 @@ class SharedSteps:
             return
         is_forced = self._wish == "always"
         if self._leader is None and not self._obstacle:
-            parts = participant, self._script, self.settings, self._monitors
+            parts = participant, self._script, self.settings, self.state
             self._leader = LeaderLoop(*parts, is_forced, self._lag_wish(), may_send=not self._local_data)
         shares = self._wants_to_share
         if not shares and participant.leading is not None:
@@ -212,7 +209,7 @@ class SharedSteps:
         """The loop for a helper's next job in the pass over these ``data``."""
         assert self._participant is not None
         if self._helper is None:
-            self._helper = HelperLoop(self._participant, self._script, self.settings, self._monitors)
+            self._helper = HelperLoop(self._participant, self._script, self.settings, self.state)
         return self._helper.job(data, self._offered)
 
     def own_step(self, own: OwnStep) -> StepLoop:

@@ -1,4 +1,4 @@
-"""`copy_of`: a micro-batch for a pass that is repeated, since a script may change its input."""
+"""`copy_of`: a minibatch for a pass that does not count, since a script may change its input."""
 
 from __future__ import annotations
 
