@@ -14,7 +14,7 @@ divides the size of the model and the rate of the link by 8. That hides most of 
 `shared_cost` measures at the full size.
 
 The rivals are plain loops with DDP, which send small buckets during their last backward pass. `ddp` has PyTorch's hook for
-16-bit gradients, and divides the texts of a step by the PCs' speeds. `ddp-4` is the equal rival. It sends 4 bits with error
+16-bit gradients, and divides the texts of a step by the PCs' speeds. `ddp-4` is tuned DDP. It sends 4 bits with error
 feedback, and balances the script's micro-batches by their lengths and the PCs' mean speeds, which it is told.
 
 The *speed-up* is the time of the program alone on the fastest PC, divided by the run's time. Both are measured, on the same

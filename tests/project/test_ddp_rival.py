@@ -1,4 +1,4 @@
-"""The equal rival of the benchmarks: its codec, its hook for DDP, and its division of a step."""
+"""The tuned DDP of the benchmarks: its codec, its hook for DDP, and its division of a step."""
 
 from __future__ import annotations
 

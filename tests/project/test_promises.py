@@ -30,7 +30,8 @@ STORED = [stored for release in RELEASES for stored in stored_by(release)]
 PROGRAMS = [program for release in RELEASES for program in sorted(release.glob("programs/*.py"))]
 LAUNCHED = [stored for stored in STORED if stored.command[0] == "launch"]
 OF_SCRIPTS = [stored for stored in LAUNCHED if "--task" not in stored.command and not stored.is_stopped]
-STOPPED = [stored for stored in LAUNCHED if stored.is_stopped]
+STOPPED = [stored for stored in LAUNCHED if stored.is_stopped and "--share-steps" in stored.command]
+STOPPED_PEERS = [stored for stored in LAUNCHED if stored.is_stopped and "slowmo" in stored.command]
 OF_TASKS = [stored for stored in LAUNCHED if "--task" in stored.command]
 OF_INSTANCES = {"ob.Replica.param_groups"}
 """Members that a class has no longer, because its instances have them. A program of the release uses each."""
@@ -155,6 +156,20 @@ def test_a_shared_run_that_was_stopped_halfway_ends_as_without_the_stop(stored: 
     run = resume(processes, stored, stored.then)
     after = ob.Trace.read(run / "trace.jsonl")
     assert len(after) == stored.gradients
+    assert after.column("seconds")[: len(before)].tolist() == before.column("seconds").tolist(), "steps were repeated"
+    now, then, stopped = (joined(load(path)) for path in (run / "model.pt", stored.resumed, stored.folder / "model.pt"))
+    assert (now - then).norm() < stored.tolerance * (then - stopped).norm()
+
+
+@pytest.mark.parametrize("stored", STOPPED_PEERS, ids=str)
+def test_a_stopped_run_of_slowmo_goes_on_and_says_what_its_snapshot_lacks(stored: Stored, processes: Processes) -> None:
+    before, run = ob.Trace.read(stored.folder / "trace.jsonl"), copy_of(stored, processes.folder)
+    (run / "model.pt").unlink()
+    process = processes.offbeat(*stored.words("--resume", *stored.then))
+    assert processes.wait(process) == 0, processes.output(process)
+    assert re.search("is of an earlier release and has only the model, so .*momentum.* anew", processes.output(process))
+    after = ob.Trace.read(run / "trace.jsonl")
+    assert (len(before), len(after)) == (stored.gradients / 2, stored.gradients)
     assert after.column("seconds")[: len(before)].tolist() == before.column("seconds").tolist(), "steps were repeated"
     now, then, stopped = (joined(load(path)) for path in (run / "model.pt", stored.resumed, stored.folder / "model.pt"))
     assert (now - then).norm() < stored.tolerance * (then - stopped).norm()

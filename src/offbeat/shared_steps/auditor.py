@@ -105,7 +105,7 @@ class AuditRecord:
 
 
 class AuditBudget:
-    """Saves up `BUDGET` of a run's time, and takes from that what audits have cost."""
+    """Saves up `BUDGET` of a run's time, less what audits have cost. Its `Auditor` orders one when that covers the price."""
 
     def __init__(self, rng: Random) -> None:
         self.credit = 0.0

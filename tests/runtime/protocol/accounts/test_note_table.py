@@ -14,6 +14,7 @@ STORED = {
     "sharing of steps": ["8", "whole"],
     "forced sharing of steps": ["true", "false"],
     "launched as exact": ["true", "false"],
+    "micro-batches depend on each other": ["true"],
     "workers may take turns": ["true"],
     "steps of the run": ["60"],
     "epochs of the run": ["[0, 3]"],
