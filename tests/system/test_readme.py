@@ -1,6 +1,7 @@
-"""The README's example, on a host and a guest, for a few steps."""
+"""The README's example, on a host and a guest, for a few steps, and its comparison of the papers' methods."""
 
 import re
+import shlex
 
 import pytest
 
@@ -52,3 +53,16 @@ def test_two_pcs_fine_tune_a_pretrained_model_and_the_result_loads(processes, mo
     with model.disable_adapter():
         before = model(tokens, labels=tokens).loss
     assert model(tokens, labels=tokens).loss < 0.8 * before
+
+
+def test_the_comparison_prints_what_the_readme_shows(processes):
+    def rows(text):
+        found = re.findall(r"(?m)^([a-z-]+) +(\d+) +([\d.]+) +(\d+)$", text)
+        return {(method, workers, seconds): float(score) for method, workers, score, seconds in found}
+
+    readme = (ROOT / "README.md").read_text("utf-8")
+    *words, example = shlex.split(re.search(r"(?m)^offbeat (compare .*)$", readme)[1])
+    process = processes.offbeat(*words, str(ROOT / example))
+    assert processes.wait(process, 300) == 0, processes.output(process)
+    assert len(rows(readme)) == 6
+    assert rows(processes.output(process)) == pytest.approx(rows(readme), rel=0.03)

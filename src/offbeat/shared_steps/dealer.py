@@ -419,7 +419,7 @@ class Dealer:
             self._screen.note_lone_step(length)
         step, alone = self._present, self.measures.own_time(self._present.sizes)
         coded, self._coded, step.ended = self._coded + now - self._last[1], 0.0, now
-        gain = alone - (self._last[1] - step.began) - coded
+        gain, step.own_seconds = alone - (self._last[1] - step.began) - coded, step.own_seconds + coded
         self._moves.clear()
         self.auditor.note_help(step.counted.keys() - {MAIN})
         if step.has_planned or self.step <= self._audited:

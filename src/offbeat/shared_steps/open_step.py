@@ -47,7 +47,7 @@ class OpenStep:
         self.began, self.ended = 0.0, math.inf
         """When the main worker has begun it, and when it has had the whole gradient."""
         self.own_seconds = 0.0
-        """For which the main worker has computed."""
+        """For which the main worker has computed, and coded messages."""
         self.own: int | None = None
         """The last micro-batch that the main worker has begun."""
         self.own_began: float | None = None

@@ -35,7 +35,7 @@ class RunReview:
         self._told: set[str] = set()
 
     def figures(self, step: OpenStep, coding: Coding) -> dict[str, float]:
-        """A ``step``, for a trace. ``spared`` are the seconds by which the fastest worker alone would have computed
+        """A ``step``, for a trace. ``spared`` are the seconds by which the fastest worker alone would have worked
         longer than the main one has, and ``share_N`` is the fraction that worker N has contributed. ``early`` is the
         fraction with a lag of one step, and ``early_gap`` a measurement of the gap. ``audits`` have passed since the last
         step, and ``differences`` have failed. The others describe a helper's usual link."""
