@@ -86,6 +86,18 @@ def with_helpers(count, **options):
     return dealer
 
 
+def test_the_time_for_coding_is_no_part_of_a_step_alone():
+    dealer, now = with_helpers(1), 0.0
+    dealer.may_deal = False
+    for _ in range(3):
+        dealer.note_move([1], now, now := now + 0.5)
+        dealer.begin([1.0] * 4, now)
+        while dealer.next(now) is not None:
+            now += 1
+        dealer.end(now)
+    assert 4.5 + dealer.figures()["spared"] == pytest.approx(4.0)
+
+
 def test_a_silent_helper_costs_one_wait_as_long_as_its_share_and_gets_no_moves():
     dealer, now = with_helpers(1), 0.0
     for _ in range(3):
