@@ -79,6 +79,7 @@ def test_a_new_launch_may_have_other_settings_and_keeps_the_progress():
     assert dropped == {
         "sharing of steps",
         "forced sharing of steps",
+        "micro-batches depend on each other",
         "workers may take turns",
         "steps of the run",
         "epochs of the run",
