@@ -28,7 +28,7 @@ SAMPLE = 6000
 """The most gradients in the sample. It has at least half as many."""
 NOTES = 2000
 """Incidents that are kept, the newest, and likewise notices."""
-FOLDER, FORMAT = ".overview", "offbeat overview 4"
+FOLDER, FORMAT = ".overview", "offbeat overview 5"
 INTERVAL, KEPT = 600.0, 4
 """Seconds of the run between two stored overviews, and their number. A resumed run drops the end of its trace, and with
 it the newest ones."""
