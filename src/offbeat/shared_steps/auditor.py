@@ -357,8 +357,8 @@ class Auditor:
         length = "" if 0.8 < ratio < 1.25 else f", and has {ratio:.2g} times the norm"
         return (
             f"the gradient of worker {worker} differs from its own {by} on the same micro-batch, most in {name}{length}",
-            "Look for code or files that differ between the machines, and for a teacher, a loss weight or a counter "
-            "whose updates one worker has missed",
+            "Look for code or files that differ between the machines, for a teacher, a loss weight or a counter "
+            "whose updates one worker has missed, and for carried state from the last step",
         )
 
 
