@@ -453,9 +453,10 @@ class Dealer:
         shares, step.seconds = split(step.queued, self._outlook(now).busy_speeds(step) | fresh, self._kept(step))
         jobs = {worker: shares[worker] for worker in idle if worker in shares}
         # A late helper costs more than an early one saves. Its time varies, and shadows and idle followers use the link too.
-        others, queue = len(self._followers - jobs.keys()) + len(self.helpers) - len(self._idle), step.queued.values()
+        others = len(self._followers - jobs.keys()) + len(self.helpers) - len(self._idle)
+        alone = fresh[MAIN].seconds([*step.queued.values()], 0)
         risks = (speeds[w].deviation(step.sizes[job[-1]]) + others * speeds[w].down for w, job in jobs.items())
-        if not jobs or (not step.awaited and fresh[MAIN].seconds([*queue], 0) < step.seconds + min(risks)):
+        if not jobs or (not step.awaited and alone < step.seconds + min(risks)):
             return None
         step.reserved.add(shares[MAIN][0])
         for worker, share in jobs.items():

@@ -12,7 +12,7 @@ from .times import KEPT
 ABSURD = 100.0
 """A gradient is bad if it is this many times as long, for each micro-batch, as any of the main worker's last ones."""
 LOSING, FIRST_BREAK, LONGEST_BREAK = 8, 16, 1024
-"""If most of the last `LOSING` steps were slower than those of the main worker alone, it takes a break of so many steps."""
+"""Dealing pauses for `FIRST_BREAK` to `LONGEST_BREAK` steps if most of the last `LOSING` were slower than alone."""
 
 
 class GradientScreen:

@@ -13,6 +13,7 @@ from torch import nn
 import offbeat as ob
 from offbeat.names import method_of
 from offbeat.replica.simulated.driver import WHOLE_STEPS
+from tests.replica.simulated import methods_for
 from tests.support import fake_device
 from tests.support.cases import matrix_except
 from tests.support.optimizers import MastersInState, watch_steps
@@ -58,15 +59,7 @@ class Script:
         return torch.stack([worker.node.method.params(worker.node.state) for worker in self.workers])
 
 
-def has_several(kind):
-    try:
-        kind().check(4)
-    except (TypeError, ValueError):
-        return False
-    return True
-
-
-NAMES = [kind.name for kind in ob.methods.all_methods() if has_several(kind)]
+NAMES = methods_for(4)
 ROUGH = ob.Cluster(
     4, ob.Gamma(machine_cv=0.3), network=ob.Network(0.2, 1e4), faults=(ob.Crashes(1 / 60, 3.0), ob.Straggler(1, 2.0))
 )

@@ -13,6 +13,7 @@ import offbeat as ob
 from offbeat.core.rates import local_rule
 from offbeat.names import method_of
 from offbeat.runtime.protocol.config import RunConfig
+from tests.replica.simulated import methods_for
 from tests.support.cases import matrix_except
 from tests.support.simulated import Simulated
 from tests.support.small import vector
@@ -160,15 +161,7 @@ def optimizer_for(method):
     return None
 
 
-def runs_alone(kind):
-    try:
-        kind().check(1)
-    except (TypeError, ValueError):
-        return False
-    return True
-
-
-EVERY = [kind.name for kind in ob.methods.all_methods() if runs_alone(kind)]
+EVERY = methods_for(1)
 PAPERS = "auto", "dana-ga", "gem", "slowmo", "pull-gossip", "easgd", "all-reduce"
 
 
