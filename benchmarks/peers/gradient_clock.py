@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import time
+from functools import wraps
+from typing import Any
 
 from torch import nn
 
@@ -14,13 +16,17 @@ class GradientClock:
     def __init__(self, model: nn.Module) -> None:
         self.seconds = 0.0
         self._last = 0.0
-        model.register_forward_pre_hook(self._begin)
+        forward = model.forward
+
+        @wraps(forward)
+        def timed(*args: Any, **kwargs: Any) -> Any:
+            self._last = time.thread_time()
+            return forward(*args, **kwargs)
+
+        model.forward = timed  # with a hook, a run would take this clock for state of the training
         for weight in model.parameters():
             if weight.requires_grad:
                 weight.register_post_accumulate_grad_hook(self._count)
-
-    def _begin(self, *_: object) -> None:
-        self._last = time.thread_time()
 
     def _count(self, _: object) -> None:
         now = time.thread_time()

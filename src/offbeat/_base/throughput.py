@@ -127,6 +127,7 @@ class Throughput:
         """``gain``, ``size``, ``round``, ``bits`` and ``exchange`` of the last message that had them."""
         self._gains, self._messages = 0.0, 0
         self._shared = 0  # timed steps with helpers
+        self._start = self._start_waited = 0.0  # seconds for which their first steps have computed, and waited
         self._lagged = 0  # steps with early gradients
         self._gap = math.nan  # the last one that a helper has measured
         self._audits = self._differences = 0.0  # the audits that have passed, and those that have not
@@ -151,6 +152,8 @@ class Throughput:
         self._end = seconds
         if worker not in self._elapsed:
             self._elapsed[worker] = 0.0
+            if extra.get("spared") is not None and 0 < compute < math.inf and 0 <= waited < math.inf:
+                self._start, self._start_waited = self._start + compute, self._start_waited + waited
         elif 0 < compute < math.inf and 0 <= waited < math.inf:
             alone = compute
             if (spared := extra.get("spared")) is not None and -compute < spared < math.inf:
@@ -218,7 +221,9 @@ class Throughput:
             step, pauses = map(min, zip(*usual.values(), strict=True))
             # the arrivals of messages leave out one exchange: the first way to the server, and the last way back
             seconds = self.seconds + self.round.get("exchange", 0.0)
-            figures["relative_work"] = (step * sum(p.steps for p in self.workers.values()) + pauses) / seconds
+            alone = step * sum(p.steps for p in self.workers.values()) + pauses
+            # a first step may compile or allocate, which it would do alone too, and sharing spares none of that
+            figures["relative_work"] = (alone + self._start) / (seconds + self._start + self._start_waited)
         if shares := self.waiting.values():
             figures |= {"mean_waiting": sum(shares) / len(shares), "max_waiting": max(shares)}
         if self.round:

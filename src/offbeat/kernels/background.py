@@ -13,7 +13,7 @@ import time
 from collections import deque
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from itertools import islice
+from itertools import islice, takewhile
 from typing import Any
 
 import torch
@@ -88,6 +88,7 @@ class _Queue:
 
 
 _queue = _Queue()
+_wants_warmth = threading.Event()
 
 
 def submit(job: BackgroundJob) -> BackgroundJob:
@@ -118,7 +119,14 @@ def evaluate(tree: Any, notify: Callable[[], None] = lambda: None) -> Background
 def warm(size: int, dtype: torch.dtype) -> BackgroundJob:
     """While no other job waits, have the system supply the pages for blocks with ``size`` numbers, those in use included.
     On a virtual machine, that can take ten times as long as computing them."""
-    return submit(BackgroundJob(pages.warming(blocks.BLOCK * dtype.itemsize, size // blocks.BLOCK), can_wait=True))
+    _wants_warmth.set()
+    steps = pages.warming(blocks.BLOCK * dtype.itemsize, size // blocks.BLOCK)
+    return submit(BackgroundJob(takewhile(lambda _: _wants_warmth.is_set(), steps), can_wait=True))
+
+
+def stop_warming() -> None:
+    """End each `warm` after its next block, because that memory will not be needed."""
+    _wants_warmth.clear()
 
 
 @contextmanager

@@ -22,9 +22,9 @@ from ..kernels.vector import Vector, dense
 
 TILE = 1 << 18
 """The most numbers in a tile."""
-BUCKETS, SMALLEST, LARGEST = 32, 1 << 16, 1 << 21
+BUCKETS, SMALLEST, LARGEST = 32, 1 << 18, 1 << 21
 """A model has about `BUCKETS` buckets, as long as these have from `SMALLEST` to `LARGEST` numbers. More would hide more
-of a message, but each costs a frame at three processes."""
+of a message, but each wakes three processes, and costs their cores about a millisecond."""
 
 
 class TileShape(NamedTuple):

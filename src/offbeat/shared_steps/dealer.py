@@ -124,6 +124,8 @@ class Dealer:
         """The helpers that have just got a `Capacity.limit`. The engine removes those of which it has told the user."""
         self.may_deal = True
         """If not, the main worker computes the micro-batches itself for the time being."""
+        self.last_piece = -math.inf
+        """When a piece of a gradient has last arrived. The engine keeps it up to date."""
         self.helpers: dict[int, Helper] = {}
         self.measures = Measures(codings)
         self.review = RunReview(self.helpers, self.measures, self.lag, self.auditor, is_forced)
@@ -229,8 +231,9 @@ class Dealer:
     def _note_computing(self, worker: int, job: OpenJob, seconds: Mapping[int, float]) -> None:
         for index, size in job.sizes.items():
             if index in seconds and index not in job.timed:
+                is_quiet = 0 < len(job.timed) < len(job.sizes) - 1  # the first and the last one hide its messages
                 job.timed.add(index)
-                self.measures.helpers[worker].compute.add(size, seconds[index])
+                self.measures.helpers[worker].compute.add(size, seconds[index], is_quiet)
 
     def note_weights_read(self, worker: int, read: WeightRead | None) -> None:
         """Record a helper's `JobDone.read`."""
@@ -365,7 +368,9 @@ class Dealer:
         """What the main worker does ``now`` that its last action is done; None: the gradient is complete."""
         match self._last:
             case Compute(index), began:
-                self.measures.own.add(self._present.sizes[index], now - began)
+                has_move = bool(self._followers and not self._present.counted[MAIN])  # which the host passes on
+                is_quiet = self.last_piece < began and not has_move
+                self.measures.own.add(self._present.sizes[index], now - began, is_quiet)
                 self._present.own_seconds += max(now - began, INSTANT)
                 self._present.counted[MAIN] += 1
             case Deal() | DealAhead() | CloseJobs() | Add(), began:

@@ -100,6 +100,12 @@ class Measures:
         """The seconds that the main worker needs for micro-batches of these ``sizes``."""
         return total_computing(self.own.speed(WorkerSpeed(1.0)), [list(sizes)])
 
+    def lone_times(self, sizes: Sequence[float], coding: Coding) -> dict[int, float]:
+        """The seconds that each timed worker would need for micro-batches of these ``sizes``, if it had no messages."""
+        times = {MAIN: self.own} | {worker: self.helpers[worker].compute for worker in self.timed}
+        speeds = self.speeds(self.timed, coding)
+        return {w: total_computing(speed, [sizes]) * times[w].undisturbed(speed) for w, speed in speeds.items()}
+
     @property
     def micro_batches(self) -> int:
         """Of a typical step."""

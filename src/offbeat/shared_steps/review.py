@@ -14,7 +14,6 @@ from .lag import Lag
 from .measures import Measures
 from .open_step import OpenStep
 from .plan import MAIN
-from .times import total_computing
 
 LASTING = 6
 """The steps for which a cause must hold before it is named. A helper's start takes about as many."""
@@ -33,6 +32,7 @@ class RunReview:
         self._helpers, self._measures, self._lag, self._auditor = helpers, measures, lag, auditor
         self._since: dict[str, int] = {}  # by subject: the step from which on it has held
         self._told: set[str] = set()
+        self._behind: dict[int, float] = {}  # by how much each worker alone would have taken longer than the fastest
 
     def figures(self, step: OpenStep, coding: Coding) -> dict[str, float]:
         """A ``step``, for a trace. ``spared`` are the seconds by which the fastest worker alone would have worked
@@ -44,8 +44,7 @@ class RunReview:
         if not (self._helpers or step.counted.keys() - {MAIN}):
             return figures
         speeds = self._measures.speeds(self._measures.timed, coding)
-        fastest = min(total_computing(speed, [step.sizes]) for speed in speeds.values())
-        figures["spared"] = fastest - step.own_seconds
+        figures["spared"] = self._time_alone(step, coding) - step.own_seconds
         figures |= {f"share_{worker}": n / len(step.sizes) for worker, n in step.counted.items() if worker != MAIN}
         if step.early:
             figures["early"] = step.early / len(step.sizes)
@@ -55,6 +54,15 @@ class RunReview:
             figures["latency"] = median_low(speed.delay for speed in links) / 2
             figures["byte_seconds"] = median_low(speed.down + speed.up for speed in links) / coding.bytes
         return figures
+
+    def _time_alone(self, step: OpenStep, coding: Coding) -> float:
+        """The seconds by which a ``step`` lengthens the run of the fastest worker alone. That is one worker for all steps, and
+        not whichever is ahead at the moment."""
+        times = self._measures.lone_times(step.sizes, coding)
+        behind = {worker: self._behind.get(worker, 0.0) + seconds for worker, seconds in times.items()}
+        least = min(behind.values())
+        self._behind = {worker: seconds - least for worker, seconds in behind.items()}
+        return least
 
     def verdict(
         self, step: OpenStep, coding: Coding, now: float, steps_left: float | None, advancing: str | None, lapse: str

@@ -24,6 +24,8 @@ HORIZON = 3
 """The micro-batches for which a plan usually looks ahead."""
 LASTING = 12
 """A speed that has held for this many micro-batches is expected to last."""
+FEW_QUIET = 3
+"""Fewer micro-batches without messages say nothing about a worker's speed alone."""
 FLAT = 1.2
 """Times within this factor count as equal."""
 INSTANT = 1e-12
@@ -105,12 +107,24 @@ class ComputeTimes:
 
     def __init__(self) -> None:
         self.samples: deque[tuple[float, float]] = deque(maxlen=SAMPLES)  # sizes and seconds
+        self._are_quiet: deque[bool] = deque(maxlen=LEVELS)  # of the last samples
         self._shape: tuple[float, float, bool] | None = None  # see `_fit`
         self._speed: tuple[float, WorkerSpeed] | None = None  # the last one, after the pace that it has assumed
 
-    def add(self, size: float, seconds: float) -> None:
+    def add(self, size: float, seconds: float, is_quiet: bool = True) -> None:
+        """Add a micro-batch. It ``is_quiet`` if no message was coded or passed on meanwhile."""
         self.samples.append((size, max(seconds, INSTANT)))
+        self._are_quiet.append(is_quiet)
         self._shape = self._speed = None
+
+    def undisturbed(self, speed: WorkerSpeed) -> float:
+        """The share of its time at this ``speed`` that it would need without messages, which may use the same cores."""
+        last = zip(reversed(self.samples), reversed(self._are_quiet), strict=False)
+        levels = [(seconds / speed.computing(size), is_quiet) for (size, seconds), is_quiet in last]
+        quiet = [level for level, is_quiet in levels if is_quiet]
+        if len(quiet) < FEW_QUIET:
+            return 1.0
+        return min(1.0, _clipped(quiet)[0] / _clipped([level for level, _ in levels])[0])
 
     def speed(self, guess: WorkerSpeed) -> WorkerSpeed:
         """Its pace and its floor. The last micro-batches give their level, and all give their ratio. If all have taken
@@ -134,17 +148,22 @@ def _fit(samples: Sequence[tuple[float, float]]) -> tuple[float, float, bool]:
     return median_low(seconds / size for size, seconds in by_size[-count:]), floor, top < FLAT * floor
 
 
+def _clipped(times: Sequence[float]) -> tuple[float, float, float]:
+    """The mean of ``times`` that are clipped to their inner three quarters, and those bounds. Of two, the shorter counts."""
+    ordered, outer = sorted(times), math.ceil(len(times) / 8)
+    low, high = (ordered[outer], ordered[-1 - outer]) if len(times) > 2 else (ordered[0], ordered[0])
+    return sum(min(max(each, low), high) for each in times) / len(times), low, high
+
+
 def forecast(times: Sequence[float]) -> tuple[float, float]:
     """What to expect of the next few of these ``times``, and their spread as a fraction of their mean.
 
     The last time counts as far as each has so far resembled the one before, and the mean counts otherwise. So noise and
     stalls move nothing, a short spell moves little, and a long one is followed.
     """
-    ordered, outer = sorted(times), math.ceil(len(times) / 8)
-    if len(times) <= 2 * outer:
-        return ordered[0], 0.0
-    low, high = ordered[outer], ordered[-1 - outer]
-    mean = sum(min(max(each, low), high) for each in times) / len(times)
+    mean, low, high = _clipped(times)
+    if len(times) <= 2:
+        return mean, 0.0
     offsets = [each - mean for each in times]
     variance = sum(each * each for each in offsets)
     correlation = max(0.0, sum(map(mul, offsets, offsets[1:])) / variance) if variance else 0.0

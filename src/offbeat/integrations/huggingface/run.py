@@ -38,7 +38,7 @@ from .checkpoints import (
 )
 from .flow import RunFlow
 from .logs import RunLogs
-from .sharing import TrainerStep
+from .sharing import OperationCounts, TrainerStep
 from .sums import TrainerSums
 
 NO_RESULTS = "_runtime", "_per_second", "_time", "epoch", "num_tokens", "num_input_tokens_seen"
@@ -62,6 +62,7 @@ class TrainerRun(LibraryWorker):
         self.checkpoints: RunCheckpoints | None = None  # None if the script runs alone
         self.copies: EvaluatedCopies | None = None  # None unless the best model is needed, and the worker has a folder
         self.plan = PassPlan()
+        self.operations = OperationCounts(trainer)
         self.shared_step: TrainerStep | None = None  # the present step, if the workers share it
         self.sums: TrainerSums | None = None  # None unless the run has several workers
         self.is_computing = False  # inside of `computing`

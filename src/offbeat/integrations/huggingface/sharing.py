@@ -8,7 +8,7 @@ come to that yet, and the last call completes the step. Meanwhile ``sync_gradien
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from typing import Any
 
 import torch
@@ -71,6 +71,26 @@ def watch_readers(trainer: Any, harness: Harness) -> None:
     needs_last = may_read_unwatched and trainer.args.gradient_accumulation_steps > 1
     if not (needs_last or can_tell_last(trainer)):
         harness.spare_last()
+
+
+class OperationCounts:
+    """Remembers the results of a ``trainer``'s ``floating_point_ops``, unless the program has its own.
+
+    That walks through all modules, at each worker for each micro-batch, and depends only on the size of the main input.
+    """
+
+    def __init__(self, trainer: Any) -> None:
+        self._trainer = trainer
+        self._known: dict[int, Any] = {}
+
+    def of(self, inputs: Any, count: Callable[[Any], Any]) -> Any:
+        name = getattr(self._trainer.model, "main_input_name", "input_ids")
+        main = inputs.get(name) if isinstance(inputs, Mapping) else None
+        if not isinstance(main, Tensor) or _overrides(self._trainer, "floating_point_ops"):
+            return count(inputs)
+        if main.numel() not in self._known:
+            self._known[main.numel()] = count(inputs)
+        return self._known[main.numel()]
 
 
 class TrainerStep:

@@ -400,7 +400,7 @@ class _Distributed(TrainerBase):
         return clip_mean_by_norm(self._offbeat.harness, model.parameters(), self.args.max_grad_norm)
 
     def floating_point_ops(self, inputs: Any) -> Any:
-        operations = 0 if inputs is FILLER else super().floating_point_ops(inputs)
+        operations = 0 if inputs is FILLER else self._offbeat.operations.of(inputs, super().floating_point_ops)
         if self.replica is not None:
             self._offbeat.harness.add_work(operations=operations)
         return operations

@@ -36,7 +36,7 @@ from ...core.loops import messages
 from ...core.method import Method
 from ...core.periodic import PeriodicMethod
 from ...core.problem import Problem, widened
-from ...kernels import pages
+from ...kernels import background, pages
 from ...kernels.vector import dense
 from ...trace import Evaluation, Incident, Notice, Traffic, count
 from ...trace import Event as Gradient
@@ -46,7 +46,7 @@ from ..peers.host.coordinator import CoordinatorMachine
 from ..protocol.accounts.lifecycle import End
 from ..protocol.accounts.minibatches import MAIN
 from ..protocol.accounts.note_table import OUTPUT
-from ..protocol.accounts.requests import Lead
+from ..protocol.accounts.requests import DeclareSharing, Lead
 from ..protocol.automatic import AutomaticServerMachine
 from ..protocol.config import RunConfig
 from ..protocol.hosting.admission import Parse
@@ -332,8 +332,11 @@ class Host(Actor[ServerMachine | CoordinatorMachine]):
             staging.entrance.open()
         elif isinstance(frame, Model):
             staging.entrance.close(self.config.timeout)
-        if isinstance(frame, AskHost) and isinstance(frame.request, Lead):
-            pages.trim()  # what `Computations.prepare` has got is for whole steps
+        request = frame.request if isinstance(frame, AskHost) else None
+        if isinstance(request, DeclareSharing) and request.micro_batches:
+            background.stop_warming()  # what `Computations.prepare` gets is for whole steps
+        elif isinstance(request, Lead):
+            pages.trim()
         if isinstance(frame, Hello):
             staging.limit, staging.spare = max(MIN_STAGING, self.machine.staging_bytes), self.machine.spare_bytes
         has_several = self.config.workers > 1 or self.reception is not None

@@ -106,6 +106,7 @@ class Connection:
         self._cancel_sign: Callable[[], None] = lambda: None  # of a starved connection
         self._busy_since: float | None = None  # since when the other end says that it does not read
         self._flush_scheduled = self._closing = False
+        self._looks_later = False  # whether a timer will read what has not woken the reactor
         self._is_starved = False  # whether the next chunk to send is not computed yet
         sock.setblocking(False)
         prepare(sock, timeout)
@@ -256,14 +257,19 @@ class Connection:
             self._refuse(error)
 
     def _read(self) -> None:
+        budget, stream = BUDGET, self.stream
+        if stream is not None:
+            stream.wake_for_any()
         if self._closing:
             self._discard()
             return
-        budget, stream = BUDGET, self.stream
         while budget > 0 or (stream is not None and stream.pending()):
             space = self._decoder.free_space()
             try:
                 count = self.sock.recv_into(space)
+            except BlockingIOError:
+                self._await_rest(len(space))
+                return
             except OSError as error:
                 self._on_read_error(error)
                 return
@@ -275,6 +281,19 @@ class Connection:
             if count < len(space) and stream is None:  # a stream stops at the end of a segment
                 return
             budget -= max(count, MIN_CHARGE)
+
+    def _await_rest(self, count: int) -> None:
+        """Sleep until the ``count`` missing bytes of a payload are there. On a slow link, a timer finds the signs of life."""
+        if self.stream is None or self._decoder.reading is None:
+            return
+        if self.stream.wake_for(count) and not self._looks_later:
+            self._looks_later = True
+            self.reactor.call_later(SIGN_INTERVAL / 2, self._look)
+
+    def _look(self) -> None:
+        self._looks_later = False
+        if self.stream is not None:
+            self.stream.wake_for_any()
 
     def _discard(self) -> None:
         """Read what arrives at a closing connection. It is no longer needed, but shows that the other end is alive."""

@@ -21,7 +21,7 @@ from ..protocol.wire.framing import Data
 from ..protocol.wire.handshake import Lane
 from .reactor import SIGN_INTERVAL
 from .sockets import first_bytes, send_pieces
-from .tls import TlsSocket
+from .tls import RECORD, TlsSocket
 
 HEADER = struct.Struct("<IBBxxQ")
 """The bytes of the segment, the lane of the next one, the sender's lanes as bits, and the bytes that it has received."""
@@ -63,6 +63,7 @@ class Stream:
         self._kept_from = 0  # the number of bytes before them
         self._watch, self._events = watch, 0
         self._watched: dict[Any, int] = {}  # events, by lane
+        self._quiet: Any = None  # the lane that has a low-water mark
         self._begin_generation()
 
     def _begin_generation(self) -> None:
@@ -259,6 +260,21 @@ class Stream:
         self._forget_before(received)
         return True
 
+    def wake_for(self, count: int) -> bool:
+        """Report no READ until nearly ``count`` more bytes of the present segment are there, or until `wake_for_any`. A link
+        delivers them in many bursts, each of which would interrupt the training. Returns whether that is worth it."""
+        count = min(count, self._unread) - 2 * RECORD  # TLS may have taken the beginning of a record
+        if sys.platform != "linux" or count < RECORD or not self.flows:
+            return False
+        self._quiet = self.lanes[self._reading]
+        _set_low_water(self._quiet, count)
+        return True
+
+    def wake_for_any(self) -> None:
+        if self._quiet is not None:
+            _set_low_water(self._quiet, 1)
+            self._quiet = None
+
     def pending(self) -> bool:
         """Whether decrypted bytes wait, for which no event will come."""
         return self._is_encrypted and self.flows and bool(self.lanes[self._reading].pending())
@@ -279,6 +295,7 @@ class Stream:
 
     def detach(self) -> int:
         """Close all lanes but the first, and return its file descriptor."""
+        self.wake_for_any()
         first = self.lanes.pop(0)
         self.close()
         return int(first.detach())
@@ -302,9 +319,14 @@ class Stream:
 def _open_window(sock: Any) -> None:
     """Let ``sock`` receive `WINDOW` bytes. A kernel enlarges the buffer only as it is read, and a lane is read in its
     turn: the lanes would hold each other back for many seconds."""
-    with contextlib.suppress(OSError):
-        if sys.platform == "linux":  # it limits SO_RCVBUF to 208 KiB by default, but makes room for a low-water mark
-            sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVLOWAT, WINDOW)
-            sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVLOWAT, 1)
-        else:
+    if sys.platform == "linux":  # it limits SO_RCVBUF to 208 KiB by default, but makes room for a low-water mark
+        _set_low_water(sock, WINDOW)
+        _set_low_water(sock, 1)
+    else:
+        with contextlib.suppress(OSError):
             sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, WINDOW)
+
+
+def _set_low_water(sock: Any, count: int) -> None:
+    with contextlib.suppress(OSError):  # it may be closed
+        sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVLOWAT, count)

@@ -289,6 +289,7 @@ class LeaderLoop:
             self._weights.synchronize()  # so that the dealer times what the device has done
         if self._engine is not None:
             self._statistics.note(index)
+            self.dealer.last_piece = self._engine.last_piece
 
     def _close_probe(self) -> None:
         if self._probe is not None:

@@ -8,6 +8,7 @@ from typing import Any
 
 from torch import nn
 
+from ...kernels import background
 from ...runtime.protocol.accounts.note_table import SENDS_DATA, TAKES_TURNS
 from ...runtime.protocol.accounts.requests import AskEpoch, DeclareSharing
 from ...runtime.rendezvous import Rendezvous
@@ -151,6 +152,7 @@ class SharedSteps:
         if participant is not None and self._is_main and not self._micro_batches:
             self._agree_on_data()
         if participant is not None and self._are_enough(micro_batches) and not self._obstacle:
+            background.stop_warming()  # that memory is for whole steps
             with self._worker.waiting():  # else the first job would count the compiler's time
                 participant.packers.moves.kernels(participant.devices[0])
         if micro_batches != self._micro_batches:

@@ -58,6 +58,8 @@ class LeaderEngine(MirrorEngine):
         self.bits: Bits | None = None
         """Of the last move; None before the first one."""
         self.published_at = self.now()
+        self.last_piece = -math.inf
+        """When a piece of a gradient has last arrived."""
         self._finest = finest
         self._is_edited = False  # whether the script is known to have changed its weights since the last move
         self._is_confirmed = True  # whether the host is known to have the last move
@@ -216,7 +218,8 @@ class LeaderEngine(MirrorEngine):
 
     def take_piece(self, frame: f.MovePiece | f.GradientPiece, data: Tensor, wire: float) -> None:
         assert isinstance(frame, f.GradientPiece)
-        self._meters[frame.worker].add(frame.sent, self._host.network.now(), wire, len(data))
+        self.last_piece = self._host.network.now()
+        self._meters[frame.worker].add(frame.sent, self.last_piece, wire, len(data))
         self._coder.later(partial(self._add, frame, data))
 
     def _add(self, frame: f.GradientPiece, data: Tensor) -> None:
