@@ -67,6 +67,7 @@ class Result(NamedTuple):
     computed: float  # the mean seconds of a PC on gradients
     reported: float | None = None  # the throughput in the summary of a run of offbeat
     ends: Sequence[float] = ()  # of the first PC's steps, if it has a Trainer
+    ahead: float = 0.0  # the share of the steps for which a helper has worked ahead
 
     @classmethod
     def of(cls, results: Sequence[dict[str, Any]]) -> Result:
@@ -126,7 +127,13 @@ class Contest:
     def with_offbeat(self, keep: Path | None = None) -> Result:
         with fleet(2, rate_of(self.megabits), PATIENCE, keep, is_pinned=True) as machines:
             result = Result.of(machines.with_offbeat(["--trainer", *self._program(self.steps)]))
-            return result._replace(reported=machines.trace().throughput().figures()["relative_work"])
+            trace = machines.trace()
+            ahead = sum(event.extra.get("early", 0) > 0 for event in trace) / len(trace)
+            return result._replace(reported=trace.throughput().figures()["relative_work"], ahead=ahead)
+
+    def alone(self, keep: Path | None = None) -> Result:
+        with fleet(1, FREE, PATIENCE, keep, is_pinned=True) as machine:
+            return Result.of(machine.plainly(self._program(self.steps)))
 
     def with_ddp(self, step: float) -> Result:
         steps = FEW if self.exchange(step) > HOPELESS else self.steps

@@ -145,3 +145,14 @@ def test_only_a_replaced_rule_gives_way_to_the_optimizer() -> None:
     assert method_text(HEADER) == "Automatic(rule=Adadelta(lr=1.0))"
     assert method_text({"method": HEADER["method"]}) == HEADER["method"]
     assert method_text({}) == ""
+
+
+@pytest.mark.parametrize(
+    ("compute", "waited", "alone"), [(1.0, 9.0, 1.0), (10.0, 0.0, 10.0)], ids=["waits", "compiles"]
+)
+def test_the_first_shared_step_counts(compute, waited, alone):
+    throughput = Throughput()
+    throughput.add(10.0, 0, compute, waited, {"spared": 2.0 - max(2.0, compute)})
+    for step in range(1, 11):
+        throughput.add(10.0 + step, 0, 1.0, 0.0, {"spared": 1.0})
+    assert throughput.figures()["relative_work"] == pytest.approx((alone + 20) / 20)

@@ -4,8 +4,10 @@ from collections import defaultdict
 from types import SimpleNamespace
 
 import pytest
+import torch
 
 pytest.importorskip("transformers")
+from offbeat.integrations.huggingface.sharing import OperationCounts
 from offbeat.integrations.huggingface.sums import TrainerSums
 
 SIZES = [5, 3, 8, 2, 9, 4, 7, 1, 6, 10, 2, 11] * 2
@@ -61,3 +63,16 @@ def test_nothing_is_added_to_a_number_that_is_no_sum(change, last):
     main, values = shared(change)
     assert values[-1] == last >= max(values)
     assert main.sums.state() == {}
+
+
+@pytest.mark.parametrize(("has_own", "expected"), [(False, [4, 6]), (True, [4, 6, 4])])
+def test_a_trainer_counts_the_operations_for_each_size_once_unless_the_program_does_that(has_own, expected):
+    trainer, sizes = SimpleNamespace(model=None, **({"floating_point_ops": None} if has_own else {})), []
+
+    def count(inputs):
+        sizes.append(inputs["input_ids"].numel())
+        return 10 * sizes[-1]
+
+    counts = OperationCounts(trainer)
+    found = [counts.of({"input_ids": torch.zeros(shape)}, count) for shape in [(2, 2), (2, 3), (1, 4)]]
+    assert (found, sizes) == ([40, 60, 40], expected)

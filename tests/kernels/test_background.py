@@ -82,3 +82,16 @@ def test_a_job_is_done_at_once_if_no_thread_may_start(monkeypatch):
     wait_until(lambda: not background._queue.has_thread, "the end of the thread")
     monkeypatch.setattr(threading.Thread, "start", refuse)
     assert background.submit(BackgroundJob(iter(range(3)))).is_done
+
+
+def test_warming_can_be_stopped(monkeypatch):
+    warmed = []
+    monkeypatch.setattr(background.pages, "warming", lambda _, count: (warmed.append(k) for k in range(count)))
+    for stops, expected in (True, 1), (False, 8):
+        warmed.clear()
+        with background.paused():
+            job = background.warm(8 * background.blocks.BLOCK, torch.float32)
+            if stops:
+                background.stop_warming()
+        wait_until(lambda job=job: job.is_done, "the job")
+        assert len(warmed) == expected

@@ -342,27 +342,29 @@ def test_a_varying_pc_is_slow_for_half_of_the_time_and_keeps_its_mean_speed() ->
 
 
 def test_pairs_alternate_and_are_compared_within_each_pair(tmp_path, monkeypatch) -> None:
-    order, seconds = [], {"offbeat": iter([40, 100, 50, 10]), "torchrun": iter([36, 80, 50, 20])}
+    order = []
+    seconds = {"offbeat": [40, 100, 50, 10], "alone": [60, 120, 90, 30], "torchrun": [30, 80, 90, 20]}
 
     def run(side, *_):
         order.append(side)
-        took = next(seconds[side])
-        ends = [took - 0.1 * (2 if side == "offbeat" else 3) * left for left in reversed(range(20))]
-        return real.Result(20, took, 1.0, took * (0.7 if side == "offbeat" else 0.9), ends=ends)
+        took = seconds[side].pop(0)
+        return real.Result(20, took, 1.0, 0.7 * took, reported=1.6, ahead=0.25)
 
     monkeypatch.setattr(pairs, "trained_parameters", lambda job: 1)
     monkeypatch.setattr(real.Contest, "with_offbeat", lambda *_: run("offbeat"))
+    monkeypatch.setattr(real.Contest, "alone", lambda *_: run("alone"))
     monkeypatch.setattr(real.Contest, "with_torchrun", lambda *_: run("torchrun"))
 
     def table(count: int, adds: bool) -> str:
-        pairs.measure(pairs.CONTESTS["lora-8"], count, tmp_path, adds)
+        pairs.measure(pairs.SETTINGS["lora-8"], count, tmp_path, adds)
         return page.table_of(Record.read(tmp_path / "pairs.json"))
 
     table(1, adds=False)
-    assert "100 Mbit/s | **0.90** | 0.90, 0.80, 1.00 | 1.50 | 70 % | 90 % |" in table(2, adds=True)
-    assert order == ["offbeat", "torchrun", "torchrun", "offbeat", "offbeat", "torchrun"]
+    cells = "20 Mbit/s | 90 s | **1.50** (1.00 to 2.00) | **1.50** (1.20 to 1.80) | 1.60 | 25 % |"
+    assert cells in table(2, adds=True)
+    assert order[:6] == ["offbeat", "alone", "torchrun", "torchrun", "alone", "offbeat"]
     monkeypatch.setattr(pairs, "present_origin", lambda: "another commit")
-    assert "| **2.00** | 2.00 |" in table(1, adds=True)
+    assert "| **3.00** (3.00 to 3.00) |" in table(1, adds=True)
 
 
 def test_the_rival_of_a_job_that_accumulates_is_the_trainer_under_torchrun(monkeypatch) -> None:

@@ -2,6 +2,7 @@
 
 import itertools
 import math
+from itertools import cycle
 from random import Random
 
 import pytest
@@ -96,6 +97,28 @@ def test_the_time_for_coding_is_no_part_of_a_step_alone():
             now += 1
         dealer.end(now)
     assert 4.5 + dealer.figures()["spared"] == pytest.approx(4.0)
+
+
+def test_micro_batches_that_messages_have_slowed_are_no_measure_of_a_step_alone():
+    dealer, now = with_helpers(1), 0.0
+    dealer.may_deal = False
+    for _ in range(8):
+        dealer.note_move([1], now, now)
+        dealer.begin([1.0] * 4, now)
+        while (action := dealer.next(now)) is not None:
+            now += [1.5, 1.0, 1.0, 1.5][action.micro_batch]  # the move leaves in the first, and pieces come in the last
+            if action.micro_batch == 3:
+                dealer.last_piece = now - 0.5
+        dealer.end(now)
+    assert 5.0 + dealer.figures()["spared"] == pytest.approx(4.0, rel=0.03)
+
+
+def test_the_fastest_worker_alone_is_the_same_one_in_all_steps(monkeypatch):
+    dealer = with_helpers(1)
+    dealer.begin([1.0], 0.0)
+    spells = cycle([{0: 1.0, 1: 2.0}, {0: 2.0, 1: 1.0}])
+    monkeypatch.setattr(dealer.measures, "lone_times", lambda *_: next(spells))
+    assert sum(dealer.figures()["spared"] for _ in range(10)) == 15
 
 
 def test_a_silent_helper_costs_one_wait_as_long_as_its_share_and_gets_no_moves():

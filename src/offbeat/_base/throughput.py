@@ -127,7 +127,7 @@ class Throughput:
         """``gain``, ``size``, ``round``, ``bits`` and ``exchange`` of the last message that had them."""
         self._gains, self._messages = 0.0, 0
         self._shared = 0  # timed steps with helpers
-        self._start = self._start_waited = 0.0  # seconds for which their first steps have computed, and waited
+        self._start = self._start_alone = 0.0  # seconds of the main worker's first steps, and what these take alone
         self._lagged = 0  # steps with early gradients
         self._gap = math.nan  # the last one that a helper has measured
         self._audits = self._differences = 0.0  # the audits that have passed, and those that have not
@@ -150,14 +150,17 @@ class Throughput:
         if 0 < (differences := extra.get("differences") or 0) < math.inf:
             self._differences += differences
         self._end = seconds
+        is_timed = 0 < compute < math.inf and 0 <= waited < math.inf
+        is_shared = is_timed and extra.get("spared") is not None and -compute < extra["spared"] < math.inf
         if worker not in self._elapsed:
             self._elapsed[worker] = 0.0
-            if extra.get("spared") is not None and 0 < compute < math.inf and 0 <= waited < math.inf:
-                self._start, self._start_waited = self._start + compute, self._start_waited + waited
-        elif 0 < compute < math.inf and 0 <= waited < math.inf:
+            if is_shared:  # a first step may compile or allocate, which it would do alone too
+                self._start += compute + waited
+                self._start_alone += compute + max(0.0, extra["spared"])
+        elif is_timed:
             alone = compute
-            if (spared := extra.get("spared")) is not None and -compute < spared < math.inf:
-                alone += spared
+            if is_shared:
+                alone += extra["spared"]
                 self._shared += 1
             pace.timed.add(alone)
             if not (is_overdue or pace.awaits):
@@ -222,8 +225,7 @@ class Throughput:
             # the arrivals of messages leave out one exchange: the first way to the server, and the last way back
             seconds = self.seconds + self.round.get("exchange", 0.0)
             alone = step * sum(p.steps for p in self.workers.values()) + pauses
-            # a first step may compile or allocate, which it would do alone too, and sharing spares none of that
-            figures["relative_work"] = (alone + self._start) / (seconds + self._start + self._start_waited)
+            figures["relative_work"] = (alone + self._start_alone) / (seconds + self._start)
         if shares := self.waiting.values():
             figures |= {"mean_waiting": sum(shares) / len(shares), "max_waiting": max(shares)}
         if self.round:

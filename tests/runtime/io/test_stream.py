@@ -21,6 +21,7 @@ from offbeat.runtime.protocol.config import RunConfig
 from offbeat.runtime.protocol.tensors.parcel import Parcel
 from offbeat.runtime.protocol.wire import frames as f
 from offbeat.runtime.protocol.wire.events import PartReceived
+from offbeat.runtime.protocol.wire.framing import PayloadPlace, checksum, encode
 from offbeat.runtime.protocol.wire.handshake import NONCE, Handshake, Lane
 from tests.support.cases import matrix_except
 from tests.support.endpoints import TOKEN, Endpoint, connected_pair, linux_only, serve_until
@@ -267,6 +268,50 @@ def test_a_break_that_loses_more_than_is_kept_ends_the_connection(
 
 
 @linux_only
+def drip(sender: Endpoint, payload: Tensor) -> Callable[[int], None]:
+    """Queue a ``payload`` that is one segment. Returns a function that sends a number of its bytes, and holds the others back."""
+    own = sender.links[0].stream
+    rest = encode(f.Model(), PayloadPlace.INLINE, len(payload), checksum(payload)) + payload.numpy().tobytes()
+    rest = memoryview(HEADER.pack(len(rest), 0, 1, own.received) + rest)
+    own.sent += len(rest) - HEADER.size
+    own._kept.append(rest[HEADER.size :])
+
+    def send(count: int) -> None:
+        nonlocal rest
+        while count and rest:
+            sent = own.lanes[0].send(rest[:count])
+            rest, count = rest[sent:], count - sent
+
+    return send
+
+
+@linux_only
+@pytest.mark.parametrize("scheme", ["", "tls://"])
+def test_a_payload_that_comes_in_bursts_wakes_its_receiver_only_near_its_end(
+    scheme: str, connect: Connect, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(connection, "SIGN_INTERVAL", 1e4)
+    ends, reads = connect(scheme), []
+    link, send = ends.host.links[0], drip(ends.worker, DATA[: MIB // 2])
+    monkeypatch.setattr(link, "_read", lambda read=link._read: reads.append(read()))
+    for _ in range(33):
+        send(1 << 14)
+        ends.host.network.poll(0.01)
+    ends.until(lambda: ends.host.frames)
+    assert len(reads) <= 8
+
+
+@linux_only
+def test_a_payload_that_stalls_is_still_read(connect: Connect) -> None:
+    ends = connect()
+    own, send = ends.host.links[0].stream, drip(ends.worker, DATA[: MIB // 2])
+    for _ in range(3):
+        before = own.received
+        send(1000)
+        ends.until(lambda before=before: own.received > before)
+    assert not ends.host.frames
+
+
 def test_a_near_process_gets_one_lane(connect: Connect, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(dialler, "SAMPLE", 0.0)
     host, worker, proxy = ends = connect()
