@@ -26,50 +26,37 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
-from typing import NamedTuple
 
 from .real import Contest, Result, trained_parameters
 from .support.fleet import FAILURES
 from .support.jobs import JOBS
 from .support.measure import Row
-from .support.other_work import Load, other_work
 from .support.record import RESULTS, Record, present_origin
 
 LOADS = {"none": "", "guest": ", the second PC is busy", "spells": ", both PCs are busy in spells"}
 PAIRS = 3
 OURS, THEIRS, REPORTED, AHEAD = "offbeat's speed", "torchrun's speed", "offbeat's reported speed", "steps ahead"
-
-
-class Setting(NamedTuple):
-    """A row of the table."""
-
-    contest: Contest
-    load: Load = "none"
-
-    @property
-    def title(self) -> str:
-        contest = self.contest
-        return f"{JOBS[contest.job].about}, {contest.steps} steps, {contest.megabits:,g} Mbit/s{LOADS[self.load]}"
-
-
 ENCODER = Contest("encoder-8", 48, 1000.0, evaluates=False)
-SETTINGS = {
-    "encoder-8": Setting(ENCODER),
-    "busy-guest": Setting(ENCODER, "guest"),
-    "spells": Setting(ENCODER, "spells"),
-    "full-8": Setting(Contest("full-8", 40, 1000.0, evaluates=False)),
-    "lora-8": Setting(Contest("lora-8", 24, 20.0, evaluates=False)),
+CONTESTS = {
+    "encoder-8": ENCODER,
+    "busy-guest": replace(ENCODER, load="guest"),
+    "spells": replace(ENCODER, load="spells"),
+    "full-8": Contest("full-8", 40, 1000.0, evaluates=False),
+    "lora-8": Contest("lora-8", 24, 20.0, evaluates=False),
 }
 
 
-def run_pair(setting: Setting, number: int, keep: Path | None = None) -> dict[str, Result]:
+def title(contest: Contest) -> str:
+    return f"{JOBS[contest.job].about}, {contest.steps} steps, {contest.megabits:,g} Mbit/s{LOADS[contest.load]}"
+
+
+def run_pair(contest: Contest, number: int, keep: Path | None = None) -> dict[str, Result]:
     """The results of offbeat, of one PC and of torchrun. The latter runs first in a pair with an odd ``number``."""
-    contest, load = setting
+    contest = replace(contest, spells=number)
     ways = {"offbeat": contest.with_offbeat, "alone": contest.alone}
     ways["torchrun"] = partial(contest.with_torchrun, contest.steps)
-    with other_work(load, number):
-        order = reversed(ways) if number % 2 else ways
-        return {name: ways[name](keep and keep / f"{contest.job}-{load}-{number}-{name}") for name in order}
+    order = reversed(ways) if number % 2 else ways
+    return {name: ways[name](keep and keep / f"{contest.job}-{contest.load}-{number}-{name}") for name in order}
 
 
 def rows_of(results: Mapping[str, Result], group: str) -> list[Row]:
@@ -90,18 +77,18 @@ def rows_of(results: Mapping[str, Result], group: str) -> list[Row]:
 
 
 def measure(
-    setting: Setting, pairs: int, folder: Path | None = None, adds: bool = False, keep: Path | None = None
+    contest: Contest, pairs: int, folder: Path | None = None, adds: bool = False, keep: Path | None = None
 ) -> list[Row]:
-    """The rows of a ``setting``, with a value for each pair. They are merged into the record in ``folder`` after each one.
+    """The rows of a ``contest``, with a value for each pair. They are merged into the record in ``folder`` after each one.
     If it ``adds``, they begin with that record's pairs of the same origin."""
-    trained_parameters(setting.contest.job)  # downloads the model, which the machines cannot do
-    group, origin, rows = setting.title, present_origin(), list[Row]()
+    trained_parameters(contest.job)  # downloads the model, which the machines cannot do
+    group, origin, rows = title(contest), present_origin(), list[Row]()
     if folder and adds and (path := folder / "pairs.json").exists():
         rows = [row for row in Record.read(path).rows if (row.group, row.origin) == (group, origin)]
     for _ in range(pairs):
         began, earlier = time.perf_counter(), {row.what: row.values for row in rows}
         try:
-            new = rows_of(run_pair(setting, len(earlier.get(OURS, ())), keep), group)
+            new = rows_of(run_pair(contest, len(earlier.get(OURS, ())), keep), group)
         except FAILURES as error:
             return [*rows, Row("a further pair", "x", (math.nan,), group, str(error))]
         print(f"{group}: {'; '.join(f'{row.what} {row.median:.3g}' for row in new)}", flush=True)
@@ -113,13 +100,13 @@ def measure(
 
 
 def run() -> list[Row]:
-    return [row for setting in SETTINGS.values() for row in measure(setting, PAIRS)]
+    return [row for contest in CONTESTS.values() for row in measure(contest, PAIRS)]
 
 
-def _by_setting(record: Record) -> Iterator[tuple[str, dict[str, Row]]]:
-    for setting in SETTINGS.values():
-        if found := {row.what: row for row in record.rows if row.group == setting.title}:
-            yield setting.title, found
+def _by_contest(record: Record) -> Iterator[tuple[str, dict[str, Row]]]:
+    for contest in CONTESTS.values():
+        if found := {row.what: row for row in record.rows if row.group == title(contest)}:
+            yield title(contest), found
 
 
 def summary(record: Record) -> list[Sequence[str]]:
@@ -127,19 +114,19 @@ def summary(record: Record) -> list[Sequence[str]]:
         return f"**{row.median:.2f}** ({row.low:.2f} to {row.high:.2f})"
 
     lines: list[Sequence[str]] = [("job and link", "alone", "DDP", "offbeat", "reported", "steps ahead")]
-    for title, rows in _by_setting(record):
+    for group, rows in _by_contest(record):
         alone, reported, ahead = (rows[what].median for what in ("time, alone", REPORTED, AHEAD))
         cells = speeds(rows[THEIRS]), speeds(rows[OURS]), f"{reported:.2f}", f"{ahead:.0f} %"
-        lines.append((title, f"{alone:.0f} s", *cells))
+        lines.append((group, f"{alone:.0f} s", *cells))
     return lines
 
 
 def brief(record: Record) -> list[Sequence[str]]:
     """Only the medians."""
     lines: list[Sequence[str]] = [("job and link", "alone", "stock DDP", "offbeat")]
-    for title, rows in _by_setting(record):
+    for group, rows in _by_contest(record):
         ours = f"**{rows[OURS].median:.2f}** ({rows[AHEAD].median:.0f} % ahead)"
-        lines.append((title, f"{rows['time, alone'].median:.0f} s", f"**{rows[THEIRS].median:.2f}**", ours))
+        lines.append((group, f"{rows['time, alone'].median:.0f} s", f"**{rows[THEIRS].median:.2f}**", ours))
     return lines
 
 
@@ -147,7 +134,7 @@ def main(argv: Sequence[str] | None = None) -> None:
     from .__main__ import end_on_sigterm, report
 
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--row", "--job", nargs="+", choices=SETTINGS, default=list(SETTINGS), help="default: all")
+    parser.add_argument("--row", "--job", nargs="+", choices=CONTESTS, default=list(CONTESTS), help="default: all")
     parser.add_argument("--pairs", type=int, default=PAIRS, help="for each row; default: %(default)s")
     parser.add_argument("--steps", type=int, help="default: the manual's")
     storing = parser.add_mutually_exclusive_group()
@@ -162,12 +149,11 @@ def main(argv: Sequence[str] | None = None) -> None:
     if args.steps and (args.store or args.add):
         parser.error("--steps does not go with --store or --add: the manual's results have their own steps")
     end_on_sigterm()
-    chosen = (SETTINGS[name] for name in args.row)
-    settings = [Setting(replace(contest, steps=args.steps or contest.steps), load) for contest, load in chosen]
+    contests = [replace(CONTESTS[name], steps=args.steps or CONTESTS[name].steps) for name in args.row]
     folder = RESULTS if args.store or args.add else None
 
     def rows() -> list[Row]:
-        return [row for setting in settings for row in measure(setting, args.pairs, folder, args.add, args.keep)]
+        return [row for contest in contests for row in measure(contest, args.pairs, folder, args.add, args.keep)]
 
     report("pairs", __doc__, rows, vars(args) | {"keep": None} == vars(parser.parse_args([])))
 

@@ -29,7 +29,8 @@ from __future__ import annotations
 import argparse
 import math
 from collections import defaultdict
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import cache, partial
 from pathlib import Path
@@ -39,10 +40,11 @@ from typing import Any, NamedTuple
 import torch
 
 from .race import AVERAGES_IN_A_PERIOD
-from .support.fleet import FAILURES, fleet
+from .support.fleet import FAILURES, Fleet, fleet
 from .support.jobs import JOBS
 from .support.links import rate_of
 from .support.measure import Row, over
+from .support.other_work import Load, other_work
 from .worth import keep_freed_memory, worth_of
 
 TRAINER, LOOP = (Path(__file__).parent / "peers" / name for name in ("job_trainer.py", "job_loop.py"))
@@ -92,6 +94,8 @@ class Contest:
     megabits: float
     seed: int = 0
     evaluates: bool = True  # else a result of the Trainer has its mean training loss, which costs no time
+    load: Load = "none"
+    spells: int = 0  # the seed of that load
 
     @property
     def accumulates(self) -> bool:
@@ -124,15 +128,23 @@ class Contest:
     def _program(self, steps: int) -> list[str]:
         return [str(TRAINER), self.job, str(steps), str(self.seed), *([] if self.evaluates else ["--training-loss"])]
 
+    @contextmanager
+    def _machines(self, size: int, rate: str, keep: Path | None = None) -> Iterator[Fleet]:
+        with (
+            fleet(size, rate, PATIENCE, keep, is_pinned=True) as pcs,
+            other_work(self.load, self.spells, pcs.folder, size),
+        ):
+            yield pcs
+
     def with_offbeat(self, keep: Path | None = None) -> Result:
-        with fleet(2, rate_of(self.megabits), PATIENCE, keep, is_pinned=True) as machines:
+        with self._machines(2, rate_of(self.megabits), keep) as machines:
             result = Result.of(machines.with_offbeat(["--trainer", *self._program(self.steps)]))
             trace = machines.trace()
             ahead = sum(event.extra.get("early", 0) > 0 for event in trace) / len(trace)
             return result._replace(reported=trace.throughput().figures()["relative_work"], ahead=ahead)
 
     def alone(self, keep: Path | None = None) -> Result:
-        with fleet(1, FREE, PATIENCE, keep, is_pinned=True) as machine:
+        with self._machines(1, FREE, keep) as machine:
             return Result.of(machine.plainly(self._program(self.steps)))
 
     def with_ddp(self, step: float) -> Result:
@@ -140,7 +152,7 @@ class Contest:
         return self.with_torchrun(steps) if self.accumulates else self._with_gloo(steps)
 
     def with_torchrun(self, steps: int, keep: Path | None = None) -> Result:
-        with fleet(2, FREE, PATIENCE, keep, is_pinned=True) as machines:
+        with self._machines(2, FREE, keep) as machines:
             return Result.of(machines.with_torchrun([*self._program(steps), "--ddp"], rate_of(self.megabits)))
 
     def with_post_local_sgd(self, step: float) -> Result:
@@ -149,7 +161,7 @@ class Contest:
 
     def _with_gloo(self, steps: int, *options: str) -> Result:
         script = [str(LOOP), self.job, str(steps), str(self.seed), str(FACTORS[self.job]), *options]
-        with fleet(2, rate_of(self.megabits), PATIENCE, is_pinned=True) as machines:
+        with self._machines(2, rate_of(self.megabits)) as machines:
             return Result.of(machines.with_gloo(script))
 
     def rivals(self, baseline: bool, keep: Path | None) -> list[tuple[str, Callable[[float], Result]]]:

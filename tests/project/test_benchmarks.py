@@ -356,7 +356,7 @@ def test_pairs_alternate_and_are_compared_within_each_pair(tmp_path, monkeypatch
     monkeypatch.setattr(real.Contest, "with_torchrun", lambda *_: run("torchrun"))
 
     def table(count: int, adds: bool) -> str:
-        pairs.measure(pairs.SETTINGS["lora-8"], count, tmp_path, adds)
+        pairs.measure(pairs.CONTESTS["lora-8"], count, tmp_path, adds)
         return page.table_of(Record.read(tmp_path / "pairs.json"))
 
     table(1, adds=False)
