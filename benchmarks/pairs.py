@@ -111,7 +111,8 @@ def _by_contest(record: Record) -> Iterator[tuple[str, dict[str, Row]]]:
 
 def summary(record: Record) -> list[Sequence[str]]:
     def speeds(row: Row) -> str:
-        return f"**{row.median:.2f}** ({row.low:.2f} to {row.high:.2f})"
+        spread = f"{row.low:.2f} to {row.high:.2f}" if len(row.values) > 1 else "one pair"
+        return f"**{row.median:.2f}** ({spread})"
 
     lines: list[Sequence[str]] = [("job and link", "alone", "DDP", "offbeat", "reported", "steps ahead")]
     for group, rows in _by_contest(record):

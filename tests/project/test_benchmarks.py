@@ -364,7 +364,7 @@ def test_pairs_alternate_and_are_compared_within_each_pair(tmp_path, monkeypatch
     assert cells in table(2, adds=True)
     assert order[:6] == ["offbeat", "alone", "torchrun", "torchrun", "alone", "offbeat"]
     monkeypatch.setattr(pairs, "present_origin", lambda: "another commit")
-    assert "| **3.00** (3.00 to 3.00) |" in table(1, adds=True)
+    assert "| **3.00** (one pair) |" in table(1, adds=True)
 
 
 def test_the_rival_of_a_job_that_accumulates_is_the_trainer_under_torchrun(monkeypatch) -> None:
