@@ -11,12 +11,12 @@ from typing import Any
 import pytest
 import torch
 from torch import Tensor
-from torch.utils.data import DataLoader, Dataset
+from torch.utils.data import DataLoader, Dataset, TensorDataset
 
 import offbeat as ob
 from offbeat.replica.data import comparison
 from offbeat.replica.data.samples import sample_of
-from offbeat.runtime.protocol.accounts.samples import differences
+from offbeat.runtime.protocol.accounts.samples import differences, may_differ
 from tests.support.loaders import leave_run, make_replicas, run_config, train_step
 from tests.support.virtual_runs import Clock
 
@@ -227,3 +227,15 @@ def test_the_same_values_in_another_order_differ_and_rounded_ones_do_not(change:
     ours = sample_of(Files(IMAGES.__getitem__))
     assert differences(ours, sample_of(Files(lambda k: change(IMAGES[k])))) == [True]
     assert differences(ours, sample_of(Files(lambda k: IMAGES[k].bfloat16().float()))) == [False]
+
+
+@pytest.mark.parametrize(("change", "differs"), [("last bits", False), ("a row", True)])
+def test_floats_that_differ_in_a_few_last_bits_are_the_same_data(change, differs):
+    ours = torch.randn(512, 20, generator=torch.Generator().manual_seed(0))
+    theirs = ours.clone()
+    if change == "a row":
+        theirs[77, 3] += 0.001
+    else:
+        theirs[::5, 3] = ours[::5, 3].nextafter(torch.tensor(9.0))
+    samples = [sample_of(TensorDataset(each), now=lambda: 0.0) for each in (ours, theirs)]
+    assert may_differ(*samples) == differs

@@ -22,6 +22,8 @@ EXACT, ROUNDED = -1, -2
 """The `Column.part` of the digests: of what must be equal, and of floats and pixels."""
 SINGLES = 16
 """The first digests are of one example each, and the others of several."""
+LAST_BITS = 1e-12, 1e-6
+"""The relative differences in a sample's numbers that come from the last bits of float32, and not from those of the sums."""
 OTHER_AFTER_RESTART = (
     "this process has prepared other training data than the run has had so far, {}. Some examples would be used twice and "
     "others never, and validation data could be trained on. Restore the files, set a seed before any shuffle or split, "
@@ -225,11 +227,22 @@ def certainly_differ(ours: Sample, theirs: Sample) -> bool:
 
 
 def may_differ(ours: Sample, theirs: Sample) -> bool:
-    """Whether anything differs. The digests of floats count if most single examples show that both machines round alike."""
+    """Whether anything differs. The digests of floats count only if both machines seem to round alike: most single examples
+    are equal, and none differs in just its last bits."""
     rounded = _unequal_digests(ours, theirs, ROUNDED)
     singles = rounded[:SINGLES]
-    has_other_floats = any(rounded) and singles.count(True) <= singles.count(False)
+    rounds_alike = singles.count(True) <= singles.count(False) and not _differ_in_last_bits(ours, theirs)
+    has_other_floats = any(rounded) and rounds_alike
     return has_other_floats or any(_unequal_digests(ours, theirs, EXACT)) or any(differences(ours, theirs))
+
+
+def _differ_in_last_bits(ours: Sample, theirs: Sample) -> bool:
+    """Whether any example does. On Windows and on Linux, ``torch.randn`` has other last bits in one number of a hundred."""
+    for a, b in zip(*([column for column in each if column.part >= 0] for each in (ours, theirs)), strict=False):
+        least, most = (bound * max(map(abs, a.numbers), default=0.0) for bound in LAST_BITS)
+        if any(least < abs(x - y) < min(most, a.tolerance) for x, y in zip(a.numbers, b.numbers, strict=False)):
+            return True
+    return False
 
 
 def _unequal_digests(ours: Sample, theirs: Sample, part: int) -> list[bool]:
