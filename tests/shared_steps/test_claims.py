@@ -13,7 +13,7 @@ from offbeat.runtime.protocol.wire import frames as f
 from offbeat.shared_steps import claims
 from offbeat.shared_steps.claims import JobCourse, JobExtent, portion
 from offbeat.shared_steps.plan import WorkerSpeed, seconds_in_lockstep, split
-from offbeat.shared_steps.times import forecast
+from offbeat.shared_steps.times import ComputeTimes, forecast
 from tests.shared_steps.test_script import Team
 from tests.shared_steps.test_simulated import Wide, small_buckets  # noqa: F401
 from tests.support.virtual_runs import compute
@@ -78,6 +78,14 @@ def test_a_forecast_follows_a_lasting_change(factor):
 
     assert progress(6) > 0.5
     assert progress(12) == pytest.approx(1)
+
+
+@pytest.mark.parametrize(("usual", "spell"), [(1.0, 2.0), (2.0, 1.0)])
+def test_a_worker_that_has_had_a_long_spell_is_believed_at_the_start_of_the_next(usual, spell):
+    times = ComputeTimes()
+    for seconds in [spell] * 30 + [usual] * 30 + [spell]:
+        times.add(1.0, seconds)
+    assert times.speed(WorkerSpeed(1.0)).computing(1.0) == pytest.approx(spell, abs=0.15)
 
 
 def test_a_plan_for_the_rest_of_a_step_counts_what_each_worker_has():

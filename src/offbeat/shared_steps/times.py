@@ -17,9 +17,8 @@ from .plan import BACKWARD, FORWARD, WorkerSpeed
 KEPT = 5
 """How many measurements an estimate rests on."""
 SAMPLES = 64
-"""How many micro-batches show how a worker's time depends on their size."""
-LEVELS = 32
-"""How many of them show its speed, and how that varies."""
+"""How many micro-batches show how a worker's time depends on their size, and how its speed varies. They must span more than
+one spell, or a `forecast` would take each change for noise at first."""
 HORIZON = 3
 """The micro-batches for which a plan usually looks ahead."""
 LASTING = 12
@@ -107,7 +106,7 @@ class ComputeTimes:
 
     def __init__(self) -> None:
         self.samples: deque[tuple[float, float]] = deque(maxlen=SAMPLES)  # sizes and seconds
-        self._are_quiet: deque[bool] = deque(maxlen=LEVELS)  # of the last samples
+        self._are_quiet: deque[bool] = deque(maxlen=SAMPLES)  # of the samples
         self._shape: tuple[float, float, bool] | None = None  # see `_fit`
         self._speed: tuple[float, WorkerSpeed] | None = None  # the last one, after the pace that it has assumed
 
@@ -135,7 +134,7 @@ class ComputeTimes:
         if guess.floor and is_flat:
             pace = min(pace, guess.pace * max(1.0, floor / guess.floor))
         if (known := self._speed) is None or known[0] != pace:
-            level, spread = forecast([seconds / max(floor, size * pace) for size, seconds in samples[-LEVELS:]])
+            level, spread = forecast([seconds / max(floor, size * pace) for size, seconds in samples])
             known = self._speed = pace, WorkerSpeed(level * pace, level * floor, spread=spread)
         return known[1]
 
