@@ -92,6 +92,15 @@ def test_a_gradient_arrives_within_the_error_of_its_codec(way, bits):
     assert (model.unpacked(pieces) - flat(gradients)).norm() <= ERRORS[bits] * flat(gradients).norm()
 
 
+@pytest.mark.parametrize(
+    ("size", "dtype", "is_compiled"),
+    [(1 << 18, torch.float32, False), (600_000, torch.float32, True), (600_000, torch.float64, False)],
+)
+def test_an_adapter_is_coded_by_kernels_and_a_small_model_loads_none(size, dtype, is_compiled):
+    packers = Model([(size,)], [dtype]).packers
+    assert [packer.kernels() is not None for packer in packers] == [is_compiled] * 2
+
+
 @EACH
 def test_kernels_and_torch_read_the_same_numbers_from_a_piece(bits, monkeypatch):
     found = []

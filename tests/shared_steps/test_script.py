@@ -12,9 +12,10 @@ import offbeat as ob
 from offbeat.model.block_parameters import parameters_of
 from offbeat.runtime.protocol.config import RunConfig
 from offbeat.runtime.rendezvous import Rendezvous
+from offbeat.shared_steps import pieces
 from offbeat.shared_steps.buckets import BucketLayout
 from offbeat.shared_steps.host import roles as sharing
-from offbeat.shared_steps.pieces import scatter
+from offbeat.shared_steps.pieces import Packer, scatter
 from offbeat.watch.status import RunStatus
 from tests.support.virtual_runs import compute
 from tests.system.disaster.schedule import small_blocks
@@ -89,6 +90,22 @@ def test_each_coding_ends_near_the_lone_weights(clock, bits, dtype, in_blocks, e
     assert RunStatus(team.run.server.status()).shares[1] == pytest.approx(0.5 * 22 / 24, abs=0.03)  # after its audit
     sent = sum(note.received for note in team.run.trace().traffic if note.worker == 1)
     assert sent < 26 * (820 * bits / 8 + 200) + 2 * 820 * 4
+
+
+@pytest.mark.parametrize("wish", ["always", "never"])
+def test_the_host_loads_its_kernels_before_the_first_step_and_only_for_shared_steps(clock, monkeypatch, wish):
+    team, load, steps = Team(clock, ob.AddedMoves(bits=8), wish), Packer.kernels, []
+
+    def kernels(packer, *device):
+        if packer is team.run.machine.shared.packers.moves:
+            steps.append(team.run.machine.shared.is_leading or team.steps.get(0, 0))
+        return load(packer, *device)
+
+    monkeypatch.setattr(pieces, "COMPILED", 100)
+    monkeypatch.setattr(Packer, "kernels", kernels)
+    main, guest = clock.map(team.train, range(2))
+    assert steps[:1] == ([0] if wish == "always" else [])
+    assert torch.equal(main, guest)
 
 
 def test_a_user_can_ask_for_whole_steps(clock):

@@ -56,4 +56,4 @@ def _private_folder() -> str:
 
 @cache
 def _announce(how_often: str) -> None:
-    logging.getLogger("offbeat").info(f"compiling the kernels for large models, which takes 10 to 20 s, {how_often}")
+    logging.getLogger("offbeat").info(f"compiling the kernels for messages, which takes 10 to 20 s, {how_often}")

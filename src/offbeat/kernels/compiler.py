@@ -5,7 +5,7 @@ malformed. It gets the array's address twice, so that numba can read it as point
 
 The kernels of `codecs` and `tiles` are Python, which numba compiles once and keeps on disk. A `fusion.Loop` goes straight to numba's
 own back end, llvmlite. That takes milliseconds where numba takes seconds with the GIL, so a graph that first appears in
-the middle of a run does not stall it. Neither library is imported before a large vector needs it.
+the middle of a run does not stall it. Neither library is imported before a model needs it.
 """
 
 from __future__ import annotations
@@ -188,7 +188,7 @@ def _loaded(name: str, load: Callable[[], T]) -> T | None:
                 is_forbidden = isinstance(error, PermissionError)
                 cure = "allow the process executable memory" if is_forbidden else "run `pip install --upgrade numba`"
                 _log.warning(
-                    f"the compiled kernels cannot be loaded ({type(error).__name__}: {error}), so exchanges of a large "
-                    f"model take several times as long: {cure}"
+                    f"the compiled kernels cannot be loaded ({type(error).__name__}: {error}), so exchanges take "
+                    f"several times as long: {cure}"
                 )
     return _loaded(name, load)

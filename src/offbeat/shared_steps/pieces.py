@@ -1,6 +1,7 @@
 """Makes and reads the piece of one bucket, on the device that has its numbers. Only packed bytes leave a device.
 
-Large float32 models in main memory use the kernels of `kernels.tiles`. All others use the definitions of `codecs`.
+Float32 models in main memory use the kernels of `kernels.tiles`, unless they are small. All others use the definitions of
+`codecs`.
 """
 
 from __future__ import annotations
@@ -22,6 +23,9 @@ from ..model.block_parameters import fingerprint
 from .buckets import Bucket, BucketLayout, Tile
 from .codecs import Bits, PieceFormat, TileFormat, join, piece_format
 
+COMPILED = 1 << 18
+"""A model with more numbers uses the kernels, even if it is not kept in blocks. They are four times as fast, which saves
+each step about 10 ms at this size. To load them takes a process 0.3 to 0.8 s, and 90 MB."""
 Tensors = Sequence[Tensor | None]
 """The weights or the gradients of a model, by parameter. None stands for zeros."""
 
@@ -64,7 +68,8 @@ class Packer:
 
     def kernels(self, device: torch.device = CPU) -> dict[str, int] | None:
         """The compiled kernels, if they fit. The first call may take seconds."""
-        fits = device == CPU and self.buckets.dtype is torch.float32 and is_large(self.buckets.size)
+        size = self.buckets.size
+        fits = device == CPU and self.buckets.dtype is torch.float32 and (size > COMPILED or is_large(size))
         return tile_kernels() if fits else None
 
     # making a piece

@@ -334,7 +334,7 @@ class Host(Actor[ServerMachine | CoordinatorMachine]):
             staging.entrance.close(self.config.timeout)
         request = frame.request if isinstance(frame, AskHost) else None
         if isinstance(request, DeclareSharing) and request.micro_batches:
-            background.stop_warming()  # what `Computations.prepare` gets is for whole steps
+            self._prepare_shared_steps()
         elif isinstance(request, Lead):
             pages.trim()
         if isinstance(frame, Hello):
@@ -350,6 +350,12 @@ class Host(Actor[ServerMachine | CoordinatorMachine]):
         may_deliver = isinstance(frame, PartTaken | Jobs) and self.machine.checkpoint_transport.names
         if self.machine.over or self.machine.awaits_checkpoint or may_deliver:
             self.attention.set()
+
+    def _prepare_shared_steps(self) -> None:
+        background.stop_warming()  # what `Computations.prepare` gets is for whole steps
+        if isinstance(self.machine, AutomaticServerMachine) and self.machine.shared.broker.is_on:
+            with self.network.computing:  # the main worker gets its answer meanwhile, and loads its own kernels
+                self.machine.shared.packers.moves.kernels()
 
     def _serve_checkpoints(self) -> None:
         """Go back to a checkpoint if the main worker waits for that, and send the guests the parts that are due."""

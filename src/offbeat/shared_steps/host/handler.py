@@ -115,7 +115,8 @@ class StepFrameHandler:
         records.leases.helpers = self.broker.helpers.keys()
 
     @cached_property
-    def _packers(self) -> PackerPair:
+    def packers(self) -> PackerPair:
+        """Those of the run's model, once a worker has described it."""
         admission = self._admission
         return packers_for(admission.layout, admission.description.dtypes, admission.dtype)
 
@@ -176,8 +177,8 @@ class StepFrameHandler:
         """The bytes that must follow a frame of shared steps; 0 for any other."""
         if not isinstance(frame, f.MovePiece | f.GradientPiece):
             return 0
-        session.require(frame.bucket < len(self._packers.buckets), f"sends bucket {frame.bucket}")
-        packer = self._packers.moves if isinstance(frame, f.MovePiece) else self._packers.gradients
+        session.require(frame.bucket < len(self.packers.buckets), f"sends bucket {frame.bucket}")
+        packer = self.packers.moves if isinstance(frame, f.MovePiece) else self.packers.gradients
         return packer.bytes(frame.bits, frame.bucket)
 
     def handles(self, session: Session, frame: f.Frame, payload: Payload) -> bool:
@@ -223,12 +224,12 @@ class StepFrameHandler:
         is_due = session.worker == MAIN and self.is_leading
         session.require(is_due and publish.step == self._records.steps.get(MAIN, 0), "sends Publish")
         self._arriving = PartialMove(publish, session.take_report(), RelayedMove(self._version + 1, publish.bits))
-        self._moves.begin(self._arriving.move, len(self._packers.buckets), publish.audience)
+        self._moves.begin(self._arriving.move, len(self.packers.buckets), publish.audience)
         self.broker.drop_offers(self._arriving.move.version)
         session.state = State.PUBLISHING
 
     def _on_move_piece(self, session: Session, frame: f.MovePiece, piece: Tensor) -> None:
-        arriving, packer = self._arriving, self._packers.moves
+        arriving, packer = self._arriving, self.packers.moves
         assert arriving is not None
         move = arriving.move
         due = move.version, len(move.pieces), move.bits

@@ -151,13 +151,13 @@ class SharedSteps:
             self._worker.note_shareable()
         if participant is not None and self._is_main and not self._micro_batches:
             self._agree_on_data()
-        if participant is not None and self._are_enough(micro_batches) and not self._obstacle:
-            background.stop_warming()  # that memory is for whole steps
-            with self._worker.waiting():  # else the first job would count the compiler's time
-                participant.packers.moves.kernels(participant.devices[0])
         if micro_batches != self._micro_batches:
             self._micro_batches = micro_batches
             self._declare()
+        if participant is not None and self._is_shareable:
+            background.stop_warming()  # that memory is for whole steps
+            with self._worker.waiting():  # else the first job would count the compiler's time
+                participant.packers.moves.kernels(participant.devices[0])
         if participant is not None and not self._is_main and self._are_enough(micro_batches):
             self._script.request(AskEpoch())  # waits for the main worker's choice, and brings this one's role
         self._offered = 0 if self._obstacle else micro_batches
