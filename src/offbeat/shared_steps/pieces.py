@@ -24,8 +24,8 @@ from .buckets import Bucket, BucketLayout, Tile
 from .codecs import Bits, PieceFormat, TileFormat, join, piece_format
 
 COMPILED = 1 << 18
-"""A model with more numbers uses the kernels, even if it is not kept in blocks. They are four times as fast, which saves
-each step about 10 ms at this size. To load them takes a process 0.3 to 0.8 s, and 90 MB."""
+"""A model with more numbers uses the kernels, even if it is not kept in blocks. They pack 680,000 numbers in 1.4 ms,
+where torch needs 5 to 7. To load them takes a process 0.3 to 0.8 s, and 90 MB."""
 Tensors = Sequence[Tensor | None]
 """The weights or the gradients of a model, by parameter. None stands for zeros."""
 
