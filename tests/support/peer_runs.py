@@ -18,17 +18,30 @@ from offbeat.core.gossip import GossipMethod, PairGossipMethod, PushGossipMethod
 from offbeat.core.method import Local
 from offbeat.names import read
 from offbeat.runtime.host.host import Host
+from offbeat.runtime.io.network import ProcessNetwork
+from offbeat.runtime.io.system import System
 from offbeat.runtime.protocol.config import RunConfig
 from offbeat.runtime.rendezvous import Rendezvous
 from offbeat.runtime.worker.driver import Driver
 from offbeat.runtime.worker.entry import enter
-from tests.support.runs import join_thread, make_logger, wait_until
+from tests.support.runs import busy_threads, join_thread, make_logger, wait_for_threads, wait_until
 
 PEERS = [cls for cls in ob.methods.all_methods() if not issubclass(cls, ob.ServerMethod | Local)]
 ROUNDS = [cls for cls in PEERS if not issubclass(cls, PushGossipMethod | PairGossipMethod)]
 GOSSIP = [cls for cls in PEERS if issubclass(cls, GossipMethod)]
 PROBLEM = ob.tasks.Quadratic(dtype="float64")
 TOKEN, RUN_TIMEOUT = "secret", 300.0
+
+
+class PeerSystem(System):
+    """Keeps the networks of a run's peers. A peer that crashes or fails leaves its own to the end of its process."""
+
+    def __init__(self) -> None:
+        self.networks: list[ProcessNetwork] = []
+
+    def network(self, *args: Any, **options: Any) -> ProcessNetwork:
+        self.networks.append(network := ProcessNetwork(*args, **options))
+        return network
 
 
 class Run:
@@ -44,9 +57,9 @@ class Run:
         self.log_lines: list[str] = []
         run_config = RunConfig(method, gradients, workers, **settings)
         self.host = Host(run_config, TOKEN, folder, read, make_logger(self.log_lines), tls=tls)
-        self.folder = folder
+        self.folder, self.system = folder, PeerSystem()
         self.rendezvous = Rendezvous(
-            (f"{'tls://' * tls}127.0.0.1:{self.host.port}",), TOKEN, patience=10.0, timeout=5.0
+            (f"{'tls://' * tls}127.0.0.1:{self.host.port}",), TOKEN, patience=10.0, timeout=5.0, system=self.system
         )
         self.errors: list[BaseException] = []
         self.threads = [threading.Thread(target=self.host.run, daemon=True)]
@@ -89,6 +102,20 @@ class Run:
         self.host.stop()
         join_thread(self.threads[0])
 
+    def close(self) -> None:
+        """Stop the coordinator and all peers. Those that have lost it would otherwise keep dialling its port."""
+        self.stop()
+
+        def have_ended() -> bool:
+            for network in self.system.networks:
+                network.fail(RuntimeError("the test is over"))
+                network.wake()
+            return not any(thread.is_alive() for thread in self.threads)
+
+        wait_until(have_ended, "the end of all peers")
+        for network in self.system.networks:
+            network.close()
+
     @property
     def trace(self) -> ob.Trace:
         with self.host.archive.writing:
@@ -102,8 +129,8 @@ class Run:
 
 @pytest.fixture
 def start_run(tmp_path: Path) -> Iterator[Callable[..., Run]]:
-    """Starts runs without a server. Their coordinators are stopped after the test."""
-    made: list[Run] = []
+    """Starts runs without a server. After the test they are closed, and all their threads must end."""
+    before, made = busy_threads(), list[Run]()
 
     def make(*args: Any, **settings: Any) -> Run:
         made.append(Run(tmp_path / str(len(made)), *args, **settings))
@@ -111,7 +138,8 @@ def start_run(tmp_path: Path) -> Iterator[Callable[..., Run]]:
 
     yield make
     for run in made:
-        run.stop()
+        run.close()
+    wait_for_threads(before)
 
 
 def train_all(run: Run, speed: ob.Speed | None = None) -> tuple[Tensor, ob.Trace]:
