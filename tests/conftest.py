@@ -36,6 +36,7 @@ from tests.support.virtual_runs import Clock, virtual_clock
 
 os.environ.pop("KUBERNETES_SERVICE_HOST", None)  # in a pod, stopped workers would have another exit status
 os.environ["OFFBEAT_ALLOW_CPU"] = "1"  # on a machine with a GPU, each run would have a warning
+os.environ["HF_HUB_DISABLE_TELEMETRY"] = "1"  # TRL would report each trainer, from a thread that outlives the test
 
 settings.register_profile("seeded", derandomize=True, database=None, deadline=None)
 settings.register_profile("fresh", derandomize=False, deadline=None)  # `make test-all` has --hypothesis-profile fresh
