@@ -40,7 +40,7 @@ import offbeat as ob
 from offbeat import cli
 
 RELEASES = sorted(path.parent for path in (Path(__file__).parents[1] / "releases").glob("*/stored.toml"))
-KEPT = ("*.json", "*.jsonl", "*.pt", "snapshots/*", "traces/*", "workers/0/checkpoints/*")
+KEPT = ("*.json", "*.jsonl", "*.pt", "snapshots/*", "traces/*", "workers/0/checkpoints/*", "cells/*/*.json*")
 """The files of a run that are stored. Logs and pages are not: no later release reads them."""
 
 

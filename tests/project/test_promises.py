@@ -20,6 +20,7 @@ import offbeat as ob
 from offbeat import cli
 from offbeat.core.old_names import present_flags
 from offbeat.experiment import Comparison, rerun
+from offbeat.experiment.script_comparison import ScriptComparison
 from offbeat.names import read
 from tests import ROOT
 from tests.project.promises import RELEASES, Stored, public_names, stored_by
@@ -68,7 +69,7 @@ def joined(model: dict[str, Tensor]) -> Tensor:
 
 
 @pytest.mark.parametrize("release", RELEASES, ids=lambda path: path.name)
-def test_no_name_argument_or_flag_is_gone(release: Path) -> None:
+def test_no_name_argument_or_flag_is_gone_without_an_upgrade_step(release: Path) -> None:
     promised = set((release / "names.txt").read_text("utf-8").splitlines())
     assert {"ob.Replica(0: model)", "ob.methods.DiLoCo(period=)", "offbeat launch --workers"} <= promised
     objects = [name for name in promised if re.fullmatch(r"ob\.tasks\.\w+", name)]
@@ -77,7 +78,9 @@ def test_no_name_argument_or_flag_is_gone(release: Path) -> None:
         present = public_names([*(release / "imports.txt").read_text("utf-8").split(), *objects]) | OF_INSTANCES
         flags = {name.split()[-1] for name in present if " --" in name}
         gone = [name for name in promised - present if " ".join(present_flags(name.split(), flags)) not in present]
-    assert sorted(gone) == []
+    upgrade_steps = "".join(re.findall(r"(?s)### To upgrade\n(.*?)\n##", (ROOT / "CHANGELOG.md").read_text("utf-8")))
+    removed = set(re.findall(r"[\w-]+", " ".join(re.findall(r"`([^`]+)`", upgrade_steps))))
+    assert sorted(name for name in gone if re.findall(r"[\w-]+", name)[-1] not in removed) == []
 
 
 def public_imports() -> set[str]:
@@ -213,12 +216,23 @@ def test_a_simulated_run_is_repeated(stored: Stored) -> None:
     assert cli.main(["replay", str(stored.folder)]) == 0
 
 
-@pytest.mark.parametrize("stored", [s for s in STORED if s.command[0] == "compare"], ids=str)
+@pytest.mark.parametrize("stored", [s for s in STORED if s.command[0] == "compare" and not s.first], ids=str)
 def test_the_runs_of_a_comparison_are_repeated(stored: Stored) -> None:
     cells = Comparison.read(stored.folder).cells
     assert cells
     for cell in cells:
         assert rerun(cell.trace).figures["loss"] == pytest.approx(cell.figures["loss"], rel=1e-9)
+
+
+@pytest.mark.parametrize("stored", [s for s in STORED if s.command[0] == "compare" and s.first], ids=str)
+def test_the_comparison_of_a_script_has_its_scores_and_gets_its_page(stored: Stored, tmp_path: Path) -> None:
+    run = copy_of(stored, tmp_path)
+    assert [(row.label, round(row.score, 4)) for row in ScriptComparison.read(run).rows()] == [
+        ("alone", 0.5589),
+        ("gem", 0.6355),
+    ]
+    assert cli.main(["report", str(run)]) == 0
+    assert "0.6355" in (run / "index.html").read_text("utf-8")
 
 
 @pytest.mark.parametrize(
