@@ -28,6 +28,7 @@ from ray.util.metrics import Gauge
 
 from ._base import hash_seed
 from ._base.log import SERVER
+from ._base.redaction import without_secrets
 from .core.method import Method
 from .errors import LinkLost
 from .launcher.folder import holds_run
@@ -73,10 +74,13 @@ class HostActor:
         self.folder = Path(out) if self.store is None else Path(tempfile.mkdtemp(prefix="offbeat-"))
         exists = self.store.fetch(self.folder) if self.store else (self.folder / STARTED).exists()
         if not (restarted or resume) and holds_run(self.folder):
-            raise ValueError(f"out = {out!r} holds a run: continue it with resume=True, or name another folder")
+            raise ValueError(
+                f"out = {without_secrets(out)!r} holds a run: continue it with resume=True, or name another folder"
+            )
         if restarted and not exists:
             raise RuntimeError(
-                f"{out} does not exist on the node to which the run has moved: choose a folder that all nodes share"
+                f"{without_secrets(out)} does not exist on the node to which the run has moved: choose a folder that "
+                "all nodes share"
             )
         self.folder.mkdir(parents=True, exist_ok=True)
         (self.folder / STARTED).touch()

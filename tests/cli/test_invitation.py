@@ -65,6 +65,8 @@ def test_a_damaged_invitation_is_refused_and_not_repeated() -> None:
         with pytest.raises(ValueError, match="copy all of it again") as refusal:
             Invitation.read(text)
         assert word[3:12] not in str(refusal.value)
+    with pytest.raises(ValueError, match="this is not an invitation"):
+        Invitation.read("127.0.0.1:7460")
     with pytest.raises(ValueError, match="install the host's version"):
         Invitation.read(f"ob2{word[3:]}")
 

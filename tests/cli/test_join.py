@@ -275,13 +275,13 @@ def test_a_guest_without_a_host_says_what_it_has_tried(home: Home) -> None:
         ("launch --invite --advertise 127.0.0.1 --port 70000 train.py", "--port 70000: must be from 1"),
         ("launch --invite --advertise 127.0.0.1 --name a/b train.py", "--name 'a/b': use up to 64 letters"),
         ("server --invite --where file", "leave out --address-file"),
-        ("join train.py", "no invitation: give it before the script, or in OFFBEAT_INVITATION"),
-        ("join ob1abc", "no script"),
-        (f"join train.py ob1{'a' * 44}", "the invitation follows the script"),
-        ("join ob1abc train.py", "cut short or mistyped"),
-        ("join 127.0.0.1:7460 train.py", "this is not an invitation"),
-        ("join ob1abc missing.py", "missing.py: there is no such file"),
-        ("join --workers 0 ob1abc train.py", "workers"),
+        ("join train.py", "no invitation: run this command at a terminal, which asks for it, or set OFFBEAT_INV"),
+        ("join", "no script"),
+        (f"join train.py ob1{'a' * 44}", "the command has the invitation"),
+        (f"join ob1{'a' * 44} train.py", "the command has the invitation"),
+        (f"join --trainer ob1{'a' * 44} train.py", "the command has the invitation"),
+        ("join missing.py", "missing.py: there is no such file"),
+        ("join --workers 0 train.py", "workers"),
     ],
 )
 def test_bad_input_is_refused_before_anything_starts(
@@ -340,7 +340,8 @@ def test_a_guest_carries_on_when_the_host_is_gone_and_the_old_host_stays_apart(
     assert ob.Trace.read(folder / "trace.jsonl").header["optimizer"] == "SGD(lr=0.001)"
     assert sum(gradient_counts(folder / "trace.jsonl").values()) == 120 - done
     assert Invitation.stored(folder).token != old.token
-    home.ends(home.processes.offbeat("join", "--out", folder.name, old.word, *script), 2, "holds a run already")
+    late = home.processes.offbeat("join", "--out", folder.name, *script, OFFBEAT_INVITATION=old.word)
+    home.ends(late, 2, "holds a run already")
 
 
 def test_both_machines_are_taken_back_and_returned(home: Home) -> None:

@@ -32,7 +32,7 @@ def test_each_gpu_gets_a_worker_only_with_an_invitation(
 ) -> None:
     pretend_cuda(monkeypatch, gpus)
     assert parse(LaunchCommand, "launch", ["--invite", "train.py"]).workers == workers
-    assert parse(JoinCommand, "join", ["word", "train.py"]).workers == workers
+    assert parse(JoinCommand, "join", ["train.py"]).workers == workers
     assert parse(LaunchCommand, "launch", ["--invite", "--workers", "5", "train.py"]).workers == 5
     assert parse(LaunchCommand, "launch", ["train.py", "--invite"]).workers == 2
 

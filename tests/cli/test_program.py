@@ -36,8 +36,7 @@ def test_an_installed_command_begins_the_program_unless_it_is_the_value_of_a_fla
     launch = parse(LaunchCommand, "launch", ["--track", "wandb", "csv", "--trainer", "tune", "sft", "--workers", "9"])
     assert (launch.track, launch.workers, launch.script) == (("wandb", "csv"), 2, ("tune", "sft", "--workers", "9"))
     for name in "tune", "absent":
-        assert parse(JoinCommand, "join", ["--trainer", "INVITATION", name, "sft"]).script == (name, "sft")
-        assert parse(JoinCommand, "join", ["INVITATION", "--trainer", name, "sft"]).script == (name, "sft")
+        assert parse(JoinCommand, "join", ["--trainer", name, "sft"]).script == (name, "sft")
 
 
 def test_machines_may_have_a_command_in_different_files(commands: Path) -> None:

@@ -35,12 +35,12 @@ def test_two_pcs_fine_tune_a_pretrained_model_and_the_result_loads(processes, mo
     )
     (processes.folder / "lora.py").write_text(short)
 
-    def start(*words):
-        return processes.offbeat(*words, "--trainer", "lora.py", forked=False, HF_HUB_OFFLINE="1")
+    def start(*words, **variables):
+        return processes.offbeat(*words, "--trainer", "lora.py", forked=False, HF_HUB_OFFLINE="1", **variables)
 
     host = start("launch", "--invite", "--advertise", "127.0.0.1")
     wait_until(lambda: "invitation is only in" in processes.output(host), "the invitation")
-    guest = start("join", Invitation.stored(processes.folder / "runs/launch").word)
+    guest = start("join", OFFBEAT_INVITATION=Invitation.stored(processes.folder / "runs/launch").word)
     for process in host, guest:
         assert processes.wait(process) == 0, processes.output(process)
     assert "the run is complete: 8 of 8" in processes.output(guest)

@@ -30,7 +30,7 @@ def whole_file(path: Path, durable: bool = True, private: bool = False) -> Itera
     part = path.with_name(f"{path.name}.part")
     try:
         remove(part)  # an earlier one would keep its permissions
-        with open(part, "xb", opener=_create_private if private else None) as file:
+        with open(part, "xb", opener=create_private if private else None) as file:
             yield file
             if durable:
                 file.flush()
@@ -48,6 +48,13 @@ def replace_text(path: Path, text: str, private: bool = False) -> None:
     """Write a `whole_file` of text, without waiting for the disk."""
     with whole_file(path, durable=False, private=private) as file:
         file.write(text.encode())
+
+
+def append_privately(path: Path, buffering: int = -1) -> BinaryIO:
+    """Open a file to append to. If it is new, other users cannot read it."""
+    with suppress(FileExistsError):
+        os.close(create_private(os.fspath(path), os.O_WRONLY | os.O_CREAT | os.O_EXCL))
+    return open(path, "ab", buffering)
 
 
 def replace(source: Path, target: Path, patience: float = PATIENCE) -> None:
@@ -98,9 +105,10 @@ def _patiently(change: Callable[[], None], path: Path, patience: float) -> None:
         pause = min(2 * pause, 0.2)
 
 
-def _create_private(name: str, flags: int) -> int:
+def create_private(name: str, flags: int) -> int:
+    """An ``opener`` for a new file that other users cannot read."""
     if sys.platform == "win32":
-        from .windows import create_private
+        from . import windows
 
-        return create_private(os.fspath(name))
+        return windows.create_private(os.fspath(name))
     return os.open(name, flags, 0o600)

@@ -14,6 +14,8 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from typing import TextIO
 
+from .redaction import without_secrets
+
 TREE = logging.getLogger("offbeat")
 SERVER = logging.getLogger("offbeat.server")
 WORKER = logging.getLogger("offbeat.worker")
@@ -37,8 +39,8 @@ def printable(text: str) -> str:
 
 
 def _make_printable(record: logging.LogRecord) -> bool:
-    """A line may quote another machine, and a script may send it to any handler."""
-    record.msg, record.args = printable(record.getMessage()), None
+    """A line may quote another machine or an address, and a script may send it to any handler."""
+    record.msg, record.args = printable(without_secrets(record.getMessage())), None
     return True
 
 
@@ -66,6 +68,9 @@ class Lines(logging.StreamHandler[TextIO]):
     def emit(self, record: logging.LogRecord) -> None:
         self.stream = sys.stderr
         super().emit(record)
+
+    def format(self, record: logging.LogRecord) -> str:
+        return without_secrets(super().format(record))  # also in the traceback of a tracker
 
     def handleError(self, record: logging.LogRecord) -> None:
         if not isinstance(sys.exc_info()[1], OSError | ValueError):  # ValueError: the stream is closed

@@ -59,7 +59,7 @@ COMMANDS = {
     "join": CommandEntry(
         "join",
         "JoinCommand",
-        "Join a run on another machine: offbeat join [OPTIONS] INVITATION SCRIPT [ARGUMENTS], or -m MODULE.",
+        "Join a run on another machine: offbeat join [OPTIONS] SCRIPT [ARGUMENTS], or -m MODULE.",
     ),
     "server": CommandEntry(
         "run",

@@ -21,6 +21,7 @@ from rich.table import Table
 from rich.text import Text
 
 from .._base.log import printable
+from .._base.redaction import without_secrets, without_values
 from .._base.throughput import Names, Throughput, optimizer_text, percent, times
 from ..launcher.terminal import COLOUR
 from .quoting import for_sh
@@ -117,8 +118,15 @@ def throughput_remarks(figures: Mapping[str, float]) -> list[str]:
     return [say(figures[name]) for name, say in words.items() if figures.get(name) is not None]
 
 
-def command_line(argv: Sequence[str]) -> str:
-    return printable(for_sh(["offbeat", *argv]))
+def stored_command(argv: Sequence[str], script: Sequence[str] = ()) -> str:
+    """The command ``offbeat ARGV``, which ends with the ``script``, for a file: it has no value of the script's arguments."""
+    own = map(without_secrets, argv[: len(argv) - len(script)])
+    return printable(for_sh(["offbeat", *own, *without_values(script)]))
+
+
+def command_line(argv: Sequence[str], script: Sequence[str] = (), console: Console = err) -> str:
+    """The same command for the user to repeat. It is complete only at a terminal, since other output may be a log."""
+    return printable(for_sh(["offbeat", *argv])) if console.file.isatty() else stored_command(argv, script)
 
 
 ShowProgress = Callable[[int, str], None]

@@ -20,7 +20,7 @@ from ..simulator.run import Run
 from ..trace import Rollback, Trace, Undo, file_in
 from ..watch.status import RunStatus
 from .board import work_done
-from .display import command_line, err, out, page, read_for_page, shown
+from .display import err, out, page, read_for_page, shown
 from .flags import value_of
 
 
@@ -97,7 +97,7 @@ def read_trace(folder: Path) -> Trace:
     return read_for_page(path) if path.exists() else Trace()
 
 
-def write_results(trace: Trace, folder: Path, argv: Sequence[str], model: bool, unfinished: str = "") -> None:
+def write_results(trace: Trace, folder: Path, command: str, model: bool, unfinished: str = "") -> None:
     """Write the summary and the page of a run that has ended, with a ``model`` or without. See also `unfinished_work`."""
     figures: dict[str, float] = {}
     if model:
@@ -107,7 +107,7 @@ def write_results(trace: Trace, folder: Path, argv: Sequence[str], model: bool, 
         figures = {n: v for n, v in (run.summary() | totals).items() if v == v}
     failure = WATCHDOG if trace.verdict else ""
     summary = {
-        "command": command_line(argv),
+        "command": command,
         "failure": failure,
         "message": trace.verdict,
         "incomplete": [*trace.shortfalls, unfinished] if unfinished else trace.shortfalls,

@@ -197,7 +197,6 @@ def _script(command: Any, argv: Sequence[str]) -> tuple[Sequence[str], Sequence[
     parts = (command, *all_methods(), *TASKS.values())
     switches = {f.name.replace("_", "-") for part in parts for f in fields(part) if f.type in (bool, "bool")}
     before = flag = ""
-    awaits_invitation = any(f.name == "invitation" for f in fields(command))
     for i, word in enumerate(argv):
         if word == "--":
             return argv[:i], argv[i + 1 + _python(argv[i + 1 :]) :]
@@ -208,10 +207,8 @@ def _script(command: Any, argv: Sequence[str]) -> tuple[Sequence[str], Sequence[
         is_free = not (value or word.startswith("-") or _is_listed(word, flag, command, argv))
         if word == "-m" or (is_free and (word.endswith(".py") or Path(word).is_file())):
             return argv[:i], argv[i:]
-        if is_free and flag not in LISTS:
-            if installed(word) or ("--trainer" in argv[:i] and not awaits_invitation):
-                return argv[:i], argv[i:]
-            awaits_invitation = False
+        if is_free and flag not in LISTS and (installed(word) or "--trainer" in argv[:i]):
+            return argv[:i], argv[i:]
         before = word
     return argv, ()
 

@@ -18,6 +18,7 @@ from typing import Self
 
 from .._base import interfaces
 from .._base.files import whole_file
+from .._base.redaction import without_values
 from .._base.token import SECRET, is_loopback
 from .display import err, shown
 from .quoting import for_all_shells, for_powershell, for_sh
@@ -116,17 +117,22 @@ class Invitation:
         with whole_file(folder / FILE, private=True) as file:
             file.write(f"{self.word}\n".encode())
 
-    def show(self, folder: Path, script: Sequence[str], sends_data: bool = True) -> None:
-        """Print the command with which a machine joins. Output that is no terminal may be a log, so it names the file."""
+    def show(self, folder: Path, script: Sequence[str], sends_data: bool = True, is_trainer: bool = False) -> None:
+        """Print the command with which a machine joins, and the invitation that it asks for.
+
+        Output that is no terminal may be a log. It gets neither the invitation nor the values of the script's arguments.
+        """
         err.print(
             f"offbeat: this run is at {shown(', '.join(self.hosts))}, port {self.port}. On each other machine, run"
         )
         is_private = err.file.isatty()
-        join = f"offbeat join {self.word if is_private else 'INVITATION'}"
         words = [Path(script[0]).as_posix(), *script[1:]]  # Windows reads these slashes too
-        err.print(f"\n  {join} {shown(for_sh(words))}\n")
+        words = ["--trainer"] * is_trainer + (words if is_private else without_values(words))
+        err.print(f"\n  offbeat join {shown(for_sh(words))}\n")
         if for_all_shells(words) is None:
-            err.print(f"or in PowerShell\n\n  {shown(for_powershell(join, words))}\n")
+            err.print(f"or in PowerShell\n\n  {shown(for_powershell('offbeat join', words))}\n")
+        if is_private:
+            err.print(f"and paste this invitation when it asks\n\n  {self.word}\n")
         if sends_data:
             err.print(
                 "offbeat: machines that join can read your training data. To prevent that, launch with --local-data"

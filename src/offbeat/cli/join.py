@@ -5,27 +5,27 @@ from __future__ import annotations
 import getpass
 import math
 import os
-import re
 import sys
 import textwrap
 from collections.abc import Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
-from typing import Annotated, Any, Self
+from typing import Annotated, Any, ClassVar, Self
 
 from .._base import hash_seed, start_seed
 from .._base.log import STAMPED, Lines, lines_to
+from .._base.redaction import INVITATION
 from ..core.values import require, require_count
 from ..errors import LinkLost
 from ..runtime.shutdown import grace
 from ..watch.status import RunStatus
-from .arguments import Positional, arg
+from .arguments import arg
 from .board import board
 from .command import FAILED, INTERRUPTED, PARTLY, Command, usage_errors, writable
 from .display import command_line, err, line_printer, shown, tell
 from .ending import show_model, show_outcome, show_own_files
-from .invitation import ADVICE, PREFIX, Invitation
+from .invitation import ADVICE, Invitation
 from .machine import default_workers, introduce, worker_variables
 from .program import trainer_variables, worker_command
 from .unblocked import unblocked_output
@@ -37,13 +37,13 @@ PATIENCE = 3600.0
 
 @dataclass(frozen=True)
 class JoinCommand(Command):
-    """Join a run on another machine: offbeat join [OPTIONS] INVITATION SCRIPT [ARGUMENTS], or -m MODULE."""
+    """Join a run on another machine: offbeat join [OPTIONS] SCRIPT [ARGUMENTS], or -m MODULE."""
 
-    invitation: Positional[
-        Annotated[str, arg(metavar="INVITATION", default_help=f"(default: ${VARIABLE}, or a prompt)")]
-    ] = field(default="", repr=False)
-    """The invitation that `offbeat launch --invite` or `offbeat server --invite` has printed. On a shared machine,
-    leave it out and paste it at the prompt, because other users can see a command's arguments."""
+    DETAILS: ClassVar = (
+        "The command asks for the invitation that `offbeat launch --invite` or `offbeat server --invite` has printed. "
+        f"Without a terminal, give it in {VARIABLE}."
+    )
+
     workers: Annotated[int, arg(default_help="(default: one per GPU, or 1)")] = 1
     """Number of workers on this machine. GPUs are assigned to them round-robin."""
     gpus: Annotated[float, arg(default_help="(default: one, shared if there are more workers)")] = 0.0
@@ -86,17 +86,16 @@ class JoinCommand(Command):
 
     @classmethod
     def defaults(cls, argv: Sequence[str]) -> Self:
+        _refuse_invitation_in(argv)
         return cls(workers=default_workers())
 
     def _read_invitation(self) -> Invitation:
-        """The invitation from the command line, the environment or a prompt. The workers do not inherit it."""
+        """The invitation from the environment or a prompt. The workers do not inherit it."""
         stored = os.environ.pop(VARIABLE, "")
-        if not (self.invitation or stored or sys.stdin.isatty()):
-            raise ValueError(f"no invitation: give it before the script, or in {VARIABLE}")
+        if not (stored or sys.stdin.isatty()):
+            raise ValueError(f"no invitation: run this command at a terminal, which asks for it, or set {VARIABLE}")
         try:
-            return Invitation.read(
-                self.invitation or stored or getpass.getpass("Paste the invitation (it is hidden): ")
-            )
+            return Invitation.read(stored or getpass.getpass("Paste the invitation (it is hidden): "))
         except EOFError:
             raise KeyboardInterrupt from None
 
@@ -111,7 +110,7 @@ class JoinCommand(Command):
         if self.trainer:
             words.append("--trainer")
         script = [Path(self.script[0]).as_posix(), *self.script[1:]]
-        return command_line(["launch", "--invite", "--resume", *words, *script])
+        return command_line(["launch", "--invite", "--resume", *words, *script], script)
 
     @lines_to(Lines(STAMPED))
     def run(self, argv: Sequence[str]) -> int:
@@ -123,11 +122,8 @@ class JoinCommand(Command):
 
         with usage_errors():
             if not self.script:
-                raise ValueError("no script: give the one that the host trains, as in offbeat join INVITATION train.py")
-            if any(re.search(rf"\b{PREFIX}[a-z2-7]{{40}}", word.lower()) for word in self.script):  # logs would have it
-                raise ValueError(
-                    "the invitation follows the script: put it first, as in offbeat join INVITATION train.py"
-                )
+                raise ValueError("no script: give the one that the host trains, as in offbeat join train.py")
+            _refuse_invitation_in(self.script)
             own = [flag.strip().lstrip("-") for flag in self.own.split(",")]
             command, variables = worker_command(self.script, self.trainer), {"OFFBEAT_PATIENCE": "inf"}
             variables |= {"OFFBEAT_USE_ALL": "1"} if self.use_all else {}
@@ -201,3 +197,11 @@ class JoinCommand(Command):
             err.print(f"offbeat: the run has failed: {shown(guest.result.verdict)}")
             return FAILED
         return PARTLY if end.failed else 0
+
+
+def _refuse_invitation_in(words: Sequence[str]) -> None:
+    if any(map(INVITATION.search, words)):
+        raise ValueError(
+            "the command has the invitation, and all users of this machine can read a command. Leave it out, and paste it "
+            f"at the prompt, or set {VARIABLE}"
+        )

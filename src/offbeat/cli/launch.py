@@ -34,7 +34,7 @@ from ..watch.status import RunStatus
 from .arguments import arg
 from .board import board
 from .command import FAILED, INTERRUPTED, PARTLY, Command, usage_errors, writable
-from .display import command_line, err, line_printer, shown
+from .display import command_line, err, line_printer, shown, stored_command
 from .ending import (
     read_trace,
     show_evaluation,
@@ -305,7 +305,7 @@ class LaunchCommand(Command):
             err.print(f"offbeat: worker {worker} has failed and is not restarted: {shown(why)}")
         trace = read_trace(folder)
         show_outcome(RunStatus(last))
-        write_results(trace, folder, argv, model=True)
+        write_results(trace, folder, stored_command(argv, self.script), model=True)
         show_model(folder)
         if show_verdict(trace):
             return FAILED
@@ -416,7 +416,7 @@ class LaunchCommand(Command):
         if end.whole:
             show_outcome(last)
             show_evaluation(trace)
-        write_results(trace, folder, argv, end.whole, unfinished)
+        write_results(trace, folder, stored_command(argv, self.script), end.whole, unfinished)
         if end.whole:
             show_model(folder)
             show_own_files(last, self.script)
@@ -430,7 +430,7 @@ class LaunchCommand(Command):
             if self.out is None:
                 flags += ["--out", str(folder)]
             wait = " The other machines wait." if self.invite and end.ending is not RunOutcome.OVER else ""
-            command = command_line([argv[0], *flags, *argv[1:]])
+            command = command_line([argv[0], *flags, *argv[1:]], self.script)
             err.print(f"offbeat: the run is incomplete: {unfinished}.{wait} To continue it, run\n  {shown(command)}")
         if show_verdict(trace):
             return FAILED
@@ -448,8 +448,7 @@ class LaunchCommand(Command):
     def _show_invitation(self, folder: Path) -> str:
         """Print the invitation that the server has stored. Returns its token."""
         invitation = Invitation.stored(folder)
-        script = ["--trainer", Path(self.script[0]).as_posix(), *self.script[1:]] if self.trainer else self.script
-        invitation.show(folder, script, sends_data=not self.local_data)
+        invitation.show(folder, self.script, not self.local_data, self.trainer)
         return invitation.token
 
     def _invitation_flags(self) -> list[str]:

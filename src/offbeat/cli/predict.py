@@ -29,7 +29,7 @@ from ..simulator.speedup import lengths
 from ..trace import Trace
 from .arguments import Positional, arg
 from .command import Command, usage_errors, writable
-from .display import command_line, counting, err, out, progress, shown, table
+from .display import counting, err, out, progress, shown, stored_command, table
 from .flags import ModuleNames, preset_of
 
 RecordPath = Annotated[Positional[Path], arg(metavar="RUN")]
@@ -86,7 +86,7 @@ class Predict(Command):
         for note in (*record.notes, *failures):
             err.print(f"offbeat: {shown(note)}")
         result = {
-            "command": command_line(argv),
+            "command": stored_command(argv),
             "record": {
                 f.name: repr(getattr(record, f.name)) for f in fields(record) if f.name not in ("speed", "notes")
             },

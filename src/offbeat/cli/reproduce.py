@@ -28,7 +28,7 @@ from ..tasks import catalogue
 from ..tasks.recipe import OnDevice, Recipe
 from .arguments import Positional, arg
 from .command import FAILED, Command, UsageError, usage_errors, writable
-from .display import command_line, err, out, progress, shown, table
+from .display import err, out, progress, shown, stored_command, table
 from .on_ray import executor
 
 ALL = "all"
@@ -159,7 +159,7 @@ class Reproduce(Command):
         if commits := sorted({each.commit for each in outcomes.values()} - {""}):
             code["commit"] = " and ".join(commits)
         content = {
-            "command": command_line(argv),
+            "command": stored_command(argv),
             "date": datetime.now(UTC).date().isoformat(),
             **{name: round(seconds) for name, seconds in spent.items()},
             "machine": machine_of(outcomes.values()),

@@ -19,6 +19,7 @@ import torch
 from .. import tracking
 from .._base.json import dumps
 from .._base.log import Lines, lines_to
+from .._base.redaction import without_values
 from ..auto.choice import Automatic
 from ..core.values import require, require_count
 from ..errors import Failure
@@ -39,7 +40,6 @@ from ..watch.watcher import Watcher
 from .arguments import Positional, arg
 from .command import FAILED, INTERRUPTED, Command, usage_errors, writable
 from .display import (
-    command_line,
     counting,
     err,
     out,
@@ -48,6 +48,7 @@ from .display import (
     read_for_page,
     show_throughput,
     shown,
+    stored_command,
     table,
     watching,
 )
@@ -69,7 +70,7 @@ from .flags import (
 )
 from .on_ray import executor
 from .quoting import for_sh
-from .simulate_script import CURE, ScriptComparer, digest_of, has_summary, program_of, simulate_script
+from .simulate_script import CURE, ScriptComparer, has_summary, identity_of, program_of, simulate_script
 
 SCRIPT_METHODS = "auto", "dana-zero", "gem", "slowmo", "pull-gossip", "all-reduce"
 """What a script is compared with by default: whole steps, and the five papers."""
@@ -216,10 +217,10 @@ class Simulate(Command):
             typed = typed_variables(self.method, argv, self.script)
             gradients = self.gradients if "gradients" in given else None
             order = SimulationOrder(
-                repr(self._cluster()), for_sh(self.script), self.seed, self.gain, self.adapt, gradients
+                repr(self._cluster()), for_sh(without_values(self.script)), self.seed, self.gain, self.adapt, gradients
             )
             trackers = {tracker: tracking.find(tracker) for tracker in self.track}
-            about = {"command": command_line(argv), "digest": digest_of(program, self.imports)}
+            about = identity_of(argv, program, self.imports)
             name = "auto" if method is None else method.name
             default = Path("runs") / f"{name}-{Path(program.name).stem}-{workers}w"
             folder, lock = claim(
@@ -282,7 +283,7 @@ class Simulate(Command):
             failure, message, status = WATCHDOG, verdict, FAILED
         throughput = simulation.trace.throughput()
         summary = {
-            "command": command_line(argv),
+            "command": stored_command(argv),
             "failure": failure,
             "message": message,
             "figures": figures,
@@ -406,8 +407,7 @@ class Compare(Command):
             grid = replace(self.grid, **{name: value for name, value in defaults.items() if name not in given})
             program = program_of(self.script, self.trainer, self.imports, self.memory)
             header = {
-                "command": command_line(argv),
-                "digest": digest_of(program, self.imports),
+                **identity_of(argv, program, self.imports),
                 "is_trainer": self.trainer,
                 "pattern": self.score,
                 "is_higher_better": self.higher_is_better,
@@ -431,7 +431,7 @@ class Compare(Command):
             folder = choose(self.out, default, self.resume, _same_command(argv, methods=grid.settings), CURE)
             if self.resume and grid.lr is None:
                 grid = _with_stored_rate(grid, folder)
-            header = {"command": command_line(argv), **grid.header()}
+            header = {"command": stored_command(argv), **grid.header()}
             writable(folder)
             comparison = Comparison(header, _finished_cells(folder, header) if self.resume else [])
             where = None if self.on == "here" else executor()
@@ -537,7 +537,7 @@ def _with_stored_rate(grid: Grid, folder: Path) -> Grid:
 
 def _same_command(argv: Sequence[str], **entries: object) -> Callable[[Path], bool]:
     """A function that returns whether a folder has the results of this same command, which would be equal again."""
-    return partial(_has_entries, command=command_line(argv), **entries)
+    return partial(_has_entries, command=stored_command(argv), **entries)
 
 
 def _has_entries(folder: Path, /, **entries: object) -> bool:

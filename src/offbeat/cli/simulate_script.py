@@ -17,6 +17,7 @@ from typing import Any
 
 from .._base.cpus import cpus
 from .._base.provenance import versions
+from .._base.redaction import arguments_digest, without_values
 from ..core.method import Method
 from ..experiment import Grid
 from ..experiment.script_cells import AloneFailed, ScriptCells
@@ -26,7 +27,7 @@ from ..launcher.folder import claim, holds_run
 from ..replica.simulated.folder import SimulationOrder, SimulationStatus
 from ..runtime.shutdown import grace
 from .command import FAILED, INTERRUPTED, USAGE, UsageError, usage_errors, writable
-from .display import command_line, err, out, page, shown, table
+from .display import command_line, err, out, page, shown, stored_command, table
 from .flags import typed_variables
 from .program import import_variables, seeding_variables, trainer_variables, worker_command
 from .quoting import for_sh
@@ -43,6 +44,7 @@ LINE_EVERY = 15.0
 SHARED = (
     "script",
     "digest",
+    "arguments",
     "is_trainer",
     "pattern",
     "is_higher_better",
@@ -62,10 +64,14 @@ def program_of(script: Sequence[str], is_trainer: bool, imports: Sequence[str], 
     return UserProgram(script, worker_command(script, is_trainer), variables)
 
 
-def digest_of(program: UserProgram, imports: Sequence[str]) -> str:
-    """Changes with the text of the script and of the files to import."""
+def identity_of(argv: Sequence[str], program: UserProgram, imports: Sequence[str]) -> dict[str, str]:
+    """The command for a summary, a digest of the script and of the files to import, and one of the script's arguments."""
     files = [path for word in (program.words[0], *imports) if (path := Path(word)).is_file()]
-    return hashlib.sha256(b"".join(path.read_bytes() for path in files)).hexdigest()[:16]
+    return {
+        "command": stored_command(argv, program.words),
+        "digest": hashlib.sha256(b"".join(path.read_bytes() for path in files)).hexdigest()[:16],
+        "arguments": arguments_digest(program.words),
+    }
 
 
 def simulate_script(
@@ -119,7 +125,7 @@ class ScriptComparer:
             program = program.with_variables({"OMP_NUM_THREADS": str(max(1, cpus() // jobs))})
         self.program, self.methods, self.grid, self.jobs = program, methods, grid, jobs
         self.header = header | {
-            "script": list(program.words),
+            "script": without_values(program.words),
             "name": Path(program.name).name,
             "methods": {label: repr(method) for label, method in methods.items()},
             "workers": list(grid.workers),
@@ -158,10 +164,19 @@ class ScriptComparer:
         """What ``folder`` holds, if that is no comparison whose cells this one can use."""
         if (earlier := ScriptComparison.read(folder)) is None:
             return "another kind of run"
+        stored = earlier.header
+        if "arguments" not in stored:  # up to 0.12, a comparison had their values
+            stored = stored | {
+                "script": without_values(stored["script"]),
+                "arguments": arguments_digest(stored["script"]),
+            }
         for name in SHARED:
-            if (theirs := earlier.header.get(name)) != (ours := self.header[name]):
-                is_edited = name == "digest"
-                return f"a comparison {'of another version of the script' if is_edited else f'with {name} = {theirs}, not {ours}'}"
+            if (theirs := stored.get(name)) != (ours := self.header[name]):
+                unshown = {
+                    "digest": "of another version of the script",
+                    "arguments": "with other arguments for the script",
+                }
+                return f"a comparison {unshown.get(name, f'with {name} = {theirs}, not {ours}')}"
         other = next(
             (m for m, text in earlier.header["methods"].items() if self.header["methods"].get(m, text) != text), ""
         )
@@ -170,7 +185,7 @@ class ScriptComparer:
     def _cells(self, comparison: ScriptComparison, folder: Path) -> ScriptCells:
         header = self.header
         order = SimulationOrder(
-            "", for_sh(self.program.words), adapts=header["adapts"], gradients=header["gradients"], is_cell=True
+            "", for_sh(header["script"]), adapts=header["adapts"], gradients=header["gradients"], is_cell=True
         )
         programs = {label: self.program.with_variables(typed_variables(label)) for label in (ALONE, *self.methods)}
         scoring = header["pattern"], header["is_higher_better"]
@@ -229,6 +244,6 @@ class ScriptComparer:
             flags += ["--gain", f"{best.gain:g}"] * (best.gain != 1) + ["--adapt"] * self.header["adapts"]
             flags += ["--trainer"] * self.header["is_trainer"]
             verdict = comparison.payoff(best).verdict
-            command = command_line(["launch", *flags, *self.program.words])
+            command = command_line(["launch", *flags, *self.program.words], self.program.words, out)
             out.print(f"best score{f' ({verdict})' if verdict else ''}: {shown(command)}", soft_wrap=True)
         page(comparison, folder)

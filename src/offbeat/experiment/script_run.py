@@ -12,8 +12,9 @@ from typing import Any, NamedTuple
 
 from .._base import hash_seed, last_words, start_seed
 from .._base.children import KILLED, Child
-from .._base.files import replace_text
+from .._base.files import append_privately, replace_text
 from .._base.json import dumps
+from .._base.redaction import without_values_of
 from ..core.method import Method
 from ..replica.simulated import folder as files
 from ..replica.simulated.folder import TRACE, SimulationOrder, SimulationStatus
@@ -85,7 +86,7 @@ class ScriptProcess:
             self.child = Child(program.command, variables, shares_terminal=True)
             return
         variables |= {"OFFBEAT_OUTPUT_FOLDER": str((folder / "files").absolute()), "PYTHONUNBUFFERED": "1"}
-        with (folder / OUTPUT).open("wb") as output:
+        with append_privately(folder / OUTPUT) as output:  # scripts print their arguments
             self.child = Child(
                 program.command, variables, stdin=subprocess.DEVNULL, stdout=output, stderr=subprocess.STDOUT
             )
@@ -131,7 +132,8 @@ class ScriptProcess:
         """The end of a cell's output, apart from offbeat's own lines."""
         with contextlib.suppress(OSError):
             lines = (self.folder / OUTPUT).read_text("utf-8", "replace").splitlines() if self._is_cell else []
-            return next((line[:300] for line in reversed(lines) if line.strip() and not is_own_line(line)), "")
+            last = next((line for line in reversed(lines) if line.strip() and not is_own_line(line)), "")
+            return without_values_of(self.program.words, last)[:300]
         return ""
 
 

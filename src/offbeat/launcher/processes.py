@@ -9,6 +9,7 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 
 from .._base.children import Child
+from .._base.files import append_privately
 from .._base.stopping import Request
 from . import head_start
 from .terminal import VirtualTerminal, plain
@@ -20,8 +21,11 @@ TAIL = 1 << 14
 
 
 class LogFile:
-    """A file to append to. If it cannot be written, for example on a full disk, output waits in memory. At most
-    `MAX_PENDING` bytes are kept, the newest."""
+    """A file to append to. Only its owner can read it, since scripts print their arguments.
+
+    If it cannot be written, for example on a full disk, output waits in memory. At most `MAX_PENDING` bytes are kept, the
+    newest.
+    """
 
     def __init__(self, path: Path) -> None:
         self.path = path
@@ -29,7 +33,7 @@ class LogFile:
 
     def add(self, data: bytes) -> None:
         self._pending += data
-        with contextlib.suppress(OSError), open(self.path, "ab", buffering=0) as file:
+        with contextlib.suppress(OSError), append_privately(self.path, buffering=0) as file:
             del self._pending[: file.write(self._pending)]
         del self._pending[:-MAX_PENDING]
 

@@ -12,6 +12,7 @@ from pathlib import Path, PurePosixPath
 from typing import IO, cast
 
 from .._base.files import remove, whole_file
+from .._base.redaction import without_secrets
 from . import cifar, language, mnist
 from .data import Source, algorithm_of
 from .transfer import CHUNK, ShowBytes, TransferFailed, fetch, size_of
@@ -89,7 +90,7 @@ def _from_any(
         try:
             _from_one(url, part, checksums, tell, meter)
         except TransferFailed as failure:
-            reasons.append(f"{url} ({failure})")
+            reasons.append(without_secrets(f"{url} ({failure})"))
             kept += size_of(part)
         else:
             for partial in list(target.glob(f"{remote}.*.download")):
@@ -102,7 +103,7 @@ def _from_any(
 def _from_one(url: str, part: Path, checksums: dict[str, str], tell: Tell, meter: Meter) -> None:
     for is_last in (False, True):
         present = size_of(part)
-        tell(f"downloading {url}" + (f", from byte {present:,} on" if present else ""))
+        tell(f"downloading {without_secrets(url)}" + (f", from byte {present:,} on" if present else ""))
         with meter() as show:
             was_broken = fetch(url, part, tell, show)
         try:

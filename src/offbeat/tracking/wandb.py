@@ -29,7 +29,8 @@ class WandB(Tracker):
             name=name,
             config=dict(parameters),
             mode=None if "WANDB_MODE" in os.environ or _has_credentials() else "offline",
-            settings=wandb.Settings(silent=True, console="off"),
+            # its metadata would have this command line, with the arguments of a script
+            settings=wandb.Settings(silent=True, console="off", x_disable_meta=True),
         )
         self._run.define_metric("*", step_metric="gradients")
 

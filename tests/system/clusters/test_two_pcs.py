@@ -25,6 +25,7 @@ from tests.system.clusters.namespaces import Machines, missing
 pytestmark = pytest.mark.skipif(bool(missing("setsid")), reason=missing("setsid") or "nothing is missing")
 
 GUESTS = "laptop", "attic"
+INVITED = r"when it asks\s+(ob1\w+)\s"
 PORT, STEPS = 7460, 50 * 64
 GATED = """        from offbeat.replica.exit import interrupted
         from tests.support.gate import Gate
@@ -33,6 +34,12 @@ GATED = """        from offbeat.replica.exit import interrupted
 
 
 Start = Callable[[str, str], Terminal]
+
+
+def invited(guest: Terminal, word: str) -> Terminal:
+    guest.wait_for("Paste the invitation")
+    guest.type(f"{word}\n")
+    return guest
 
 
 @pytest.fixture
@@ -91,14 +98,12 @@ def test_what_the_page_says(machines: Machines, start: Start, tmp_path: Path) ->
         wait_until(has_steps, f"steps of {workers}", 100)
 
     desktop = start("desktop", launch)
-    word = desktop.wait_for(r"offbeat join (\w+) train.py")[1]
+    word = desktop.wait_for(INVITED)[1]
     assert Invitation.read(word).addresses == [f"tls://{machines.address('desktop')}:{PORT}"]
-    laptop = start("laptop", join.replace("INVITATION", word))
+    laptop = invited(start("laptop", join), word)
     train(0, 1)
 
-    attic = start("attic", join_small.replace("INVITATION", ""))  # late, and with a small card
-    attic.wait_for("Paste the invitation")
-    attic.type(f"{word}\n")
+    attic = invited(start("attic", join_small), word)  # late, and with a small card
     train(0, 1, 2)
     for terminal in desktop, laptop, attic:
         terminal.wait_for(r"desktop +[\d.,]+/s +\d+ % .* the host")
@@ -114,7 +119,7 @@ def test_what_the_page_says(machines: Machines, start: Start, tmp_path: Path) ->
     desktop.wait(130)
     attic.wait_for("the host has stopped the run")
     resumed = start("desktop", resume)
-    assert resumed.wait_for(r"offbeat join (\w+) train.py")[1] == word
+    assert resumed.wait_for(INVITED)[1] == word
     train(0, 2)
     gate.open()
     resumed.wait(0)
@@ -122,7 +127,7 @@ def test_what_the_page_says(machines: Machines, start: Start, tmp_path: Path) ->
 
     server = start("desktop", serve)
     server.wait_for(word)
-    back = start("laptop", join.replace("INVITATION", word))
+    back = invited(start("laptop", join), word)
     back.wait(0)
     server.press_ctrl_c()
     server.wait(0)
@@ -148,14 +153,14 @@ def test_what_the_page_says(machines: Machines, start: Start, tmp_path: Path) ->
 def test_a_guest_tries_all_addresses_together_and_says_what_it_has_tried(machines: Machines, start: Start) -> None:
     """The firewall of the attic drops the packets, so its address is silent. The desktop has no host, and refuses."""
     silent, desktop = machines.address("attic"), machines.address("desktop")
-    nowhere = start("laptop", f"offbeat join {Invitation((silent, desktop), PORT, '0' * 32).word} train.py")
+    nowhere = invited(start("laptop", "offbeat join train.py"), Invitation((silent, desktop), PORT, "0" * 32).word)
     nowhere.wait(3)
     assert re.search(
         rf"{silent}:{PORT}.*\n.*{desktop}:{PORT} \(Connection refused\)\nWhat usually helps", nowhere.output
     )
 
     host = start("desktop", f"offbeat server --invite --advertise {silent},{desktop}")
-    guest = start("laptop", f"offbeat join {host.wait_for(r'join (ob[0-9a-z]+) ')[1]} train.py --epochs 1")
+    guest = invited(start("laptop", "offbeat join train.py --epochs 1"), host.wait_for(INVITED)[1])
     guest.wait_for(f"in the run at tls://{desktop}:{PORT}")
     Gate(str(machines.folder)).open()
     guest.wait(0)

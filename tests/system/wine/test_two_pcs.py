@@ -33,10 +33,11 @@ class PC:
         folder.mkdir()
         (folder / "train.py").write_text(script, newline="\r\n" if python == WINDOWS else "\n")
 
-    def offbeat(self, *words: str) -> Terminal:
+    def offbeat(self, *words: str, **variables: str) -> Terminal:
         script = [".\\train.py" if self.python == WINDOWS else "train.py", "--epochs", "5000"]
         command = [self.python, "-m", "offbeat", *words, "--name", self.folder.name, *script]
-        return Terminal(command, self.folder, OFFBEAT_GRACE="60")  # on a busy machine, Python can take 10 s to exit
+        # on a busy machine, Python can take 10 s to exit
+        return Terminal(command, self.folder, OFFBEAT_GRACE="60", **variables)
 
 
 @pytest.mark.parametrize("pythons", [(WINDOWS, sys.executable), (sys.executable, WINDOWS)], ids=["windows", "linux"])
@@ -53,8 +54,8 @@ def test_two_pcs_train_stop_resume_and_get_the_same_model(pythons: tuple[str, st
 
     port = str(free_port())  # another test could take the usual one before the resume
     with host.offbeat("launch", "--invite", "--advertise", "127.0.0.1", "--port", port) as first:
-        invitation = first.wait_for(r"offbeat join (ob1\w+) train\.py --epochs 5000")[1]
-        with guest.offbeat("join", invitation) as second:
+        invitation = first.wait_for(r"(?s)offbeat join train\.py --epochs 5000.*(ob1\w+)\s")[1]
+        with guest.offbeat("join", OFFBEAT_INVITATION=invitation) as second:
             second.wait_for("this machine is b")
             wait_for_guest()
             first.press_ctrl_c()
@@ -83,8 +84,8 @@ def test_a_windows_guest_carries_on_without_the_host_and_invites_the_third_pc(tm
 
     with ExitStack() as terminals:
         with host.offbeat("launch", "--invite", "--advertise", "127.0.0.1") as first:  # its end cuts the power
-            old = first.wait_for(r"offbeat join (ob1\w+) ")[1]
-            guests = [terminals.enter_context(pc.offbeat("join", old)) for pc in (heir, third)]
+            old = first.wait_for(r"(ob1\w+)\s")[1]
+            guests = [terminals.enter_context(pc.offbeat("join", OFFBEAT_INVITATION=old)) for pc in (heir, third)]
             wait_for_steps(host.folder / "runs/launch/trace.jsonl", 3)
             done = gradient_counts(host.folder / "runs/launch/trace.jsonl").total()
         shutil.rmtree(host.folder / "runs")
@@ -96,9 +97,9 @@ def test_a_windows_guest_carries_on_without_the_host_and_invites_the_third_pc(tm
         command[1:1] = "--advertise", "127.0.0.1"
         resumed = terminals.enter_context(Terminal([WINDOWS, "-m", "offbeat", *command], heir.folder))
         assert int(resumed.wait_for(r"at ([\d,]+) steps; that is a guest's copy")[1].replace(",", "")) > done / 2
-        new = resumed.wait_for(r"offbeat join (ob1\w+) ")[1]
+        new = resumed.wait_for(r"(ob1\w+)\s")[1]
         assert new != old
-        back = terminals.enter_context(third.offbeat("join", new))
+        back = terminals.enter_context(third.offbeat("join", OFFBEAT_INVITATION=new))
         wait_for_steps(heir.folder / "runs/join/trace.jsonl", 2)
         (heir.folder / "enough").touch()
         resumed.wait()

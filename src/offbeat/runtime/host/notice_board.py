@@ -8,6 +8,8 @@ import time
 from collections import deque
 from itertools import count
 
+from ..._base.redaction import without_secrets
+
 KEPT = 50
 """Notices in a status. A terminal that has missed more shows only these."""
 
@@ -27,7 +29,7 @@ class NoticeBoard(logging.Handler):
         self._own.log(record.levelno, record.getMessage())
 
     def post(self, text: str) -> None:
-        self._notices.append((next(self._names), time.perf_counter(), text))
+        self._notices.append((next(self._names), time.perf_counter(), without_secrets(text)))
 
     def notices(self) -> list[tuple[str, float, str]]:
         """For each notice a name that no other one of the run has, its age in seconds, and its text."""

@@ -31,7 +31,8 @@ from .model_file import MODEL
 SEATS = "machines.json"
 """The file in which a resumed run finds the numbers of each machine's workers."""
 PROGRAM = "program.json"
-"""The file in which it finds the first machine's `Program`, which has only digests."""
+"""The file in which it finds the first machine's `Program`, which has only digests. A password could be guessed from
+one, so the file is private."""
 PART = 1 << 19
 """The most bytes in a `ResultPart`."""
 
@@ -157,7 +158,7 @@ class Reception:
         with contextlib.suppress(OSError):  # the disk is full
             replace_text(self.folder / SEATS, dumps(self._seats.content()))
             if guest is self._first:
-                replace_text(self.folder / PROGRAM, msgspec.json.encode(guest.program).decode())
+                replace_text(self.folder / PROGRAM, msgspec.json.encode(guest.program).decode(), private=True)
         return seat
 
     def _compare_settings(self, guest: f.Guest, seat: Seat) -> str:

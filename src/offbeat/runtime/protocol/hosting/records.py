@@ -10,6 +10,7 @@ from typing import Any
 from torch import Tensor
 
 from ...._base.log import printable
+from ...._base.redaction import without_secrets
 from ....auto.best import BestModel
 from ....auto.pilot import Pilot
 from ....auto.watchdog import Vitals
@@ -273,7 +274,7 @@ class Records:
 
     def announce(self, notice: Notice) -> None:
         """Put a notice into the trace and the log."""
-        self.trace(notice)
+        self.trace(notice._replace(text=without_secrets(notice.text)))
         self.warn(notice.text)
 
     def log_quiet(self, session: Session) -> None:
