@@ -28,9 +28,10 @@ from .core.topology import (
     Torus,
 )
 from .core.values import ByWorkers
-from .errors import Deadlock, Diverged, Failure, LinkLost, WorkerLost
+from .errors import Deadlock, Diverged, Failure, LinkLost, RunRefused, WorkerLost
 from .experiment import Comparison, Grid, compare, rerun, tune
 from .replica.neighbours import main_process_first
+from .replica.per_worker import per_worker
 from .replica.replica import Replica
 from .shared_steps.script.micro_batches import MicroBatches
 from .simulator import presets
@@ -112,6 +113,7 @@ __all__ = [
     "RoundGossipMethod",
     "Rule",
     "Run",
+    "RunRefused",
     "Schedule",
     "Sequence",
     "ServerMethod",
@@ -130,6 +132,7 @@ __all__ = [
     "compare",
     "main_process_first",
     "methods",
+    "per_worker",
     "presets",
     "rerun",
     "simulate",

@@ -44,6 +44,21 @@ class MustRestart(SystemExit):
         self.reason = reason
 
 
+class RunRefused(ValueError):
+    """The run would give a wrong result, so it ends at all workers, and none is restarted. The message says what to change.
+
+    Inside of offbeat, call `Passes.refuse` or `Harness.refuse`. These tell the host first, which then refuses each
+    further request, so a script that catches the exception does not get on either. A worker that is not in the run
+    raises it directly, and its launcher stops the workers of that machine.
+    """
+
+    PREFIX = "the run is refused: "
+    ends_run = True  # see `LastWords`
+
+    def __str__(self) -> str:
+        return self.PREFIX + super().__str__()
+
+
 class LinkLost(ConnectionError):
     """The connection to another process is lost, or cannot be made. The message names that process and the reason."""
 

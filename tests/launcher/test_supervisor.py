@@ -46,10 +46,12 @@ DISK = (
     "RuntimeError: disk 7 at 0x7f3a",
 )
 REFUSAL = ("the traceback of a command that has started the script",)
+OWN_SUM = ("RunRefused: the run is refused: its sum is wrong",)
 NO_HOST = ("LinkLost: the host does not answer",)
 WORDS = {
     TYPO: LastWords(Status.WRONG_PROGRAM),
     REFUSAL: LastWords(Status.REFUSED, "change this"),
+    OWN_SUM: LastWords(Status.RUN_REFUSED, "the run is refused: its sum is wrong"),
     NO_HOST: LastWords(Status.CUT_OFF),
 }
 """What the scripts with these outputs leave for their launcher."""
@@ -898,3 +900,16 @@ def test_a_run_stops_if_its_main_worker_dies_again_and_again_before_a_new_checkp
             run(after=20.0)
     assert run.effects.count(Start("worker 0")) == starts
     assert any("6 times without writing a new checkpoint" in getattr(each, "text", "") for each in run.effects) != saves
+
+
+@pytest.mark.parametrize("first", [0, 1])
+def test_a_refused_run_stops_at_once_and_says_why_once(first: int) -> None:
+    run = FakeRun.with_joined_workers()
+    run.effects.clear()
+    run.exit(f"worker {first}", 1, OWN_SUM)
+    assert run.effects == [Terminate(f"worker {1 - first}")]
+    run.exit(f"worker {1 - first}", 1, OWN_SUM)
+    run.exit_terminated()
+    assert run.machine.ended
+    assert (run.machine.is_refused, run.machine.why) == (True, "the run is refused: its sum is wrong")
+    assert not [effect for effect in run.effects if isinstance(effect, Notify | Start)]

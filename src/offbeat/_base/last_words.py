@@ -41,6 +41,7 @@ class Status(IntEnum):
     WRONG_PROGRAM = 70  # see `PROGRAM_ERRORS`
     CUT_OFF = 75  # a connection has failed, which may work later
     REFUSED = 78  # by offbeat, with a message that says what to change
+    RUN_REFUSED = 65  # likewise, and no other worker may go on: see `RunRefused`
 
 
 class LastWords(NamedTuple):
@@ -51,6 +52,8 @@ class LastWords(NamedTuple):
     def of(cls, error: BaseException) -> LastWords:
         """Those of a script that ends with ``error``. A library may have raised that in the place of a refusal."""
         for each in error, error.__cause__, error.__context__:
+            if getattr(each, "ends_run", False) is True:
+                return cls(Status.RUN_REFUSED, str(each))
             if each is not None and _is_refusal(each):
                 return cls(Status.REFUSED, str(each))
         if isinstance(error, ConnectionError):

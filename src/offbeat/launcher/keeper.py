@@ -3,11 +3,15 @@
 from __future__ import annotations
 
 import contextlib
+import os
 import signal
+import tempfile
 import time
 from collections.abc import Sequence
+from pathlib import Path
 
 from .._base.children import TICK, Child
+from .._base.last_words import VARIABLE, LastWords, Status
 from .._base.log import LAUNCH
 from ..runtime.shutdown import SAME_SIGNAL
 from .records import ProcessRecord
@@ -17,16 +21,18 @@ def keep(command: Sequence[str], restarts: int) -> int:
     """Run a worker until it ends with status 0, and restart it if it dies, at most ``restarts`` times an hour.
 
     Returns the last exit status. After SIGTERM the worker is asked to stop, and Ctrl-C reaches it directly. It is then
-    not restarted. Only the main thread can call this, because it handles signals.
+    not restarted, and neither if its run is refused. Only the main thread can call this, because it handles signals.
     """
     record, signals = ProcessRecord("the worker", 0, False, ""), list[int]()
     with contextlib.ExitStack() as handlers:
         for number in signal.SIGINT, signal.SIGTERM:
             handlers.callback(signal.signal, number, signal.signal(number, lambda number, _: signals.append(number)))
+        words = Path(handlers.enter_context(tempfile.TemporaryDirectory(prefix="offbeat-")), "worker.exit")
         while True:
             record.started = time.perf_counter()
-            record.code, record.ended = _run(command, signals), time.perf_counter()
-            if not (record.code and restarts) or signals:
+            record.code, record.ended = _run(command, words, signals), time.perf_counter()
+            record.words = LastWords.take(words)
+            if not (record.code and restarts) or signals or record.status == Status.RUN_REFUSED:
                 return record.code
             if not record.count_restart(restarts):
                 LAUNCH.warning(
@@ -41,9 +47,9 @@ def keep(command: Sequence[str], restarts: int) -> int:
                 return record.code
 
 
-def _run(command: Sequence[str], signals: Sequence[int]) -> int:
+def _run(command: Sequence[str], words: Path, signals: Sequence[int]) -> int:
     """Run the worker once, and return its exit status. The first SIGTERM asks it to stop, and a later one kills it."""
-    child, asked, seen = Child(command, shares_terminal=True), 0.0, 0
+    child, asked, seen = Child(command, {**os.environ, VARIABLE: str(words)}, shares_terminal=True), 0.0, 0
     while (code := child.wait(TICK)) is None:
         if (count := signals.count(signal.SIGTERM)) > seen:
             if not seen:

@@ -120,6 +120,8 @@ class Supervisor:
         self.ending = RunOutcome.OVER
         self.why = ""
         """Why the run has failed."""
+        self.is_refused = False
+        """Whether that is a `RunRefused`."""
         self.failed: list[str] = []
         """Processes that have ended with an error and were not restarted."""
         self.ended = False
@@ -196,7 +198,11 @@ class Supervisor:
         was_listening = p.listening
         p.listening = False
         p.state = ProcessState.ENDED
-        if p.returns and self.phase is Phase.RUNNING:
+        if p.status == Status.RUN_REFUSED:
+            if not self.is_refused:
+                self.is_refused = True
+                self._stop(now, RunOutcome.FAILED, p.refusal)
+        elif p.returns and self.phase is Phase.RUNNING:
             p.state = ProcessState.WAITING
             p.restart_at = now
             p.returns = False
@@ -204,7 +210,7 @@ class Supervisor:
             p.killed = False
         elif p.terminated or p.killed:
             has_failed = p.code != 0 if p.is_server else p.code > 0
-            is_expected = p.killed or self.is_cut_off(p.name)
+            is_expected = p.killed or self.is_refused or self.is_cut_off(p.name)
             if has_failed and not is_expected:
                 self._report(f"{p.name} {p.outcome} when it was asked to end:{p.output}")
         elif not p.is_server:

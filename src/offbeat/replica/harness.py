@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from functools import partial
 from numbers import Real
-from typing import Any
+from typing import Any, NoReturn
 
 import torch
 from torch import Tensor
@@ -26,6 +26,7 @@ from .data.reduction import may_wait
 from .data.run_length import RunLength
 from .data.schedulers import StepsDue
 from .data.shard import Shard
+from .per_worker import Kind
 from .replica import Replica
 
 
@@ -91,6 +92,14 @@ class Harness:
     def warn_host(self, kind: str, text: str) -> None:
         """`warn_once` about this worker, which ``text`` calls "it", also on the host's terminal."""
         self._passes.warn_host(kind, text)
+
+    def refuse(self, text: str) -> NoReturn:
+        """See `Passes.refuse`."""
+        self._passes.refuse(text)
+
+    def refuse_partial(self, kind: Kind, text: str) -> None:
+        """See `Passes.refuse_partial`."""
+        self._passes.refuse_partial(kind, text)
 
     # the position
 

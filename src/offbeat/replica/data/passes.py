@@ -8,12 +8,14 @@ from __future__ import annotations
 import math
 import weakref
 from collections.abc import Callable, Iterator
-from typing import NamedTuple
+from contextlib import suppress
+from typing import NamedTuple, NoReturn
 
+from ...errors import LinkLost, RunRefused
 from ...runtime.protocol.accounts.done import Done
 from ...runtime.protocol.accounts.minibatches import COUNTED, Lease, Opening, PassKey
 from ...runtime.protocol.accounts.note_table import MAIN_EPOCH
-from ...runtime.protocol.accounts.requests import A, AskEpoch, HostRequest, KeepLast, Tell
+from ...runtime.protocol.accounts.requests import A, AskEpoch, HostRequest, KeepLast, RefuseRun, Tell
 from ...runtime.rendezvous import Rendezvous
 from ...runtime.worker.driver import Driver, raise_refusal
 from ...runtime.worker.lease_book import Share
@@ -24,6 +26,7 @@ from ..exit import ExitGuard
 from ..guesses.script_epoch import ScriptEpochs, script_epoch
 from ..guesses.skips import Skips
 from ..model_sync import ModelSync
+from ..per_worker import Kind, is_meant, with_way_out
 from .attendance import Attendance
 from .comparison import DataComparison
 from .cursor import Cursor, tolerance
@@ -418,6 +421,20 @@ class Passes:
         if warning := answer.bulletin.warning:
             self.warn_once(warning, warning)
         return answer
+
+    def refuse(self, text: str) -> NoReturn:
+        """End the run at all workers, and raise `RunRefused`. ``text`` calls this worker "it", and says what to change."""
+        refusal = RunRefused(f"worker {self.worker.terms.worker}: {text}")
+        self.worker.refusal = str(refusal)
+        if self.has_host:
+            with suppress(LinkLost):
+                self.request(RefuseRun(text[:2000]))
+        raise refusal
+
+    def refuse_partial(self, kind: Kind, text: str) -> None:
+        """`refuse` a value that covers only this worker, unless there is no other, or the script means it."""
+        if self.worker.terms.has_several and not is_meant(kind):
+            self.refuse(with_way_out(kind, text))
 
     def warn_host(self, kind: str, text: str) -> None:
         """`warn_once` about this worker, which ``text`` calls "it", also on the host's terminal."""

@@ -19,7 +19,7 @@ from ...core.descent import Tempo
 from ...core.loops import Begin, Gradient, Node
 from ...core.method import Message, Method, ServerMethod
 from ...core.tree import leaves, rebuild
-from ...errors import Diverged, LinkLost, MessageRejected, UpdateRefused
+from ...errors import Diverged, LinkLost, MessageRejected, RunRefused, UpdateRefused
 from ...kernels.vector import Vector
 from ...trace import Trace
 from ..io.system import SYSTEM, System
@@ -553,5 +553,7 @@ class Driver(ABC):
 
 def raise_refusal(reason: str) -> None:
     """Raise ``ValueError`` with a `Bulletin.refused`, unless that is empty."""
+    if reason.startswith(RunRefused.PREFIX):
+        raise RunRefused(reason.removeprefix(RunRefused.PREFIX))
     if reason:
         raise ValueError(reason)

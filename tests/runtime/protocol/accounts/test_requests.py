@@ -30,7 +30,7 @@ REQUESTS = (
     r.ReadNote("best"), r.WriteNote("best", "a"), r.ShareRates(SharedRates(1, 0, 1, 0, (0.1,), (1.0,))),
     r.AddPart(Part(PassKey(0, 0), "1", 1.0, 4.0, (1,))), r.AskTally(), r.AskStandby(), r.Tell("it is late"),
     r.DeclareSharing(8), r.Lead(True, 3), r.StayNear(20), r.AskJob(PASS, 8), r.AskMove(), r.AskCheckpoint(),
-    r.AskMainPass(0, 1),
+    r.AskMainPass(0, 1), r.RefuseRun("its sum is wrong"),
 )  # fmt: skip
 each_request = pytest.mark.parametrize("asked", REQUESTS, ids=lambda asked: type(asked).__name__)
 
@@ -56,7 +56,7 @@ def test_a_request_gets_the_answer_of_its_class(asked: r.HostRequest[Any]) -> No
     answer = joined().answer(0, over_the_wire(f.AskHost.of(asked)).request)
     arrived = over_the_wire(f.HostAnswer.of(answer)).answer
     assert type(arrived) is asked.answer_kind
-    assert not arrived.bulletin.refused
+    assert bool(arrived.bulletin.refused) == isinstance(asked, r.RefuseRun)
     assert pickle.loads(pickle.dumps(arrived)) == arrived, "the ranks of a worker share it so"
 
 

@@ -7,6 +7,7 @@ from dataclasses import astuple
 from typing import Any, assert_never, cast
 
 from ....checkpoints.line import CheckpointLine
+from ....errors import RunRefused
 from ....whole_steps.lead_limit import LeadLimit
 from . import requests as r
 from .done import Tallies
@@ -65,6 +66,10 @@ class Dispatcher:
         """Carry out the request of a worker that has joined, and return the answer."""
         try:
             self.leases.take_back(worker, request.handback)
+            if isinstance(request, r.RefuseRun):
+                self.refuse_run(worker, request.text)
+            if self.leases.refusal and not isinstance(request, r.WriteNote | r.AskCheckpoint):  # a resume needs these
+                raise ValueError(self.leases.refusal)
             self._finished.setdefault(worker, []).extend(request.handback.finished)
             if worker == MAIN and _is_progress(request):
                 self.lead_limit.note_progress()
@@ -87,6 +92,10 @@ class Dispatcher:
             answer = request.answer_kind(bulletin=r.Bulletin(refused=str(error)))
         self.complete(answer.bulletin, worker)
         return answer
+
+    def refuse_run(self, worker: int, text: str) -> None:
+        """Refuse all requests from now on. ``text`` is about a ``worker``, and calls it "it"."""
+        self.leases.refusal = self.leases.refusal or str(RunRefused(f"{self.name_of(worker)}: {text}"))
 
     def _check_restart(self, request: r.CompareData) -> None:
         """Raise ``ValueError`` if the main worker has prepared other data than the run has had, and that is not accepted."""
@@ -218,7 +227,7 @@ class Dispatcher:
                 return r.Assignment()
             case r.AskMove() | r.Lead():
                 return r.Assignment()
-            case r.CheckIn() | r.AskStandby() | r.Tell() | r.DeclareSharing():
+            case r.CheckIn() | r.AskStandby() | r.Tell() | r.DeclareSharing() | r.RefuseRun():
                 pass
             case _:
                 assert_never(request)
@@ -226,7 +235,7 @@ class Dispatcher:
 
     def complete(self, bulletin: r.Bulletin, worker: int) -> None:
         """Add what each answer to ``worker`` says about the run."""
-        bulletin.refused = self.samples.refusal(worker) or bulletin.refused
+        bulletin.refused = bulletin.refused or self.samples.refusal(worker)
         bulletin.shared_rates = self.shared_rates
         bulletin.others = self.tallies.of_others(worker)
         bulletin.wants_sample = self.samples.wants(worker)

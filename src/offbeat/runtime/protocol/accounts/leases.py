@@ -72,6 +72,7 @@ class Leases:
         self.helpers: Set[int] = frozenset()  # a view of `JobBroker.helpers`
         self.shares_steps = False  # whether worker 0 is to get all minibatches for training, in their order
         self.stopped = False  # whether a worker has ended the run for all: then nothing is leased
+        self.refusal = ""  # see `RefuseRun`. No snapshot has it, so that the mended script can resume.
 
         self.total = total
         self.used = 0

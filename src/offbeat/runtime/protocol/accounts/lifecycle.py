@@ -83,6 +83,8 @@ class RunLifecycle:
         config = self.config
         leases = self.leases
         has_lingered = self.idle(now) >= config.linger
+        if leases.refusal and not (self.joined or config.has_launcher):  # a launcher stops its host itself
+            return End.COMPLETE
         if self.waiting:
             return End.AWAITS_START
         if self.joined:

@@ -388,6 +388,12 @@ class Tell(HostRequest[Noted]):
     text: Annotated[str, msgspec.Meta(max_length=2000)]
 
 
+class RefuseRun(HostRequest[Noted]):
+    """Ends the run, because it would give a wrong result. The host refuses this request, and all later ones."""
+
+    text: Annotated[str, msgspec.Meta(max_length=2000)]
+
+
 class ShareRates(HostRequest[Noted]):
     """Reports learning ``rates`` that the worker's script has set, for all workers."""
 
@@ -419,7 +425,7 @@ class AskTally(HostRequest[OwnTally]):
 AnyRequest = (
     CheckIn | LeaseRequest | AskPlace | EndPass | SkipFirst | KeepLast | CompareData | AskEpoch | StopRun | AskDone
     | ContinueFrom | ReadNote | WriteNote | ShareRates | AddPart | AskTally | AskStandby | Tell | DeclareSharing | AskJob
-    | StayNear | Lead | AskMove | AskOrigin | AskCheckpoint | AskMainPass
+    | StayNear | Lead | AskMove | AskOrigin | AskCheckpoint | AskMainPass | RefuseRun
 )  # fmt: skip
 AnyResponse = (
     CheckpointTerms | Noted | Grant | PassPlace | RunEpoch | DoneSoFar | NoteText | SumSoFar | OwnTally | Assignment

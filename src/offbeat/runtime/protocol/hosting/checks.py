@@ -62,6 +62,8 @@ class Checks:
     def shortfalls(self) -> list[Shortfall]:
         """The checks that do not hold for a run that ends now."""
         leases = self.leases
+        if leases.refusal:
+            return [Shortfall(leases.refusal, True)]
         found = [Shortfall(self._parted, True)] if self._parted else []
         found += [Shortfall(text, False) for text in self.findings]
         found += [Shortfall(text, True) for text in leases.other_lengths[:1]]

@@ -132,7 +132,9 @@ class Records:
             session.last_active = self._clock()
             if self.dispatcher.lead_limit.waited > NOTICEABLE:
                 self.announce_once(HELD.format(self.dispatcher.name_of(MAIN)))
-        if bulletin.refused:
+        if bulletin.refused and self.leases.refusal:
+            self.announce_once(bulletin.refused)
+        elif bulletin.refused:
             self.refused += 1
             self.tell(session, f"it is refused: {bulletin.refused}")
         elif isinstance(request, Tell):
