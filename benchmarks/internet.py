@@ -268,14 +268,14 @@ class Run:
         """When the host's clock began, at the latest, and the time of its last gradient by that clock."""
 
     def start_host(self, weights: str) -> None:
-        address = "--host", HOST.format(SERVER + 1), "--port", PORT, "--tls"
+        address = "--host", HOST.format(SERVER + 1), "--port", PORT
         words = "-m", "offbeat", "server", *address, "--workers", "2", "--weights", weights, "--out", "run"
         self._start(SERVER, [sys.executable, *words], {})
 
     def start_learner(self, rank: int, job: Job) -> None:
         """Start a learner on a core of its own. If it runs already, it is killed first."""
         self._kill(rank)
-        variables = {"OFFBEAT_SERVER": f"tls://{HOST.format(SERVER + 1)}:{PORT}", "OFFBEAT_WORKER": str(rank)}
+        variables = {"OFFBEAT_SERVER": f"{HOST.format(SERVER + 1)}:{PORT}", "OFFBEAT_WORKER": str(rank)}
         pinned = "taskset", "-c", str(sorted(os.sched_getaffinity(0))[-rank])
         self._start(rank, [*pinned, sys.executable, str(SCRIPTS / "finetuner.py"), json.dumps(job)], variables)
 

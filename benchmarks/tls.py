@@ -218,6 +218,7 @@ def send() -> None:
 def receive(host: str, chunks: int, repeats: int, kind: str) -> None:
     """Print the `Series` without TLS and with it, which take turns; or of the ``kind`` "one lane", only the first."""
     end, results = End(), dict[Link, Series]()
+    end.network.encrypted = False  # so that the scheme decides
     if kind == "one lane":
         dialler.WIDE = sys.maxsize
     for scheme in [""] if kind == "one lane" else PORTS:

@@ -149,8 +149,9 @@ def _signals() -> Iterator[None]:
 
 
 @pytest.fixture(autouse=True, scope="session")
-def _orders_folder(tmp_path_factory: pytest.TempPathFactory) -> None:
-    """Keep the orders of passes out of the user's home, also in the processes that tests start."""
+def _state_folders(tmp_path_factory: pytest.TempPathFactory) -> None:
+    """Keep the orders of passes and the default token out of the user's home, also in the processes that tests start."""
+    os.environ["XDG_STATE_HOME"] = str(tmp_path_factory.mktemp("state"))
     os.environ["OFFBEAT_ORDERS"] = str(tmp_path_factory.mktemp("orders"))
 
 

@@ -1,7 +1,6 @@
 #!/bin/bash
 # One job whose tasks are the workers. It survives lost nodes, and resumes after a requeue or after its time limit.
 #
-#   export OFFBEAT_TOKEN=$(openssl rand -hex 32)
 #   sbatch --ntasks 8 --gpus-per-task 1 --time 4:00:00 tasks.sh python train.py
 #
 # The script must write the file final.pt after its training loop.

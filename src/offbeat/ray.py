@@ -26,7 +26,7 @@ import torch
 from ray.exceptions import ActorDiedError, GetTimeoutError, RayError, RayTaskError, TaskCancelledError
 from ray.util.metrics import Gauge
 
-from ._base import hash_seed
+from ._base import encryption, hash_seed
 from ._base.log import SERVER
 from ._base.redaction import without_secrets
 from .core.method import Method
@@ -62,10 +62,13 @@ class RunResult:
 class HostActor:
     """Hosts one run in the folder or store ``out``. After a restart by Ray, it resumes from the newest snapshot.
 
-    ``resume`` and ``imports`` are those of `launch`.
+    ``resume`` and ``imports`` are those of `launch`, and ``variables`` the `shared_variables`.
     """
 
-    def __init__(self, config: RunConfig, token: str, out: str, resume: bool, imports: Sequence[str]) -> None:
+    def __init__(
+        self, config: RunConfig, token: str, out: str, resume: bool, imports: Sequence[str], variables: dict[str, str]
+    ) -> None:
+        os.environ.update(variables)
         load(imports)
         torch.set_num_threads(1)
         logging.basicConfig(level=logging.INFO, format="%(message)s")
@@ -249,7 +252,8 @@ def create_host(
     folder = str(out) if "://" in str(out) else str(Path(out).absolute())
     config = RunConfig(method, gradients, workers, every=every, linger=linger)
     defaults = {"num_cpus": 1, "max_restarts": -1, "max_task_retries": -1, "max_concurrency": workers + 8}
-    host = ray.remote(HostActor).options(**{**defaults, **options}).remote(config, token, folder, resume, imports)
+    actor = ray.remote(HostActor).options(**{**defaults, **options})
+    host = actor.remote(config, token, folder, resume, imports, shared_variables())
     try:
         ray.get(host.get_address.remote(), timeout=patience)
     except GetTimeoutError:
@@ -334,7 +338,9 @@ def _with_hash_seed(options: dict[str, Any]) -> dict[str, Any]:
 
 def shared_variables() -> dict[str, str]:
     """The settings in this process's environment that hold for all workers. Ray's tasks do not inherit them."""
-    return {name: os.environ[name] for name in ("OFFBEAT_BACKEND", "OFFBEAT_GRACE") if name in os.environ}
+    return {
+        name: os.environ[name] for name in ("OFFBEAT_BACKEND", "OFFBEAT_GRACE", encryption.NO_TLS) if name in os.environ
+    }
 
 
 def _work(

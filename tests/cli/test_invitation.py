@@ -1,4 +1,4 @@
-"""A server prints how others join, and warns of a public address without TLS. An invitation is one word."""
+"""A server prints how others join. An invitation is one word."""
 
 from __future__ import annotations
 
@@ -8,41 +8,35 @@ from pathlib import Path
 
 import pytest
 
-from offbeat.cli.invitation import Invitation, invitation, plain_text_warning
+from offbeat.cli.invitation import Invitation, invitation
 from tests.support.runs import Processes, wait_until
 
 TOKEN = "a secret that no log may have"
-PUBLIC = "100.128.0.1"  # it is only printed, never dialled
 
 
 def test_the_printed_command_joins_the_run_and_no_output_has_the_token(processes: Processes) -> None:
-    flags = "--tls", "--method", "asgd", "--gradients", "5", "--out", "run"
+    flags = "--method", "asgd", "--gradients", "5", "--out", "run"
     server = processes.offbeat("server", *flags, OFFBEAT_TOKEN=TOKEN)
     line = wait_until(lambda: re.search(r"OFFBEAT_TOKEN=TOKEN offbeat (.*) SCRIPT\n", processes.output(server)), "it")
     worker = processes.offbeat(*shlex.split(line[1]), "--problem", "Quadratic()", OFFBEAT_TOKEN=TOKEN)
     assert (processes.wait(worker), processes.wait(server)) == (0, 0)
-    assert "tls://" in line[1]
     assert not [path for path in processes.folder.rglob("*") if path.is_file() and TOKEN.encode() in path.read_bytes()]
 
 
-@pytest.mark.parametrize("tls", [False, True])
-def test_a_server_at_a_public_address_warns_unless_it_encrypts(processes: Processes, tls: bool) -> None:
-    server = processes.offbeat("server", "--advertise", PUBLIC, *["--tls"] * tls, OFFBEAT_TOKEN=TOKEN)
-    wait_until(lambda: "SCRIPT" in processes.output(server), "the command")
-    assert (f"{PUBLIC} is a public address" in processes.output(server)) != tls
-
-
-def test_only_public_addresses_get_the_warning() -> None:
-    assert not plain_text_warning(
-        "", "127.0.0.1", "10.0.0.1", "192.168.1.5", "100.64.0.1", "0.0.0.0", "::", "[fd00::1]"
-    )
-    assert plain_text_warning("10.0.0.1", PUBLIC).startswith(PUBLIC)
+def test_a_server_without_a_token_admits_only_its_user(processes: Processes) -> None:
+    server = processes.offbeat("server", "--method", "asgd", "--gradients", "5")
+    line = wait_until(lambda: re.search(r"\n  offbeat (.*) SCRIPT\n", processes.output(server)), "the command")
+    words = *shlex.split(line[1]), "--problem", "Quadratic()"
+    home = str(processes.folder / "another user")
+    stranger = processes.offbeat(*words, XDG_STATE_HOME=home, LOCALAPPDATA=home)
+    assert (processes.wait(stranger), "refuses the token" in processes.output(stranger)) == (2, True)
+    assert (processes.wait(processes.offbeat(*words)), processes.wait(server)) == (0, 0)
 
 
 def test_the_command_suits_a_shell_and_says_where_the_token_is() -> None:
-    text = invitation("tls://[fd00::1]:5000", True, Path("where"))
+    text = invitation("[fd00::1]:5000", True, Path("where"))
     assert "another machine, run this with the token in where" in text
-    assert text.endswith("OFFBEAT_TOKEN=TOKEN offbeat worker --server 'tls://[fd00::1]:5000' SCRIPT")
+    assert text.endswith("OFFBEAT_TOKEN=TOKEN offbeat worker --server '[fd00::1]:5000' SCRIPT")
     assert "TOKEN" not in invitation("127.0.0.1:5000", False)
 
 

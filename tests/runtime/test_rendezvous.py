@@ -122,6 +122,17 @@ def test_a_new_job_with_the_id_of_a_complete_run_is_refused(
             hosting._claim_folder(run, job)
 
 
+@pytest.mark.parametrize("job", [TORCHRUN, STANDALONE, SLURM, OPEN_MPI, MPICH, KUBEFLOW])
+def test_a_job_without_a_token_has_one_that_only_its_user_knows(
+    job: dict[str, str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    tokens = []
+    for user in "one", "one", "other":
+        monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / user))
+        tokens.append(Rendezvous.read(job).token)
+    assert tokens[0] == tokens[1] != tokens[2]
+
+
 def test_a_job_with_a_loopback_address_is_on_one_machine() -> None:
     rendezvous = Rendezvous.read(TORCHRUN | {"MASTER_ADDR": "localhost"})
     assert (rendezvous.servers, rendezvous.host) == (("127.0.0.1:5001",), "")
@@ -147,7 +158,6 @@ def test_rank_0_hosts_the_run_of_its_job() -> None:
         (SLURM | {"SLURM_STEP_ID": "-6"}, "write srun before python"),
         (OPEN_MPI | {"OMPI_COMM_WORLD_LOCAL_SIZE": "2"}, "mpirun -x MASTER_ADDR=HOST"),
         (KUBEFLOW | {"PET_NPROC_PER_NODE": "8"}, "start the script with torchrun"),
-        (TORCHRUN, "set OFFBEAT_TOKEN to the same secret of 16 bytes or more for all"),
         (TORCHRUN | {"OFFBEAT_TOKEN": "short"}, "set OFFBEAT_TOKEN"),
         ({**TORCHRUN, "RANK": "x"}, "RANK = 'x': must be a whole number"),
         ({"OFFBEAT_WORKER": "x"}, "OFFBEAT_WORKER = 'x': must be a number"),

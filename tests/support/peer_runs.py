@@ -56,7 +56,7 @@ class Run:
         settings = {"seed": 1, "transport": "tcp", "timeout": 5.0, "beat": 0.2} | config
         self.log_lines: list[str] = []
         run_config = RunConfig(method, gradients, workers, **settings)
-        self.host = Host(run_config, TOKEN, folder, read, make_logger(self.log_lines), tls=tls)
+        self.host = Host(run_config, TOKEN, folder, read, make_logger(self.log_lines))
         self.folder, self.system = folder, PeerSystem()
         self.rendezvous = Rendezvous(
             (f"{'tls://' * tls}127.0.0.1:{self.host.port}",), TOKEN, patience=10.0, timeout=5.0, system=self.system

@@ -46,6 +46,7 @@ from offbeat.runtime.worker.worker import Worker
 from tests.support.gate import Gate
 
 TOKEN = "only these know it"
+several_machines = pytest.mark.skipif(torch.__version__ < "2.10", reason="runs on several machines need PyTorch 2.10")
 ENDLESS = 10**8
 """A number of gradients that no run of a test reaches."""
 TEST_TIMEOUT = 400.0

@@ -579,7 +579,7 @@ class Process:
         for link in [link for workers, links in self.splices.items() if worker in workers for link in links]:
             self.world.at(self.world.now + CLOSE_TIMEOUT, link.close)
 
-    def begin_anew(self, link: Link, name: str, owner: Any, key: Hashable, encrypted: bool, **options: Any) -> None:
+    def begin_anew(self, link: Link, name: str, owner: Any, key: Hashable, **options: Any) -> None:
         link.name, link.owner, link.key = name, owner, key
         owner.handle(Opened(link, key))
 

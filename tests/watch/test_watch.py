@@ -13,7 +13,7 @@ import threading
 import urllib.error
 import urllib.request
 from collections.abc import Callable, Iterator
-from http.client import HTTPConnection, RemoteDisconnected
+from http.client import HTTPConnection, HTTPSConnection, RemoteDisconnected
 from pathlib import Path
 from typing import Any
 
@@ -21,6 +21,7 @@ import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
 import offbeat as ob
+from offbeat._base.encryption import tls_context
 from offbeat.trace import Evaluation, Event, Incident, line
 from offbeat.watch import web
 from offbeat.watch.curve import BINS, Curve, GradientSums
@@ -314,14 +315,16 @@ class WatchThread:
     """A thread that watches a folder and serves its page."""
 
     def __init__(self, folder: Path, page: str = "0", token: str = "") -> None:
-        listener = web.listen(page, token)
-        self.port = listener.getsockname()[1]
+        listener = web.listen(page)
+        self.port, self.is_encrypted = listener.getsockname()[1], bool(token)
         self.watcher, self.over = Watcher(folder, listener, token), threading.Event()
         self.thread = threading.Thread(target=self.watcher.run, args=(lambda: not self.over.is_set(),))
         self.thread.start()
 
     def get(self, path: str = "/state", **headers: str) -> tuple[int, str, dict[str, str]]:
         connection = HTTPConnection("127.0.0.1", self.port, timeout=30)
+        if self.is_encrypted:
+            connection = HTTPSConnection("127.0.0.1", self.port, timeout=30, context=tls_context(False))
         connection.request("GET", path, headers=headers)
         response = connection.getresponse()
         text = response.read().decode()
@@ -389,31 +392,40 @@ def test_other_machines_must_send_the_token_once(watch: Callable[..., WatchThrea
     run = watch("0.0.0.0:0", TOKEN)
     for path in ("/", "/state", "/metrics", "/nothing", "/state?token=wrong", "/state?token="):
         status, text, headers = run.get(path)
-        assert (status, "open it once with ?token=" in text, "Set-Cookie" in headers) == (403, True, False), path
+        assert (status, "add ?token=" in text, "Set-Cookie" in headers) == (403, True, False), path
     status, _, headers = run.get(f"/?token={TOKEN.replace(' ', '%20')}")
     assert (status, headers["Location"]) == (303, "/")
     cookie, *rest = headers["Set-Cookie"].split("; ")
-    assert TOKEN not in cookie  # so the cookie cannot be used to join the run
+    assert TOKEN not in cookie
     assert {"HttpOnly", "SameSite=Strict"} <= set(rest)
     assert run.get("/state", Cookie=f"other=1; {cookie}")[0] == 200
     assert run.get("/state", Cookie=cookie[:-1])[0] == 403
     assert run.get("/metrics", Authorization=f"Bearer {TOKEN}")[0] == 200
     assert run.get("/metrics", Authorization="Bearer wrong")[0] == 403
     assert run.get("/metrics", Authorization=f"Basic {TOKEN}")[0] == 403
+    run.is_encrypted = False
+    assert run.get("/metrics", Authorization=f"Bearer {TOKEN}")[:2] == (
+        403,
+        "403: this page is encrypted: begin its address with https://\n",
+    )
 
 
-def test_invalid_addresses_and_public_ones_without_a_token_are_refused() -> None:
-    for token in ("", "short"):
-        with pytest.raises(
-            ValueError, match="can be reached from other machines: set OFFBEAT_TOKEN to a secret of 16 bytes"
-        ):
-            web.listen("0.0.0.0:0", token)
+def test_a_page_has_its_own_token_which_no_message_has(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("OFFBEAT_TOKEN", TOKEN)
+    with web.listen("0.0.0.0:0") as public, web.listen("0") as local:
+        token, directions = web.page_token(public, tmp_path), web.directions(public, tmp_path)
+        assert web.page_token(local, tmp_path) == ""
+    assert token == (tmp_path / "page-token").read_text().strip() != TOKEN
+    assert (directions[:8], token in directions, "page-token" in directions) == ("https://", False, True)
+
+
+def test_invalid_addresses_are_refused() -> None:
     for address in ("", "web", "70000", ":80", "a:b:80", "-1"):
         with pytest.raises(ValueError, match="must be a port, such as 8000"):
             web.address(address)
     assert web.address("[::1]:80") == ("[::1]", 80)
-    with contextlib.closing(web.listen("0", "")) as listener, pytest.raises(ValueError, match="choose another port"):
-        web.listen(str(listener.getsockname()[1]), "")
+    with contextlib.closing(web.listen("0")) as listener, pytest.raises(ValueError, match="choose another port"):
+        web.listen(str(listener.getsockname()[1]))
 
 
 def test_connections_without_a_request_are_closed(

@@ -50,6 +50,12 @@ def replace_text(path: Path, text: str, private: bool = False) -> None:
         file.write(text.encode())
 
 
+def state_folder() -> Path:
+    """Where offbeat keeps what belongs to this user, and to no single run. Raises ``RuntimeError`` without a home."""
+    state = os.environ.get("LOCALAPPDATA" if sys.platform == "win32" else "XDG_STATE_HOME")
+    return Path(state or Path.home() / ".local" / "state", "offbeat")
+
+
 def append_privately(path: Path, buffering: int = -1) -> BinaryIO:
     """Open a file to append to. If it is new, other users cannot read it."""
     with suppress(FileExistsError):

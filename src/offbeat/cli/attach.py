@@ -11,11 +11,10 @@ from typing import Annotated, Any
 
 from .._base.json import numbers
 from .._base.log import Lines, lines_to
-from .._base.token import read_token
 from ..tracking import find
 from ..watch.status import STALE, RunStatus
 from ..watch.watcher import Watcher, check
-from ..watch.web import listen, url
+from ..watch.web import directions, listen, page_token
 from .arguments import Positional, arg
 from .board import board
 from .command import Command, usage_errors
@@ -30,20 +29,22 @@ class Attach(Command):
     folder: Positional[Path]
     """The folder of the run: the --out of `offbeat launch` or `offbeat server`."""
     page: Annotated[str | None, arg(metavar="[HOST:]PORT", default_help="(default: none)")] = None
-    """Serve a live page and metrics on this port until Ctrl-C (0 picks a free port). If other machines can reach HOST,
-    OFFBEAT_TOKEN must be set."""
+    """Serve a live page and metrics on this port until Ctrl-C (0 picks a free port). Other machines need the secret in
+    the file page-token of the run's folder."""
     track: Trackers = ()
     """Log the metrics of the whole run to these trackers: csv, tensorboard, wandb, mlflow, or your own MODULE:CLASS."""
 
     @lines_to(Lines())
     def run(self, argv: Sequence[str]) -> int:
-        token = read_token()
         with usage_errors():
             check(self.folder)
             trackers = {name: find(name) for name in self.track}
-            listener = None if self.page is None else listen(self.page, token)
+            listener = None if self.page is None else listen(self.page)
+            token = "" if listener is None else page_token(listener, self.folder)
         if listener is not None:
-            err.print(f"offbeat: the page is at {url(listener)}; Ctrl-C ends the page, not the run")
+            err.print(
+                f"offbeat: the page is at {shown(directions(listener, self.folder))}; Ctrl-C ends the page, not the run"
+            )
         watcher = Watcher(self.folder, listener, token, trackers)
         try:
             with board() as show_status:

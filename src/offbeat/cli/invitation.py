@@ -1,4 +1,4 @@
-"""What a server prints when it starts: how others can join, and a warning if its traffic is not encrypted."""
+"""What a server prints when it starts: how others can join."""
 
 from __future__ import annotations
 
@@ -8,7 +8,6 @@ import ipaddress
 import re
 import secrets
 import shlex
-import socket
 import sys
 import zlib
 from collections.abc import Sequence
@@ -157,24 +156,16 @@ def invitation(address: str, has_token: bool, where: Path | None = None) -> str:
 
     ``where`` is the file to which the server has written the token.
     """
-    host = address.removeprefix("tls://").rpartition(":")[0]
+    host = address.rpartition(":")[0]
     place = "this machine (others need --host)" if is_loopback(host) else "another machine"
     command = f"offbeat worker --server {shlex.quote(address)} SCRIPT"
     if not has_token:
-        return f"to join from {place}, run\n  {command}"
+        place = (
+            place
+            if is_loopback(host)
+            else "a machine that shares your home folder (others need OFFBEAT_TOKEN at both ends)"
+        )
+        return f"to join from {place}, run this as the same user\n  {command}"
     setting = '$env:OFFBEAT_TOKEN = "TOKEN";' if sys.platform == "win32" else "OFFBEAT_TOKEN=TOKEN"
     source = "this server's OFFBEAT_TOKEN" if where is None else f"the token in {where}"
     return f"to join from {place}, run this with {source} for TOKEN\n  {setting} {command}"
-
-
-def plain_text_warning(*hosts: str) -> str:
-    """The warning for a server without TLS that is reached at these ``hosts``; empty if none is a public address."""
-    for host in filter(None, hosts):
-        with contextlib.suppress(OSError, UnicodeError):  # a name that only the workers' machines know
-            for *_, address in socket.getaddrinfo(host.strip("[]"), None, type=socket.SOCK_STREAM):
-                if ipaddress.ip_address(address[0]).is_global:
-                    return (
-                        f"{host} is a public address, and connections are not encrypted: anyone on the network path "
-                        "can read and change the model. Start the server with --tls"
-                    )
-    return ""

@@ -14,13 +14,13 @@ import msgspec
 
 from .._base import hash_seed, start_seed
 from .._base.log import STAMPED, Lines, lines_to
-from .._base.token import read_token
 from ..core.descent import Rule
 from ..core.values import brief, refuse, require, require_count
 from ..experiment import warmed
 from ..launcher import head_start
 from ..names import load, method_of
 from ..runtime.host.model_file import MODEL, unite_files
+from ..runtime.io.network import require_safe_loader
 from ..runtime.protocol.config import GoBack
 from ..runtime.rendezvous import refuse_on_windows
 from ..runtime.shutdown import grace
@@ -170,8 +170,8 @@ class LaunchCommand(Command):
     evaluations: int = 20
     """Number of times to evaluate the task's model, evenly spaced over the run."""
     page: Annotated[str | None, arg(metavar="[HOST:]PORT", default_help="(default: none)")] = None
-    """Serve a live page and metrics on this port (0 picks a free port). If other machines can reach HOST, OFFBEAT_TOKEN
-    must be set."""
+    """Serve a live page and metrics on this port (0 picks a free port). Other machines need the secret in the file
+    page-token of the run's folder."""
     track: Trackers = ()
     """Log metrics to these trackers: csv, tensorboard, wandb, mlflow, or your own MODULE:CLASS."""
     show: Annotated[str, arg(metavar="WORKER")] = "0"
@@ -335,7 +335,7 @@ class LaunchCommand(Command):
         with usage_errors():
             server, worker, variables = self._commands(gradients)
             seconds, each_worker = grace(), self._worker_variables()
-            watcher = prepare_watcher(self.page, self.track, read_token())
+            watcher = prepare_watcher(self.page, self.track)
             default = Path("runs") / "launch"
             folder, lock = claim(self.out, default, "launch", writable, self.resume)
             take_over(folder, self.data_may_differ)
@@ -457,6 +457,7 @@ class LaunchCommand(Command):
             raise ValueError(
                 "--invite: give a script, as in offbeat launch --invite train.py; a task runs on this machine only"
             )
+        require_safe_loader()
         worker_command(self.script, self.trainer)
         Invitation.new(self.advertise, self.port)  # raises errors before any process starts
         resident = msgspec.json.encode(introduce(self.name, self.workers, self.script)).decode()

@@ -40,7 +40,7 @@ from .command import FAILED, Command, UsageError, usage_errors, writable
 from .display import err, shown
 from .ending import show_outcome
 from .flags import NONE, ModuleNames, Trackers, task_of
-from .invitation import PORTS, Invitation, invitation, plain_text_warning
+from .invitation import PORTS, Invitation, invitation
 from .unblocked import drain, unblocked_output
 from .whereabouts import Whereabouts
 
@@ -55,7 +55,7 @@ class Serve(Command):
     """Host a run for workers on this and other machines. They need its address (HOST:PORT) and OFFBEAT_TOKEN."""
 
     GROUPS: ClassVar = {
-        "connection": "invite host port advertise where tls relay transport",
+        "connection": "invite host port advertise where relay transport",
         "saving and recovery": "resume again go_back every timeout linger stay",
         "monitoring": "page track status evaluations",
         "training": "method exact adapt gain gradients seed imports",
@@ -66,13 +66,13 @@ class Serve(Command):
     """The training method: a name from `offbeat methods`, optionally with settings, as in "dana-zero(lr=0.02)"."""
     invite: bool = False
     """Print an invitation that other machines pass to `offbeat join`. It contains this machine's addresses, the port
-    and a random secret, and stays valid when the run is resumed. Implies --tls and --relay."""
+    and a random secret, and stays valid when the run is resumed. Implies --relay."""
     host: Annotated[
         str | None,
         arg(metavar="ADDRESS", default_help="(default: 127.0.0.1, or 0.0.0.0 with --address-file or --invite)"),
     ] = None
-    """The address to listen on. If other machines can reach it, the run needs a secret: set OFFBEAT_TOKEN, or use
-    --address-file or --invite. Connections are encrypted only with --tls."""
+    """The address to listen on. Connections from other machines are encrypted. Those that do not share your home folder
+    need the run's secret: set OFFBEAT_TOKEN, or use --address-file or --invite."""
     port: int = 0
     """The port to listen on. 0 picks a free port; with --invite, the first free port from 7460."""
     where: Annotated[Path | None, arg(metavar="FILE", default_help="(default: none)")] = None
@@ -81,8 +81,6 @@ class Serve(Command):
     advertise: Annotated[str | None, arg(metavar="ADDRESS", default_help="(default: this machine's)")] = None
     """The address that workers connect to, if it differs from the one that the server listens on. With --invite,
     separate several with commas."""
-    tls: bool = False
-    """Encrypt connections. Workers join with OFFBEAT_SERVER=tls://HOST:PORT. Encryption slows down large messages."""
     relay: bool = False
     """Send all traffic between workers through this process, so that workers need no open port. By default, only
     workers that cannot connect to each other use the relay."""
@@ -131,8 +129,8 @@ class Serve(Command):
     """When the run is over, keep running until SIGTERM. Use this in a Kubernetes StatefulSet, which restarts a server
     that exits."""
     page: Annotated[str | None, arg(metavar="[HOST:]PORT", default_help="(default: none)")] = None
-    """Serve a live page and metrics on this port (0 picks a free port). If other machines can reach HOST, OFFBEAT_TOKEN
-    must be set."""
+    """Serve a live page and metrics on this port (0 picks a free port). Other machines need the secret in the file
+    page-token of the run's folder."""
     track: Trackers = ()
     """Log metrics to these trackers: csv, tensorboard, wandb, mlflow, or your own MODULE:CLASS."""
     status: bool = False
@@ -157,7 +155,7 @@ class Serve(Command):
         ports = [invited.port] if invited.port else [*PORTS, 0]
         for port in ports:
             try:
-                server = Host(config, invited.token, folder, _read, SERVER, host, port, True, weights)
+                server = Host(config, invited.token, folder, _read, SERVER, host, port, weights=weights)
                 break
             except OSError:
                 if port == ports[-1]:
@@ -177,18 +175,16 @@ class Serve(Command):
 
     def _address(self, host: str, port: int) -> str:
         """The address of a server without an invitation, which listens at ``host``. Logs what is wrong with it."""
-        from ..runtime.rendezvous import INTERNET, own_address
+        from ..runtime.rendezvous import own_address
 
         everywhere = host in ("0.0.0.0", "::")
         public_host = self.advertise or (own_address() if everywhere else host)
-        if not self.tls and (warning := plain_text_warning(public_host, own_address(INTERNET) if everywhere else host)):
-            SERVER.warning(warning)
         if not public_host:
             SERVER.warning(
                 "the address of this machine is unknown, so only its own processes can join: give it with --advertise"
             )
             public_host = "127.0.0.1"
-        return f"{'tls://' if self.tls else ''}{f'[{public_host}]' if ':' in public_host else public_host}:{port}"
+        return f"{f'[{public_host}]' if ':' in public_host else public_host}:{port}"
 
     @unblocked_output()
     @lines_to(Lines(STAMPED))
@@ -234,11 +230,11 @@ class Serve(Command):
             address_file = None if self.where is None else AddressFile(self.where)
             token = read_token() or ("" if address_file is None else address_file.token or secrets.token_hex(32))
             host = self.host or ("127.0.0.1" if address_file is None else any_host())
-            watcher = prepare_watcher(self.page, self.track, token)
+            watcher = prepare_watcher(self.page, self.track)
             if self.invite:
                 server, invited = self._open_with_invitation(config, folder, weights)
             else:
-                server, invited = Host(config, token, folder, _read, SERVER, host, self.port, self.tls, weights), None
+                server, invited = Host(config, token, folder, _read, SERVER, host, self.port, weights=weights), None
             if self.resume or self.again:
                 _resume(server, folder, self.again)
             if invited is not None:

@@ -18,7 +18,7 @@ from typing import cast
 from .._base.files import replace_text
 from .._base.json import dumps
 from .._base.log import WORKER
-from .._base.token import SECRET, is_exposed, is_loopback, key, unpadded
+from .._base.token import is_loopback, key, require_secret, unpadded, users_token
 from ..errors import LinkLost
 from ..shared_steps.choice import Wish, checked_wish
 from .io.system import SYSTEM, System
@@ -42,7 +42,7 @@ class Rendezvous:
     servers: tuple[Address, ...] = ()
     """The server, or its shards in order; empty for a worker that trains alone."""
     token: str = field(default="", repr=False)
-    """The secret that all processes of a run share."""
+    """The secret that all processes of a run share; empty for the one in a private file of this user."""
     worker: int | None = None
     """The worker's number; None if the server assigns one."""
     method: str = ""
@@ -140,7 +140,7 @@ class Rendezvous:
         are one worker.
 
         Raises ``ValueError`` if a variable is not a number, if the other processes of a job cannot be found, and if
-        they are on other machines and have no common secret. Raises `LinkLost` if the file does not appear within
+        they are on other machines and the token is short. Raises `LinkLost` if the file does not appear within
         ``OFFBEAT_PATIENCE`` seconds. On Windows it raises ``ValueError`` in a job.
         """
         if _current is not None and environment is os.environ:
@@ -185,15 +185,11 @@ class Rendezvous:
         if run.servers or not launchers or (job := find_job(environment)) is None:
             return run
         refuse_on_windows("a job of SLURM, MPI, torchrun or Kubernetes")
-        if job.address and is_exposed(job.address, run.token):
-            raise ValueError(
-                f"this job's {job.size} processes are on several machines, and share no secret: set OFFBEAT_TOKEN to "
-                f"the same secret of {SECRET} bytes or more for all (openssl rand -hex 32 generates one)"
-            )
+        require_secret(job.address or "localhost", run.token)
         return replace(
             run,
             servers=(f"{job.address or '127.0.0.1'}:{job.port}",),
-            token=_job_token(run.token, job.name or job.key),
+            token=_job_token(run.token or users_token(), job.name or job.key),
             worker=job.rank,
             job=job,
             host=run.host or (own_address(job.address, job.other) if job.address else ""),

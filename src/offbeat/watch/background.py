@@ -26,7 +26,7 @@ START_TIMEOUT = 60.0
 
 
 def prepare_watcher(
-    page: str | None, track: Sequence[str], token: str
+    page: str | None, track: Sequence[str]
 ) -> Callable[[Path], contextlib.AbstractContextManager[Callable[[], None]]]:
     """Try the port of the page and load the trackers, so that mistakes are reported before the run begins.
 
@@ -35,7 +35,7 @@ def prepare_watcher(
     ``ImportError`` if the port or a tracker cannot be used.
     """
     if page is not None:
-        listen(page, token).close()
+        listen(page).close()
     for name in track:
         find(name)
 

@@ -11,10 +11,9 @@ from pathlib import Path
 
 from .._base.log import Lines, lines_to
 from .._base.stopping import Request, follow_parent
-from .._base.token import read_token
 from ..tracking import find
 from .watcher import Watcher
-from .web import listen, url
+from .web import directions, listen, page_token
 
 
 def main(argument: str) -> None:
@@ -23,12 +22,13 @@ def main(argument: str) -> None:
     requests: list[Request] = []
     signal.signal(signal.SIGTERM, lambda *_: requests.append(Request.STOP))
     follow_parent(requests.append)
-    listener = None if settings["page"] is None else listen(settings["page"], read_token())
-    print("" if listener is None else url(listener), flush=True)
+    folder, listener = Path(settings["folder"]), None if settings["page"] is None else listen(settings["page"])
+    token = "" if listener is None else page_token(listener, folder)
+    print("" if listener is None else directions(listener, folder), flush=True)
     os.dup2(sys.stderr.fileno(), sys.stdout.fileno())  # what trackers print goes to the log
     with lines_to(Lines("%(message)s")):
         trackers = {name: find(name) for name in settings["track"]}
-        watcher = Watcher(Path(settings["folder"]), listener, read_token(), trackers)
+        watcher = Watcher(folder, listener, token, trackers)
         try:
             watcher.run(lambda: not requests)
         except Exception as error:

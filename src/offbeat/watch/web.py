@@ -1,4 +1,4 @@
-"""Serves a run's page, its data and its metrics over HTTP: to this machine, or to clients that know the run's token.
+"""Serves a run's page, its data and its metrics to this machine, or over HTTPS to clients that know the page's token.
 
 There are three paths, and no files: ``/`` is the page, ``/state`` the data that it draws, ``/metrics`` the metrics for
 Prometheus.
@@ -13,6 +13,7 @@ import hmac
 import logging
 import re
 import socket
+import ssl
 import sys
 import threading
 import time
@@ -20,14 +21,18 @@ from collections.abc import Callable
 from functools import cache
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from importlib.resources import files
+from pathlib import Path
 from urllib.parse import parse_qs, urlsplit
 
-from .._base.token import SECRET, is_exposed, is_loopback, key, unpadded
+from .._base import encryption
+from .._base.token import is_loopback, key, secret_in, unpadded
 
 AT_ONCE = 32
 """Largest number of open connections. Further ones are closed at once."""
 PATIENCE = 10.0
 """Seconds after which a connection is closed, whether it was answered or not."""
+TOKEN = "page-token"
+"""The file in the run's folder with the secret of a page for other machines. That secret lets nobody join the run."""
 LOCAL = ("localhost", "127.0.0.1", "[::1]")
 
 
@@ -43,18 +48,9 @@ def address(text: str) -> tuple[str, int]:
     return host, int(port)
 
 
-def listen(text: str, token: str) -> socket.socket:
-    """A socket that listens at the address ``text``.
-
-    Raises ``ValueError`` if the address is invalid or taken. It is also raised if other machines can reach the address
-    and ``token`` is too short to keep them out.
-    """
+def listen(text: str) -> socket.socket:
+    """A socket that listens at the address ``text``. Raises ``ValueError`` if the address is invalid or taken."""
     host, port = address(text)
-    if is_exposed(host, token):
-        raise ValueError(
-            f"--page {text} can be reached from other machines: set OFFBEAT_TOKEN to a secret of {SECRET} bytes "
-            "or more (openssl rand -hex 32 makes one), or give only a port and forward it, as with ssh -L"
-        )
     family = socket.AF_INET6 if ":" in host else socket.AF_INET
     try:
         return socket.create_server((host.strip("[]"), port), family=family, backlog=AT_ONCE)
@@ -64,14 +60,24 @@ def listen(text: str, token: str) -> socket.socket:
         ) from None
 
 
-def url(listener: socket.socket) -> str:
-    """The address of the page at ``listener`` for a browser."""
+def page_token(listener: socket.socket, folder: Path) -> str:
+    """The secret of the page at ``listener``; empty if only this machine can reach it. Raises as `secret_in`."""
+    return "" if is_loopback(listener.getsockname()[0]) else secret_in(folder / TOKEN)
+
+
+def directions(listener: socket.socket, folder: Path) -> str:
+    """How a browser gets to the page at ``listener``. The text may be logged, so it only names the token's file."""
     host, port = listener.getsockname()[:2]
-    return f"http://{f'[{host}]' if ':' in host else host}:{port}/"
+    url = f"{'https' if _is_encrypted(host) else 'http'}://{f'[{host}]' if ':' in host else host}:{port}/"
+    return url if is_loopback(host) else f"{url} (add ?token= and the secret in {folder / TOKEN})"
+
+
+def _is_encrypted(host: str) -> bool:
+    return encryption.is_wanted() and not is_loopback(host)
 
 
 def cookie(token: str) -> str:
-    """The value of the cookie that opens the page. The token itself would also let its owner join the run."""
+    """The value of the cookie that opens the page. Browsers send it to other ports too, so it is not the token."""
     return hmac.new(key(token), b"offbeat page", hashlib.sha256).hexdigest()
 
 
@@ -89,6 +95,7 @@ class Web(ThreadingHTTPServer):
         self.socket, self.server_name = listener, ""
         host, self.server_port = listener.getsockname()[:2]
         self.local, self.token = is_loopback(host), token
+        self.is_encrypted = _is_encrypted(host)
         self.answers = {"/state": ("application/json", state), "/metrics": ("text/plain; version=0.0.4", metrics)}
         self._opened: dict[socket.socket, float] = {}  # when each open connection was made
         self._lock = threading.Lock()
@@ -103,6 +110,14 @@ class Web(ThreadingHTTPServer):
             self.shutdown_request(request)
         else:
             super().process_request(request, address)
+
+    def finish_request(self, request: socket.socket, address: object) -> None:  # type: ignore[override]
+        if not (self.is_encrypted and encryption.offers_tls(request)):
+            Handler(request, address, self)
+            return
+        # of a duplicate, so that `service_actions` can still end the connection
+        with encryption.tls_context(True).wrap_socket(request.dup(), server_side=True) as encrypted:
+            Handler(encrypted, address, self)
 
     def shutdown_request(self, request: socket.socket) -> None:  # type: ignore[override]
         with self._lock:
@@ -143,6 +158,9 @@ class Handler(BaseHTTPRequestHandler):
     def do_GET(self) -> None:
         parts = urlsplit(self.path)
         token = parse_qs(parts.query).get("token", [""])[0]
+        if self.server.is_encrypted and not isinstance(self.connection, ssl.SSLSocket):
+            self._refuse("this page is encrypted: begin its address with https://")
+            return
         if self.server.local:
             if not self._is_addressed_locally():
                 self._refuse(f"this page is open to this machine only, at http://127.0.0.1:{self.server.server_port}/")
@@ -158,7 +176,7 @@ class Handler(BaseHTTPRequestHandler):
             return
         elif not self._knows_token():
             self._refuse(
-                "this page needs the run's token: open it once with ?token=TOKEN at the end, the value of OFFBEAT_TOKEN"
+                f"this page needs its token: add ?token= and the secret in the file {TOKEN} of the run's folder"
             )
             return
         if parts.path == "/":

@@ -17,10 +17,10 @@ import pytest
 import torch
 
 import offbeat as ob
-from offbeat._base.token import is_exposed
+from offbeat._base.encryption import tls_context
+from offbeat._base.token import require_secret
 from offbeat.runtime.io import connection, sockets, strangers
 from offbeat.runtime.io.strangers import MAX_LINES, MAX_STRANGERS
-from offbeat.runtime.io.tls import tls_context
 from offbeat.runtime.protocol.wire.handshake import GREETING, NONCE, Handshake
 from offbeat.runtime.rendezvous import Rendezvous
 from tests.support.cases import matrix_except
@@ -256,5 +256,6 @@ def test_variables_may_come_from_a_file_with_windows_line_ends() -> None:
 
 
 def test_spaces_do_not_make_a_token_long_enough() -> None:
-    assert is_exposed("0.0.0.0", "short".ljust(40))
-    assert not is_exposed("0.0.0.0", TOKEN)
+    require_secret("0.0.0.0", TOKEN)
+    with pytest.raises(ValueError, match="16 bytes"):
+        require_secret("0.0.0.0", "short".ljust(40))

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import random
 import socket
 import tracemalloc
@@ -9,14 +10,17 @@ from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager, suppress
 from itertools import pairwise
 from typing import Any
+from unittest import mock
 
 import pytest
 import torch
 
 import offbeat as ob
+from offbeat._base import encryption
 from offbeat.cli.run import train
 from offbeat.runtime.io import tls
 from offbeat.runtime.io.network import ProcessNetwork
+from offbeat.runtime.io.stream import Stream
 from offbeat.runtime.io.tls import TlsSocket
 from offbeat.runtime.protocol.tensors.parcel import Parcel
 from offbeat.runtime.protocol.wire.events import Closed, Event, Opened, PartReceived, Received
@@ -24,7 +28,7 @@ from offbeat.runtime.protocol.wire.frames import Model
 from offbeat.runtime.protocol.wire.handshake import NONCE, Handshake
 from tests.support.endpoints import Endpoint, serve_until
 from tests.support.peer_runs import PROBLEM, Run, start_run
-from tests.support.runs import wait_until
+from tests.support.runs import several_machines, wait_until
 
 __all__ = ["start_run"]
 TOKEN = "only these two know it"
@@ -47,12 +51,13 @@ class Owner:
 
 
 @contextmanager
-def connected(scheme: str, encrypted: bool, token: str = TOKEN) -> Iterator[tuple[Owner, ProcessNetwork, Owner]]:
-    """Connect a worker to a host, which is ``encrypted`` or not: the host's owner, the worker's network and owner."""
-    host, worker = (
-        ProcessNetwork(TOKEN, 20.0, local=False, encrypted=encrypted),
-        ProcessNetwork(token, 20.0, local=False),
-    )
+def connected(scheme: str, token: str = TOKEN, off: str = "") -> Iterator[tuple[Owner, ProcessNetwork, Owner]]:
+    """Connect a worker to a host: the host's owner, the worker's network and owner. ``off`` names the ends without TLS."""
+    networks = []
+    for end, secret in ("host", TOKEN), ("worker", token):
+        with mock.patch.dict(os.environ, OFFBEAT_NO_TLS=str(int(end in off))):
+            networks.append(ProcessNetwork(secret, 20.0, local=False))
+    host, worker = networks
     host_owner, worker_owner = Owner(), Owner()
     listener = host.listen("127.0.0.1", 0, host_owner)
     host.urgent = True
@@ -73,7 +78,7 @@ def connected(scheme: str, encrypted: bool, token: str = TOKEN) -> Iterator[tupl
 @pytest.mark.parametrize("length", [8, 5_000_000])
 def test_encrypted_frames_arrive_unchanged(length: int) -> None:
     data = torch.arange(length, dtype=torch.int64).to(torch.uint8)
-    with connected("tls://", True) as (host_owner, worker, worker_owner):
+    with connected("tls://") as (host_owner, worker, worker_owner):
         opened = worker_owner.events[0]
         assert isinstance(opened, Opened)
         worker.background()
@@ -94,7 +99,6 @@ def test_a_large_payload_is_encrypted_chunk_by_chunk(make_endpoint: Callable[...
     parcel = Parcel([chunk] * count, size * count)
     parcel.on_taken = lambda chunk: taken.append(len(taken) - len(arrived))
     a, b = make_endpoint(max_payload=size * count), make_endpoint()
-    a.network.encrypted = True
     b.network.dial(f"tls://127.0.0.1:{a.network.listen('127.0.0.1', 0, a).port}", "the other", b)
     serve_until(a, b, condition=lambda: a.links and b.links)
     a.links[0].sinks[Model] = lambda index, data: arrived.append(torch.equal(data, chunk)) or True
@@ -110,17 +114,38 @@ def test_a_large_payload_is_encrypted_chunk_by_chunk(make_endpoint: Callable[...
     assert max(taken) < count / 2, "chunks under way, which the kernel's buffers hold"
 
 
+@pytest.fixture
+def far_apart(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The loopback interface stands for a network."""
+    monkeypatch.setattr("offbeat.runtime.io.network.is_loopback", lambda host: False)
+
+
+@several_machines
+@pytest.mark.parametrize(("off", "is_encrypted"), [("", True), ("host", True), ("host and worker", False)])
+def test_other_machines_get_tls_unless_it_is_turned_off(off: str, is_encrypted: bool, far_apart: None) -> None:
+    with connected("", off=off) as (_, _, worker_owner):
+        assert isinstance(worker_owner.events[0].link.stream.lanes[0], TlsSocket) == is_encrypted
+
+
+def test_an_old_pytorch_reaches_no_other_machine(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(torch, "__version__", "2.9.1+cu128")
+    with connected("") as (_, worker, worker_owner):
+        assert isinstance(worker_owner.events[0], Opened)
+        monkeypatch.setattr("offbeat.runtime.io.network.is_loopback", lambda host: False)
+        with pytest.raises(ValueError, match=r"PyTorch is 2\.9\.1.*pip install 'torch>=2\.10'"):
+            worker.listen("127.0.0.1", 0, worker_owner)
+        with pytest.raises(ValueError, match=r"torch>=2\.10"):
+            worker.dial("127.0.0.1:1", "the host", worker_owner)
+
+
+@several_machines
 @pytest.mark.parametrize(
-    ("scheme", "encrypted", "token", "reason"),
-    [
-        ("", True, TOKEN, "write tls:// before its address"),
-        ("tls://", False, TOKEN, "without tls://"),
-        ("tls://", True, "another token, as long", "token"),
-    ],
-    ids=["not encrypted", "encrypted", "another token"],
+    ("off", "token", "reason"),
+    [("worker", TOKEN, "unset OFFBEAT_NO_TLS here"), ("", "another token, as long", "token")],
+    ids=["not encrypted", "another token"],
 )
-def test_a_refused_connection_has_the_reason(scheme: str, encrypted: bool, token: str, reason: str) -> None:
-    with connected(scheme, encrypted, token) as (host_owner, _, worker_owner):
+def test_a_refused_connection_has_the_reason(off: str, token: str, reason: str, far_apart: None) -> None:
+    with connected("", token, off) as (host_owner, _, worker_owner):
         closed = worker_owner.events[0]
         assert isinstance(closed, Closed)
         assert reason in closed.reason
@@ -136,14 +161,21 @@ def test_a_man_in_the_middle_cannot_forward_the_proofs() -> None:
         host.receive(proof)
 
 
-def test_peers_of_an_encrypted_run_use_encrypted_connections(start_run: Callable[..., Run]) -> None:
-    run = start_run(ob.methods.DPSGD(), 2, 12, tls=True)
+@several_machines
+@pytest.mark.parametrize("relay", [False, True])
+def test_all_connections_of_peers_are_encrypted(
+    relay: bool, start_run: Callable[..., Run], far_apart: None, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    kinds, begin = list[type](), Stream.__init__
+    monkeypatch.setattr(
+        Stream, "__init__", lambda self, sock, *rest: kinds.append(type(sock)) or begin(self, sock, *rest)
+    )
+    run = start_run(ob.methods.DPSGD(), 2, 12, transport="tcp", relay=relay)
     for worker in range(2):
         run.start_worker(worker, lambda driver: train(driver, PROBLEM))
-    _, trace = run.wait()
-    assert len(trace) == 12
-    addresses = [session.member.address for session in run.host.machine.sessions.values()]
-    assert all(address.startswith("tls://") for address in addresses)
+    assert len(run.wait()[1]) == 12
+    assert len(kinds) >= 6
+    assert set(kinds) == {TlsSocket}
 
 
 def agreed_sockets() -> list[TlsSocket]:
@@ -193,8 +225,12 @@ def test_sending_to_a_closed_connection_is_an_error() -> None:
         pytest.fail("all data was sent")
 
 
-def test_a_system_without_any_of_the_suites_is_refused_at_the_start(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(tls, "CIPHERS", "UNKNOWN")
-    tls.tls_context.cache_clear()
-    with pytest.raises(ValueError, match=r"one of the suites UNKNOWN, and .* allows none: encrypt the network"):
-        ProcessNetwork("t" * 16, 1.0, encrypted=True)
+@several_machines
+def test_a_system_without_any_of_the_suites_is_refused_at_the_start(
+    far_apart: None, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(encryption, "CIPHERS", "UNKNOWN")
+    encryption.tls_context.cache_clear()
+    refusal = pytest.raises(ValueError, match=r"one of the suites UNKNOWN, and .* allows none: encrypt the network")
+    with closing(ProcessNetwork(TOKEN, 1.0)) as network, refusal:
+        network.listen("127.0.0.1", 0, Owner())

@@ -59,6 +59,7 @@ def sums(monkeypatch: pytest.MonkeyPatch) -> list[int]:
         sizes.append(group.size())
 
     monkeypatch.setenv("OFFBEAT_BACKEND", "gloo")
+    monkeypatch.setenv("OFFBEAT_NO_TLS", "1")
     for backend in (Gloo, Nccl):
         monkeypatch.setattr(backend, "sum", counted)
     return sizes
@@ -139,11 +140,14 @@ def test_members_that_cannot_form_a_process_group_say_why(
     assert reason in warnings(run)[0]
 
 
-def test_a_backend_that_cannot_be_used_is_refused(start_run: Callable[..., Run]) -> None:
+def test_a_backend_that_cannot_be_used_is_refused(
+    start_run: Callable[..., Run], monkeypatch: pytest.MonkeyPatch
+) -> None:
     with pytest.raises(ValueError, match="OFFBEAT_BACKEND = 'mpi': must be nccl or gloo"):
         Rendezvous.read({"OFFBEAT_BACKEND": "mpi"})
-    for backend, tls, reason in (("nccl", False, "the model is on cpu"), ("gloo", True, "does not encrypt")):
-        run = start_run(ob.AllReduce(), 1, 2, tls=tls)
+    for backend, no_tls, reason in (("gloo", "0", "or set OFFBEAT_NO_TLS=1"), ("nccl", "1", "the model is on cpu")):
+        monkeypatch.setenv("OFFBEAT_NO_TLS", no_tls)
+        run = start_run(ob.AllReduce(), 1, 2)
         run.rendezvous = replace(run.rendezvous, backend=backend)
         with pytest.raises(ValueError, match=reason):
             run.enter(0)
@@ -177,6 +181,7 @@ def test_the_first_all_reduce_of_a_group_gets_time_to_form_it(monkeypatch: pytes
     monkeypatch.setattr(Gloo, "forming", 60.0)
     monkeypatch.setattr(Gloo, "sum", lambda self, group, data, timeout: limits.append(timeout.total_seconds()))
     end = Endpoint()
+    end.network.encrypted = False
     groups = end.network.collectives("gloo", torch.device("cpu"), "127.0.0.1", end)
     for count in 1, 2:
         with end.network.locked():

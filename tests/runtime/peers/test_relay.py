@@ -119,7 +119,8 @@ def test_peers_prove_the_token_to_each_other(
 
     def begin(peer: Endpoint, key: str | None, event: Event) -> None:
         if isinstance(event, Received):
-            peer.network.begin_anew(event.link, "the other", peer, key, encrypted)
+            peer.network.encrypted = encrypted
+            peer.network.begin_anew(event.link, "the other", peer, key)
 
     for peer, key in (caller, "a key"), (callee, None):
         peer.on_event = partial(begin, peer, key)

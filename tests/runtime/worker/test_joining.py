@@ -132,7 +132,7 @@ def test_a_worker_with_a_wrong_token_cannot_connect(serve: Serve, token: str) ->
     """The error is raised at once, because another attempt would not help."""
     run = serve(config(SGD, None))
     text = error_message(lambda: connect_worker(run.rendezvous(token=token), PROBLEM), PermissionError)
-    assert f"{run.address} refuses the token: check OFFBEAT_TOKEN at both ends" in text
+    assert f"{run.address} refuses the token: set OFFBEAT_TOKEN to the same secret at both ends" in text
     assert not run.machine.sessions
     wait_until(lambda: run.log_lines, "the log line of the server")
     assert run.log_lines[0].endswith("does not know the token: the connection is closed")
@@ -158,9 +158,8 @@ def test_a_worker_refuses_a_server_that_does_not_know_the_token() -> None:
 
 
 @pytest.mark.parametrize("host", ["0.0.0.0", "", "::", "10.0.0.1"])
-@pytest.mark.parametrize("token", ["", "fifteen bytes.."])
-def test_a_host_that_other_machines_can_reach_needs_a_token(tmp_path: Path, host: str, token: str) -> None:
-    text = error_message(lambda: Host(config(SGD), token, tmp_path, print, make_logger(), host))
+def test_a_host_that_other_machines_can_reach_needs_a_long_token(tmp_path: Path, host: str) -> None:
+    text = error_message(lambda: Host(config(SGD), "fifteen bytes..", tmp_path, print, make_logger(), host))
     assert text.startswith(
         f"host {host!r} can be reached from other machines: set OFFBEAT_TOKEN to a secret of 16 bytes"
     )

@@ -107,6 +107,7 @@ def start(
     script = ("teams.py", wrapper, method, optimizer, str(passes))
     paths = [str(ROOT), os.environ.get("PYTHONPATH", "")]
     environment = {"PYTHONPATH": os.pathsep.join(filter(None, paths)), "OFFBEAT_BACKEND": backend}
+    environment["OFFBEAT_NO_TLS"] = "1" if backend else "0"
     return processes.offbeat("launch", *options, "--ranks", "2", "--out", "run", *script, **environment)
 
 

@@ -151,6 +151,7 @@ def test_the_nodes_of_the_train_job_form_one_run(tmp_path: Path, monkeypatch: py
         "OFFBEAT_TOKEN": "a secret of the whole cluster",
         "OFFBEAT_OUT": "run",
         "OFFBEAT_BACKEND": "gloo",
+        "OFFBEAT_NO_TLS": "1",
         "PET_NNODES": str(trainer["numNodes"]),
         "PET_NPROC_PER_NODE": str(trainer["numProcPerNode"]),
         "PET_MASTER_ADDR": machines.address("node-0"),

@@ -84,8 +84,7 @@ def test_processes_on_several_machines_need_an_address(tmp_path: Path, monkeypat
         shell.chmod(0o755)
         refused = run()
         assert "mpirun -x MASTER_ADDR=HOST" in refused.stderr, refused.stdout + refused.stderr
-        monkeypatch.setenv("OFFBEAT_TOKEN", "a secret of the whole cluster's user")
-        done = run("-x", f"MASTER_ADDR={first}", "-x", "OFFBEAT_TOKEN")
+        done = run("-x", f"MASTER_ADDR={first}")  # the nodes share the user's home, and so the token
         assert done.returncode == 0, done.stdout + done.stderr
         assert done.stdout.count("of 2") == 2
     finally:

@@ -37,9 +37,9 @@ def test_workers_that_accept_no_connection_train_together(
             machines.allow_only(name, 5000)
         for name in "host", "second":  # without the firewall, the connection would be refused
             assert machines.run(name, sys.executable, "-c", PROBE, machines.address("first")) == "TimeoutError\n"
-        options = ["--host", machines.address("host"), "--port", "5000", "--tls", *["--relay"] * relay, "--out", "run"]
+        options = ["--host", machines.address("host"), "--port", "5000", *["--relay"] * relay, "--out", "run"]
         options += ["--method", "LocalSGD(period=2)", "--workers", "2", "--gradients", "12", "--evaluations", "1"]
-        joining = ["worker", "--server", f"tls://{machines.address('host')}:5000", "--problem", repr(problem)]
+        joining = ["worker", "--server", f"{machines.address('host')}:5000", "--problem", repr(problem)]
         processes = [machines.start("host", *offbeat, "server", *options)]
         processes += [machines.start(name, *offbeat, *joining) for name in HOMES]
         outputs = [process.communicate(timeout=240)[0] for process in processes]
@@ -50,5 +50,5 @@ def test_workers_that_accept_no_connection_train_together(
     assert (len(trace), set(trace.column("worker").tolist())) == (12, {0, 1})
     assert {incident.what for incident in trace.incidents} == {"joined", "left"}
     assert trace.evaluations[-1].figures["loss"] == pytest.approx(ob.rerun(trace).figures["loss"], rel=1e-4)
-    said = re.search(r"cannot reach worker \d.* tls://10\.79\.0\.[23]:\d+ \(no answer within 4 s\)", outputs[0])
+    said = re.search(r"cannot reach worker \d.* 10\.79\.0\.[23]:\d+ \(no answer within 4 s\)", outputs[0])
     assert bool(said) != relay, outputs

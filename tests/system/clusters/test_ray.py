@@ -187,6 +187,7 @@ def test_each_worker_has_a_new_process_with_the_settings_of_the_run(
         return os.getpid(), os.environ.get("OFFBEAT_BACKEND")
 
     monkeypatch.setenv("OFFBEAT_BACKEND", "gloo")
+    monkeypatch.setenv("OFFBEAT_NO_TLS", "1")
     ((process, backend),) = ob.ray.launch(describe, 1, out=tmp_path / "run").returned
     assert backend == "gloo"
     wait_until(lambda: not is_alive(process), "the end of the worker's process")

@@ -14,7 +14,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
-from ..._base.files import replace_text
+from ..._base.files import replace_text, state_folder
 
 FOLDER = "OFFBEAT_ORDERS"
 MOST = 2000
@@ -74,8 +74,7 @@ class PastOrigins:
 def _folder() -> Path:
     if chosen := os.environ.get(FOLDER):
         return Path(chosen).expanduser()
-    state = os.environ.get("LOCALAPPDATA" if sys.platform == "win32" else "XDG_STATE_HOME")
-    return Path(state or Path.home() / ".local" / "state", "offbeat", "orders")
+    return state_folder() / "orders"
 
 
 def _newest_first(folder: Path, subject: str = "") -> list[Path]:

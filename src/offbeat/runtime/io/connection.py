@@ -15,6 +15,7 @@ from collections.abc import Callable, Hashable
 from functools import partial
 from typing import Any
 
+from ..._base.encryption import offers_tls
 from ..._base.formats import OtherVersion
 from ..protocol.tensors.parcel import Parcel, Payload, max_whole
 from ..protocol.tensors.tensor_bytes import view
@@ -71,8 +72,8 @@ class Connection:
         """``name`` names the other end in messages. After ``timeout`` seconds the handshake fails, and later the kernel
         closes a connection to a machine that does not respond. ``key`` is passed on in `Opened` and `Closed`.
         ``decided`` is called when the handshake is over, with the mistake of the other end if it has failed by one.
-        With ``encrypted`` the connection uses TLS. The dialling end either makes a ``lane`` of another connection, or
-        makes its own further lanes by ``redial``."""
+        With ``encrypted`` the connection must use TLS, and an accepted one always may. The dialling end either makes a
+        ``lane`` of another connection, or makes its own further lanes by ``redial``."""
         self.reactor, self.sock, self.name, self.owner, self.key = reactor, sock, name, owner, key
         self._decided = decided
         self._mistake: Exception | None = None  # of the other end, for which the connection has ended
@@ -96,6 +97,7 @@ class Connection:
         self._break = ""  # why the stream has lost its lanes
         self._cancel_wait: Callable[[], None] = lambda: None  # of the wait for new ones
         self._tls_pending = encrypted  # whether the TLS key exchange is not complete
+        self._may_encrypt = not (encrypted or dials or self.is_local)  # until the first byte tells
         self._handshake_data = b""  # the received part of the next handshake message
         self._outgoing: deque[Data | ChunkFeed] = deque([self._handshake.first] if dials else [])
         self._began = self._last_sent = self._last_sign = time.perf_counter()
@@ -466,6 +468,8 @@ class Connection:
         if self._connecting and not self._complete_dialling():
             return
         try:
+            if self._may_encrypt:
+                self._tls_pending, self._may_encrypt = offers_tls(self.sock), False
             if self._tls_pending:
                 handshake.binding, self._tls_pending = self._agree_on_key(), False
             self._exchange_proofs(handshake)
@@ -502,7 +506,7 @@ class Connection:
         try:
             return self.sock.agree()
         except NoAgreement as error:
-            cure = "write its address without tls://" if self.dials else "it must dial tls://"
+            cure = "check its address and its version" if self.dials else "it must use TLS"
             raise PermissionError(f"{self.name} and this process cannot agree on a key ({error}): {cure}") from None
 
     def _exchange_proofs(self, handshake: Handshake) -> None:

@@ -19,8 +19,10 @@ from selectors import EVENT_READ
 from typing import Any
 
 import torch
+from torch.torch_version import TorchVersion
 
-from ..._base.token import is_loopback
+from ..._base import encryption
+from ..._base.token import is_loopback, users_token
 from ..peers.io.collectives import Collectives, join
 from ..peers.io.relay import Relay
 from ..protocol.wire.events import Closed, Event, Opened
@@ -30,10 +32,11 @@ from .dialler import REDIAL_PATIENCE, Redial
 from .reactor import Owner, Reactor
 from .sockets import connect, is_local
 from .strangers import Strangers
-from .tls import tls_context
 
 TLS = "tls://"
-"""The prefix of an address whose connections are encrypted."""
+"""The prefix of an address whose connections are encrypted even on the loopback interface, where a port may be forwarded."""
+SAFE_LOADER = "2.10"
+"""The first version of PyTorch in which no known flaw lets a file run code in ``torch.load(weights_only=True)``."""
 ACCEPT_AT_ONCE = 16
 """Connections that a socket accepts before the others are served, also those in the handshake."""
 ACCEPT_PAUSE = 0.1
@@ -48,7 +51,7 @@ class Listener:
 
     The connections belong to ``owner``. With ``local``, processes of this machine and user connect through a local
     socket, if the system has those. Otherwise they are known by their loopback address. With ``encrypted``, connections
-    from the network must use TLS. ``warn`` logs connections that fail: see `Strangers`.
+    from beyond the loopback interface must use TLS. ``warn`` logs connections that fail: see `Strangers`.
     Raises ``OSError`` if it cannot listen.
     """
 
@@ -110,7 +113,7 @@ class Listener:
         name = "a process of this machine" if local else f"the process at {machine}:{address[1]}"
         link = Connection(
             self.reactor, sock, name, self.owner, self.token, self.timeout, False,
-            decided=self.strangers.remove, encrypted=self.encrypted and not local,
+            decided=self.strangers.remove, encrypted=self.encrypted and not (local or is_loopback(machine)),
         )  # fmt: skip
         # where a local socket was possible and was not used, a loopback address belongs to a tunnel
         link.is_near = local or (self._is_loopback_near and is_loopback(machine))
@@ -143,6 +146,15 @@ class Listener:
         self.close()
 
 
+def require_safe_loader() -> None:
+    """Raise ``ValueError`` unless this PyTorch can be trusted with the models and checkpoints of another machine."""
+    if TorchVersion(torch.__version__) < SAFE_LOADER:
+        raise ValueError(
+            f"PyTorch is {torch.__version__}, in which a file from another machine can run code when it is loaded. For a "
+            f"run on several machines, pip install 'torch>={SAFE_LOADER}'"
+        )
+
+
 def any_host() -> str:
     """The host at which a listener is reached by all addresses of this machine, of IPv4 and IPv6."""
     return "::" if socket.has_dualstack_ipv6() else "0.0.0.0"
@@ -168,19 +180,19 @@ def listen(host: str, port: int = 0) -> socket.socket:
 
 
 class ProcessNetwork(Reactor):
-    """The connections of a process to others that know ``token``.
+    """The connections of a process to others that know ``token``, or without one the `users_token`.
 
     A machine that does not respond for ``timeout`` seconds counts as dead. With ``local``, processes of one machine
-    connect through local sockets. With ``encrypted``, other machines must dial this process with ``tls://``.
+    connect through local sockets. All connections beyond the loopback interface are encrypted, unless the user has turned
+    that off.
     """
 
     def __init__(
         self, token: str, timeout: float, urgent: bool = False, local: bool = True, encrypted: bool = False
     ) -> None:
-        if encrypted:
-            tls_context(True)  # raises now, and not when the first worker dials
+        self.token, self.timeout, self.local = token or users_token(), timeout, local
+        self.encrypted = encrypted or encryption.is_wanted()
         super().__init__(urgent)
-        self.token, self.timeout, self.local, self.encrypted = token, timeout, local, encrypted
         self.relay = Relay(self)
         self._backend_threads: list[threading.Thread] = []
 
@@ -195,14 +207,26 @@ class ProcessNetwork(Reactor):
     def listen(
         self, host: str, port: int, owner: Owner, warn: Callable[[str], None] = lambda message: None
     ) -> Listener:
-        """Accept connections for ``owner``: see `Listener`. Raises ``OSError`` if it cannot listen."""
+        """Accept connections for ``owner``: see `Listener`. Raises ``OSError`` if it cannot listen, and ``ValueError`` if
+        it must not."""
+        if not is_loopback(host):
+            self._prepare_for_other_machines()
         return Listener(self, host, port, self.token, owner, self.timeout, self.local, warn, self.encrypted)
+
+    def _prepare_for_other_machines(self) -> None:
+        """Raise ``ValueError`` now for what would fail or be unsafe once another machine has answered."""
+        require_safe_loader()
+        if self.encrypted:
+            encryption.tls_context(True)
 
     def collectives(self, backend: str, device: torch.device, host: str, owner: Owner) -> Collectives:
         """Process groups for ``owner``, whose members reach this process at ``host``. Raises ``ValueError`` if
         ``backend`` cannot be used."""
         if self.encrypted:
-            raise ValueError(f"OFFBEAT_BACKEND = {backend!r}: it does not encrypt, and this run has TLS; unset it")
+            raise ValueError(
+                f"OFFBEAT_BACKEND = {backend!r} opens ports that neither encrypt nor ask for the token. Unset it, or set "
+                f"{encryption.NO_TLS}=1 for all processes if you trust everybody who can reach these machines"
+            )
         try:
             sock = listen(host)
         except OSError:
@@ -231,7 +255,6 @@ class ProcessNetwork(Reactor):
         name: str,
         owner: Owner,
         key: Hashable,
-        encrypted: bool,
         lane: Lane | None = None,
         redial: Redial | None = None,
     ) -> None:
@@ -239,7 +262,7 @@ class ProcessNetwork(Reactor):
         on. With a ``key`` this is the dialling end, as after `dial`. For ``lane`` and ``redial`` see `Connection`."""
         Connection(
             self, link.detach(), name, owner, self.token, self.timeout, key is not None, key,
-            encrypted=encrypted, lane=lane, redial=redial,
+            encrypted=self.encrypted, lane=lane, redial=redial,
         )  # fmt: skip
 
     def dial(
@@ -255,7 +278,7 @@ class ProcessNetwork(Reactor):
 
         The addresses of a name are tried in turn. ``owner`` gets `Opened` or `Closed` with ``key``. Without
         ``local``, no local socket is used. ``patience``: see `Connection.limit_connecting`. Raises ``ValueError`` for a
-        malformed address.
+        malformed address, and for another machine's if that is unsafe.
         """
         host, _, port = address.removeprefix(TLS).rpartition(":")
         if not host or not port.isdecimal() or not 0 < int(port) < 65536:
@@ -271,6 +294,8 @@ class ProcessNetwork(Reactor):
             dialling.fail(error)
             return
         dialling.targets = list(dict.fromkeys((family, target) for family, _, _, _, target in found))
+        if not all(is_loopback(str(target[0])) for _, target in dialling.targets):
+            self._prepare_for_other_machines()
         dialling.try_next()
 
 
@@ -302,7 +327,8 @@ class _Dialling:
             self.fail(error)
             return
         with network.locked():
-            encrypted = self.address.startswith(TLS) and not is_local(sock)
+            is_wanted = self.address.startswith(TLS) or (network.encrypted and not is_loopback(str(target[0])))
+            encrypted = is_wanted and not is_local(sock)
             link = Connection(
                 network, sock, self.name, self, network.token, network.timeout, True, self.key,
                 encrypted=encrypted, redial=partial(_dial_lane, network, family, target, self.name, encrypted),

@@ -8,60 +8,16 @@ the middle.
 from __future__ import annotations
 
 import contextlib
-import os
 import socket
 import ssl
-import tempfile
-from functools import cache
 from itertools import accumulate
 from typing import Any, cast
 
+from ..._base.encryption import tls_context
 from ..protocol.wire.framing import Data
 
-CIPHERS = "ECDHE-ECDSA-AES128-GCM-SHA256:ECDHE-ECDSA-AES256-GCM-SHA384"
-"""Ephemeral key exchange and authenticated encryption."""
-PLACEHOLDER = """\
------BEGIN CERTIFICATE-----
-MIIBDDCBtAIBATAKBggqhkjOPQQDAjASMRAwDgYDVQQDDAdvZmZiZWF0MCAXDTI2
-MTIyNzAwMzQzOVoYDzIxMjYxMjAzMDAzNDM5WjASMRAwDgYDVQQDDAdvZmZiZWF0
-MFkwEwYHKoZIzj0CAQYIKoZIzj0DAQcDQgAEaxfR8uEsQkf4vOblY6RA8ncDfYEt
-6zOg9KE5RdiYwpZP40Li/hp/m47n60p8D54WK84zV2sxXs7LtkBoN79R9TAKBggq
-hkjOPQQDAgNHADBEAiBxlNe2yoG0Z+M8C0g674/9VrFhqz41Yi9p1rBDjDNO2wIg
-asXE9bK19rh3ArdpLz2eTvnzjm9aVXGTgo/arHKFckM=
------END CERTIFICATE-----
------BEGIN EC PRIVATE KEY-----
-MDECAQEEIAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAABoAoGCCqGSM49
-AwEH
------END EC PRIVATE KEY-----
-"""
-"""A certificate that nobody checks, and its key, which is the number 1. The suites need one, but only to sign the key
-exchange: the keys of a connection do not depend on it."""
 RECORD = 1 << 14
 """Bytes that TLS encrypts, sends and receives in one call."""
-
-
-@cache
-def tls_context(accepts: bool) -> ssl.SSLContext:
-    """The settings of the end that ``accepts`` or dials. Raises ``ValueError`` if this system allows no suite."""
-    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER if accepts else ssl.PROTOCOL_TLS_CLIENT)
-    context.check_hostname = False
-    context.verify_mode = ssl.CERT_NONE
-    context.minimum_version = context.maximum_version = ssl.TLSVersion.TLSv1_2  # 1.3 has no tls-unique
-    try:
-        context.set_ciphers(CIPHERS)
-    except ssl.SSLError:
-        raise ValueError(
-            f"TLS needs one of the suites {CIPHERS}, and {ssl.OPENSSL_VERSION} on this machine "
-            "allows none: encrypt the network instead, for example with WireGuard"
-        ) from None
-    if accepts:
-        with tempfile.NamedTemporaryFile("w", suffix=".pem", delete=False) as file:
-            file.write(PLACEHOLDER)
-        try:
-            context.load_cert_chain(file.name)  # takes only a path
-        finally:
-            os.unlink(file.name)
-    return context
 
 
 class NoAgreement(Exception):

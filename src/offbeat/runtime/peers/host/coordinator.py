@@ -620,12 +620,11 @@ def _identities(members: list[KnownPeer]) -> list[tuple[int, int]]:
 
 def _checked_address(text: str) -> str:
     """A peer's address in canonical form. Raises `Refusal` unless it is a numeric address and a port."""
-    scheme = "tls://" if text.startswith("tls://") else ""
-    host, _, port = text.removeprefix(scheme).rpartition(":")
+    host, _, port = text.rpartition(":")
     try:
         ipaddress.ip_address(host.strip("[]"))
         if port.isdecimal() and 0 < int(port) < 65536:
-            return f"{scheme}{host}:{int(port)}"
+            return f"{host}:{int(port)}"
     except ValueError:
         pass
     raise Refusal(

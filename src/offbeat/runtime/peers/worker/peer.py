@@ -19,14 +19,13 @@ from ....core.tree import finite
 from ....errors import Diverged, LinkLost
 from ....kernels.vector import Vector, sample
 from ....trace import Trace
-from ...io.network import TLS, Listener
+from ...io.network import Listener
 from ...protocol.accounts.minibatches import remedy
 from ...protocol.accounts.requests import A, Bulletin, Grant, Handback, HostRequest, LeaseRequest
 from ...protocol.tensors.parcel import block_digests
 from ...protocol.wire import frames as f
 from ...protocol.wire.events import Effect
 from ...protocol.wire.form import Form
-from ...rendezvous import resolve
 from ...worker.driver import NO_REMARKS, PLAIN, Conduct, Driver, Farewell, Remarks, Terms
 from ...worker.host_link import HostLink, checked_answer, exclusive
 from ...worker.joining import Applicant
@@ -58,8 +57,7 @@ class Peer(Driver):
         self.rounds_ahead = 1  # how far ahead several ranks ask to enter, because other peers continue meanwhile
         self.span_minibatches = 0  # minibatches that were used in the current span of rounds
         self.begin_round_count = 0  # `PeerMachine.begin_round_count` when that span began
-        self.scheme = TLS if resolve(run.servers[0]).startswith(TLS) else ""  # of the addresses of all peers
-        self.network = run.system.network(run.token, run.timeout, encrypted=bool(self.scheme))
+        self.network = run.system.network(run.token, run.timeout)
         self.actor = Router(self.network, log, applicant.process)
         self.network.owners.append(self.actor)
         self.listener: Listener | None = None
@@ -174,7 +172,7 @@ class Peer(Driver):
                 )
                 endpoint = self.actor.collectives.endpoint
             bracketed = f"[{address}]" if ":" in address else address
-            shard, address = (self.ranks.rank, self.ranks.size), f"{self.scheme}{bracketed}:{self.listener.port}"
+            shard, address = (self.ranks.rank, self.ranks.size), f"{bracketed}:{self.listener.port}"
             with exclusive(self.network):
                 hello = applicant.hello(shard, address=address, endpoint=endpoint, blocks=block_digests(x0))
             host.max_payload = x0.nbytes + 8

@@ -11,7 +11,7 @@ from typing import Any, cast
 from msgspec.structs import replace
 
 from ...io.actor import Actor
-from ...io.network import TLS, ProcessNetwork
+from ...io.network import ProcessNetwork
 from ...io.reactor import Owner
 from ...protocol.wire import frames as f
 from ...protocol.wire.events import Closed, Connect, Effect, Event, Link, Opened, Received
@@ -114,7 +114,7 @@ class Router(Actor[PeerMachine]):
     def _begin(self, link: Link, worker: int, owner: Owner, key: Hashable, **options: Any) -> None:
         """Begin the handshake with ``worker`` on a connection that the coordinator has spliced."""
         name = f"worker {worker} through the host at {self.coordinator}"
-        self.network.begin_anew(link, name, owner, key, self.coordinator.startswith(TLS), **options)
+        self.network.begin_anew(link, name, owner, key, **options)
 
 
 class _Direct:

@@ -100,7 +100,7 @@ class Hello(Frame, tag=1):
     state: StateAccount = StateAccount()
     """The frozen parameters and buffers of the model."""
     address: Short = ""
-    """Where a peer accepts connections of others: HOST:PORT or tls://HOST:PORT. Empty: the process is no peer."""
+    """Where a peer accepts connections of others, as HOST:PORT. Empty: the process is no peer."""
     endpoint: Endpoint | None = None
     """How a peer can take averages in a process group; None: only by `AveragePart`."""
     description: ModelDescription = ModelDescription()

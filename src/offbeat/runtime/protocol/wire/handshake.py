@@ -63,7 +63,9 @@ class Handshake:
         version of the protocol, and `Corrupt` for anything else. The caller then sends `last_bytes` and disconnects.
         """
         if data == ENCRYPTED:
-            raise PermissionError(f"{self.name} accepts only encrypted connections: write tls:// before its address")
+            raise PermissionError(
+                f"{self.name} accepts only encrypted connections: unset OFFBEAT_NO_TLS here, or write tls:// before its address"
+            )
         if not self.other_nonce:
             text = data[: len(GREETING) - 1].decode("latin-1") if data[len(GREETING) - 1 :][:1] == b"\n" else ""
             if not formats.check(text, formats.PROTOCOL, self.name):
@@ -73,7 +75,7 @@ class Handshake:
         if not self.dials:
             data, self.lane = data[: len(REFUSAL)], Lane(*_LANE.unpack_from(data, len(REFUSAL)))
         if data == REFUSAL and self.dials:
-            raise PermissionError(f"{self.name} refuses the token: check OFFBEAT_TOKEN at both ends")
+            raise PermissionError(f"{self.name} refuses the token: set OFFBEAT_TOKEN to the same secret at both ends")
         if not hmac.compare_digest(data, self._proof(b"accepts" if self.dials else b"dials")):
             if self.dials:
                 raise PermissionError(f"{self.name} does not know this run's token: check OFFBEAT_TOKEN")
