@@ -17,6 +17,7 @@ import torch
 from hypothesis import settings
 
 import offbeat as ob
+from offbeat.overlay import workers as overlays
 from offbeat.replica.exit import _process
 from offbeat.runtime.protocol.wire import frames as f
 from offbeat.runtime.worker.host_link import HostLink
@@ -159,6 +160,13 @@ def _state_folders(tmp_path_factory: pytest.TempPathFactory) -> None:
 def _new_runs() -> None:
     """Forget the runs in which earlier tests have trained: a server of this test may get the port of one of them."""
     _process.done.clear()
+
+
+@pytest.fixture(autouse=True)
+def _real_files() -> Iterator[None]:
+    """Take away the overlay that this process has got if a test has made it a launched worker."""
+    yield
+    overlays.end()
 
 
 @pytest.fixture(autouse=True)

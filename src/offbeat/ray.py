@@ -34,6 +34,7 @@ from .errors import LinkLost
 from .launcher.folder import holds_run
 from .launcher.store import STARTED, RemoteFolder
 from .names import load, read
+from .overlay import workers as overlays
 from .replica.exit import leave_all
 from .runtime.host.host import Host
 from .runtime.protocol.config import RunConfig
@@ -366,6 +367,7 @@ def _work(
 @contextlib.contextmanager
 def joined_run(host: Any, token: str, number: int, method: str, patience: float) -> Iterator[None]:
     """A context for a worker's script: its replicas join the run of the actor ``host``, and leave it at the end."""
+    overlays.begin(number, token)
     with Rendezvous((ActorAddress(host),), token, number, method, patience).current():
         try:
             yield

@@ -27,6 +27,6 @@ def test_a_secret_that_others_may_know_is_not_used(tmp_path, monkeypatch):
     assert (file.read_text().strip(), file.stat().st_mode & 0o777) == (first, 0o600)
     file.chmod(0o644)
     assert first != users_token() == users_token()
-    next(tmp_path.glob("offbeat-token-*")).chmod(0o644)
+    next(tmp_path.glob("offbeat-state-*/token")).chmod(0o644)
     with pytest.raises(ValueError, match="set OFFBEAT_TOKEN"):
         users_token()

@@ -30,6 +30,7 @@ ALLOWED_IMPORTS: dict[str, tuple[set[str], set[str] | None]] = {
     "methods": ({"core", "methods"}, {"torch"}),
     "_base": ({"_base", "__version__"}, {"psutil", "torch", *PYWIN32}),
     "compat": ({"_base", "compat"}, set()),
+    "overlay": ({"_base", "compat", "overlay"}, {"filelock"}),
     "errors": ({"trace"}, set()),
     "trace": ({"_base", "core"}, {"msgspec", "torch"}),
     "model": ({"core", "kernels", "model"}, {"torch"}),
@@ -39,7 +40,10 @@ ALLOWED_IMPORTS: dict[str, tuple[set[str], set[str] | None]] = {
         {"_base", "compat", "core", "integrations", "ray", "replica", "runtime"},
         {"accelerate", "lightning", "ray", "torch", "transformers"},
     ),
-    "ray": ({"_base", "core", "errors", "launcher", "names", "replica", "runtime", "trace"}, {"ray", "torch"}),
+    "ray": (
+        {"_base", "core", "errors", "launcher", "names", "overlay", "replica", "runtime", "trace"},
+        {"ray", "torch"},
+    ),
     "tracking": ({"_base", "tracking"}, {"mlflow", "torch", "wandb"}),
     "kernels": ({"_base", "core", "kernels"}, {"llvmlite", "numba", "numpy", "torch"}),
     "simulator": (
@@ -62,6 +66,7 @@ ALLOWED_IMPORTS: dict[str, tuple[set[str], set[str] | None]] = {
             "launcher",
             "model",
             "names",
+            "overlay",
             "replica",
             "runtime",
             "shared_steps",

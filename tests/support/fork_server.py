@@ -177,6 +177,8 @@ def prepare_child(
     with open(folder / "children", "a") as file:
         numbers = " ".join(environment.get(name, "-") for name in ("OFFBEAT_WORKER", "LOCAL_RANK"))
         file.write(f"{os.getpid()} {Path(*program).stem} {numbers}\n")
+    if "OFFBEAT_LOCAL_WORKER" in environment and "OFFBEAT_ONLY_SEED" in environment:  # as `sitecustomize` does
+        importlib.import_module("offbeat.overlay.workers").begin_launched()
     return argv[1:]
 
 

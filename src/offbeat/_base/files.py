@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import os
+import stat
 import sys
+import tempfile
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
@@ -54,6 +56,16 @@ def state_folder() -> Path:
     """Where offbeat keeps what belongs to this user, and to no single run. Raises ``RuntimeError`` without a home."""
     state = os.environ.get("LOCALAPPDATA" if sys.platform == "win32" else "XDG_STATE_HOME")
     return Path(state or Path.home() / ".local" / "state", "offbeat")
+
+
+def private_temporary_folder(purpose: str) -> Path:
+    """A folder among the temporary files that only this user can use. Raises ``OSError`` if someone else has made it."""
+    user = "own" if sys.platform == "win32" else os.geteuid()  # Windows has temporary files for each user
+    (folder := Path(tempfile.gettempdir(), f"offbeat-{purpose}-{user}")).mkdir(0o700, exist_ok=True)
+    found = folder.lstat()
+    if sys.platform != "win32" and (found.st_uid != user or found.st_mode & 0o077 or not stat.S_ISDIR(found.st_mode)):
+        raise PermissionError(f"{folder} is not private")
+    return folder
 
 
 def append_privately(path: Path, buffering: int = -1) -> BinaryIO:

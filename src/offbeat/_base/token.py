@@ -4,12 +4,11 @@ import contextlib
 import os
 import secrets
 import sys
-import tempfile
 import time
 from collections.abc import Mapping
 from pathlib import Path
 
-from .files import create_private, state_folder
+from .files import create_private, private_temporary_folder, state_folder
 
 SECRET = 16
 """Least number of bytes of a secret that protects a port which other machines can reach."""
@@ -34,9 +33,8 @@ def users_token() -> str:
     """
     with contextlib.suppress(OSError, ValueError, RuntimeError):  # the last: this user has no home
         return secret_in(state_folder() / "token")
-    user = "own" if sys.platform == "win32" else os.geteuid()
     try:
-        return secret_in(Path(tempfile.gettempdir(), f"offbeat-token-{user}"))
+        return secret_in(private_temporary_folder("state") / "token")
     except (OSError, ValueError) as error:
         raise ValueError(f"there is no private place for a token, so set OFFBEAT_TOKEN to a secret ({error})") from None
 

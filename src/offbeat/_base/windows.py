@@ -103,3 +103,19 @@ def create_private(path: str) -> int:
     except pywintypes.error as error:
         raise OSError(0, error.strerror, path, error.winerror) from None
     return msvcrt.open_osfhandle(handle.Detach(), os.O_NOINHERIT)
+
+
+def open_movable(path: str, flags: int) -> int:
+    """An ``opener`` for a file that another process may rename while it is open, as it may on other systems."""
+    access = win32con.GENERIC_WRITE | (win32con.GENERIC_READ if flags & os.O_RDWR else 0)
+    sharing = win32con.FILE_SHARE_READ | win32con.FILE_SHARE_WRITE | win32con.FILE_SHARE_DELETE
+    creation = {
+        os.O_CREAT | os.O_EXCL: win32con.CREATE_NEW,
+        os.O_CREAT | os.O_TRUNC: win32con.CREATE_ALWAYS,
+        os.O_CREAT: win32con.OPEN_ALWAYS,
+    }.get(flags & (os.O_CREAT | os.O_EXCL | os.O_TRUNC), win32con.OPEN_EXISTING)
+    try:
+        handle = win32file.CreateFile(os.fsdecode(path), access, sharing, None, creation, 0, None)
+    except pywintypes.error as error:
+        raise OSError(0, error.strerror, path, error.winerror) from None
+    return msvcrt.open_osfhandle(handle.Detach(), os.O_NOINHERIT | flags & os.O_APPEND)

@@ -27,7 +27,7 @@ from .display import command_line, err, line_printer, shown, tell
 from .ending import show_model, show_outcome, show_own_files
 from .invitation import ADVICE, Invitation
 from .machine import default_workers, introduce, worker_variables
-from .program import trainer_variables, worker_command
+from .program import script_variables, worker_command
 from .unblocked import unblocked_output
 
 VARIABLE = "OFFBEAT_INVITATION"
@@ -166,7 +166,7 @@ class JoinCommand(Command):
                     command,
                     self.workers,
                     restarts=self.restarts,
-                    environment=trainer_variables(variables) if self.trainer else variables,
+                    environment=script_variables(variables, self.trainer),
                     grace=seconds,
                     on_status=show_status,
                     on_line=line_printer(self.show, guest.first),

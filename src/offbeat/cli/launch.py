@@ -60,7 +60,7 @@ from .flags import (
 )
 from .invitation import Invitation
 from .machine import CrowdedGpu, default_workers, gpu_variables, introduce, worker_variables
-from .program import checked, import_variables, trainer_variables, worker_command
+from .program import checked, import_variables, script_variables, worker_command
 from .unblocked import unblocked_output
 
 
@@ -492,7 +492,7 @@ class LaunchCommand(Command):
         offbeat = [sys.executable, "-m", "offbeat"]
         if self.script:
             worker = worker_command(self.script, self.trainer)
-            variables = trainer_variables(variables) if self.trainer else variables
+            variables = script_variables(variables, self.trainer)
         else:
             require(self, "ranks", self.ranks == 1, "only the workers of a script can have more than one")
             require(self, "share_steps", self.share_steps != "always", "only the steps of a script can be shared")

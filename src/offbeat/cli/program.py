@@ -65,9 +65,9 @@ def trainer_variables(variables: Mapping[str, str]) -> dict[str, str]:
     return {**variables, "PYTHONPATH": os.pathsep.join(filter(None, (str(STARTUP), path)))}
 
 
-def seeding_variables(variables: Mapping[str, str]) -> dict[str, str]:
-    """``variables``, and what lets a program begin with the `start_seed`, whether it has a Trainer or not."""
-    return trainer_variables(variables) | {"OFFBEAT_ONLY_SEED": "1"}
+def script_variables(variables: Mapping[str, str], is_trainer: bool) -> dict[str, str]:
+    """``variables``, and what prepares the process of a program before its first line: see `sitecustomize`."""
+    return trainer_variables(variables) | ({} if is_trainer else {"OFFBEAT_ONLY_SEED": "1"})
 
 
 def import_variables(imports: Sequence[str], script: Sequence[str]) -> dict[str, str]:

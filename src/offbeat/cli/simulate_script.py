@@ -29,7 +29,7 @@ from ..runtime.shutdown import grace
 from .command import FAILED, INTERRUPTED, USAGE, UsageError, usage_errors, writable
 from .display import command_line, err, out, page, shown, stored_command, table
 from .flags import typed_variables
-from .program import import_variables, seeding_variables, trainer_variables, worker_command
+from .program import import_variables, script_variables, worker_command
 from .quoting import for_sh
 
 CURE = "name another folder with --out"
@@ -60,7 +60,7 @@ SHARED = (
 def program_of(script: Sequence[str], is_trainer: bool, imports: Sequence[str], memory: float | None) -> UserProgram:
     """How to start ``script`` in a simulation. Raises ``ValueError`` if there is no such program."""
     variables = import_variables(imports, script) | ({} if memory is None else {"OFFBEAT_MEMORY": str(memory)})
-    variables = trainer_variables(variables) if is_trainer else seeding_variables(variables)
+    variables = script_variables(variables, is_trainer)
     return UserProgram(script, worker_command(script, is_trainer), variables)
 
 

@@ -72,7 +72,29 @@ TRAINER = Patch(
 EXIT = Patch("sys", ("exit",), PYTHON, "the run learns the status with which a script ends", is_undone=True)
 QUIT = Patch("_sitebuiltins:Quitter", ("__call__",), PYTHON, "it does so for `exit()` and `quit()`", is_undone=True)
 
-PATCHES = COLLECTIVES, DDP, PROCESS_STATE, OPERATIONS, MAIN_FIRST, TRAINER, EXIT, QUIT
+SAFETENSORS, OWN_FILES = "0.4 to 0.8", "the user's files are the main worker's"
+OS_CALLS = (
+    "open stat lstat access chmod utime truncate link symlink remove unlink rename replace mkdir rmdir listdir scandir"
+)
+FILES = (
+    Patch("builtins", ("open",), PYTHON, OWN_FILES),
+    Patch("io", ("open",), PYTHON, OWN_FILES),
+    Patch("os", tuple(OS_CALLS.split()), PYTHON, OWN_FILES),
+    Patch("os.path", ("exists", "isfile"), PYTHON, OWN_FILES),
+    Patch("shutil", ("rmtree",), PYTHON, OWN_FILES),
+    Patch("tempfile", ("mkdtemp",), PYTHON, OWN_FILES),
+    Patch("tarfile", ("bltn_open",), PYTHON, OWN_FILES),
+    Patch("bz2", ("_builtin_open",), PYTHON, OWN_FILES),
+    Patch("torch", ("save", "load"), TORCH, OWN_FILES),
+    Patch("torch.jit", ("load",), TORCH, OWN_FILES),
+    Patch("torch.jit:RecursiveScriptModule", ("save",), TORCH, OWN_FILES),
+    Patch("safetensors", ("safe_open",), SAFETENSORS, OWN_FILES),
+    Patch("safetensors.torch", ("serialize_file", "safe_open"), SAFETENSORS, OWN_FILES),
+    Patch("safetensors.numpy", ("serialize_file", "safe_open"), SAFETENSORS, OWN_FILES),
+)
+"""Those of `offbeat.overlay`."""
+
+PATCHES = COLLECTIVES, DDP, PROCESS_STATE, OPERATIONS, MAIN_FIRST, TRAINER, EXIT, QUIT, *FILES
 
 
 class Replaced(NamedTuple):

@@ -3,24 +3,22 @@
 from __future__ import annotations
 
 import logging
-import os
-import stat
-import sys
-import tempfile
 from collections.abc import Callable
 from functools import cache
-from pathlib import Path
 from typing import Any
 
 import numba
 from numba.core.caching import FunctionCache
+
+from .._base.files import private_temporary_folder
 
 
 def compiled(function: Callable[..., Any], signature: Any, **options: Any) -> Any:
     """``numba.cfunc`` of ``function``. A cache that cannot be read or written costs time, but no kernel."""
     configured = numba.config.CACHE_DIR
     try:
-        for folder in (lambda: configured), _private_folder:  # a read-only install without a home has no other one
+        # a read-only install without a home has only the second, which must be private since code is loaded from it
+        for folder in lambda: configured, lambda: str(private_temporary_folder("kernels")):
             try:
                 numba.config.CACHE_DIR = folder()
                 return _cached(function, numba.cfunc(signature, cache=True, **options))
@@ -41,17 +39,6 @@ def _cached(function: Callable[..., Any], compile_: Callable[[Any], Any]) -> Any
     if not kernel.cache_hits:
         _announce("once on this machine")
     return kernel
-
-
-def _private_folder() -> str:
-    """A folder among the temporary files that only this user can write to, since code is loaded from it. Raises
-    ``OSError`` if someone else has made it."""
-    user = "own" if sys.platform == "win32" else os.getuid()  # Windows has temporary files for each user
-    (folder := Path(tempfile.gettempdir(), f"offbeat-kernels-{user}")).mkdir(0o700, exist_ok=True)
-    found = folder.lstat()
-    if sys.platform != "win32" and (found.st_uid != user or found.st_mode & 0o077 or not stat.S_ISDIR(found.st_mode)):
-        raise PermissionError(f"{folder} is not private")
-    return str(folder)
 
 
 @cache

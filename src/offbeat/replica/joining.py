@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import multiprocessing
+import os
 import weakref
 from dataclasses import replace
 from typing import NamedTuple
@@ -16,6 +17,7 @@ from ..core.clocked import ClockedMethod
 from ..core.method import Method
 from ..launcher.hosting import host, worker_folder
 from ..names import launched_method, load, read
+from ..overlay import workers as overlays
 from ..runtime.rendezvous import Rendezvous
 from ..runtime.worker.describe import Introduction, module_hello
 from ..runtime.worker.driver import MAX_NONFINITE, Conduct, Driver
@@ -89,8 +91,9 @@ def join_run(
         worker = SimulatedWorkers(rendezvous, wish.method, hello, module, binding, conduct)
     else:
         host(rendezvous, failed, interrupted)
+        folder = str(worker_folder(rendezvous) or "")
         worker = enter(
-            replace(rendezvous, worker_folder=str(worker_folder(rendezvous) or "")),
+            replace(rendezvous, worker_folder=folder),
             x0=binding.flat.source,
             method=wish.method,
             hello=hello,
@@ -102,6 +105,8 @@ def join_run(
             frozen=frozen,
             conduct=conduct,
         )
+        if rendezvous.job or os.environ.get("OFFBEAT_SERVER"):  # else the process may have several workers
+            overlays.begin(worker.terms.worker, rendezvous.token, folder)
     guard.joined(worker, owner, membership(rendezvous))
     if frozen is not None:
         frozen.joined(ranks)

@@ -24,6 +24,7 @@ from typing import TYPE_CHECKING, Any
 import torch
 
 from .._base.log import WORKER, show_by_default
+from ..overlay.workers import in_place
 from ..runtime.rendezvous import Rendezvous
 
 if TYPE_CHECKING:
@@ -78,7 +79,8 @@ def main_process_first(timeout: float = 3600.0) -> Iterator[bool]:
         busy.release()
     else:
         try:
-            yield True
+            with in_place():
+                yield True
             _held.append(done)
         except BaseException:
             done.release()
@@ -144,7 +146,8 @@ class Neighbours:
         name = f"{kind} {self._calls[kind]} {'after' if self._has_trained else 'before'} the training"
         if self.number:
             self._await(name)
-        yield
+        with in_place() if self.number == 0 else contextlib.nullcontext():
+            yield
         self._signal(name)
 
     def broadcast(self, value: Any) -> Any:

@@ -1,1 +1,1 @@
-"""The folder that ``--trainer`` puts first on the ``PYTHONPATH`` of a program: see `sitecustomize`."""
+"""The folder that a launcher puts first on the ``PYTHONPATH`` of a program: see `sitecustomize`."""

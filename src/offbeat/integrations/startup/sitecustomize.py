@@ -5,11 +5,14 @@ Python imports a module of this name when it starts. That also reaches the proce
 accelerate.
 
 It also gives the global random generators the run's seed, as each is imported: see `_base.start_seed`. For a
-simulated script without ``--trainer``, it does only that.
+script without ``--trainer``, it does only that.
+
+A launched worker also gets its `overlay` here, because a script may open a file before it imports offbeat.
 """
 
 from __future__ import annotations
 
+import contextlib
 import importlib
 import os
 import random
@@ -75,3 +78,6 @@ if __name__ == "sitecustomize":
         random.seed(int(SEED))
     sys.meta_path.insert(0, TrainerFinder())
     run_hidden_module()
+    if "OFFBEAT_LOCAL_WORKER" in os.environ:
+        with contextlib.suppress(ImportError):  # the script has started a Python that lacks offbeat
+            importlib.import_module("offbeat.overlay.workers").begin_launched()

@@ -1,0 +1,258 @@
+"""Leads the calls by which a process uses files through an `Overlay`.
+
+An audit hook could only refuse a call, and does not see native code. So the functions themselves are replaced, as the table
+of `compat.patches` lists them. Each calls its original with the path that the overlay names.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import sys
+import threading
+from collections.abc import Callable, Iterator
+from functools import partial, update_wrapper
+from types import FunctionType, MethodType
+from typing import Any, Self
+
+from ..compat import patches
+from ..compat.imports import AfterImport
+from .layer import MOST_NOTED, Overlay, located
+
+Call = Callable[..., Any]
+CAPABILITIES = os.supports_dir_fd, os.supports_fd, os.supports_follow_symlinks
+"""The sets in which ``shutil`` looks the functions of ``os`` up."""
+
+
+class _CallState(threading.local):
+    is_inside = False  # of a replacement, whose own calls go to the real files
+
+
+_thread = _CallState()
+
+
+class _Replacement:
+    """Stands for a function or a class. Like a built-in function, it does not become a method if a class has it."""
+
+    def __init__(self, original: Call, handle: Call, module: str) -> None:
+        update_wrapper(self, original, updated=())
+        self.__module__, self._original = module, original
+        self.handle: Call | None = handle
+        """Gets the original and the arguments of a call. None: the replacement is undone, but a module may still have it."""
+
+    def __call__(self, *args: Any, **options: Any) -> Any:
+        if _thread.is_inside or self.handle is None:
+            return self._original(*args, **options)
+        _thread.is_inside = True
+        try:
+            return self.handle(self._original, *args, **options)
+        finally:
+            _thread.is_inside = False
+
+    def __get__(self, instance: object, owner: type | None = None) -> Call:
+        return MethodType(self, instance) if instance is not None and isinstance(self._original, FunctionType) else self
+
+    def __reduce__(self) -> str:
+        return self._original.__qualname__
+
+
+class RedirectedCalls:
+    """Until `undo`, the calls of this process go through the ``overlay``, also those of libraries that it imports later."""
+
+    def __init__(self, overlay: Overlay) -> None:
+        self.overlay = overlay
+        self._replaced: list[patches.Replaced] = []
+        self._handlers: dict[str, Call] = {
+            **dict.fromkeys(("open", "bltn_open", "_builtin_open"), self._open),
+            **dict.fromkeys(("stat", "lstat", "access", "chmod", "utime"), self._read),
+            **dict.fromkeys(("exists", "isfile", "load", "safe_open"), self._read),
+            **dict.fromkeys(("save", "serialize_file"), partial(self._write, 1, "w")),
+            **dict.fromkeys(("link", "symlink"), partial(self._write, 1, "x")),
+            **dict.fromkeys(("remove", "unlink"), partial(self._delete, "remove")),
+            **dict.fromkeys(("rename", "replace"), self._rename),
+            "truncate": partial(self._write, 0, "r"),
+            "os.open": self._open_descriptor,
+            "rmdir": partial(self._delete, "remove_folder"),
+            "rmtree": self._remove_tree,
+            "mkdir": self._make_folder,
+            "mkdtemp": self._make_temporary_folder,
+            "listdir": self._list,
+            "scandir": self._scan,
+        }
+        self._imports = AfterImport()
+        for patch in patches.FILES:
+            self._imports.call(patch.target.partition(":")[0], partial(self._apply, patch))
+
+    def undo(self) -> None:
+        self._imports.cancel()
+        for replaced in reversed(self._replaced):
+            replaced.undo()
+            replaced.replacement.handle = None
+
+    def _apply(self, patch: patches.Patch) -> None:
+        def replacement(name: str, original: Call) -> Call:
+            handle = self._handlers.get(f"{patch.target}.{name}") or self._handlers[name]
+            new = _Replacement(original, handle, patch.target.partition(":")[0])
+            for functions in CAPABILITIES:
+                if original in functions:
+                    functions.add(new)
+            return new
+
+        self._replaced += patches.replace(patch, replacement)
+
+    def _visible(self, path: Any) -> Any:
+        """What to pass on for a ``path`` that is read."""
+        text = _text(path)
+        if text is None or not self.overlay.may_change(text):
+            return path
+        visible = self.overlay.visible(real := located(text))
+        return path if visible == real else visible
+
+    @contextlib.contextmanager
+    def _writing(self, path: Any, mode: str) -> Iterator[Any]:
+        """Yields what to pass on for a ``path`` that is written."""
+        if (text := _text(path)) is None:
+            yield path
+            return
+        _note(self.overlay.outputs, text)
+        with self.overlay.writing(real := located(text), mode) as target:
+            yield path if target == real else target
+
+    def _read(self, original: Call, *args: Any, **options: Any) -> Any:
+        path, call = _argument(0, original, args, options)
+        return call(self._visible(path) if options.get("dir_fd") is None else path)
+
+    def _write(self, index: int, mode: str, original: Call, *args: Any, **options: Any) -> Any:
+        path, call = _argument(index, original, args, options)
+        if options.get("dst_dir_fd") is not None or options.get("dir_fd") is not None:
+            return call(path)
+        with self._writing(path, mode) as target:
+            return call(target)
+
+    def _open(self, original: Call, file: Any, mode: str = "r", *args: Any, **options: Any) -> Any:
+        kind = next((letter for letter in "wax" if letter in mode), "r")
+        if kind == "r" and "+" not in mode:
+            _note(self.overlay.inputs, _text(file))
+            return original(self._visible(file), mode, *args, **options)
+        if options.get("opener") is not None:  # as of ``tempfile``, which calls ``os.open``
+            _thread.is_inside = False
+            return original(file, mode, *args, **options)
+        with self._writing(file, kind) as target:
+            if (
+                sys.platform == "win32"
+                and len(args) < 6
+                and _text(target)
+                and self.overlay.may_change(_text(target) or "")
+            ):
+                from .._base.windows import open_movable
+
+                options["opener"] = open_movable
+            return original(target, mode, *args, **options)
+
+    def _open_descriptor(self, original: Call, path: Any, flags: int, *args: Any, **options: Any) -> Any:
+        """Locks are made in this way, so an existing file is the real one unless the process has its own version."""
+        text = _text(path)
+        if text is None or options.get("dir_fd") is not None:
+            return original(path, flags, *args, **options)
+        if flags & os.O_CREAT and flags & os.O_EXCL:
+            descriptor = original(path, flags, *args, **options)
+            self.overlay.temporary.add(located(text))
+            return descriptor
+        if flags & os.O_CREAT and not os.path.lexists(self._visible(path)):
+            with self._writing(path, "x") as target:
+                return original(target, flags, *args, **options)
+        return original(self._visible(path), flags, *args, **options)
+
+    def _delete(self, method: str, original: Call, path: Any, *args: Any, **options: Any) -> None:
+        """``method`` is the overlay's."""
+        if (real := self._guarded(path, options.get("dir_fd"))) is None:
+            original(path, *args, **options)
+        else:
+            getattr(self.overlay, method)(real)
+
+    def _rename(self, original: Call, src: Any, dst: Any, **options: Any) -> None:
+        source, target = _text(src), _text(dst)
+        if source is None or target is None or any(folder is not None for folder in options.values()):
+            original(src, dst, **options)
+        else:
+            _note(self.overlay.outputs, target)
+            self.overlay.rename(located(source), located(target), partial(original, src, dst))
+
+    def _remove_tree(self, original: Call, path: Any, *args: Any, **options: Any) -> None:
+        if os.path.isdir(path) and not os.path.islink(path):
+            self._delete("remove_tree", original, path, *args, **options)
+        else:  # it reports the error as the caller has asked
+            original(path, *args, **options)
+
+    def _guarded(self, path: Any, folder: int | None) -> str | None:
+        """The `located` path if the overlay decides about its removal; None if the call goes to the real file."""
+        if (text := _text(path)) is None or folder is not None:
+            return None
+        return None if self.overlay.releases(real := located(text)) else real
+
+    def _make_folder(self, original: Call, path: Any, *args: Any, **options: Any) -> None:
+        text = _text(path)
+        if text is None or not (self.overlay.may_change(text) and self.overlay.restore_folder(located(text))):
+            original(path, *args, **options)
+
+    def _make_temporary_folder(self, original: Call, *args: Any, **options: Any) -> Any:
+        folder = original(*args, **options)
+        self.overlay.temporary.add(located(os.fsdecode(folder)))
+        return folder
+
+    def _list(self, original: Call, path: Any = None) -> Any:
+        text = "." if path is None else _text(path)
+        if text is None or not self.overlay.has_versions or isinstance(path, bytes):
+            return original(path)
+        return self.overlay.entries(os.path.realpath(text))
+
+    def _scan(self, original: Call, path: Any = None) -> Any:
+        text = "." if path is None else _text(path)
+        own = self.overlay.versions_in(os.path.realpath(text)) if text and self.overlay.has_versions else {}
+        if not own or isinstance(path, bytes):
+            return original(path)
+        with original(path) as real:
+            entries = [entry for entry in real if entry.name not in own or os.path.lexists(own[entry.name])]
+        missing = own.keys() - {entry.name for entry in entries}
+        with contextlib.suppress(OSError), original(os.path.dirname(next(iter(own.values())))) as versions:
+            entries += [entry for entry in versions if entry.name in missing and not entry.is_dir()]
+        return _Entries(entries)
+
+
+class _Entries:
+    """What ``os.scandir`` returns."""
+
+    def __init__(self, entries: list[os.DirEntry[str]]) -> None:
+        self._entries = iter(entries)
+
+    def __iter__(self) -> Self:
+        return self
+
+    def __next__(self) -> os.DirEntry[str]:
+        return next(self._entries)
+
+    __enter__ = __iter__
+
+    def __exit__(self, *error: object) -> None:
+        pass
+
+    close = __exit__
+
+
+def _text(path: Any) -> str | None:
+    """A path as text; None for a descriptor or an open file."""
+    return os.fsdecode(path) if isinstance(path, str | bytes | os.PathLike) else None
+
+
+def _argument(index: int, original: Call, args: tuple[Any, ...], options: dict[str, Any]) -> tuple[Any, Call]:
+    """The path among the arguments of a call, and a function that makes the call with another path."""
+    if index < len(args):
+        return args[index], lambda path: original(*args[:index], path, *args[index + 1 :], **options)
+    name = next((name for name in ("path", "f", "filename", "dst") if name in options), None)
+    return options.get(name or ""), lambda path: original(*args, **options | ({name: path} if name else {}))
+
+
+def _note(paths: set[str], path: str | None) -> None:
+    if path is not None and len(paths) < MOST_NOTED:
+        with contextlib.suppress(OSError):  # the working directory is gone
+            paths.add(os.path.abspath(path))
