@@ -1,31 +1,17 @@
-"""An automatic run with whole steps says when its model may be worse than that of one machine."""
+"""An automatic run with whole steps uses fewer workers, or refuses, where its model would be worse than that of one machine."""
 
 from __future__ import annotations
-
-import re
 
 import pytest
 import torch
 from torch import nn
 
 import offbeat as ob
+from offbeat.errors import RunRefused
 from offbeat.runtime.protocol.config import RunConfig
-from tests.support.sentences import sentences
 from tests.support.virtual_runs import compute
 
 pytestmark = pytest.mark.quick
-
-
-@pytest.mark.parametrize(("steps", "latency", "is_told"), [(300, 0.7, True), (300, 0.0, False), (1200, 0.7, False)])
-def test_a_short_run_with_delays_says_that_its_loss_will_be_higher(steps, latency, is_told):
-    cluster = ob.Cluster(2, network=ob.Network(latency=latency))
-    run = ob.simulate(ob.Automatic(ob.SGD(0.01)), ob.tasks.Quadratic(), cluster, gradients=steps)
-    words = f"expect a higher loss than on one machine, since the run has only {steps:,} steps"
-    assert any(words in notice.text for notice in run.trace.notices) == is_told
-
-
-def risks(texts):
-    return [text for text in texts if "training from scratch can be slower" in text]
 
 
 def timed(workers, link, steps):
@@ -34,51 +20,59 @@ def timed(workers, link, steps):
     return ob.simulate(ob.Automatic(), ob.tasks.TimeOnly(10**5), cluster, gradients=steps)
 
 
-def test_a_run_that_calls_a_third_worker_over_a_slow_link_says_how_to_check_it():
-    run = timed(4, 25, 1200)
-    (notice,) = [notice for notice in run.trace.notices if risks([notice.text])]
-    assert "with these 3 workers" in notice.text
-    (forecast,) = [notice for notice in run.trace.notices if "the 2 workers have" in notice.text]
-    assert notice.gradients > forecast.gradients
-    assert sentences(notice.text) == 3
-    steps = re.search(r"a whole schedule of about (\d+) steps", notice.text)
-    assert int(steps[1]) == pytest.approx(run.seconds, rel=0.2)
-
-
-@pytest.mark.parametrize(("workers", "link", "steps"), [(2, 25, 1200), (4, 1, 1200), (4, 25, 5000)])
-def test_two_workers_a_fast_link_and_a_long_run_are_not_called_slower(workers, link, steps):
+@pytest.mark.parametrize(
+    ("workers", "link", "steps", "most"),
+    [(4, 25, 1200, 2), (4, 1, 1200, 4), (4, 25, 5000, 4), (4, 0.01, 60, 2), (8, 0.01, 300, 3), (8, 0.01, 800, 8)],
+)
+def test_a_short_run_has_fewer_workers_and_on_a_slow_link_only_two(workers, link, steps, most):
     trace = timed(workers, link, steps).trace
-    assert max(event.extra.get("planned", 0) for event in trace) >= min(workers, 3)
-    assert not risks(notice.text for notice in trace.notices)
+    assert max(event.extra.get("planned", 0) for event in trace) == most
 
 
-@pytest.mark.parametrize("is_counted", [True, False], ids=["steps", "open-ended"])
-def test_the_terminal_of_a_real_run_says_once_that_it_can_be_slower(clock, monkeypatch, is_counted):
-    monkeypatch.setattr(clock.world, "random_delay", lambda: 0.2)
-    run = clock.serve(RunConfig(ob.Automatic(), workers=3))
+def steps_of_workers(clock, steps, is_counted=True, **options):
+    """The run of four workers on the host's machine, and how many steps each has taken, the most first."""
+    run = clock.serve(RunConfig(ob.Automatic(), workers=4))
 
     def script(worker):
         model = nn.Linear(2, 1)
         optimizer = torch.optim.SGD(model.parameters(), 0.01)
-        rendezvous = run.rendezvous(worker, machine=f"pc {worker}" * worker, use_all=True)
-        with ob.Replica(model, optimizer=optimizer, rendezvous=rendezvous) as replica:
-            for _ in replica.steps(1200) if is_counted else range(400):
+        with ob.Replica(model, optimizer=optimizer, rendezvous=run.rendezvous(worker, **options)) as replica:
+            for _ in replica.steps(steps) if is_counted else replica.shard(range(steps)):
                 compute(replica, 0.1)
                 model(torch.randn(2)).square().sum().backward()
                 replica.step()
 
-    clock.map(script, range(3))
+    clock.map(script, range(4))
     run.join()
-    (line,) = risks(run.log_lines)
-    assert re.search(r"schedule of about \d+ steps" if is_counted else r"schedule of \d+ % of the steps", line)
+    assert run.machine.gradients == steps
+    return run, sorted(run.machine.records.steps.values(), reverse=True)
+
+
+@pytest.mark.parametrize("is_counted", [True, False], ids=["steps", "a pass"])
+def test_workers_on_the_hosts_machine_stand_by_in_a_short_run_too(clock, is_counted):
+    run, steps = steps_of_workers(clock, 100, is_counted)
+    assert steps[1] > 40 > 5 > steps[2]
+    if is_counted:
+        assert any("a run of 100 steps would end with a worse model with more than 2" in text for text in run.notices())
+
+
+@pytest.mark.parametrize(("length", "options"), [(400, {}), (100, {"use_all": True})])
+def test_a_longer_run_uses_all_and_so_does_one_whose_user_insists(clock, length, options):
+    assert steps_of_workers(clock, length, **options)[1][-1] > length / 5
 
 
 @pytest.mark.parametrize(
-    ("method", "workers", "nets", "warnings"),
-    [(ob.Automatic(), 2, 2, 1), (ob.Automatic(), 1, 2, 0), (ob.Automatic(), 2, 1, 0), (ob.LocalSGD(period=2), 2, 2, 0)],
-    ids=["rivals", "one worker", "one optimizer", "the recipe's method"],
+    ("method", "workers", "nets", "is_refused"),
+    [
+        (ob.Automatic(), 2, 2, True),
+        (ob.Automatic(), 1, 2, False),
+        (ob.Automatic(), 2, 1, False),
+        (ob.LocalSGD(period=2), 2, 2, False),
+        (ob.AddedMoves(), 2, 2, False),
+    ],
+    ids=["rivals", "one worker", "one optimizer", "the recipe's method", "no rivals"],
 )
-def test_a_script_that_steps_several_optimizers_is_told_of_the_method_for_gans(clock, method, workers, nets, warnings):
+def test_a_script_that_steps_several_optimizers_must_name_its_method(clock, method, workers, nets, is_refused):
     run = clock.serve(RunConfig(method, workers=workers))
 
     def script(worker):
@@ -93,6 +87,10 @@ def test_a_script_that_steps_several_optimizers_is_told_of_the_method_for_gans(c
                     optimizer.step()
                 replica.exchange()
 
-    clock.map(script, range(workers))
-    run.join()
-    assert sum("as in a GAN" in text and "local-sgd(period=2)" in text for text in run.notices()) == warnings
+    if is_refused:
+        with pytest.raises(RunRefused, match=r"as in a GAN.*local-sgd\(period=2\).*--method added-moves"):
+            clock.map(script, range(workers))
+    else:
+        clock.map(script, range(workers))
+        run.join()
+        assert run.machine.gradients == 12

@@ -158,7 +158,7 @@ def test_a_forecast_with_much_to_say_has_the_result_first_and_is_split_into_shor
     outlook, event = Outlook(2), SimpleNamespace(worker=0, seconds=0, compute=0.019, extra=figures)
     texts = [text for _ in range(20) for text in outlook.observe(event, 500, None)]
     assert texts[0].startswith("the 2 workers")
-    assert len(texts) == (4 if worth > 1 else 3)
+    assert len(texts) == (3 if worth > 1 else 2)
     assert max(map(sentences, texts)) == 3
 
 

@@ -103,7 +103,7 @@ def renumber(path: Path, number: int) -> None:
     path.write_bytes(f"offbeat snapshot {number}\n{hashlib.sha256(content).hexdigest()}\n".encode() + content)
 
 
-@pytest.mark.parametrize("number", [0, 11, 12])
+@pytest.mark.parametrize("number", [0, 12, 13])
 def test_a_snapshot_of_another_version_is_not_skipped(tmp_path: Path, number: int) -> None:
     """To resume from the one before it, or to start the run again, would silently lose progress."""
     old, new = (snapshot.write(tmp_path, n, {"x": torch.ones(3)}) for n in (1, 2))
@@ -189,6 +189,7 @@ FIELDS["offbeat snapshot 8"] = FIELDS["offbeat snapshot 7"] | {
 }
 FIELDS["offbeat snapshot 9"] = FIELDS["offbeat snapshot 8"] | {"": FIELDS["offbeat snapshot 8"][""] + " trained"}
 FIELDS["offbeat snapshot 10"] = FIELDS["offbeat snapshot 9"] | {"coordinator": "x round common stopped"}
+FIELDS["offbeat snapshot 11"] = FIELDS["offbeat snapshot 10"] | {"": FIELDS["offbeat snapshot 10"][""] + " choices"}
 FIELDS["offbeat checkpoint 1"] = {"": "outline position weights tensors states"}
 FIELDS["offbeat checkpoint 2"] = FIELDS["offbeat checkpoint 1"]
 """What each format has. An entry never changes after a release: a change needs a new number, and a migration."""

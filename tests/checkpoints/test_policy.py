@@ -2,11 +2,10 @@
 
 import pytest
 
-from offbeat.checkpoints.restore_point import RestoreSource, SavedState, choose_restore_point, saved_state
+from offbeat.checkpoints.restore_point import SavedState, saved_state, setback
 from offbeat.checkpoints.schedule import LONGEST, SaveSchedule, daily_use, usual_interval
 
 pytestmark = pytest.mark.quick
-CHECKPOINT, MODEL = RestoreSource.CHECKPOINT, RestoreSource.MODEL
 
 
 def test_saves_become_rarer_with_age():
@@ -45,21 +44,17 @@ def test_a_failed_write_is_retried_soon_and_then_less_often():
 
 
 @pytest.mark.parametrize(
-    ("checkpoint", "go_back", "source", "steps", "lost"),
+    ("checkpoint", "steps", "is_far"),
     [
-        (None, "always", MODEL, 100, 0),
-        (SavedState(110, 1100.0), "never", CHECKPOINT, 110, 0),
-        (SavedState(100, 1000.0), "never", CHECKPOINT, 100, 0),
-        (SavedState(91, 910.0), "auto", CHECKPOINT, 91, 9),
-        (SavedState(90, 900.0), "auto", MODEL, 100, 0),
-        (SavedState(97, 0.0), "auto", CHECKPOINT, 97, 3),  # steps that are longer than the interval
-        (SavedState(3, 30.0), "always", CHECKPOINT, 3, 97),
-        (SavedState(99, 990.0), "never", MODEL, 100, 0),
+        (SavedState(110, 1100.0), 0, False),
+        (SavedState(100, 1000.0), 0, False),
+        (SavedState(91, 910.0), 9, False),
+        (SavedState(90, 900.0), 10, True),
+        (SavedState(97, 0.0), 3, False),  # steps that are longer than the interval
     ],
 )
-def test_a_run_goes_back_by_three_intervals_at_most_unless_its_user_chooses(checkpoint, go_back, source, steps, lost):
-    point = choose_restore_point(SavedState(100, 1000.0), checkpoint, 30.0, go_back)
-    assert (point[:3], point.is_exact) == ((source, steps, lost), source is CHECKPOINT)
+def test_a_checkpoint_is_far_back_after_three_intervals(checkpoint, steps, is_far):
+    assert setback(SavedState(100, 1000.0), checkpoint, 30.0) == (steps, is_far)
 
 
 def test_a_snapshot_of_format_8_counts_all_its_time():

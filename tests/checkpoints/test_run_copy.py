@@ -123,7 +123,7 @@ def test_a_run_continues_from_a_copy_with_its_data_its_schedule_and_its_values(
             break
     first.replica.leave(done=False)
     content = newest()  # only now, because the first copy of all may have been that of a recent round
-    known = fields("offbeat snapshot 10")
+    known = fields("offbeat snapshot 11")
     assert set(content) == known[""] | known["a server's copy"]
 
     resumed = serve(RunConfig(beat=0.05), folder="guest", resume=True, restarted=True)

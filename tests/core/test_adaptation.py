@@ -33,3 +33,16 @@ def test_a_gain_rises_over_the_first_steps_of_each_worker():
     assert [adapted(ob.GEM(), 4, "adaptive", step).rate for step in (0, 150, 300, 900)] == [1, 2, 3, 3]
     assert [adapted(ob.AllReduce(), 4, "momentum", step).rate for step in (0, 150, 300)] == [1, 1.5, 2]
     assert adapted(ob.DanaZero(), 8, "plain", 0).rate == 0.5
+
+
+@pytest.mark.parametrize(
+    ("name", "due"),
+    [
+        ("all-reduce", [Tempo(3.0, 16), Tempo(3.0, 1), Tempo()]),
+        ("gem", [Tempo(1.0, 2), Tempo(), Tempo()]),
+        ("dana-ga", [Tempo(1.0, 2), Tempo(), Tempo()]),
+        ("dana-zero", [Tempo(0.25, 1)] * 3),
+    ],
+)
+def test_the_default_rule_is_the_full_one_only_for_a_mean(name, due):
+    assert [adapted(method_of(name), 16, kind, is_full=False) for kind in ("adaptive", "momentum", "plain")] == due

@@ -92,7 +92,7 @@ def test_a_crash_costs_only_the_steps_since_the_last_checkpoint(clock, event, at
     assert len(repeated(run)) == 1
     assert repeated(run)[0] <= 6
     assert not run.said("will differ")
-    assert not run.checkpoints
+    assert [Checkpoint(path).position for path in run.checkpoints] == [STEPS]
 
 
 @pytest.mark.parametrize("is_like_mps", [False, True])
@@ -107,17 +107,28 @@ def test_only_the_scripts_thread_reads_a_device_that_allows_no_other(clock, monk
     assert ("offbeat's checkpoint" in threads) != is_like_mps
 
 
-@pytest.mark.parametrize("stays_exact", [False, True])
-def test_a_resume_says_so_if_it_has_left_out_exact(clock, stays_exact):
+@pytest.mark.parametrize(("given", "is_exact"), [(None, True), (False, False)])
+def test_a_resume_keeps_the_flags_that_it_does_not_give(clock, given, is_exact):
     def resume():
-        run.config = replace(run.config, is_exact=stays_exact)
+        run.config = replace(run.config, is_exact=given, gain=None, gradients=None)
         run.cut_power()
 
-    run = Restarts(clock, is_exact=True)
+    run = Restarts(clock, is_exact=True, gain=0.5, gradients=40)
     run.events[19] = resume
-    run.train(Script(epochs=1))
+    found = run.train(Script(epochs=1))
     assert run.starts == 2
-    assert len(run.said("launched with --exact, and now continues without it")) == (0 if stays_exact else 1)
+    assert run.run.machine.config.choices() == {"gradients": 40, "is_exact": is_exact, "gain": 0.5, "adapts": None}
+    torch.testing.assert_close(found["0.weight"], Script(lr=0.005, epochs=1)(None)["0.weight"], atol=5e-3, rtol=0)
+
+
+@pytest.mark.parametrize("guests", [0, 1])
+def test_more_epochs_continue_with_the_optimizer_and_the_scaler(clock, guests):
+    run = Restarts(clock, guests=guests)
+    run.train(Script(epochs=1))
+    run.results.clear()
+    run.runs.append(clock.serve(run.config, resume=True, port=1, restarted=True))
+    assert_as_alone(run, Script())
+    assert not run.said("will differ") + run.said("not be exact")
 
 
 class CopyingAdamW(torch.optim.AdamW):
@@ -339,7 +350,7 @@ def test_helpers_wait_for_forced_sharing_as_long_after_a_restart_of_the_host(clo
 def test_a_damaged_checkpoint_is_named_and_the_one_before_is_used(clock):
     def damage():
         if run.starts == 2:
-            assert len(run.checkpoints) == 2
+            assert len(run.checkpoints) == 3  # with the first one, for the case of a finding
             run.checkpoints[-1].write_bytes(run.checkpoints[-1].read_bytes()[:-1])
 
     run = Restarts(clock)
@@ -424,34 +435,15 @@ def stop_and_resume(run):
     run.stop()
 
 
-@pytest.mark.parametrize("event", [Restarts.kill, Restarts.stop, Restarts.cut_power, stop_and_resume])
-def test_newer_weights_win_over_an_old_checkpoint(clock, monkeypatch, event):
-    run = Restarts(clock, guests=0)
-    run.events = {15: partial(fill_disk, monkeypatch), 80: partial(event, run)}
-    run.train(Script())
-    assert run.said("without the optimizer's state, because the last checkpoint is")
-    assert run.said("so the result will not be exact")
-    assert [event.step for event in run.run.trace()] == list(range(STEPS))
-
-
-@pytest.mark.parametrize("wish", [{"go_back": "always"}, {"is_exact": True}], ids=["go back", "exact"])
 @pytest.mark.parametrize("event", [Restarts.kill, stop_and_resume])
-def test_the_user_may_choose_an_old_checkpoint_and_the_newer_weights_stay(clock, monkeypatch, event, wish):
-    run = Restarts(clock, guests=0, **wish)
+def test_a_run_goes_back_to_an_old_checkpoint_too_and_the_newer_weights_stay(clock, monkeypatch, event):
+    run = Restarts(clock, guests=0)
     run.events = {15: partial(fill_disk, monkeypatch), 80: partial(event, run)}
     run.setbacks.intervals = 7
     assert_as_alone(run, Script())
     (setback,) = run.setbacks.all
     assert setback.after == 3
     assert torch.load(run.folder / f"model-of-step-{setback.before}.pt").keys() == run.model.keys()
-
-
-def test_the_user_may_refuse_to_repeat_any_step(clock):
-    run = Restarts(clock, guests=0, go_back="never")
-    run.events[34] = run.kill
-    run.train(Script())
-    assert run.said("as --go-back never says")
-    assert not run.setbacks.all
 
 
 def test_a_long_pause_does_not_make_a_checkpoint_old(clock):
@@ -536,10 +528,8 @@ def test_a_guest_keeps_the_newest_checkpoint(clock):
     assert not run.events
 
 
-@pytest.mark.parametrize(
-    ("is_old", "words"), [(False, "the checkpoint of step"), (True, "the newest weights, of step")]
-)
-def test_a_takeover_continues_where_the_guest_has_said(clock, monkeypatch, is_old, words):
+@pytest.mark.parametrize("is_old", [False, True])
+def test_a_takeover_continues_where_the_guest_has_said(clock, monkeypatch, is_old):
     def withhold():
         if is_old:
             monkeypatch.setattr(CheckpointTransport, "due", lambda *args: [])
@@ -552,11 +542,12 @@ def test_a_takeover_continues_where_the_guest_has_said(clock, monkeypatch, is_ol
     run.events = {10: withhold, 66: copy_folder}
     run.train(Script(epochs=3))
     announced = copies.summary(clock.folder / "heir").partition("A takeover continues from ")[2]
-    assert announced.startswith(words)
-    assert is_old or announced.endswith(", and repeats all later steps")  # their number is not in the copy
+    assert announced.startswith("the checkpoint of step")
+    assert announced.endswith(", and repeats all later steps")  # their number is not in the copy
     heir = clock.serve(run.config, "heir", resume=True, port=2, restarted=True)
     assert [line for line in heir.log_lines if announced in line]
-    assert heir.machine.gradients >= 24  # of about 32
+    assert (heir.machine.gradients >= 24) != is_old  # of about 32
+    assert bool(list(heir.folder.glob("model-of-step-*.pt"))) == is_old
 
 
 def test_a_guest_with_a_full_disk_goes_on_helping(clock, monkeypatch):

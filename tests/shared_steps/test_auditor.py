@@ -6,7 +6,7 @@ import math
 import pytest
 import torch
 
-from offbeat.shared_steps.auditor import Auditor
+from offbeat.shared_steps.auditor import WITNESSES, Auditor
 from offbeat.shared_steps.audits import AuditResult
 from offbeat.shared_steps.codecs import Bits
 from offbeat.shared_steps.plan import WorkerSpeed
@@ -24,10 +24,10 @@ class Audited:
         self.record = self.auditor.admit(1, parts)
         self.gradient, self.bits, self.platform, self.is_coarse = gradient, bits, platform, is_coarse
         self.draws = lambda audit: False
-        self.count = 0
+        self.count, self.is_conclusive, self.found = 0, True, []
 
     def audit(self, times=1):
-        """A letter for each: whether the helper then works, waits for audits, is suspended, or is out for good."""
+        """A letter for each: whether the helper then works, waits for audits, or is out."""
         return "".join(self._audit() for _ in range(times))
 
     def _audit(self):
@@ -36,11 +36,12 @@ class Audited:
             lists = *job.audit.preludes, job.indices
             runs = [{k: self.sketch(k, each[:place]) for place, k in enumerate(each)} for each in lists]
             own = AuditResult("", is_random, [{k: [1.0] * 16 for k in job.indices}], self.is_coarse)
-            self.auditor.add(1, self.count, own._replace(platform=self.platform, runs=runs), self.count)
-            self.auditor.add_own(self.count, own, self.bits)
+            self.auditor.add(1, self.count, own._replace(platform=self.platform, runs=runs))
+            self.auditor.add_own(self.count, own, self.bits, self.is_conclusive)
+        self.found += self.auditor.take_findings()
         self.count += 1
         owed = self.record.owed
-        return "W" if not owed else "X" if owed == math.inf else "S" if self.record.is_suspended else "D"
+        return "W" if not owed else "X" if owed == math.inf else "D"
 
     def sketch(self, index, earlier):
         found = self.gradient(self.count, index, earlier)
@@ -48,8 +49,13 @@ class Audited:
 
     @property
     def warnings(self):
-        assert all(sentences(text) <= 3 for text in self.auditor.warnings.values())
-        return " ".join(self.auditor.warnings.values())
+        assert all(sentences(each.text) <= 2 for each in self.found)
+        return " ".join(each.text for each in self.found)
+
+    def help(self, *steps, worker=1):
+        for step in steps:
+            self.auditor.begin_step(step)
+            self.auditor.note_help([worker])
 
 
 def by_pass(sketch):
@@ -66,15 +72,15 @@ def noise(k):
     ("gradient", "states", "exact_states", "words"),
     [
         (lambda: lambda *_: 1.0, "WWW", "DWW", ""),
-        (lambda: lambda *_: 2.0, "DSS", "DXX", "differs from its own by 100 %"),
-        (lambda: by_pass(lambda k: 2 - 0.5**k), "DSS", "DXX", "depend on each other"),
-        (lambda: by_pass(lambda k: 1.0 + bool(k)), "DSS", "DXX", "depend on each other"),
-        (lambda: by_pass(lambda k: 1 + 0.001 * k), "DSS", "DXX", "depend on each other"),
-        (lambda: by_pass(lambda k: 1.0 + (k % 4 == 3)), "DSS", "DXX", "depend on each other"),
-        (lambda: lambda _, k, earlier: 1.0 + (k > 0 and k - 1 not in earlier), "DSS", "DXX", "depend on each other"),
-        (lambda: lambda _, k, earlier: 1 + 0.1 * (len(earlier) - k), "DWW", "DXX", ".grad"),
-        (lambda: by_pass(noise), "DWW", "DXX", "own generator"),
-        (lambda: by_pass(lambda k: [3 + each for each in noise(k)]), "DSS", "DXX", "differs from its own by"),
+        (lambda: lambda *_: 2.0, "DXX", "DXX", "differs from its own by 100 %"),
+        (lambda: by_pass(lambda k: 2 - 0.5**k), "DXX", "DXX", "depend on each other"),
+        (lambda: by_pass(lambda k: 1.0 + bool(k)), "DXX", "DXX", "depend on each other"),
+        (lambda: by_pass(lambda k: 1 + 0.001 * k), "DXX", "DXX", "depend on each other"),
+        (lambda: by_pass(lambda k: 1.0 + (k % 4 == 3)), "DXX", "DXX", "depend on each other"),
+        (lambda: lambda _, k, earlier: 1.0 + (k > 0 and k - 1 not in earlier), "DXX", "DXX", "depend on each other"),
+        (lambda: lambda _, k, earlier: 1 + 0.1 * (len(earlier) - k), "DXX", "DXX", ".grad"),
+        (lambda: by_pass(noise), "DXX", "DXX", "own generator"),
+        (lambda: by_pass(lambda k: [3 + each for each in noise(k)]), "DXX", "DXX", "differs from its own by"),
     ],
     ids=[
         *("nothing", "another loss", "a recurrent net", "the last micro-batch", "a counter", "every fourth"),
@@ -94,24 +100,33 @@ def test_the_tolerance_of_an_exact_run_is_that_of_rounding_whatever_earlier_audi
     assert run.audit(5) == "DWWDX"
 
 
-@pytest.mark.parametrize(
-    ("is_exact", "states"), [(False, "WWDS" + "SSSSSW" + "DS" + "SSSSSSSSW"), (True, "DWDX" + "X" * 17)]
-)
-def test_a_finding_needs_ever_more_passes_to_expire_and_never_does_in_an_exact_run(is_exact, states):
-    run = Audited(lambda audit, *_: 2.0 if audit in (2, 3, 10, 11) else 1.0, is_exact)
-    assert run.audit(len(states)) == states
+@pytest.mark.parametrize(("is_exact", "states"), [(False, "WWDX"), (True, "DWDX")])
+def test_a_finding_never_expires(is_exact, states):
+    run = Audited(lambda audit, *_: 2.0 if audit in (2, 3) else 1.0, is_exact)
+    assert run.audit(24) == states + "X" * 20
 
 
-def test_one_pass_among_differences_lets_no_helper_return():
-    run = Audited(lambda audit, *_: 1.0 if audit > 1 and audit % 4 else 2.0)
-    assert run.audit(30) == "D" + "S" * 29
+def test_a_helper_that_is_started_again_needs_more_proof_after_a_finding():
+    run = Audited(lambda audit, *_: 2.0 if audit < 2 else 1.0)
+    assert run.audit(2) == "DX"
+    run.record = run.auditor.admit(1, 1)
+    assert run.audit(3) == "DDW"
 
 
-@pytest.mark.parametrize(("is_exact", "states"), [(False, "WWDDDSSSSSSW"), (True, "DWDDDXXXXXXX")])
+@pytest.mark.parametrize(("is_exact", "states"), [(False, "WWDDDXXXXXXX"), (True, "DWDDDXXXXXXX")])
 def test_a_gross_difference_that_does_not_recur_is_a_finding_too(is_exact, states):
     run = Audited(lambda audit, *_: 2.0 if audit == 2 else 1.0, is_exact)
     assert run.audit(12) == states
-    assert "in one audit, but not in the next ones" in run.warnings
+    assert "in one audit, and no later one has found the cause" in run.warnings
+
+
+def test_so_is_one_whose_cause_is_unknown_when_the_run_ends():
+    run = Audited(lambda audit, *_: 2.0 if audit else 1.0)
+    run.audit()
+    run.help(4, 5)
+    run.audit()
+    run.auditor.settle_doubts()
+    assert [(each.worker, each.sound_steps) for each in run.auditor.take_findings()] == [(1, 4)]
 
 
 @pytest.mark.parametrize("is_exact", [False, True])
@@ -119,18 +134,47 @@ def test_a_finding_against_the_script_holds_for_all_helpers_and_for_a_newcomer(i
     run = Audited(by_pass(lambda k: 2 - 0.5**k), is_exact)
     other = run.auditor.admit(2, 1)
     other.owed = 0
-    for _ in range(7):
-        run.auditor.note_help([2])
+    run.help(3, 4, 5, worker=2)
     run.audit(2)
-    assert other.owed == run.auditor.admit(3, 1).owed == (math.inf if is_exact else 6)
-    assert "That may have affected 7 earlier steps" in run.warnings
+    assert other.owed == run.auditor.admit(3, 1).owed == math.inf
+    assert [(each.worker, each.sound_steps) for each in run.found] == [(None, 3)]
+
+
+@pytest.mark.parametrize(
+    ("passes", "sound_steps"), [(0, 10), (WITNESSES - 1, 10), (WITNESSES, 20), (WITNESSES + 2, 40)]
+)
+def test_a_finding_against_a_helper_affects_its_steps_until_several_later_audits_have_passed(passes, sound_steps):
+    run = Audited(lambda audit, *_: 2.0 if audit > passes else 1.0)
+    run.auditor.admit(2, 1)
+    run.help(1, worker=2)
+    for k in range(1, passes + 2):
+        run.audit()
+        run.help(10 * k, 10 * k + 1)
+    assert run.audit(2) == "DX"
+    assert [(each.worker, each.sound_steps) for each in run.found] == [(1, sound_steps)]
+    assert run.auditor.sound_steps() == 1
+
+
+def test_the_steps_of_a_helper_that_has_left_do_not_stay_unchecked_for_ever():
+    run = Audited(lambda *_: 1.0)
+    run.help(1, worker=2)
+    assert (run.auditor.sound_steps(), run.audit(), run.auditor.sound_steps()) == (1, "W", None)
+
+
+def test_a_helper_waits_while_another_check_is_undecided():
+    run = Audited(lambda *_: 1.0)
+    run.audit()
+    run.is_conclusive = False
+    assert run.audit(2) == "DD"
+    run.is_conclusive = True
+    assert run.audit() == "W"
 
 
 @pytest.mark.parametrize(("platform", "draws", "with_dropout", "without", "states", "words"), [
     ("", "always", 1.04, 1.04, "WWW", ""), ("other", "never", 1.2, 1.2, "WWW", ""),
-    ("", "always", 2.0, 2.0, "DSS", "differs from its own by"), ("other", "never", 2.0, 2.0, "DSS", "differs from its own by"),
-    ("other", "in dropout", 2.0, 1.0, "DWW", ""), ("other", "in dropout", 2.0, 2.0, "DDS", "differs from its own by"),
-    ("other", "always", 2.0, 2.0, "DDW", "cannot tell that from a fault"),
+    ("", "always", 2.0, 2.0, "DXX", "differs from its own by"), ("other", "never", 2.0, 2.0, "DXX", "differs from its own by"),
+    ("other", "in dropout", 2.0, 1.0, "DWW", ""), ("other", "in dropout", 2.0, 2.0, "DDX", "differs from its own by"),
+    ("other", "always", 2.0, 2.0, "DDX", "cannot tell that from a fault"),
 ])  # fmt: skip
 @pytest.mark.parametrize("is_exact", [False, True])
 def test_dropout_on_unlike_devices_is_no_excuse_until_it_is_checked(
@@ -164,7 +208,7 @@ def test_neither_rounding_nor_one_outlier_bans_a_guest_with_smaller_micro_batche
 def test_a_difference_after_coarse_weights_is_no_verdict():
     run = Audited(lambda *_: 2.0, bits=Bits.FOUR)
     assert run.audit(3) == "DDD"
-    assert not run.warnings
+    assert not run.found
 
 
 def test_a_helper_without_a_finite_gradient_gets_no_share_and_its_audits_pause():

@@ -66,20 +66,6 @@ def test_a_helper_with_another_loss_is_named_and_the_others_go_on(clock, bits):
         torch.testing.assert_close(main, train(team, None))
 
 
-def test_a_small_change_that_only_the_main_worker_makes_after_an_evaluation_is_found_at_once(clock):
-    def loss_of(model, x, worker, step):
-        return (model(x) - getattr(model, "target", 0.0)).square().mean()
-
-    def after_epoch(model, worker):
-        model.target = 0.0 if worker else 0.02
-
-    team = Team(clock)
-    options = {"data": DATA[:48], "epochs": 2, "after_epoch": after_epoch}
-    main, _ = clock.map(lambda worker: train(team, worker, loss_of, **options), range(2))
-    assert team.has_said("worker 1 differs")
-    torch.testing.assert_close(main, train(team, None, loss_of, **options))
-
-
 def test_a_helper_that_freezes_other_weights_does_not_help_while_it_does(clock):
     def loss_of(model, x, worker, step):
         model.bias.requires_grad_(not (worker and 7 < step < 10))
@@ -123,7 +109,7 @@ def test_random_numbers_raise_no_false_alarm(clock, monkeypatch, kind, words):
     clock.map(script, range(2))
     assert team.has_said(words)
     assert team.has_said(PROMISE) == (kind != "noise")
-    assert share_of_guest(team) > 0.4
+    assert share_of_guest(team) == 0 if kind == "noise" else share_of_guest(team) > 0.4
 
 
 @pytest.mark.parametrize("resets", [False, True], ids=["through the epoch", "within a step"])
@@ -145,7 +131,7 @@ def test_with_carried_state_the_main_worker_goes_on_alone_and_in_order(clock, re
     assert order == list(range(len(DATA)))
 
 
-def test_helpers_return_when_no_state_is_carried_any_more(clock):
+def test_helpers_do_not_return_when_no_state_seems_to_be_carried_any_more(clock):
     def loss_of(model, x, worker, step):
         out = model(x) + 0.5 * hidden.get(worker, 0.0) * (step < 4)
         hidden[worker] = out.detach()
@@ -153,21 +139,7 @@ def test_helpers_return_when_no_state_is_carried_any_more(clock):
 
     team, hidden = Team(clock), {}
     clock.map(lambda worker: train(team, worker, loss_of), range(2))
-    assert share_of_guest(team) > 0.2
-    assert team.has_said("may differ from that of the script alone, since its micro-batches depend on each other")
-    assert not team.has_said(PROMISE)
-
-
-def carrying(acts):
-    """A loss with a context from the micro-batch before, in the steps and at the places at which that ``acts``."""
-
-    def loss_of(model, x, worker, step):
-        index = int((x == DATA).all(2).all(1).nonzero()) % 4
-        before, contexts[worker] = contexts.get(worker, 0.0), x
-        return plain(model, x + before * acts(step, index), worker, step)
-
-    contexts = {}
-    return loss_of
+    assert share_of_guest(team) == 0
 
 
 def along_gradient(model, x, worker, step):
@@ -176,33 +148,13 @@ def along_gradient(model, x, worker, step):
 
 
 @pytest.mark.parametrize("is_exact", [False, True])
-@pytest.mark.parametrize("place", [0, 1, 2, 3])
-def test_a_dependence_at_any_one_place_is_found_and_named(clock, place, is_exact):
-    team, loss_of = Team(clock, is_exact=is_exact), carrying(lambda step, index: index == place)
-    clock.map(lambda worker: train(team, worker, loss_of, DATA.repeat(16, 1, 1)), range(2))
-    assert team.has_said("the script's micro-batches depend on each other")
-    assert not any(event.extra.get("share_1", 0) > 0 for event in list(team.run.trace())[-50:])
-
-
-@pytest.mark.parametrize("is_exact", [False, True])
-def test_a_habit_that_begins_late_is_found_and_the_steps_before_are_counted(clock, is_exact):
-    team, loss_of = Team(clock, is_exact=is_exact), carrying(lambda step, index: 70 <= step < 130)
-    clock.map(lambda worker: train(team, worker, loss_of, DATA.repeat(14, 1, 1)), range(2))
-    helped = [step for step, event in enumerate(team.run.trace()) if event.extra.get("share_1", 0) > 0]
-    before = sum(step < 130 for step in helped)
-    assert 70 < before < 120
-    assert team.has_said(f"That may have affected {before} earlier steps")
-    assert (len(helped) == before) == is_exact
-
-
-@pytest.mark.parametrize("is_exact", [False, True])
-def test_a_read_of_the_accumulated_gradient_is_named_and_stops_the_helpers_of_an_exact_run(clock, is_exact):
+def test_a_read_of_the_accumulated_gradient_is_named_and_stops_the_helpers(clock, is_exact):
     team = Team(clock, is_exact=is_exact)
     main, _ = clock.map(lambda worker: train(team, worker, along_gradient), range(2))
     assert team.has_said("Look for .grad or clipping inside the loop")
     assert not team.has_said(PROMISE)
-    assert torch.equal(main, train(team, None, along_gradient)) == is_exact
-    assert share_of_guest(team) == 0 if is_exact else share_of_guest(team) > 0.3
+    assert torch.equal(main, train(team, None, along_gradient))
+    assert share_of_guest(team) == 0
 
 
 @pytest.mark.parametrize("workers", [2, 4])
@@ -224,10 +176,11 @@ def test_audits_go_on_for_the_whole_run_within_their_budget_and_the_summary_coun
         (lambda model, loss: setattr(model, "seen", getattr(model, "seen", 0) + 1), "model.seen"),
         (lambda model, loss: vars(model).setdefault("sums", {"loss": []})["loss"].append(loss), "model.sums['loss']"),
         (lambda model, loss: model.teacher.data.add_(1e-3), "the frozen parameter teacher"),
+        (lambda model, loss: model.bias.data.mul_(0.99), "the parameter bias"),
         (lambda model, loss: vars(model).update(last=loss, began=time.perf_counter()), None),
     ],
 )
-def test_state_that_each_micro_batch_advances_is_named_and_gets_no_promise(clock, change, name):
+def test_state_that_each_micro_batch_advances_is_named_and_stops_the_helpers(clock, change, name):
     def loss_of(model, x, worker, step):
         change(model, float(x[0, 0]))
         return plain(model, x, worker, step)
@@ -241,7 +194,7 @@ def test_state_that_each_micro_batch_advances_is_named_and_gets_no_promise(clock
     team.layer = Taught
     clock.map(lambda worker: train(team, worker, loss_of), range(2))
     assert team.has_said(f"each micro-batch changes {name or ''}") == bool(name)
-    assert team.has_said(PROMISE) == (not name)
+    assert team.has_said(PROMISE) == (share_of_guest(team) > 0) == (not name)
 
 
 @pytest.mark.parametrize("has_scaler", [0, 1], ids=["main worker", "helper"])

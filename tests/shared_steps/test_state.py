@@ -65,8 +65,8 @@ def keep_loss(module, args, output):
     module.loss = output.sum().item()
 
 
-def watched(hook, has_last=True, reader="a callback"):
-    """The warnings after some steps of one micro-batch, whose outputs go up and down."""
+def watched(hook, reader="a callback"):
+    """The watch after some micro-batches, whose outputs go up and down."""
     model = nn.Linear(1, 300)
     model.register_forward_hook(hook)
     watch = StateWatch(model)
@@ -75,8 +75,7 @@ def watched(hook, has_last=True, reader="a callback"):
         watch.before()
         model(torch.tensor([k % 2 * 1.0]))
         watch.after()
-        watch.end_step(has_last or k > 0)
-    return list(watch.warnings.values())
+    return watch
 
 
 @pytest.mark.parametrize(
@@ -84,24 +83,51 @@ def watched(hook, has_last=True, reader="a callback"):
     [(collect_globally, "SIZES"), (Collector(), "Collector.sizes"), (Collector().__call__, "Collector.sizes")],
 )
 def test_what_a_hook_collects_is_named_once(hook, name):
-    (warning,) = watched(hook, has_last=False)
-    assert f"each micro-batch changes {name}," in warning
+    assert watched(hook).advancing == name
 
 
 @pytest.mark.parametrize(("hook", "name"), [(closure(), "the tensor outputs['last']"), (keep_loss, "model.loss")])
-def test_an_overwritten_value_is_named_only_if_a_reader_may_get_that_of_another_micro_batch(hook, name):
-    (warning,) = watched(hook, has_last=False)
-    assert f"a callback finds another micro-batch's value in {name}." in warning
-    assert not watched(hook)
-    assert not watched(hook, has_last=False, reader="")
+def test_an_overwritten_value_needs_the_last_micro_batch_only_if_it_has_a_reader(hook, name):
+    watch = watched(hook)
+    assert (watch.overwritten, watch.needs_last, watch.advancing) == ({name}, True, "")
+    assert not watched(hook, reader="").needs_last
 
 
-def test_there_is_no_finding_while_a_number_may_turn_out_to_advance():
-    model, findings = nn.Linear(1, 1), []
+def micro_batch(watch, change=lambda: None):
+    watch.before()
+    change()
+    watch.after()
+
+
+def test_a_number_is_suspected_while_it_may_turn_out_to_advance():
+    model, found = nn.Linear(1, 1), []
     watch = StateWatch(model)
     for number in 1, 2, 1:
-        watch.before()
-        model.number = number
-        watch.after()
-        findings.append(watch.finding)
-    assert findings == [None, None, ""]
+        micro_batch(watch, partial(setattr, model, "number", number))
+        found.append(watch.has_suspects)
+    assert (found, watch.advancing) == ([True, True, False], "")
+
+
+@pytest.mark.parametrize("earlier", [0, 3 * WATCHED])
+def test_a_write_to_a_trained_parameter_is_found_in_any_micro_batch(earlier):
+    watch = StateWatch(model := nn.Embedding(4, 8))
+    for _ in range(earlier):
+        micro_batch(watch, lambda: model(torch.tensor([1])).sum().backward())
+    assert not watch.advancing
+    model.max_norm = 0.1
+    micro_batch(watch, lambda: model(torch.tensor([1])))
+    assert watch.advancing == "the parameter weight"
+
+
+@pytest.mark.parametrize("name", ["the parameter bias", "the buffer kept"])
+def test_a_change_that_begins_late_is_found_when_the_watch_is_renewed(name):
+    model = nn.Linear(1, 1)
+    model.register_buffer("kept", torch.zeros(2))
+    watch, change = StateWatch(model), partial(getattr(model, name.split()[-1]).data.add_, 0.1)
+    for _ in range(WATCHED):
+        micro_batch(watch)
+    micro_batch(watch, change)
+    assert not watch.advancing
+    watch.renew()
+    micro_batch(watch, change)
+    assert watch.advancing == name

@@ -75,14 +75,16 @@ def test_methods_and_clusters_share_the_lone_runs_of_an_optimizer() -> None:
     optimizer = torch.optim.SGD([torch.zeros(20, requires_grad=True)], 0.004)
     recipe: dict[str, Any] = {"optimizer": optimizer, "gradients": 160, "speedup": alone}
     recipe["scheduler"] = torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, 160)
-    added = ob.simulate(ob.Automatic(), BOWL, ob.Cluster(4), **recipe).summary()["speedup"]
+    added = ob.simulate(ob.AddedMoves(use_all=True), BOWL, ob.Cluster(4), **recipe).summary()["speedup"]
     before = len(events)
     averaged = ob.simulate(ob.AllReduce(), ob.tasks.Quadratic(), ob.Cluster(8), **recipe).summary()["speedup"]
     assert len(events) == before > 0
     assert added > 2 > averaged
     rule = ob.SGD(ob.Table(tuple(float(RULE.lr(step)) for step in range(160))))
     assert added == pytest.approx(
-        ob.simulate(ob.Automatic(rule), BOWL, ob.Cluster(4), gradients=160, speedup=True).summary()["speedup"]
+        ob.simulate(ob.AddedMoves(rule, use_all=True), BOWL, ob.Cluster(4), gradients=160, speedup=True).summary()[
+            "speedup"
+        ]
     )
     ob.simulate(ob.AllReduce(), ob.tasks.Quadratic(seed=1), ob.Cluster(8), **recipe)
     assert len(events) > before

@@ -46,7 +46,7 @@ FIXED = {
 
 
 @pytest.mark.parametrize("seed", matrix_except_every(3, SEEDS))
-def test_a_drawn_script_has_its_lone_result_or_the_true_cause_is_named(seed, tmp_path):
+def test_a_drawn_script_has_its_lone_result(seed, tmp_path):
     assert violations(draw(seed), run_twins(draw(seed), tmp_path)) == []
 
 

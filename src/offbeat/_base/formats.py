@@ -16,7 +16,7 @@ EARLIER_TRACES = "offbeat trace 1", "offbeat trace 2", "offbeat trace 3"
 traffic and workers' last messages."""
 COMPARISON = "offbeat comparison 1"
 SCRIPT_COMPARISON = "offbeat script comparison 1"
-SNAPSHOT = "offbeat snapshot 10"
+SNAPSHOT = "offbeat snapshot 11"
 CHECKPOINT = "offbeat checkpoint 2"
 """The main worker's state at one step of a run with shared steps."""
 EARLIER_CHECKPOINTS = ("offbeat checkpoint 1",)

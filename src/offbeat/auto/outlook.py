@@ -10,7 +10,6 @@ import math
 from collections.abc import Mapping
 
 from ..core.clocked import Costs, Standby
-from ..methods.added_moves.gain import SHORT_RUN
 from ..methods.added_moves.plan import CROWDED
 from ..methods.added_moves.times import Bottleneck
 from ..shared_steps.buckets import BUCKETS
@@ -31,22 +30,6 @@ HELD_BACK = 0.75
 SLOW_STEPS = 2.0
 """A worker whose steps take this many times as long as the fastest one's is told that it stands by because of them."""
 THE_REST = "The speed-up at the same loss is usually lower"
-COSTLY_DELAY = 1.05
-"""A run of fewer than `SHORT_RUN` steps is told of its loss if the planner expects its delays to raise the number of
-minibatches by this factor. In such a run, the loss is still falling fast at the end."""
-TOO_SHORT = (
-    "expect a higher loss than on one machine, since the run has only {:,} steps. Each worker gets the others' updates "
-    "late. To make up for that, train for more epochs"
-)
-MANY, LONG_EXCHANGE, YOUNG_RUN = 3, 3.0, 5000
-"""A run is told that it can be slower than one worker once `MANY` workers take part, with exchanges of `LONG_EXCHANGE`
-steps, unless it is known to have `YOUNG_RUN` steps. Late updates can set a young model back by more than the planner
-expects, and nothing that the run measures shows it."""
-MAY_BE_SLOWER = (
-    "training from scratch can be slower with these {workers:.0f} workers than with one, since each gets the others' "
-    "updates {late:.0f} steps late. To check, train alone for the same time, with a whole schedule of {steps}, at the "
-    "full and at half the learning rate. If either ends with a lower held-out loss, use only two workers, or one"
-)
 WHY_WHOLE = (
     "the workers take whole steps (local SGD), because shared ones need gradient accumulation, and in your own loop "
     "share_steps()"
@@ -79,27 +62,10 @@ class Outlook:
         self._batch = 0  # the examples in a step of one minibatch, if they are known
         self._crowding = 0.0  # the last `Costs.crowding` that was known
         self._began: dict[int, float] = {}  # when each worker's first exchange began
-        self._has_warned = False  # whether the run has said that it can be slower than one worker
 
     def observe(self, event: Event, total: int | None, in_pass: int | None) -> list[str]:
         """The messages to show after a gradient, usually none. The run has ``total`` minibatches and its
         current pass ``in_pass``, if these are known. A pass ends with an exchange that does not overlap with steps."""
-        return [*self._forecast(event, total, in_pass), *self._risk(event, total)]
-
-    def _risk(self, event: Event, total: int | None) -> list[str]:
-        """The caveat to a forecast of a gain. It may come much later, since a run calls workers as it gets older."""
-        figures = event.extra
-        if self._has_warned or not self._gains or figures.get("planned", 0) < MANY or (total or 0) >= YOUNG_RUN:
-            return []
-        throughput, exchange = figures["throughput"], figures["exchange"]
-        if not (throughput > 1 and exchange >= LONG_EXCHANGE * event.compute > 0):
-            return []
-        self._has_warned = True
-        steps = f"about {float(f'{total / throughput:.2g}'):,.0f}" if total else f"{100 / throughput:.0f} % of the"
-        return [MAY_BE_SLOWER.format(workers=figures["planned"], late=exchange / event.compute, steps=f"{steps} steps")]
-
-    def _forecast(self, event: Event, total: int | None, in_pass: int | None) -> list[str]:
-        """The throughput and what holds it back, if they are due."""
         figures, overall = event.extra, event.extra.get("worth", 0.0)
         self._may_share |= "micro_batches" in figures
         if 0 < figures.get("batch", 0) < 1e9:
@@ -132,8 +98,6 @@ class Outlook:
         self._gains, self._forecast_exchange = seen[1], max(figures["exchange"], QUICK)
         figures["crowding"] = self._crowding
         texts = _verdict(figures, overall, shortest, event.compute, *self._advice(figures))
-        if total and total < SHORT_RUN and figures["throughput"] > COSTLY_DELAY * figures["worth"]:
-            texts.append(TOO_SHORT.format(total))
         if is_first and not self._may_share:
             texts.append(". ".join(filter(None, [WHY_WHOLE, self._how_to_share(figures, event.compute)])))
         return texts
@@ -183,6 +147,8 @@ def accumulation_advice(batch: int, step: float, helpers: int, helper: WorkerSpe
 def why_standing_by(standby: Standby) -> str:
     """Why a worker stands by, and what would make it useful, for a sentence that names the worker."""
     name, cures = ADVICE[Bottleneck(standby.bottleneck)]
+    if standby.steps:
+        return f"a run of {standby.steps:,} steps would end with a worse model with more than {standby.workers} workers. To use more, train for longer"
     if not standby.fastest or not standby.exchange:
         return "the first exchanges have yet to show whether the host's link has room for it"
     if standby.step > SLOW_STEPS * standby.fastest:

@@ -7,7 +7,7 @@ exactly, but it may be older than the host's model.
 Two modules hold the policy, and have no I/O:
 
 - `schedule` says when anything is saved.
-- `restore_point` chooses between the checkpoint and the host's model.
+- `restore_point` says how far a run goes back to its checkpoint.
 
 The others carry it out:
 

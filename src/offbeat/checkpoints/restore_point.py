@@ -1,15 +1,16 @@
-"""Where a run with shared steps continues when its main worker starts again: after a stop, a crash or a takeover."""
+"""Where a run with shared steps continues when its main worker starts again: after a stop, a crash or a takeover.
+
+That is the newest intact checkpoint, however old, since only a checkpoint has the optimizer's state. Without any, it is the
+host's model.
+"""
 
 from __future__ import annotations
 
 from collections.abc import Mapping
-from enum import Enum, auto
 from typing import Any, NamedTuple
 
-from ..runtime.protocol.config import GoBack
-
 FEW = 3
-"""The intervals between checkpoints by which a run goes back at most, unless its user asks for more."""
+"""A checkpoint is old if the host's model is more than this many intervals between checkpoints ahead, and as many steps."""
 
 
 class SavedState(NamedTuple):
@@ -25,45 +26,16 @@ def saved_state(content: Mapping[str, Any]) -> SavedState:
     return SavedState(sum(content["steps"].values()), content.get("trained", content["seconds"]))
 
 
-class RestoreSource(Enum):
-    """Which saved state a run continues from."""
+class Setback(NamedTuple):
+    """What it costs to go back to a checkpoint."""
 
-    CHECKPOINT = auto()  # the main worker's, from which the run continues exactly
-    MODEL = auto()  # the host's, without the optimizer's state
-
-
-class RestorePoint(NamedTuple):
-    """Where a run continues, and what that costs. `choose_restore_point` returns it."""
-
-    source: RestoreSource
     steps: int
-    """The steps that the run has there."""
-    lost_steps: int = 0
-    """The steps that the host's model has beyond those. They are repeated."""
-    is_checkpoint_old: bool = False
-    """Whether there is a checkpoint, more than `FEW` intervals behind the model."""
-
-    @property
-    def is_exact(self) -> bool:
-        """Whether the run continues as if nothing had happened."""
-        return self.source is RestoreSource.CHECKPOINT
+    """The steps that the host's model has beyond it. They are repeated."""
+    is_far: bool
+    """Whether the checkpoint is old, as when later ones could not be written or sent. The host then keeps its model."""
 
 
-def choose_restore_point(
-    model: SavedState, checkpoint: SavedState | None, interval: float, go_back: GoBack = "auto"
-) -> RestorePoint:
-    """Choose between the host's ``model`` and the newest intact ``checkpoint``, whose successor was due ``interval``
-    seconds after it.
-
-    Exactness is worth `FEW` intervals of training, or as many steps if those take longer. A checkpoint is older only if
-    later ones could not be written or sent. The newer weights then win, unless the user has chosen by ``go_back``.
-    """
-    if checkpoint is None:
-        return RestorePoint(RestoreSource.MODEL, model.steps)
-    lost_steps = model.steps - checkpoint.steps
-    if lost_steps <= 0:
-        return RestorePoint(RestoreSource.CHECKPOINT, checkpoint.steps)
-    is_old = lost_steps > FEW and model.trained - checkpoint.trained > FEW * interval
-    if go_back == "never" or (is_old and go_back == "auto"):
-        return RestorePoint(RestoreSource.MODEL, model.steps, 0, is_old)
-    return RestorePoint(RestoreSource.CHECKPOINT, checkpoint.steps, lost_steps, is_old)
+def setback(model: SavedState, checkpoint: SavedState, interval: float) -> Setback:
+    """That from the host's ``model`` to a ``checkpoint``, whose successor was due ``interval`` seconds after it."""
+    steps = max(0, model.steps - checkpoint.steps)
+    return Setback(steps, steps > FEW and model.trained - checkpoint.trained > FEW * interval)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import logging
-import shutil
 from collections.abc import Collection
 from contextlib import suppress
 from pathlib import Path
@@ -15,14 +14,13 @@ from torch import Tensor
 from ..runtime.host.snapshot import Damaged
 from ..runtime.protocol.accounts.note_table import TABLE
 from ..runtime.protocol.accounts.notes import Lifetime
-from ..runtime.protocol.config import GoBack
 from .file import OF_RUN, Checkpoint, names_in, path_of
 from .line import CheckpointLine
-from .restore_point import RestorePoint, choose_restore_point, saved_state
+from .restore_point import Setback, saved_state, setback
 from .schedule import download_interval
 
-OF_HOST = "incarnation", "joins", "finished", "kept"
-"""The entries of a snapshot that are about processes and files, and so do not go back."""
+OF_HOST = "incarnation", "joins", "finished", "kept", "choices"
+"""The entries of a snapshot that are about processes, files and flags, and so do not go back."""
 
 
 class CheckpointStore:
@@ -50,18 +48,10 @@ class CheckpointStore:
                 self.log.warning(f"{path_of(self.folder, name)} cannot be read ({error}); trying the previous one")
         return None
 
-    def choose(self, present: dict[str, Any], go_back: GoBack) -> tuple[RestorePoint, Checkpoint | None]:
-        """`choose_restore_point` for a run whose snapshot has the ``present`` content, and the checkpoint that it has
-        considered."""
+    def for_run(self, present: dict[str, Any]) -> Checkpoint | None:
+        """The one from which a run continues whose snapshot has the ``present`` content; None if there is none."""
         line = line_of(present).number
-        checkpoint = self.newest(line) if line else None
-        if checkpoint is None:
-            return choose_restore_point(saved_state(present), None, 0.0, go_back), None
-        interval = checkpoint.interval
-        if is_copy(present):
-            interval = max(interval, download_interval(checkpoint.path.stat().st_size))
-        point = choose_restore_point(saved_state(present), saved_state(checkpoint.outline), interval, go_back)
-        return point, checkpoint
+        return self.newest(line) if line else None
 
     def latest(self, line: int) -> tuple[str, int]:
         """The name and the size of the newest one of a ``line``, which is not read; no name if there is none."""
@@ -85,10 +75,6 @@ class CheckpointStore:
         for name in self._open.keys() - kept:
             self._open.pop(name).close()
 
-    def discard(self) -> None:
-        self.close()
-        shutil.rmtree(self.folder, ignore_errors=True)
-
 
 def is_copy(content: dict[str, Any]) -> bool:
     """Whether a snapshot's ``content`` is that of a guest's copy."""
@@ -108,9 +94,9 @@ def gone_back(present: dict[str, Any], checkpoint: Checkpoint, x: Tensor) -> dic
     if present["inherited"] != content["inherited"]:  # this machine has taken the run over since
         content |= {"inherited": dict(content["steps"]), "helped": {}}
 
-    of_launch = {note.key for note in TABLE if note.lifetime is Lifetime.LAUNCH}
-    notes = {key: text for key, text in content["leases"]["notes"].items() if key not in of_launch}
-    notes |= {key: text for key, text in present["leases"]["notes"].items() if key in of_launch}
+    staying = {note.key for note in TABLE if note.lifetime is not Lifetime.RUN}
+    notes = {key: text for key, text in content["leases"]["notes"].items() if key not in staying}
+    notes |= {key: text for key, text in present["leases"]["notes"].items() if key in staying}
     content["leases"] = content["leases"] | {"notes": notes, "line": (line_of(present).number, checkpoint.name)}
 
     earlier = (each for each in present["changed"] if each[0][0] in content["changed"])  # the outline has their names
@@ -119,18 +105,17 @@ def gone_back(present: dict[str, Any], checkpoint: Checkpoint, x: Tensor) -> dic
     return content
 
 
-def described(point: RestorePoint, checkpoint: Checkpoint, repeated: int | None) -> str:
-    """The end of a sentence about a run that continues from a ``point``, given its newest ``checkpoint``. The run has had
-    ``repeated`` steps after that point. Pass None for a guest's copy, which cannot know how far the run has come."""
-    if point.is_exact:
-        named = {None: "all later steps", 0: "no step", 1: "1 step"}
-        steps = named.get(repeated) or f"{repeated:,} steps"
-        return f"the checkpoint of step {checkpoint.position:,}, and repeats {steps}"
-    ahead = point.steps - saved_state(checkpoint.outline).steps
-    text = f"the newest weights, of step {checkpoint.position + ahead:,}, without the optimizer's state"
-    if not point.is_checkpoint_old:
-        return f"{text}, as --go-back never says"
-    return (
-        f"{text}, because the last checkpoint is {ahead:,} steps older. With --go-back always, a run repeats such steps, "
-        "and its result is exact"
-    )
+def setback_to(checkpoint: Checkpoint, present: dict[str, Any]) -> Setback:
+    """The `setback` of a run whose snapshot has the ``present`` content."""
+    interval = checkpoint.interval
+    if is_copy(present):
+        interval = max(interval, download_interval(checkpoint.path.stat().st_size))
+    return setback(saved_state(present), saved_state(checkpoint.outline), interval)
+
+
+def described(checkpoint: Checkpoint, repeated: int | None) -> str:
+    """The end of a sentence about a run that continues from a ``checkpoint``. The run has had ``repeated`` steps after it.
+    Pass None for a guest's copy, which cannot know how far the run has come."""
+    named = {None: "all later steps", 0: "no step", 1: "1 step"}
+    steps = named.get(repeated) or f"{repeated:,} steps"
+    return f"the checkpoint of step {checkpoint.position:,}, and repeats {steps}"

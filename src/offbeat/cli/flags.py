@@ -56,7 +56,19 @@ ModuleNames = Annotated[
     ),
 ]
 Gain = Annotated[
-    float, arg(help="For a script: a factor for its learning rate, such as the best one of offbeat compare --gains.")
+    float,
+    arg(
+        help="For a script: a factor for its learning rate, such as the best one of offbeat compare --gains. "
+        "It takes the place of the default adaptation."
+    ),
+]
+Adapt = Annotated[
+    bool,
+    arg(
+        help="With a named method: adapt the learning rate and the momentum of the script's optimizer to the number of "
+        "workers in full, or not at all.",
+        default_help="(default: as far as that has never done harm)",
+    ),
 ]
 Trackers = Annotated[tuple[str, ...], NONE, arg(metavar="TRACKER [TRACKER ...]")]
 
@@ -232,6 +244,11 @@ def given_flags(argv: Sequence[str], script: Sequence[str]) -> dict[str, str]:
     """The flags that ``argv`` has before the ``script``, by the name of their field, or of the part that has it."""
     flags = [word.partition("=")[0] for word in argv[: len(argv) - len(script)] if word.startswith("--")]
     return {flag.partition(".")[0][2:].replace("-", "_").removeprefix("no_"): flag for flag in flags}
+
+
+def typed(command: Any, name: str, argv: Sequence[str]) -> Any:
+    """The value of a ``command``'s field if ``argv`` has its flag, and else None."""
+    return getattr(command, name) if name in given_flags(argv, getattr(command, "script", ())) else None
 
 
 def typed_variables(method: str, argv: Sequence[str] = (), script: Sequence[str] = ()) -> dict[str, str]:

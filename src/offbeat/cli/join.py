@@ -11,7 +11,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
-from typing import Annotated, Any, ClassVar, Self
+from typing import Annotated, ClassVar, Self
 
 from .._base import hash_seed, start_seed
 from .._base.log import STAMPED, Lines, lines_to
@@ -99,14 +99,12 @@ class JoinCommand(Command):
         except EOFError:
             raise KeyboardInterrupt from None
 
-    def _takeover(self, folder: Path, status: dict[str, Any]) -> str:
-        """The command that continues the run from the copy in ``folder``. ``status`` is the run's."""
-        flags = {"--out": folder.as_posix(), "--name": self.name, "--gradients": status.get("bound")}
+    def _takeover(self, folder: Path) -> str:
+        """The command that continues the run from the copy in ``folder``. That has the run's flags."""
+        flags: dict[str, object] = {"--out": folder.as_posix(), "--name": self.name}
         flags["--workers"] = None if self.workers == default_workers() else self.workers
         flags["--gpus"] = f"{self.gpus:g}" if self.gpus else None
         words = [str(word) for flag in flags.items() if flag[1] for word in flag]
-        if status.get("exact"):
-            words.append("--exact")
         if self.trainer:
             words.append("--trainer")
         script = [Path(self.script[0]).as_posix(), *self.script[1:]]
@@ -154,7 +152,7 @@ class JoinCommand(Command):
                 each_worker[0]["OFFBEAT_COPY_TO"] = str(folder.resolve())
                 guest.on_loss = lambda: tell(
                     "if the host is gone for good, press Ctrl-C, and continue the run on this machine:\n  "
-                    + self._takeover(folder, guest.status)
+                    + self._takeover(folder)
                 )
             tell(f"this machine is {guest.name} in the run at {guest.address}")
             if guest.warning:
@@ -186,7 +184,7 @@ class JoinCommand(Command):
             if summary := copies.summary(folder):
                 err.print(
                     f"offbeat: {shown(summary)}. If the host is gone for good, continue from that:\n  "
-                    + shown(self._takeover(folder, guest.status))
+                    + shown(self._takeover(folder))
                 )
             return INTERRUPTED if end.ending is RunOutcome.STOPPED else FAILED
         copies.discard(folder)

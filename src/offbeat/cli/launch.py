@@ -13,15 +13,17 @@ from typing import Annotated, Any, ClassVar, Literal, Self
 import msgspec
 
 from .._base import hash_seed, start_seed
-from .._base.log import STAMPED, Lines, lines_to
+from .._base.log import LAUNCH, STAMPED, Lines, lines_to
 from ..core.descent import Rule
 from ..core.values import brief, refuse, require, require_count
 from ..experiment import warmed
 from ..launcher import head_start
-from ..names import load, method_of
+from ..names import load, method_of, read
+from ..runtime.host import snapshot
+from ..runtime.host.archive import SNAPSHOTS
+from ..runtime.host.choices import choices_of
 from ..runtime.host.model_file import MODEL, unite_files
 from ..runtime.io.network import require_safe_loader
-from ..runtime.protocol.config import GoBack
 from ..runtime.rendezvous import refuse_on_windows
 from ..runtime.shutdown import grace
 from ..shared_steps.choice import Wish
@@ -48,12 +50,15 @@ from .ending import (
 )
 from .flags import (
     NONE,
+    Adapt,
     Gain,
     ModuleNames,
     TaskName,
     Trackers,
+    given_flags,
     refuse_beside_script,
     task_class,
+    typed,
     typed_variables,
     value_of,
     words_after,
@@ -79,7 +84,7 @@ class LaunchCommand(Command):
     )
     GROUPS: ClassVar = {
         "invitation": "invite port advertise name",
-        "saving and recovery": "resume go_back data_may_differ every restarts timeout",
+        "saving and recovery": "resume data_may_differ every restarts timeout",
         "monitoring": "show page track",
         "cluster": "on shards ranks transport relay memory",
         "training": "method adapt gain gradients warmup seed imports",
@@ -139,9 +144,7 @@ class LaunchCommand(Command):
     warmup: float = 0.0
     """Fraction of the run, from 0 to 1, over which the learning rate warms up. With a script, this requires --method
     and --gradients."""
-    adapt: bool = False
-    """With a named method: adapt the learning rate and the momentum of the script's optimizer to the number of workers.
-    Without it, the papers' methods often end behind the script alone."""
+    adapt: Adapt = False
     gain: Gain = 1.0
     seed: int = 0
     """Random seed for a task's initial weights and the order of the data; 0 leaves a script's order to its own seed."""
@@ -177,11 +180,8 @@ class LaunchCommand(Command):
     show: Annotated[str, arg(metavar="WORKER")] = "0"
     """Whose output to print: a worker's number, "all" or "none". The logs have the output of all workers."""
     resume: bool = False
-    """Resume the run that is saved in --out, if there is one. All workers are restarted."""
-    go_back: GoBack = "auto"
-    """With shared steps: whether a resume or a restart restores the main worker's last checkpoint, which makes the
-    result exact. Otherwise the run keeps its newest weights, without the optimizer's state. With auto, it restores a
-    checkpoint that is at most three checkpoint intervals old."""
+    """Resume the run that is saved in --out, if there is one. All workers are restarted. The run keeps the flags that change
+    its result, unless you give them again."""
     imports: ModuleNames = ()
     out: Annotated[Path | None, arg(metavar="FOLDER", default_help="(default: runs/launch, runs/launch-2, ...)")] = None
     """The folder for the logs, trace, snapshots, model and report. It may contain a run only with --resume."""
@@ -273,7 +273,6 @@ class LaunchCommand(Command):
                 "exact",
                 "gain",
                 "adapt",
-                "go_back",
                 "local_data",
                 "data_may_differ",
             ):
@@ -331,15 +330,16 @@ class LaunchCommand(Command):
         from ..launcher.local_run import LocalRun
         from ..launcher.supervisor import RunOutcome
 
-        gradients = self.gradients if self.gradients or self.script else 4000
         with usage_errors():
-            server, worker, variables = self._commands(gradients)
+            server, worker, variables = self._commands(argv)
             seconds, each_worker = grace(), self._worker_variables()
             watcher = prepare_watcher(self.page, self.track)
             default = Path("runs") / "launch"
             folder, lock = claim(self.out, default, "launch", writable, self.resume)
             take_over(folder, self.data_may_differ)
             check_shards(folder, max(self.shards, self.ranks))
+            if self.resume and not self.script:
+                server, worker, variables = self._as_begun(folder, argv)._commands(argv)
         if self.script and self.method is not None:
             variables |= typed_variables(self.method, argv, self.script)
         variables[hash_seed.VARIABLE] = hash_seed.settle_seed(folder, self.resume)
@@ -421,8 +421,7 @@ class LaunchCommand(Command):
             show_model(folder)
             show_own_files(last, self.script)
         else:
-            resume = "--resume --exact" if self.exact else "--resume"
-            err.print(f"offbeat: the model was not written; resume the run with {resume} --out {shown(folder)}")
+            err.print(f"offbeat: the model was not written; resume the run with --resume --out {shown(folder)}")
         if unfinished and all(worker.refusal for worker in end.workers):
             err.print(f"offbeat: the run is incomplete: {unfinished}. First make the change that the error above names")
         elif unfinished:
@@ -464,23 +463,46 @@ class LaunchCommand(Command):
         flags = ["--invite", "--resident", resident, *(["--advertise", self.advertise] if self.advertise else [])]
         return flags + (["--port", str(self.port)] if self.port else [])
 
-    def _commands(self, gradients: int | None) -> tuple[list[str], list[str], dict[str, str]]:
+    def _result_flags(self, argv: Sequence[str]) -> list[str]:
+        """The server's flags that change the result. A resumed run keeps what the user has not typed."""
+        exact, gain, adapt = (typed(self, name, argv) for name in ("exact", "gain", "adapt"))
+        if self.share_steps == "never" or self.ahead not in (None, "never") or self.gain != 1:
+            exact = False
+        switches = {"exact": exact, "adapt": adapt}
+        flags = [f"--{name}" if is_on else f"--no-{name}" for name, is_on in switches.items() if is_on is not None]
+        return flags + ([] if gain is None else ["--gain", repr(gain)])
+
+    def _as_begun(self, folder: Path, argv: Sequence[str]) -> Self:
+        """This command for the run of a task in ``folder``, with what ``argv`` leaves out of its task, method and length."""
+        found = snapshot.newest(file_in(folder).parent / SNAPSHOTS, LAUNCH, device="meta")
+        if found is None or not found[1].get("problem"):
+            return self
+        content, plain, given = found[1], self.defaults([]), given_flags(argv, ())
+        stored: dict[str, Any] = {
+            "gradients": self.gradients or choices_of(content, found[0].parents[1])["gradients"],
+            "seed": self.seed or content.get("seed", 0),
+        }
+        if "task" not in given and self.data == plain.data:
+            stored["data"] = read(content["problem"])
+        if not given.keys() & {"method", "warmup"} and self.settings == plain.settings:
+            stored["settings"] = read((content.get("automatic") or content)["method"])
+        return replace(self, **stored)
+
+    def _commands(self, argv: Sequence[str]) -> tuple[list[str], list[str], dict[str, str]]:
         """The commands of a server and of a worker, and environment variables for both."""
+        gradients = self.gradients if self.gradients or self.script else 4000
         flags = ["--workers", str(self.workers), "--seed", str(self.seed), "--transport", self.transport]
         flags += ["--timeout", str(self.timeout), "--evaluations", str(self.evaluations)]
         flags += [] if self.every is None else ["--snapshot-every", str(self.every)]
         flags += [] if self.memory is None else ["--memory-limit", str(self.memory)]
-        flags += [] if self.go_back == "auto" else ["--go-back", self.go_back]
         flags += ["--relay"] if self.relay else []
-        flags += ["--exact"] if self.exact else []
-        flags += [] if self.gain == 1 else ["--gain", repr(self.gain)]
-        flags += ["--adapt"] if self.adapt else []
+        flags += self._result_flags(argv)
         flags += self._invitation_flags() if self.invite else []
         flags += ["--gradients", str(gradients)] if gradients else []
         modules = ["--import", *self.imports] if self.imports else []
         variables = {} if "OMP_NUM_THREADS" in os.environ else {"OMP_NUM_THREADS": "1"}
         variables |= import_variables(self.imports, self.script)
-        variables |= {} if self.share_steps == "auto" else {"OFFBEAT_SHARE_STEPS": self.share_steps}
+        variables |= {"OFFBEAT_SHARE_STEPS": self.share_steps} if typed(self, "share_steps", argv) else {}
         variables |= {"OFFBEAT_AHEAD": self.ahead} if self.ahead else {}
         variables |= {"OFFBEAT_LOCAL_DATA": "1"} if self.local_data else {}
         variables |= {"OFFBEAT_DATA_MAY_DIFFER": "1"} if self.data_may_differ else {}

@@ -29,7 +29,7 @@ from ..errors import Failure
 from ..kernels.vector import load_dispatch
 from ..model import vitals
 from ..names import launched_method, load, method_of, read
-from ..runtime.protocol.config import GoBack, RunConfig
+from ..runtime.protocol.config import RunConfig
 from ..simulator.faults import Fault
 from ..simulator.speed import Speed
 from ..watch import status
@@ -39,7 +39,7 @@ from .board import board
 from .command import FAILED, Command, UsageError, usage_errors, writable
 from .display import err, shown
 from .ending import show_outcome
-from .flags import NONE, ModuleNames, Trackers, task_of
+from .flags import NONE, Adapt, ModuleNames, Trackers, task_of, typed
 from .invitation import PORTS, Invitation, invitation
 from .unblocked import drain, unblocked_output
 from .whereabouts import Whereabouts
@@ -56,7 +56,7 @@ class Serve(Command):
 
     GROUPS: ClassVar = {
         "connection": "invite host port advertise where relay transport",
-        "saving and recovery": "resume again go_back every timeout linger stay",
+        "saving and recovery": "resume again every timeout linger stay",
         "monitoring": "page track status evaluations",
         "training": "method exact adapt gain gradients seed imports",
         "large model": "weights shard device memory",
@@ -115,16 +115,11 @@ class Serve(Command):
     """Resume the run that is saved in --out, if there is one. All workers must be restarted."""
     again: bool = False
     """Resume after only the server has stopped. Workers that are still training reconnect by themselves."""
-    go_back: GoBack = "auto"
-    """With shared steps: whether a resume or a restart restores the main worker's last checkpoint, which makes the
-    result exact. Otherwise the run keeps its newest weights, without the optimizer's state. With auto, it restores a
-    checkpoint that is at most three checkpoint intervals old."""
     exact: bool = False
     """Train the model of worker 0 alone: share every step, synchronously and without quantization."""
     gain: float = 1.0
     """A factor for the learning rate of the workers' scripts."""
-    adapt: bool = False
-    """Adapt the learning rate and the momentum of those scripts to the number of workers and the method."""
+    adapt: Adapt = False
     stay: bool = False
     """When the run is over, keep running until SIGTERM. Use this in a Kubernetes StatefulSet, which restarts a server
     that exits."""
@@ -219,10 +214,9 @@ class Serve(Command):
                 self.relay or self.invite,
                 self.invite,
                 has_launcher=self.status and VARIABLE in os.environ,
-                go_back=self.go_back,
-                is_exact=self.exact,
-                gain=self.gain,
-                adapts=self.adapt,
+                is_exact=typed(self, "exact", argv),
+                gain=typed(self, "gain", argv),
+                adapts=typed(self, "adapt", argv),
             )
             weights = None if self.weights is None else Weights(self.weights)
             default, stopped = Path("runs/server"), stop_status()

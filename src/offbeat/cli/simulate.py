@@ -53,6 +53,7 @@ from .display import (
     watching,
 )
 from .flags import (
+    Adapt,
     Gain,
     MethodName,
     ModuleNames,
@@ -133,9 +134,7 @@ class Simulate(Command):
     """Random seed for the initial weights, the order of the data, and the cluster. 0 leaves a script its own seed."""
     trainer: bool = False
     """Run an unchanged program that uses a Hugging Face Trainer, as offbeat launch does."""
-    adapt: bool = False
-    """With a named method: adapt the learning rate and the momentum of the script's optimizer to the number of workers.
-    Without it, the papers' methods often end behind the script alone."""
+    adapt: Adapt = False
     gain: Gain = 1.0
     memory: MemoryLimit = None
     batched: Count = 1
@@ -216,8 +215,9 @@ class Simulate(Command):
             program = program_of(self.script, self.trainer, self.imports, self.memory)
             typed = typed_variables(self.method, argv, self.script)
             gradients = self.gradients if "gradients" in given else None
+            adapts = self.adapt if {"adapt", "gain"} & given.keys() else None
             order = SimulationOrder(
-                repr(self._cluster()), for_sh(without_values(self.script)), self.seed, self.gain, self.adapt, gradients
+                repr(self._cluster()), for_sh(without_values(self.script)), self.seed, self.gain, adapts, gradients
             )
             trackers = {tracker: tracking.find(tracker) for tracker in self.track}
             about = identity_of(argv, program, self.imports)
@@ -376,11 +376,10 @@ class Compare(Command):
     first group, or else the one that follows, as in --score "val loss"."""
     higher_is_better: bool = False
     """With --score: the higher number wins, as for an accuracy."""
-    adapt: bool = False
-    """Adapt the learning rate and the momentum of the script's optimizer to the number of workers.
-    Without it, the papers' methods often end behind the script alone."""
+    adapt: Adapt = False
     gains: tuple[float, ...] = (1.0,)
-    """Factors of the script's learning rate to try, with each method and for the script alone."""
+    """Factors of the script's learning rate to try, with each method and for the script alone. They take the place of the
+    default adaptation."""
     memory: MemoryLimit = None
     script: tuple[str, ...] = ()
 
@@ -412,7 +411,7 @@ class Compare(Command):
                 "pattern": self.score,
                 "is_higher_better": self.higher_is_better,
                 "gradients": grid.gradients if "gradients" in given else None,
-                "adapts": self.adapt,
+                "adapts": self.adapt if {"adapt", "gains"} & given.keys() else None,
                 "gains": list(self.gains),
                 "imports": list(self.imports),
             }

@@ -144,6 +144,8 @@ class ScriptComparer:
             return earlier is not None and (named is not None or bool(self._cells(earlier, folder).missing))
 
         with usage_errors():
+            if self.header["adapts"] is None and named is not None and (begun := ScriptComparison.read(named)):
+                self.header["adapts"] = begun.header["adapts"]  # it goes on as it began
             if named is not None and holds_run(named) and (difference := self._difference(named)):
                 raise ValueError(f"{named} holds {difference}: {CURE}")
             default = Path("runs") / f"compare-{Path(self.header['name']).stem}"
@@ -241,7 +243,11 @@ class ScriptComparer:
         if best is not None and math.isfinite(best.score):
             flags = ["--method", best.label, "--workers", str(best.workers)]
             flags = ["--import", *self.header["imports"], *flags] if self.header["imports"] else flags
-            flags += ["--gain", f"{best.gain:g}"] * (best.gain != 1) + ["--adapt"] * self.header["adapts"]
+            flags += ["--gain", f"{best.gain:g}"] * (best.gain != 1) + {
+                True: ["--adapt"],
+                False: ["--no-adapt"],
+                None: [],
+            }[self.header["adapts"]]
             flags += ["--trainer"] * self.header["is_trainer"]
             verdict = comparison.payoff(best).verdict
             command = command_line(["launch", *flags, *self.program.words], self.program.words, out)

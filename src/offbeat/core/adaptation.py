@@ -1,4 +1,4 @@
-"""How a recipe for one machine is adapted to N workers of a named method: ``--adapt``.
+"""How a recipe for one machine is adapted to N workers of a named method.
 
 The run takes as many steps as the script would alone, but N of them happen at once.
 
@@ -12,6 +12,9 @@ The run takes as many steps as the script would alone, but N of them happen at o
 
 SGD is less tolerant, because its steps grow with the gradient. It keeps its momentum, and gets a higher rate only from a
 mean, which lowers its noise by the root of N. Without momentum, a tuned rate is near the limit of stability, and stays.
+
+That is the *full* rule, of ``--adapt``. With a server it can harm a script that barely tolerates its rate. So by default, a
+method that damps only squares beta1, and one that adds the steps only lowers the rate. `benchmarks/adapt.py` measures both.
 """
 
 from __future__ import annotations
@@ -25,14 +28,21 @@ from .method import Method
 OptimizerKind = Literal["adaptive", "momentum", "plain"]
 """One that is `Rule.adaptive`, or else one with or without momentum."""
 MOST_GAIN, RAMP, FEW = 3.0, 75, 4
+SAFE_POWER = 2
+"""Of beta1, by default, under a method that damps late steps."""
 
 
-def adapted(method: Method, workers: int, optimizer: OptimizerKind, step: float = math.inf) -> Tempo:
-    """The tempo at a ``step`` of the run, for ``workers`` workers of ``method`` with this kind of ``optimizer``."""
+def adapted(
+    method: Method, workers: int, optimizer: OptimizerKind, step: float = math.inf, is_full: bool = True
+) -> Tempo:
+    """The tempo at a ``step`` of the run, for ``workers`` workers of ``method`` with this kind of ``optimizer``. Unless the
+    rule ``is_full``, it is the default one."""
     if (combining := method.combines) is None:
         return Tempo()
     size = workers if optimizer == "adaptive" else 1
     if combining == "sum":
-        return Tempo(min(1.0, FEW / workers), min(size, FEW))
+        return Tempo(min(1.0, FEW / workers), min(size, FEW) if is_full else 1)
+    if combining == "damped" and not is_full:
+        return Tempo(1.0, min(size, SAFE_POWER))
     gain = workers**0.5 if combining == "mean" and optimizer == "momentum" else size
     return Tempo(1 + (min(gain, MOST_GAIN) - 1) * min(1.0, step / (RAMP * workers)), size)

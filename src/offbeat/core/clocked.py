@@ -46,6 +46,7 @@ class Standby(NamedTuple):
     step: float  # of this worker
     exchange: float  # of this worker or of those, whichever is longer
     bottleneck: int  # of that exchange, as in a trace
+    steps: int = 0  # of the run, if those are too few for a further worker
 
 
 class Costs(NamedTuple):

@@ -60,7 +60,7 @@ class Method(OldNames, ABC):
     has_one_model: ClassVar[bool] = False
     """Whether all workers always have the same parameters, without exchanging them. A real run checks that they do."""
     combines: ClassVar[Combining | None] = None
-    """How the workers' steps move the model, by which ``--adapt`` changes a script's optimizer. None: it changes nothing,
+    """How the workers' steps move the model, by which `adaptation` changes a script's optimizer. None: it changes nothing,
     as for a method with an outer optimizer of its own."""
 
     def __init_subclass__(cls, name: str = "", **kwargs: Any) -> None:

@@ -90,7 +90,7 @@ class ScriptCells:
         is_alone = key.label == ALONE
         cluster = Cluster(1, Fixed(self._lone_step(key))) if is_alone else self.cluster(key.workers)
         order = replace(self.order, cluster=repr(cluster), seed=key.seed, gain=key.gain, fallback=repr(Local()))
-        order = replace(order, adapts=order.adapts and not is_alone)
+        order = replace(order, adapts=False if is_alone else order.adapts)
         return ScriptProcess(self.programs[key.label], None if is_alone else self.methods[key.label], order, folder)
 
     def _name(self, key: ScriptKey) -> str:

@@ -24,7 +24,9 @@ UPPER_BOUND = (
     "The speed-up is only an upper bound. It takes the step at which the script alone{} first did as well, but there its "
     "learning rate had not decayed yet, so a shorter run would get there sooner."
 )
-AS_IT_IS = "All methods have the settings of the script. With --adapt, most of them do better."
+AS_IT_IS = (
+    "All methods have the settings of the script. Most do better if these are adapted, as they are without --no-adapt."
+)
 ONE_SCORE = (
     "The script has a score only at its end, so the step at which it first did as well alone is not known. To see that, "
     "let it evaluate during the training too."
@@ -180,7 +182,7 @@ class ScriptComparison:
         tuned = f", at its best gain of {alone.gain:g}," if len({1.0, *self.header["gains"]}) > 1 else ""
         notes = [str(self.score), *([ONE_SCORE] if len(alone.curve) < 2 else [])]
         notes += [UPPER_BOUND.format(tuned)] if any(self.payoff(row).step for row in self.rows()) else []
-        return notes + ([] if tuned or self.header.get("adapts") else [AS_IT_IS])
+        return notes + ([] if tuned or self.header.get("adapts") is not False else [AS_IT_IS])
 
     def explanations(self) -> list[str]:
         """What has happened in the first failed run of each row, and each warning of any run, once."""

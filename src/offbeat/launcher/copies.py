@@ -47,14 +47,14 @@ def summary(folder: Path) -> str:
         if found is None:
             return ""
         path, content = found
-        point, checkpoint = CheckpointStore(folder, LAUNCH).choose(content, "auto")
+        checkpoint = CheckpointStore(folder, LAUNCH).for_run(content)
         saved = time.strftime("%a %H:%M:%S", time.localtime(path.stat().st_mtime))
     except (OSError, OtherVersion) as error:
         LAUNCH.warning(f"this machine's copy of the run cannot be read ({error})")
         return ""
     text = f"it has a copy of the run, saved {saved}"
     if checkpoint is not None:
-        return f"{text}. A takeover continues from {described(point, checkpoint, None)}"
+        return f"{text}. A takeover continues from {described(checkpoint, None)}"
     if line_of(content).number:
         return f"{text}. No checkpoint has arrived, so after a takeover the optimizer is reset"
     return text

@@ -6,6 +6,8 @@ At that moment the script has done all that follows a step, and nothing of the n
 When a new process of the main worker joins, the host names the checkpoint to which it has gone back. The process
 restores it at the start of its own first step. So it replaces whatever the script or a library has loaded before, from
 checkpoints of other steps.
+
+A worker that is done writes a last checkpoint too, from which a run that gets more epochs takes its optimizer.
 """
 
 from __future__ import annotations
@@ -14,7 +16,7 @@ import errno
 import math
 import shutil
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from enum import Enum, auto
 from functools import partial
 from pathlib import Path
@@ -25,9 +27,9 @@ from torch import nn
 from .._base.formats import OtherVersion
 from ..checkpoints.file import CHECKPOINTS, Checkpoint, CheckpointDraft, TornWrite, names_in, path_of, prune
 from ..checkpoints.line import place_of
-from ..checkpoints.restore_point import FEW
 from ..checkpoints.run_copy import changes_of
 from ..checkpoints.schedule import CHECKPOINT_COST, COPY_RATE, SaveSchedule
+from ..errors import MustRestart
 from ..runtime.host.snapshot import Damaged
 from ..runtime.protocol.accounts.requests import CheckpointTerms
 from ..runtime.worker.clocked import ClockedWorker
@@ -92,13 +94,16 @@ class PendingWrite:
         self.ended: float | None = None
         self._now = worker.now
 
-    def run(self, kept: str) -> None:
-        """Write the file. Of the earlier ones, only that named ``kept`` stays."""
+    def run(self, kept: Sequence[str]) -> None:
+        """Write the file. Of the earlier ones, only those named ``kept`` stay, and on a full disk only the first."""
         folder = self.path.parent
         try:
             folder.mkdir(parents=True, exist_ok=True)
-            prune(folder, [kept])
-            size, free = self.draft.size, shutil.disk_usage(folder).free
+            for count in range(len(kept), 0, -1):
+                prune(folder, kept[:count])
+                size, free = self.draft.size, shutil.disk_usage(folder).free
+                if free >= size:
+                    break
             if free < size:
                 raise OSError(errno.ENOSPC, f"it needs {size / 1e6:,.0f} MB, and {free / 1e6:,.0f} MB are free")
             self.draft.write(self.path, self.terms.outline, self.position, self.has_read.set)
@@ -151,7 +156,9 @@ class CheckpointManager:
         self._has_new_pass = False  # whether a pass has begun since the last step
         passes.before_pass.append(self._note_pass)
         self._newest = ""  # the name of the last checkpoint that is complete
+        self._sound_steps: int | None = None  # see `begin_step`
         self._is_exact = False  # whether the run stands at `_pending`. If not, only the optimizer's state is of use.
+        self._is_continued = False  # whether it has the optimizer with which the run had ended
         self._pending = self._open()  # until it is restored
         if passes.is_main:
             self._compare_dtypes()
@@ -257,10 +264,15 @@ class CheckpointManager:
         fits = self._files.load_states(checkpoint, self._devices, with_average=is_exact)
         if is_at_start and self.scaler is not None and checkpoint.has("scaler"):
             self.scaler.load_state_dict(checkpoint.state("scaler"))
-        if not is_exact:
+        own = checkpoint.state("own")
+        if not is_exact and not (is_at_start and fits and checkpoint.position == passes.position - 1):
             passes.note_lapse("the run has gone on without worker 0")
             return
-        own = checkpoint.state("own")
+        if not is_exact:  # the run was complete, and has got more steps. The script has set its schedule for those.
+            self._is_continued = True
+            passes.note_lapse(own["lapse"])
+            self._worker.log.info(f"worker 0 continues with its optimizer's state of step {checkpoint.position:,}")
+            return
         if checkpoint.has("schedule"):
             self._schedule.load(checkpoint.state("schedule"), may_lag=own["is_between"])
         for name, part in self._parts.items():
@@ -279,6 +291,35 @@ class CheckpointManager:
                 f"it has continued from its checkpoint of step {checkpoint.position:,} {restarts} times, so it writes the "
                 f"next one sooner: after {self._saves.interval:.3g} s",
             )
+
+    def _up_to(self, steps: float) -> list[str]:
+        """The names of the present line's checkpoints with at most these ``steps``, the newest first."""
+        if self._folder is None or not self._newest:
+            return []
+        return [name for name in names_in(self._folder, place_of(self._newest)[0]) if place_of(name)[1] <= steps]
+
+    @property
+    def _needed(self) -> list[str]:
+        """The names of the checkpoints that are to stay while another one is written, the most needed first: the newest, the
+        one to which the run would `go_back`, and the next one, which will take its place."""
+        if self._sound_steps is None:
+            return [self._newest]
+        sound = self._up_to(self._sound_steps)
+        later = [name for name in self._up_to(math.inf) if name not in sound]
+        return [self._newest, *sound[:1], *later[-1:]]
+
+    def go_back(self, sound_steps: int) -> None:
+        """Delete the checkpoints after these ``sound_steps``, leave the run, and raise `MustRestart`. The next process then
+        continues from an earlier one. Returns, and changes nothing, if there is none."""
+        self.close()
+        self._phase, self._moment = StepPhase.ELSEWHERE, None
+        if not (sound := self._up_to(sound_steps)):
+            return
+        assert self._folder is not None
+        prune(self._folder, sound)
+        self._newest = sound[0]
+        self._passes.guard.leave(done=False)
+        raise MustRestart("the run goes back to a checkpoint")
 
     def _go_on_without(self) -> None:
         """At the first shared step of a restarted process that has no checkpoint, say what it lacks."""
@@ -299,10 +340,11 @@ class CheckpointManager:
 
     # a step
 
-    def begin_step(self, is_shared: bool) -> None:
-        """Call this before the script gets a step of micro-batches. Raises ``SystemExit`` if it is asked to stop."""
+    def begin_step(self, is_shared: bool, sound_steps: int | None) -> None:
+        """Call this before the script gets a step of micro-batches. Raises ``SystemExit`` if it is asked to stop. Besides the
+        newest checkpoint, one is kept from which the run can `go_back` to its ``sound_steps``."""
         passes, worker = self._passes, self._worker
-        self._is_shared = is_shared
+        self._is_shared, self._sound_steps = is_shared, sound_steps
         if not self._is_main or worker.left:
             return
         with passes.guard.driving(), worker.waiting():
@@ -329,7 +371,9 @@ class CheckpointManager:
         if self._joins is None:
             self._joins = worker.joins
             worker.note_shared_step()
-            if worker.terms.step and not (self._is_exact or self._passes.lapse or self._passes.guard.steps):
+            if worker.terms.step and not (
+                self._is_exact or self._is_continued or self._passes.lapse or self._passes.guard.steps
+            ):
                 self._go_on_without()
         elif self._joins != worker.joins:
             self._passes.note_lapse("worker 0 has had to reload the run's model")
@@ -360,7 +404,7 @@ class CheckpointManager:
         if not terms.name:
             return
         writing = self._begin_writing(terms, moment)
-        run = partial(writing.run, self._newest)
+        run = partial(writing.run, self._needed)
         if writing.draft.needs_script_thread:
             run()
         else:
@@ -432,12 +476,7 @@ class CheckpointManager:
             self._saves.hurry()
 
     def _warn_of(self, writing: PendingWrite, cause: str) -> None:
-        fallback = f"lack {LACKING}"
-        if self._newest:
-            fallback = (
-                f"go back to an earlier one. Once that is {FEW} intervals old, it would keep the newer weights instead"
-            )
-            fallback += f", and lack {LACKING} (see --go-back)"
+        fallback = "go back to an earlier one" if self._newest else f"lack {LACKING}"
         self._passes.warn_host(
             f"checkpoint: {cause.partition(',')[0]}",
             f"its checkpoint of step {writing.position:,} cannot be written to {writing.path.parent} ({cause}), so a "
@@ -454,28 +493,33 @@ class CheckpointManager:
 
     def prepare_last(self, done: bool) -> dict[Any, Any] | None:
         """Choose the moment of the last checkpoint, for a worker that leaves and may send its steps. Returns the states
-        of the script's objects at that moment; None if there is no such checkpoint."""
-        if done or not self._is_shared:
+        of the script's objects at that moment; None if there is no such checkpoint, or if its work is ``done``."""
+        if not self._is_shared or (done and self._phase is not StepPhase.BETWEEN):
             self._moment = None
         elif self._phase is StepPhase.BETWEEN:
             self._moment = self._capture(is_between=True)
-        return None if self._moment is None else self._moment.objects
+        return None if self._moment is None or done else self._moment.objects
 
     def ask_last(self) -> None:
         """Get the accounts for that checkpoint, once the host has all steps. Raises `LinkLost`."""
         if self._moment is not None:
             self._terms = self._worker.ask_checkpoint(self._spent, is_last=True)
 
-    def write_last(self) -> bool:
-        """Write that checkpoint, once the worker has left. Returns whether a restart would get its optimizer from one."""
+    def write_last(self, done: bool) -> bool:
+        """Write that checkpoint, once the worker has left. If its work is ``done``, no earlier one stays. Returns whether a
+        restart would get its optimizer from one."""
         worker, terms, moment = self._worker, self._terms, self._moment
         if terms is not None and terms.name and moment is not None:
             worker.sending = "its checkpoint to its disk"
             self.close()
             if self._writing is None:
-                self._begin_writing(terms, moment).run(self._newest)
+                self._begin_writing(terms, moment).run(self._needed)
                 self._collect()
             worker.sending = ""
+        if done and self._folder is not None and self._pending is None:
+            self.close()
+            prune(self._folder, [name for name in [self._newest] if name and place_of(name)[1] == worker.node.step])
+            return bool(names_in(self._folder))
         return bool(self._newest) and (self._is_shared or self._pending is not None)
 
     def close(self) -> None:

@@ -75,13 +75,13 @@ class Departure(Duties):
         self.checkpoints.ask_last()
 
     def save_files(self, done: bool, sends: bool) -> None:
-        has_optimizer = self.checkpoints.write_last()
+        has_optimizer = self.checkpoints.write_last(done)
         if self.files is not None and done:
             self.files.forget_crashes()
         if self.files is not None:
             # a stop has ended its wait for a lost host, and the optimizer had completed its step before
             was_waiting = self.sync.weights_state.unfinished is Contents.REPLY and self.passes.guard.terminating()
-            self.files.save(self.passes.global_step, not (done or has_optimizer), sends or was_waiting)
+            self.files.save(self.passes.global_step, not has_optimizer, sends or was_waiting)
 
     def close(self) -> None:
         self.stepper.close()

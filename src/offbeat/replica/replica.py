@@ -134,8 +134,9 @@ class Replica(Optimizer):
         keep_gradients: If True, `step` leaves the gradients in the model, as an optimizer does, and the script must
             clear them. CUDA graphs need this, because they write into the tensors that they captured.
         max_steps: The `global_step` at which all loops over `shard`, `steps` and `epochs` end.
-        adapt: If True, the learning rate and the momentum of ``optimizer`` are adapted to the number of workers and the
-            kind of method, as with ``--adapt``. The script keeps seeing its own settings. Alone, nothing changes.
+        adapt: Whether a named method adapts the learning rate and the momentum of ``optimizer`` to the number of workers.
+            None: as far as that has never done harm; True: in full, as with ``--adapt``; False: not at all. The script keeps
+            seeing its own settings. Alone, nothing changes.
 
     Raises:
         ValueError: If the model cannot be flattened, if the run has a different model or method, or if
@@ -177,7 +178,7 @@ class Replica(Optimizer):
         watchdog: bool = True,
         keep_gradients: bool = False,
         max_steps: int | None = None,
-        adapt: bool = False,
+        adapt: bool | None = None,
     ) -> None:
         _check_options(buffers, max_steps)
         self.model = module = one_module(model, ranks=group is not None)

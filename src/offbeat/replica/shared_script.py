@@ -19,9 +19,12 @@ class SharedScript:
         self.optimizers = sync.binding.all_given
         self.notes = passes.notes
         self.warn = passes.warn_host
+        self.refuse = passes.refuse
         self.request = passes.request
         self.driving = passes.guard.driving
         self.begin_step = checkpoints.begin_step
+        self.keep_counters = checkpoints.keep_counters
+        self.go_back = checkpoints.go_back
         self.settle = sync.settle
         self.note_edit = sync.note_edit
         self.exchanging = sync.exchanging

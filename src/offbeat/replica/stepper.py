@@ -34,9 +34,9 @@ MAX_EMPTY_STEPS = 8
 MAX_OVERFLOWS = 30
 """How many steps in a row a scaler may skip. By then it has divided its scale by a billion, so the scale is not the cause."""
 RIVALS = (
-    "its script steps {} optimizers itself. If they are rivals, as in a GAN, whole steps can give a worse generator than "
-    'one machine, and the run cannot see that. Compare with the method for GANs, --method "local-sgd(period=2)", which '
-    "averages the updates and so needs more epochs: see docs/recipes/gan.md"
+    "its script steps {} optimizers itself. If they are rivals, as in a GAN, whole steps give a worse generator than one "
+    'machine: launch with --method "local-sgd(period=2)", as docs/recipes/gan.md explains. If they minimize one loss, launch '
+    "with --method added-moves"
 )
 
 
@@ -112,9 +112,9 @@ class Stepper:
         self.passes.skips.before_step(is_own=True)
         self.sync.steps_itself = True
         worker, count = self.worker, len(self.binding.optimizers)
-        adds_updates = worker.is_clocked and worker.terms.has_several and not worker.owns_run
-        if count > 1 and adds_updates and self.passes.is_main:
-            self.passes.warn_host("rivals", RIVALS.format(count))
+        adds_updates = worker.terms.is_automatic and worker.terms.has_several and not worker.owns_run
+        if count > 1 and adds_updates and self.passes.is_main and not worker.terms.step:  # a stored run goes on
+            self.passes.refuse(RIVALS.format(count))
         for adjustment in self._adjustments:
             adjustment.order_hooks()
         remarks = self._remarks(False, None, own_steps=True)

@@ -1,7 +1,7 @@
 """`WorkerFiles`: what a worker has built up over many steps, and keeps in a folder on its own machine.
 
 An optimizer's state and a moving average are several times as large as a message, and each worker has its own. So they
-never travel. The optimizer's state is written when the worker leaves before it is done. After a crash, a warm-up does
+never travel. The optimizer's state is written when the worker leaves, also at the end, since a run may get more epochs. After a crash, a warm-up does
 nearly as well. Nothing can replace an average, so that is also written from time to time. With shared steps, the main
 worker's checkpoints have both.
 """

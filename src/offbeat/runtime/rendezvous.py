@@ -72,8 +72,9 @@ class Rendezvous:
     """Whether the worker takes part even if it is expected to slow the run down. Otherwise it then stands by."""
     system: System = field(default=SYSTEM, repr=False, compare=False)
     """The clock, connections and threads of the worker's process. It is for tests, and may change."""
-    share_steps: Wish = "auto"
-    """At worker 0, whether the workers share the micro-batches of each step: "auto", "always" or "never"."""
+    share_steps: Wish | None = None
+    """At worker 0, whether the workers share the micro-batches of each step: "auto", "always" or "never". None: as in
+    the run's last launch, or else "auto"."""
     local_data: bool = False
     """At worker 0, whether it keeps its micro-batches to itself, so that each helper loads its own."""
     data_may_differ: bool = False
@@ -113,7 +114,7 @@ class Rendezvous:
             _current = before
 
     def __post_init__(self) -> None:
-        checked_wish("OFFBEAT_SHARE_STEPS", self.share_steps)
+        checked_wish("OFFBEAT_SHARE_STEPS", "auto" if self.share_steps is None else self.share_steps)
         checked_wish("OFFBEAT_AHEAD", "auto" if self.ahead is None else self.ahead)
         if self.backend not in ("", "nccl", "gloo"):
             raise ValueError(f"OFFBEAT_BACKEND = {self.backend!r}: must be nccl or gloo, or not set")
@@ -170,7 +171,7 @@ class Rendezvous:
             copy_to=environment.get("OFFBEAT_COPY_TO", ""),
             worker_folder=environment.get("OFFBEAT_WORKER_FOLDER", ""),
             use_all=environment.get("OFFBEAT_USE_ALL", "") not in ("", "0"),
-            share_steps=cast(Wish, environment.get("OFFBEAT_SHARE_STEPS") or "auto"),
+            share_steps=cast(Wish | None, environment.get("OFFBEAT_SHARE_STEPS") or None),
             ahead=cast(Wish | None, environment.get("OFFBEAT_AHEAD") or None),
             local_data=environment.get("OFFBEAT_LOCAL_DATA", "") not in ("", "0"),
             data_may_differ=environment.get("OFFBEAT_DATA_MAY_DIFFER", "") not in ("", "0"),

@@ -21,9 +21,12 @@ it, and often slows the steps beside it too. So it is due when `MARGIN` times th
 MOST_PLACES = 8
 """The micro-batches in an audit's job. Each takes the main worker two passes over its gradient."""
 PROOFS = 3
-"""The audits in a row that a helper must pass after a difference, and as many more for each finding against it."""
+"""The audits in a row that a helper must pass after a difference."""
+WITNESSES = 6
+"""The later audits that a helper must pass before a finding no longer affects one of its steps. One audit is only a sample,
+and misses a habit that shows at some places or in some steps."""
 FIRST_PAUSE, LONGEST_PAUSE = 4, 256
-"""The steps until the next audit of a helper after a finding, or after `PROOFS` audits without a result."""
+"""The steps until the next audit of a helper after `PROOFS` audits without a result."""
 GROSS = 2.0
 """A difference that does not recur is a finding if it was this many times what rounding explains."""
 FAINT, ABSORBED = 1e-3, 1 / 16
@@ -54,7 +57,7 @@ UNLIKE_DRAWS = (
     "dropout, such as that of attention",
 )
 ONCE = (
-    "the gradient of worker {} has differed from its own in one audit, but not in the next ones",
+    "the gradient of worker {} has differed from its own in one audit, and no later one has found the cause",
     "Look for micro-batches that depend on each other in some steps, as by carried state, for a teacher whose update one "
     "worker has missed, and for an unreliable card",
 )
@@ -70,7 +73,15 @@ class AuditFindings(NamedTuple):
 
     passed: int = 0  # audits, counted for each helper
     is_random: bool = False  # whether micro-batches draw random numbers, which differ from worker to worker
-    caveat: str = ""  # why the result may differ from that of the script alone
+
+
+class Finding(NamedTuple):
+    """The conclusion that a helper would change the result, or with ``worker`` None that any helper would."""
+
+    worker: int | None
+    text: str  # for the terminal: the fact, what the run does about it, and what the user can do
+    sound_steps: int | None = None
+    """The steps before the first one that may be wrong because of it; None: no step is affected."""
 
 
 @dataclass
@@ -82,6 +93,7 @@ class OpenAudit:
     indices: list[int]
     own: AuditResult | None = None
     bits: Bits = Bits.DENSE  # of the helper's weights
+    is_conclusive: bool = True  # see `Auditor.add_own`
     theirs: AuditResult | None = None
 
 
@@ -91,15 +103,11 @@ class AuditRecord:
 
     parts: int = 1  # in which it computes a micro-batch
     owed: float = 0  # the audits that it must pass in a row before its gradients count; inf: they never will
-    passed: int = 0  # its last ones, in a row
     doubt: float = 0.0  # the `AuditComparison.excess` of a difference whose cause is not known yet
-    findings: int = 0  # that have stopped its help
-    is_suspended: bool = False  # whether the last of those stands
-    excuse: DifferenceCause | None = None  # why audits cannot check it, while it helps all the same
     has_dropout: bool = True  # see `Audit`
     tries: int = 0  # audits since the last one with a result
-    helped: int = 0  # steps that have its gradient
-    unchecked: int = 0  # those of them since its last audit that has passed, or could not tell
+    has_helped: bool = False  # whether it has had a part in a step
+    is_unchecked: bool = False  # whether it has since its last audit that has passed
     pause: Backoff = field(default_factory=lambda: Backoff(FIRST_PAUSE, LONGEST_PAUSE))
     open: OpenAudit | None = None
 
@@ -149,41 +157,58 @@ class Auditor:
     as in the simulator, there are none.
 
     The main worker's `Dealer` owns it. No gradient of a helper counts before it has passed an audit, or after a difference.
-    Further audits then find the cause. A *finding* suspends that helper, or all if the script is the cause, until they have
-    passed several audits in a row. If the run ``is_exact``, it lasts for ever, and an audit that cannot tell is one too.
-    Helpers may have worked in the run's ``earlier`` steps. It has no clock and no I/O.
+    Further audits then find the cause. A `Finding` stops that helper, or all if the script is the cause. It may have
+    affected the steps since their last `WITNESSES` audits, which the run must then repeat.
+
+    If the run ``is_exact``, audits are stricter. It has taken ``earlier`` steps. The auditor has no clock and no I/O.
     """
 
     def __init__(self, names: Sequence[str], is_exact: bool = False, earlier: int = 0) -> None:
         self.records: dict[int, AuditRecord] = {}
         self.warnings: dict[str, str] = {}
         """By their subjects. The engine removes what it has told the user, and tells of each subject once."""
-        self.owed_by_all: float = 0
-        """`AuditRecord.owed` of a newcomer, while a finding against the script stands."""
+        self.is_script_ruled_out = False
+        """Whether a finding against the script stands, so that no helper may help."""
+        self.owed_at_start: dict[int, float] = {}
+        """By worker: the `AuditRecord.owed` with which a helper begins after a finding against it."""
+        self.unchecked: dict[int, list[int]] = {}
+        """By worker: the stretches of its help that a finding would affect, each as the number of the run's steps before it.
+        An audit that passes ends a stretch."""
         self.figures = Counter[str]()
         """The audits that have passed and failed, since the dealer has cleared this."""
+        self._found: list[Finding] = []
+        self._steps = earlier  # of the run, before the present one
         self._names = names
         self._is_exact = is_exact
         self._rng = Random(earlier)
         self.budget = AuditBudget(self._rng)
         self.findings = AuditFindings()
-        self._helped = earlier  # steps with the gradient of any helper
         self._has_evaluated = False  # since the last audit, and within the budget
         self._checked = Counter[int]()  # how often each place was. Those that lag behind are drawn first.
         self._longest = 0.0
 
     def admit(self, worker: int, parts: int) -> AuditRecord:
         """Begin the record of a helper. Smaller micro-batches are often nearly right, so they need more proof."""
-        owed = self.owed_by_all or (PROOFS if parts > 1 else 2 if self._is_exact else 1)
-        self.records[worker] = AuditRecord(parts, owed if self._names else 0, is_suspended=self.owed_by_all > 0)
+        owed = max(self.owed_at_start.get(worker, 0), PROOFS if parts > 1 else 2 if self._is_exact else 1)
+        self.records[worker] = AuditRecord(parts, math.inf if self.is_script_ruled_out else owed if self._names else 0)
         return self.records[worker]
 
+    def begin_step(self, steps: int) -> None:
+        """Record that the run has taken these ``steps``, and begins another one."""
+        self._steps = steps
+
     def note_help(self, workers: Collection[int]) -> None:
-        """Record that a step has the gradients of these helpers."""
-        self._helped += 1 if workers else 0
-        for worker in self.records.keys() & workers:
-            self.records[worker].helped += 1
-            self.records[worker].unchecked += 1
+        """Record that these helpers have had a part in the present step."""
+        for worker in workers:
+            record = self.records.get(worker, AuditRecord())  # it may have left since
+            if not record.is_unchecked:
+                self.unchecked.setdefault(worker, []).append(self._steps)
+            record.has_helped = record.is_unchecked = True
+
+    def sound_steps(self, worker: int | None = None) -> int | None:
+        """The steps before the first one that a finding against this ``worker`` would affect, or with None one against the
+        script. None if there is no such step."""
+        return min((steps[0] for other, steps in self.unchecked.items() if worker in (None, other)), default=None)
 
     def note_evaluation(self) -> None:
         """The main worker has evaluated, which its helpers may not have. That brings an audit forward."""
@@ -193,16 +218,14 @@ class Auditor:
 
     @property
     def _has_help(self) -> bool:
-        return bool(self._names) and any(record.unchecked and not record.owed for record in self.records.values())
+        return bool(self._names) and any(record.is_unchecked and not record.owed for record in self.records.values())
 
     def is_due(self, step: int, idle: Iterable[int]) -> bool:
         """Whether a ``step`` is to be audited, if these helpers are ``idle``."""
         if self._has_help and (self.budget.is_due or self._has_evaluated):
             return True
         owing = (record for record in map(self.records.__getitem__, idle) if 0 < record.owed < math.inf)
-        # While others help, one that is likely to fail again waits for their next audit.
-        likely = (record for record in owing if record.passed or not (record.is_suspended and self._has_help))
-        return any(not record.pause.is_paused(step) for record in likely)
+        return any(not record.pause.is_paused(step) for record in owing)
 
     def order(self, step: int, sizes: Mapping[int, float], speeds: Mapping[int, WorkerSpeed]) -> dict[int, OpenAudit]:
         """Audit a ``step``, of which the micro-batches with these ``sizes`` are still to come. Returns the jobs of the idle
@@ -216,10 +239,10 @@ class Auditor:
         for worker, record in records.items():
             # A helper that is still at it when the next step begins misses that one, and its script's code after it.
             passes = sum(speeds[MAIN].computing(size) / speeds[worker].computing(size) for size in sizes.values())
-            count = MOST_PLACES if record.doubt or record.is_suspended else max(2, round(passes) - 1)
+            count = MOST_PLACES if record.doubt else max(2, round(passes) - 1)
             fitting = [index for index in places if sizes[index] < speeds[worker].limit]
             if indices := sorted(fitting[: min(count, MOST_PLACES)], reverse=True):
-                audit = Audit(step, has_dropout, _preludes(record, indices), sends_gradient=not record.helped)
+                audit = Audit(step, has_dropout, _preludes(record, indices), sends_gradient=not record.has_helped)
                 jobs[worker] = record.open = OpenAudit(step, audit, indices)
             record.tries += 1
             if record.tries % PROOFS == 0:
@@ -232,19 +255,20 @@ class Auditor:
 
     # judging
 
-    def add_own(self, step: int, result: AuditResult, bits: Bits) -> None:
-        """Add the main worker's ``result`` for a ``step``. The helpers have had its weights with these ``bits``."""
+    def add_own(self, step: int, result: AuditResult, bits: Bits, is_conclusive: bool = True) -> None:
+        """Add the main worker's ``result`` for a ``step``. The helpers have had its weights with these ``bits``. Unless the
+        audit ``is_conclusive``, another check is still undecided, and helpers wait for a further audit."""
         self.findings = self.findings._replace(is_random=self.findings.is_random or result.is_random)
         for worker, record in self.records.items():
             if record.open is not None and record.open.step == step:
-                record.open.own, record.open.bits = result, bits
-                self._conclude(worker, step)
+                record.open.own, record.open.bits, record.open.is_conclusive = result, bits, is_conclusive
+                self._conclude(worker)
 
-    def add(self, worker: int, step: int, result: AuditResult, now: int) -> None:
-        """Add a helper's ``result`` for a ``step``. The main worker is at the step ``now``."""
+    def add(self, worker: int, step: int, result: AuditResult) -> None:
+        """Add a helper's ``result`` for a ``step``."""
         if (audit := self.records[worker].open) is not None and audit.step == step:
             audit.theirs = result
-            self._conclude(worker, now)
+            self._conclude(worker)
 
     def trains_the_same(self, worker: int, own: Iterable[int], theirs: Iterable[int]) -> bool:
         """Whether a helper has the same frozen parameters as the main worker. If not, the user is warned."""
@@ -253,7 +277,7 @@ class Auditor:
             self.warnings[f"frozen {worker}"] = FROZEN.format(worker, name)
         return not differing
 
-    def _conclude(self, worker: int, step: int) -> None:
+    def _conclude(self, worker: int) -> None:
         record = self.records[worker]
         if (audit := record.open) is None or (own := audit.own) is None or (theirs := audit.theirs) is None:
             return
@@ -269,77 +293,69 @@ class Auditor:
         found = AuditComparison(own, theirs, limit_of(own, theirs, audit.bits, record.parts, self._is_exact), least)
         draws_differently = (own.is_random or theirs.is_random) and own.platform != theirs.platform
         if found.excess <= 1:
-            self._pass(worker, step)
+            self._pass(worker, audit.is_conclusive)
         elif audit.bits < Bits.EIGHT or (draws_differently and audit.audit.has_dropout):
             # The next audit has finer weights, or no dropout.
             record.has_dropout &= not draws_differently
             record.owed = record.owed or 1
         else:
-            self._fail(worker, step, found, draws_differently)
+            self._fail(worker, found, draws_differently)
 
-    def _pass(self, worker: int, step: int) -> None:
+    def _pass(self, worker: int, is_conclusive: bool) -> None:
         record = self.records[worker]
         self.figures["audits"] += 1
         self.findings = self.findings._replace(passed=self.findings.passed + 1)
-        record.passed, record.tries, record.owed = record.passed + 1, 0, max(0, record.owed - 1)
+        record.tries, record.owed = 0, max(0 if is_conclusive else 1, record.owed - 1)
         if record.owed:
             return
         if record.doubt > GROSS:
-            self._suspend([worker], step, f"worker {worker}", (ONCE[0].format(worker), ONCE[1]))
+            self._rule_out_helper(worker, ONCE[0].format(worker), ONCE[1])
             return
-        if record.is_suspended:
-            self.owed_by_all = 0
-        record.doubt, record.is_suspended, record.excuse, record.unchecked = 0.0, False, None, 0
+        record.doubt, record.is_unchecked = 0.0, False
+        for other, stretches in list(self.unchecked.items()):
+            if other not in self.records or (other == worker and len(stretches) >= WITNESSES):
+                del stretches[0]  # the audits of the others must do for a helper that has left
+            if not stretches:
+                del self.unchecked[other]
 
-    def _fail(self, worker: int, step: int, found: AuditComparison, draws_differently: bool) -> None:
+    def _fail(self, worker: int, found: AuditComparison, draws_differently: bool) -> None:
         record, cause = self.records[worker], found.cause()
         self.figures["differences"] += 1
-        record.passed = record.tries = 0
-        if cause is DifferenceCause.ORDER and record.excuse is DifferenceCause.NOISE:  # which may look so by chance
-            cause = record.excuse
-        if record.is_suspended:
-            record.owed = max(record.owed, PROOFS * (1 + record.findings))
-            record.pause.pause(step)
-        elif cause is DifferenceCause.ORDER or (cause in OF_SCRIPT and self._is_exact):
-            self._suspend(list(self.records), step, "script", OF_SCRIPT[cause])
-        elif cause in OF_SCRIPT:
-            self._excuse(worker, cause, OF_SCRIPT[cause])
-        elif cause is None or not (record.doubt or record.excuse):
+        record.tries = 0
+        if record.owed == math.inf:  # another helper's audit of the same step has decided
+            return
+        if cause in OF_SCRIPT:
+            self.rule_out_script(*OF_SCRIPT[cause])
+        elif cause is None or not record.doubt:
             record.doubt, record.owed = found.excess, PROOFS
-        elif draws_differently and not self._is_exact:
-            self._excuse(worker, cause, UNLIKE_DRAWS)
         else:
-            words = UNLIKE_DRAWS if draws_differently else self._of_machine(worker, found)
-            self._suspend([worker], step, f"worker {worker}", words)
+            self._rule_out_helper(worker, *(UNLIKE_DRAWS if draws_differently else self._of_machine(worker, found)))
 
-    def _excuse(self, worker: int, cause: DifferenceCause, words: tuple[str, str]) -> None:
-        """Let a helper go on, whose gradients differ in a way that rarely harms."""
-        record = self.records[worker]
-        record.excuse, record.doubt, record.owed, record.unchecked = cause, 0.0, 0, 0
-        fact, advice = words
-        self.warnings[fact] = f"{fact}, so the model may be wrong. {advice}. Helpers go on, unless you use --exact"
-        self.findings = self.findings._replace(caveat="an audit cannot tell whether helpers get the right gradients")
+    # findings
 
-    def _suspend(self, workers: list[int], step: int, subject: str, words: tuple[str, str]) -> None:
-        """Record a finding against these ``workers``. The ``words`` are the fact, and what to do."""
-        records, is_of_script = [self.records[worker] for worker in workers], subject == "script"
-        for record in records:
-            record.findings += 1
-            # Parts could give the right gradient by chance.
-            is_final = self._is_exact or (record.parts > 1 and not is_of_script)
-            record.owed = max(record.owed, math.inf if is_final else PROOFS * (1 + record.findings))
-            record.is_suspended, record.passed, record.doubt, record.excuse = True, 0, 0.0, None
-            record.pause.pause(step)
-        helped, unchecked = records[0].helped, max(record.unchecked for record in records)
-        if is_of_script:
-            self.owed_by_all, helped = min(record.owed for record in records), self._helped
-            self.findings = self.findings._replace(caveat="its micro-batches depend on each other")
-        elif helped:
-            self.findings = self.findings._replace(caveat=f"{subject} has failed an audit after it had helped")
-        fact, advice = words
-        outcome = "worker 0 goes on alone" if is_of_script else "that worker no longer helps"
-        affected = f"That may have affected {helped} earlier steps, {unchecked} of them since an audit last passed"
-        self.warnings[subject] = f"{fact}, so {outcome}. {advice}. {affected if helped else 'No step is affected'}"
+    def rule_out_script(self, fact: str, advice: str) -> None:
+        """Stop all helpers for good, because of a ``fact`` about the script, unless that has happened."""
+        if not self.is_script_ruled_out:
+            self._found.append(Finding(None, f"{fact}, so worker 0 goes on alone. {advice}"))
+        self.is_script_ruled_out = True
+        for record in self.records.values():
+            record.owed, record.doubt = math.inf, 0.0
+
+    def _rule_out_helper(self, worker: int, fact: str, advice: str) -> None:
+        self._found.append(Finding(worker, f"{fact}, so that worker no longer helps. {advice}"))
+        self.owed_at_start[worker] = PROOFS
+        self.records[worker].owed, self.records[worker].doubt = math.inf, 0.0
+
+    def settle_doubts(self) -> None:
+        """Make a finding of each gross difference whose cause is not known yet, because no further audit will come."""
+        for worker, record in self.records.items():
+            if record.doubt > GROSS and worker in self.unchecked:
+                self._rule_out_helper(worker, ONCE[0].format(worker), ONCE[1])
+
+    def take_findings(self) -> list[Finding]:
+        """The findings since the last call. Call it between two steps, when `note_help` knows of all that they affect."""
+        found, self._found = self._found, []
+        return [each._replace(sound_steps=self.sound_steps(each.worker)) for each in found]
 
     def _of_machine(self, worker: int, found: AuditComparison) -> tuple[str, str]:
         by = f"by {float(f'{100 * found.distance:.2g}'):,g} %"
@@ -364,7 +380,7 @@ class Auditor:
 
 def _preludes(record: AuditRecord, indices: list[int]) -> list[list[int]]:
     """Those of a job with these falling ``indices``, for the helper with this ``record``."""
-    if record.doubt or record.excuse:
+    if record.doubt:
         return thorough_preludes(indices)
     # A newcomer computes one twice, which shows a dependence that is weaker than the difference between two machines.
     repeated = indices[0] if indices[0] == indices[-1] + 1 else indices[-1]

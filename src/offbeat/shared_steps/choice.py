@@ -156,7 +156,6 @@ class Evidence(NamedTuple):
     coding: Coding
     is_known: bool  # whether all helpers have had enough jobs
     limit: Callable[[], SpeedLimit | None]
-    advancing: str | None = ""  # state that follows only one worker's micro-batches; None while some is suspected
     audits: AuditFindings = AuditFindings()
     lapse: str = ""  # what a restart has lost
     gap: float | None = None  # the last one that was measured, if working ahead would pay
@@ -188,17 +187,12 @@ class Evidence(NamedTuple):
             return caveats
         apart, count = " and ".join(self.apart), self.audits.passed
         checked = f" ({count} audit{'s' if count > 1 else ''} found no difference)" if count else ""
-        promise = f"The script trains as it would alone{apart and f', apart from {apart}'}{checked}"
-        return [] if self.advancing is None else [promise]
+        return [f"The script trains as it would alone{apart and f', apart from {apart}'}{checked}"]
 
     @property
     def caveat(self) -> str:
-        """A sentence on the gravest reason, other than a lag, not to promise the lone result; empty if there is none."""
-        if self.advancing:
-            return f"The result may differ from that of the script alone, because of {self.advancing}"
-        if self.lapse:
-            return f"The result will differ from that of the script alone, since {self.lapse}"
-        return self.audits.caveat and f"The result may differ from that of the script alone, since {self.audits.caveat}"
+        """A sentence on the reason, other than a lag, not to promise the lone result; empty if there is none."""
+        return self.lapse and f"The result will differ from that of the script alone, since {self.lapse}"
 
     @property
     def _lag(self) -> str:
@@ -236,7 +230,6 @@ class ModeSelector:
         self._patience = 1  # the factor of `LASTING_STEPS` and `LASTING_SECONDS`
         self._against: tuple[int, float] | None = None  # the step and the time since which the other way seems better
         self._told = Announcement()
-        self._has_promised = False  # whether the last line has said what to expect of the result
         self._apart: set[str] = set()  # all that a line has named of `Evidence.apart`
         self._changed: int | None = None  # the step since which that speed-up seems wrong
 
@@ -276,11 +269,9 @@ class ModeSelector:
         self._changed = (self._changed or step) if has_changed else None
         is_told = news.workers <= told.workers and (news.is_ahead, news.caveat) == (told.is_ahead, told.caveat)
         is_told &= self._apart.issuperset(evidence.apart)
-        is_told &= self._has_promised or not evidence.promise
         if is_told and step < (self._changed or step) + STEADY:
             return None
         self._apart.update(evidence.apart)
-        self._has_promised = bool(evidence.promise)
         self._told, self._changed = news, None
         return StepChoice(True, _for_sharing(evidence))
 

@@ -196,7 +196,7 @@ class Dealer:
         if timing is not None:
             self._note_sizes(worker, job, timing)
         if finding is not None:
-            self.auditor.add(worker, step, finding, self.step)
+            self.auditor.add(worker, step, finding)
             self._audited = max(self._audited, self.step)
         if timing is None or not timing.computed or not timing.computed.keys() <= job.sizes.keys():
             helper.note_fault()
@@ -426,7 +426,7 @@ class Dealer:
         coded, self._coded, step.ended = self._coded + now - self._last[1], 0.0, now
         gain, step.own_seconds = alone - (self._last[1] - step.began) - coded, step.own_seconds + coded
         self._moves.clear()
-        self.auditor.note_help(step.counted.keys() - {MAIN})
+        self.auditor.note_help(step.dealt)
         if step.has_planned or self.step <= self._audited:
             seconds = now - step.began + self.measures.between
             self.auditor.budget.add_step(seconds, alone, gain, is_disturbed=self.step <= self._audited)
@@ -474,6 +474,7 @@ class Dealer:
         """Begin one of the ``jobs`` of a ``step``, with a portion of this ``share``. Its helper's ``speed`` counts from
         ``began`` on."""
         job = step.awaited[worker] = self._new_job(step, worker, jobs, began)
+        step.dealt.add(worker)
         if not self.measures.helpers[worker].jobs:  # without times, no claim could be planned
             job.sizes = step.take(share)
             return job
@@ -649,14 +650,12 @@ class Dealer:
         return self.review.figures(self._present, self.coding)
 
     @_atomic
-    def verdict(
-        self, now: float, steps_left: float | None, advancing: str | None = "", lapse: str = ""
-    ) -> StepChoice | None:
+    def verdict(self, now: float, steps_left: float | None, lapse: str = "") -> StepChoice | None:
         """The way of the run, if there is something to tell. Call it before each step, also before a whole one. A run
-        of unknown length is expected to last as long again. See `Evidence` for the last two."""
+        of unknown length is expected to last as long again. See `Evidence` for the ``lapse``."""
         if self.measures.is_settled and self.step % REVIEWED:
             return None
-        return self.review.verdict(self._present, self.coding, now, steps_left, advancing, lapse)
+        return self.review.verdict(self._present, self.coding, now, steps_left, lapse)
 
 
 def _extents(step: OpenStep, helpers: Iterable[int]) -> dict[int, JobExtent]:

@@ -58,6 +58,8 @@ class OpenStep:
         """The helpers that a deal has taken into account."""
         self.served: set[int] = set()
         """Those that have got a job. None gets a second one, whose gradient could be taken for that of the first."""
+        self.dealt: set[int] = set()
+        """The helpers that have had a job which was to count. Even one that is taken back changes the order of the rest."""
         self.has_planned = False
         """Whether a helper has got a job whose gradient is to count."""
 

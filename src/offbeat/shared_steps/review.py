@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterator, Mapping
 from functools import partial
 from statistics import median_low
@@ -65,7 +66,7 @@ class RunReview:
         return least
 
     def verdict(
-        self, step: OpenStep, coding: Coding, now: float, steps_left: float | None, advancing: str | None, lapse: str
+        self, step: OpenStep, coding: Coding, now: float, steps_left: float | None, lapse: str
     ) -> StepChoice | None:
         """See `Dealer.verdict`, which is called after this ``step``."""
         lag, number = self._lag, step.number
@@ -83,7 +84,6 @@ class RunReview:
                 is_known=evidence.is_known and not lag.is_open(number),
                 gap=lag.guard.gap if lag.pays and lag.is_possible else None,
                 was_ahead=lag.has_counted,
-                advancing=advancing,
                 audits=self._auditor.findings,
                 lapse=lapse,
             )
@@ -123,7 +123,7 @@ class RunReview:
             if helper.faults >= FAULTS:
                 subject = "faults"
                 cause = f"{FAULTS} of its jobs in a row have brought no usable gradient: see its log"
-            elif helper.audits.owed and helper.audits.tries >= PROOFS:
+            elif 0 < helper.audits.owed < math.inf and helper.audits.tries >= PROOFS:
                 subject = "audits"
                 cause = "no audit could compare its gradient, as when that has NaN or Inf: test its card"
             elif not is_timed and waited >= SLOW_ANSWER:

@@ -140,7 +140,7 @@ class ClockedServerMachine(ServerMachine):
         if reason is None or needs_model or self.leases.shares_steps or not self.leases.is_left_to(others, worker):
             return False
         session.last_active = self.seconds
-        if worker not in self._benched and reason.exchange and reason.fastest:
+        if worker not in self._benched and (reason.steps or (reason.exchange and reason.fastest)):
             self._benched.add(worker)
             name = self.dispatcher.name_of(worker)
             self.records.announce_choice(f"{name} stands by: {why_standing_by(reason)}. {FORCING}")

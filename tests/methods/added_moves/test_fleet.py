@@ -32,7 +32,7 @@ def test_on_a_slow_link_further_machines_change_almost_nothing():
 
 
 def test_the_trace_says_why_workers_stand_by_and_what_would_make_them_useful():
-    text = slide(cluster(*[1] * 8, model=35.0), 200).trace.notices[0].text
+    text = slide(cluster(*[1] * 8, model=35.0), 400).trace.notices[0].text
     assert "to 7 stand by: the run is expected to reach the same loss sooner with" in text
     assert "because of the link's bandwidth" in text
     assert "use a faster link" in text
@@ -46,9 +46,9 @@ def test_use_all_lets_no_worker_stand_by():
 
 @pytest.mark.further
 def test_on_a_fast_link_all_of_a_few_machines_take_part_after_the_first_step():
-    run = slide(cluster(*[1] * 8, model=0.01), 400)
+    run = slide(cluster(*[1] * 8, model=0.01), 800)
     assert set(fleets(run)) == {8}
-    assert run.seconds < 1.05 * 400 / 8
+    assert run.seconds < 1.05 * 800 / 8
 
 
 @pytest.mark.further
@@ -101,6 +101,6 @@ def test_a_worker_that_stands_by_is_not_judged_by_its_first_step(timed, is_calle
     active = Row(Pace(1.0, exchange), timed=99, is_planned=True)
     rows = {0: active, 1: active, 2: Row(Pace(50.0), timed=timed, since=0.0)}
     timetable = Timetable(prices(10**6, torch.float32), Pinned(), TERNARY, False, RoundPlan(TERNARY), rows=rows)
-    situation = Situation(position=2000)
+    situation = Situation(position=5000)
     situation = situation._replace(feedback=situation.feedback._replace(compared=9))
     assert (2 in timetable.decide(situation).turns) == is_called

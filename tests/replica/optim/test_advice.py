@@ -12,7 +12,7 @@ from offbeat.cli.flags import typed_variables
 from offbeat.names import method_of
 from offbeat.runtime.protocol.config import RunConfig
 from tests.support.simulated import Simulated
-from tests.support.small import error_message, net, random_inputs
+from tests.support.small import error_message, net
 
 ADAMW = partial(torch.optim.AdamW, lr=0.01)
 SGD = partial(torch.optim.SGD, lr=0.01, momentum=0.5)
@@ -90,41 +90,55 @@ def test_flags_count_as_typed_but_not_those_of_the_script():
     assert typed_variables("gem", argv, argv[5:]) == {"OFFBEAT_TYPED": "lr weight_decay"}
 
 
-@pytest.mark.parametrize("name", ["dana-zero", "dana-ga", "gem", "slowmo", "all-reduce", "easgd", "pull-gossip"])
-def test_a_run_that_is_likely_to_fall_behind_says_so_once(clock, said, name):
-    run = clock.serve(RunConfig(method_of(name), workers=3))
-
-    def work(rendezvous):
-        replica = joined(rendezvous)
-        for step in replica.steps(36):
-            replica.model(random_inputs(step, 4)).square().mean().backward()
-            clock.sleep(0.05)
-            replica.step()
-        replica.finish()
-
-    clock.map(work, [run.rendezvous(worker) for worker in range(3)])
-    (line,) = said("behind the script alone")
-    assert all(words in line for words in ("AdamW", f"3 workers of {name}", "Add --adapt", "offbeat compare"))
+@pytest.mark.parametrize(
+    ("name", "changes"),
+    [
+        ("pull-gossip", "up to 3 times the learning rate (0.03) and its momentum to the power of 8"),
+        ("all-reduce", "up to 3 times the learning rate (0.03) and its momentum to the power of 8"),
+        ("gem", "its momentum to the power of 2"),
+        ("dana-zero", "0.5 times the learning rate (0.005)"),
+    ],
+)
+def test_a_named_method_adapts_unasked_and_says_how(tmp_path, said, name, changes):
+    joined(typed(tmp_path, name, 8)).leave()
+    (line,) = said("the optimizer is")
+    assert line.endswith(f"), with {changes}. That adapts it to the number of workers, which --no-adapt turns off")
 
 
 @pytest.mark.parametrize(
-    ("name", "workers", "order"),
-    [("gem", 1, {}), ("auto", 4, {}), ("diloco", 4, {}), ("gem", 4, {"adapts": True}), ("gem", 4, {"gain": 2.0})],
+    ("config", "options", "rate"),
+    [
+        ({}, {}, 3.0),
+        ({"adapts": False}, {}, 1.0),
+        ({}, {"adapt": False}, 1.0),
+        ({"gain": 1.0}, {}, 1.0),
+        ({"gain": 0.5}, {}, 0.5),
+        ({"gain": 0.5, "adapts": True}, {}, 1.5),
+        ({"gain": 0.5}, {"adapt": True}, 1.5),
+    ],
 )
-def test_other_runs_do_not(tmp_path, said, name, workers, order):
-    joined(typed(tmp_path, name, workers, **order)).leave()
-    assert not said("behind the script alone")
+def test_a_flag_an_argument_or_a_gain_keeps_the_scripts_settings(clock, config, options, rate):
+    run = clock.serve(RunConfig(ob.LocalSGD(), workers=3, **config))
+
+    def work(rendezvous):
+        with joined(rendezvous, **options) as replica:
+            binding = replica._binding
+            binding.read_tempo(replica.worker.terms, 3)
+            return binding.tempo.rate
+
+    assert clock.map(work, [run.rendezvous(worker) for worker in range(3)]) == [rate] * 3
 
 
-def test_adapting_is_not_advised_where_it_changes_nothing(tmp_path, said):
-    joined(typed(tmp_path, "pull-gossip"), partial(torch.optim.SGD, lr=0.1)).leave()
-    (line,) = said("behind the script alone")
-    assert "--adapt does not change that" in line
+def test_several_optimizers_and_a_method_without_one_are_not_adapted_unasked(tmp_path, said):
+    joined(typed(tmp_path, "local-sgd", 4), lambda parameters: [ADAMW([p]) for p in parameters]).leave()
+    ob.Replica(net(), rendezvous=typed(tmp_path, "gem", 4)).leave()
+    assert len(said("the optimizer is") + said("takes the steps")) == 2
+    assert not said("--no-adapt")
 
 
 def test_adapting_says_what_it_has_changed_or_that_it_has_not(tmp_path, said):
     joined(typed(tmp_path, "gem", 4, adapts=True)).leave()
-    assert len(said("with up to 3 times the learning rate and its momentum to the power of 4")) == 1
+    assert len(said("with up to 3 times the learning rate (0.03) and its momentum to the power of 4")) == 1
     joined(typed(tmp_path, "diloco", 4, adapts=True)).leave()
     assert len(said("--adapt has no effect: diloco")) == 1
 

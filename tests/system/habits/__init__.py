@@ -1,6 +1,6 @@
 """Twin runs of drawn scripts. A script has some ordinary *habits*, and runs alone and with shared steps.
 
-There is one rule: the result is the lone one within the mode's tolerance, or the terminal has named the true cause.
+There is one rule: the result is the lone one within the mode's tolerance. No warning excuses a difference.
 Helpers must also help, since a main worker that trains alone would keep that rule.
 
     habits.py   what a script may do, and the words that name each habit on the terminal

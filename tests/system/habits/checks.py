@@ -1,4 +1,4 @@
-"""The rule: the result is the lone one within the mode's tolerance, or the terminal has named the true cause."""
+"""The rule: the result is the lone one within the mode's tolerance, and each warning names a true cause."""
 
 from __future__ import annotations
 
@@ -6,14 +6,14 @@ import math
 import re
 from collections.abc import Iterator
 
-from .draws import EXACT, RESUME, Draw
-from .habits import MODEL, Dropout
+from .draws import RESUME, Draw
+from .habits import MODEL
 from .runs import Twins
 
 PROMISE = re.compile(r"as it would alone(?!, apart from its random numbers)")
 CAVEAT = re.compile("may differ|will differ|cannot tell|may be wrong")
 """Words with which a line that is no warning limits that promise."""
-RESTART = re.compile("checkpoint|restart|connection|resum")
+RESTART = re.compile("checkpoint|restart|connection|resum|gone back")
 """Words of the warnings that a resume itself brings."""
 HELPED, EARLY = 0.2, 0.15
 """The least parts of the micro-batches that helpers compute, and that they compute early, in the second epoch."""
@@ -44,14 +44,10 @@ def _results(draw: Draw, twins: Twins) -> Iterator[str]:
     alone, shared = twins.alone, twins.shared
     tolerance = max(draw.mode.tolerance, *(habit.tolerance for habit in draw.habits), 0.0)
     excused = {habit.may_change for habit in draw.habits if not habit.cause or _is_said(habit.cause, twins)}
-    is_rare = any(habit.is_rare for habit in draw.habits)
-    if draw.mode is EXACT and not (is_rare or Dropout in draw.habits):  # helpers get no share before their audits
-        excused.discard(MODEL)
     distance = float((shared.weights - alone.weights).norm() / (alone.weights - alone.start).norm())
     if not distance <= tolerance and MODEL not in excused:
-        yield f"the weights are {distance:.2g} of their way from the lone ones, and no true cause is named"
-    is_withdrawn = is_rare and _is_said("may have affected", twins)
-    if not distance <= tolerance and _is_said(PROMISE.pattern, twins) and not is_withdrawn:
+        yield f"the weights are {distance:.2g} of their way from the lone ones"
+    if not distance <= tolerance and _is_said(PROMISE.pattern, twins):
         yield f"the weights are {distance:.2g} of their way from the lone ones, despite the promise"
     for name in sorted(alone.notes.logs.keys() | shared.notes.logs.keys()):
         ours, theirs = shared.notes.logs[name], alone.notes.logs[name]
@@ -69,7 +65,7 @@ def _results(draw: Draw, twins: Twins) -> Iterator[str]:
 def _excuses(draw: Draw, twins: Twins) -> Iterator[str]:
     """Each warning must be about a habit that the script has."""
     patterns = [pattern for habit in draw.habits for pattern in (habit.cause, habit.lockstep) if pattern]
-    if draw.mode is RESUME:
+    if draw.mode is RESUME or any(habit.is_rare for habit in draw.habits):
         patterns.append(RESTART.pattern)
     for notice in twins.trace.notices:
         is_excuse = notice.what != "choice" or CAVEAT.search(notice.text)
@@ -90,13 +86,11 @@ def _help(draw: Draw, twins: Twins) -> Iterator[str]:
     """The second epoch counts, so that whatever a script has done once is long past."""
     helped = _helped(draw, twins, draw.steps // 2)
     early = _mean(twins, "early", draw.steps // 2)
-    if any(habit.stops_helpers or (habit.is_uncheckable and draw.mode is EXACT) for habit in draw.habits):
-        if helped := _helped(draw, twins, draw.steps // 4 if any(h.is_rare for h in draw.habits) else draw.steps // 2):
+    if any(habit.stops_helpers for habit in draw.habits):
+        if helped:
             yield f"helpers still compute {helped:.0%} of the steps"
         return
     is_in_lockstep = any(_is_said(habit.lockstep, twins) for habit in draw.habits)
-    # Noise of the script's own passes for a gap between an early gradient and the true one.
-    is_in_lockstep |= any(habit.is_uncheckable and _is_said(habit.cause, twins) for habit in draw.habits)
     if draw.mode.works_ahead and early < EARLY and not is_in_lockstep:
         yield f"only {early:.0%} of the micro-batches are early, and no true cause is named"
     has_none_to_spare = is_in_lockstep and draw.accumulate == 1

@@ -30,15 +30,13 @@ class Habit:
     tolerance = 0.0
     """What its rounding explains, if that is more than the mode's."""
     may_change = ""
-    """`MODEL` or the name of a log, which may differ from the lone one once the terminal has the `cause`, if any."""
+    """`MODEL` or the name of a log, which differs from the lone one as it would after another seed, or another resume."""
     cause = ""
     """A pattern for the words that name it."""
     stops_helpers = False
     """Whether the main worker must go on alone."""
-    is_uncheckable = False
-    """Whether it keeps audits from telling anything, so that the main worker of an exact run goes on alone."""
     is_rare = False
-    """Whether it acts only in some steps, so that an audit may take long to find it. Even an exact run is then wrong."""
+    """Whether it acts only in some steps, so that an audit may take long to find it. The run then goes back."""
     lockstep = ""
     """If it may keep helpers from working ahead: a pattern for the words with which the terminal must say so."""
 
@@ -261,7 +259,7 @@ class CarriesState(Habit):
 
     kind = "passes"
     has_state = stops_helpers = True
-    may_change, cause = MODEL, "depend on each other"
+    cause = "depend on each other"
     state: Tensor | float = 0.0
 
     def hidden(self, features):
@@ -323,7 +321,7 @@ class ActsAtOwnCount(Habit):
 
     kind = "passes"
     has_state = stops_helpers = True
-    may_change, cause = MODEL, "depend on each other"
+    cause = "depend on each other"
     count = 0
 
     def loss(self, loss, output, x):
@@ -344,8 +342,8 @@ class FollowsGradient(Habit):
     """It moves the features along the gradient of the step so far, as adversarial training does."""
 
     kind = "passes"
-    is_uncheckable = True
-    may_change, cause = MODEL, r"\.grad|an audit cannot tell"
+    stops_helpers = True
+    cause = r"\.grad"
 
     def hidden(self, features):
         gradient = self.model.body.bias.grad
@@ -354,8 +352,8 @@ class FollowsGradient(Habit):
 
 class OwnGenerator(Habit):
     kind = "passes"
-    has_state = is_uncheckable = True
-    may_change, cause = MODEL, "own generator|an audit cannot tell"
+    has_state = stops_helpers = True
+    cause = "own generator"
 
     def __init__(self, script):
         super().__init__(script)
@@ -388,7 +386,7 @@ class Dropout(Habit):
 class KeepsLastLoss(Habit):
     """The model keeps the parts of its loss, and the code after a step logs them."""
 
-    may_change, cause = "fit", r"\bparts\b"
+    cause = lockstep = r"\bparts\b"
 
     def loss(self, loss, output, x):
         self.model.parts = {"fit": loss.item()}
@@ -401,7 +399,7 @@ class KeepsLastLoss(Habit):
 class HookKeepsLast(Habit):
     """A forward hook keeps a layer's last output."""
 
-    may_change, cause = "activation", r"\bactivations\b"
+    cause = lockstep = r"\bactivations\b"
 
     def __init__(self, script):
         super().__init__(script)
@@ -421,7 +419,8 @@ class HookKeepsLast(Habit):
 class HookCollects(Habit):
     """A forward hook collects a number for each micro-batch, and the code after a step logs their sum."""
 
-    may_change, cause = "collected", r"\bsizes\b"
+    stops_helpers = True
+    cause = r"\bsizes\b"
 
     def __init__(self, script):
         super().__init__(script)
@@ -440,8 +439,8 @@ class HookCollects(Habit):
 class ModelCounts(Habit):
     """The model counts the examples that it has seen."""
 
-    has_state = True
-    may_change, cause = "seen", r"\bseen\b"
+    has_state = stops_helpers = True
+    cause = r"\bseen\b"
 
     def __init__(self, script):
         super().__init__(script)

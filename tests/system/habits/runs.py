@@ -54,9 +54,11 @@ def run_twins(draw: Draw, folder: Path) -> Twins:
         run.options, run.second, run.before_start = draw.mode.options, SECOND, GradientState._reset_state
         if draw.mode is RESUME:
             run.events[25] = getattr(run, draw.event)
+        if is_rare := any(habit.is_rare for habit in draw.habits):  # the run may go back to its start
+            run.setbacks.intervals = draw.steps
         notes = Notes(places=dict(alone.notes.places))
         shared = run.train(lambda rendezvous, paced: train(notes, rendezvous, paced))
-        assert run.starts == (2 if draw.mode is RESUME else 1)
+        assert run.starts == (2 if draw.mode is RESUME else 1) or (is_rare and run.starts == 2)
         results = {worker: process.result for worker, process in run.processes.items()}
         errors = {worker: result for worker, result in results.items() if isinstance(result, BaseException)}
         return Twins(alone, shared, run.run.trace(), RunStatus(run.run.server.status()).shares, errors)

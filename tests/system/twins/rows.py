@@ -16,6 +16,7 @@ import pytest
 import torch
 from torch import Tensor, nn
 
+from offbeat.errors import RunRefused
 from offbeat.runtime.rendezvous import Rendezvous
 from tests.system.twins.pcs import PCs
 
@@ -54,8 +55,8 @@ class Row:
     name: str
     program: Callable[..., Outcome]
     options: dict[str, Any] = field(default_factory=dict)
-    withdraws: str = ""
-    """The terminal's words if the run is not the lone one. Its weights or logs must then really differ."""
+    refused: str = ""
+    """Words of the error with which the run must end, because it cannot be the lone one."""
     says: str = ""
     """Words of a run that is the lone one all the same, with a bar between those of two warnings. Any other warning fails the row."""
     helped: float = 0.25
@@ -75,8 +76,22 @@ def seed_all(seed: int) -> None:
     torch.manual_seed(seed), random.seed(seed), numpy.random.seed(seed)
 
 
-def compare(row: Row, pcs: PCs, folder: Path) -> None:
-    """Run a row's program alone and on the ``pcs``, and check all that the row expects."""
+class Twins(NamedTuple):
+    """The outcomes of a row."""
+
+    alone: Outcome
+    main: Outcome
+    guest: Outcome
+    way: float  # that the lone weights have come
+
+    @property
+    def distance(self) -> float:
+        """Of the main worker's weights from the lone ones, relative to the `way`."""
+        return _distance(self.alone.model, self.main.model) / self.way
+
+
+def run_row(row: Row, pcs: PCs, folder: Path) -> Twins:
+    """Run a row's program alone and on the ``pcs``."""
     start: dict[Tensor, Tensor] = {}
 
     def program(rendezvous: Rendezvous | None, paced: Callable[[Any], Any]) -> Outcome:
@@ -91,24 +106,24 @@ def compare(row: Row, pcs: PCs, folder: Path) -> None:
 
     vars(pcs).update({"second": 0.25} | row.pcs)
     alone, main, guest = pcs.train(program)
+    ways = (float((p.detach().double() - start[p]).square().sum()) for p in alone.model.parameters() if p in start)
+    return Twins(alone, main, guest, sum(ways) ** 0.5)
+
+
+def compare(row: Row, pcs: PCs, folder: Path) -> None:
+    """Check that a row's shared run is its lone one, or is refused. No warning excuses a difference."""
+    if row.refused:
+        with pytest.raises(RunRefused, match=re.escape(row.refused)):
+            run_row(row, pcs, folder)
+        return
+    alone, main, guest, way = twins = run_row(row, pcs, folder)
     notices = pcs.run.trace().notices
     terminal = "\n".join(notice.text for notice in notices)
     records = pcs.run.machine.records
     assert records.helped[1] >= row.helped * records.steps[0] > 0 or not row.helped, terminal
-
-    way = (
-        sum(float((p.detach().double() - start[p]).square().sum()) for p in alone.model.parameters() if p in start)
-        ** 0.5
-    )
-    distance = _distance(alone.model, main.model) / way
-    differences = _differences(_leaves(alone.logs), _leaves(main.logs), row.tolerance)
-    if row.withdraws:
-        assert row.withdraws in terminal
-        assert distance > row.tolerance or differences, "the run is the lone one, so the words are a false alarm"
-        return
-    assert distance < row.tolerance, terminal
+    assert twins.distance < row.tolerance, terminal
     assert _distance(alone.model, guest.model, only_trained=True) / way < row.tolerance
-    assert differences == []
+    assert _differences(_leaves(alone.logs), _leaves(main.logs), row.tolerance) == []
     assert _differences(_files(folder / "alone"), _files(folder / "worker 0"), row.tolerance) == []
     said = row.says.split("|") if row.says else []
     assert all(words in terminal for words in said or [PROMISE]), terminal

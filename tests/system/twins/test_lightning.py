@@ -138,7 +138,7 @@ def own_generator():
     Row("loader processes", fit, {"loading": lambda: {"num_workers": 1}}),
     Row("a log that a helper has first", fit, {"kind": LogsRarely}),
     Row("a teacher", fit, {"kind": Taught}),
-    Row("a teacher for each micro-batch", fit, {"kind": TaughtByMicroBatches}, withdraws="teacher", helped=0),
+    Row("a teacher for each micro-batch", fit, {"kind": TaughtByMicroBatches}, refused="teacher"),
     Row("BackboneFinetuning", fit, {"kind": Finetuned, "callbacks": lambda: [CALLBACKS.BackboneFinetuning(1)]}),
     Row(
         "accumulation falls",
@@ -148,7 +148,7 @@ def own_generator():
             "callbacks": lambda: [CALLBACKS.GradientAccumulationScheduler({0: 8, 1: 4, 2: 2})],
         },
     ),
-    Row("a counter anneals the loss", fit, {"kind": Annealing}, says="calls|depend on each other", helped=0),
+    Row("a counter anneals the loss", fit, {"kind": Annealing}, says="goes on alone", helped=0),
 )
 def test_a_fit_is_its_twin(row, pcs, tmp_path):
     compare(row, pcs, tmp_path)

@@ -6,12 +6,13 @@ import random
 from itertools import islice
 
 import numpy
+import pytest
 import torch
 from torch import nn
 from torch.utils.data import DataLoader, IterableDataset, RandomSampler, SubsetRandomSampler, WeightedRandomSampler
 
 import offbeat as ob
-from tests.system.twins.rows import Outcome, Row, compare, table
+from tests.system.twins.rows import Outcome, Row, compare, run_row, table
 
 X = torch.randn(64, 4, generator=torch.Generator().manual_seed(0))
 DATA = [(x, (x.sum() > 0).long()) for x in X]
@@ -128,7 +129,6 @@ def sampled(name, loader, **options):
     Row("a guest stalls", loop, pcs={"stalls": (5,)}),
     Row("batch norm", loop, {"layer": lambda: nn.BatchNorm1d(8, eps=0.1)}),
     Row("float16 at the guest, bfloat16 at the main worker", loop, {"by_card": True}, tolerance=0.03),
-    Row("--seed", loop, withdraws="differs from that of the script alone, because --seed 5", pcs={"seed": 5}),
     sampled("own generator", own_generator),
     sampled("loader processes", lambda: shuffled(num_workers=1)),
     sampled("persistent processes", lambda: own_generator(num_workers=1, persistent_workers=True)),
@@ -144,8 +144,13 @@ def sampled(name, loader, **options):
     sampled("noise", lambda: DataLoader(Noisy(DATA), 2, shuffle=True)),
     sampled("noise in processes", lambda: DataLoader(Noisy(DATA), 2, shuffle=True, num_workers=1)),
     Row("epochs end by break", loop, {"loader": own_generator, "steps": 5}),
-    sampled("shuffled stream and --seed", lambda: DataLoader(Stream(), 2), withdraws="--seed 5", pcs={"seed": 5}),
     sampled("shuffled stream", lambda: DataLoader(Stream(), 2)),
 )
 def test_a_loop_is_its_twin(row, pcs, tmp_path):
     compare(row, pcs, tmp_path)
+
+
+@pytest.mark.parametrize("loader", [shuffled, lambda: DataLoader(Stream(), 2)], ids=["a list", "a stream"])
+def test_a_typed_seed_gives_another_order_and_the_run_says_so(loader, pcs, tmp_path):
+    assert run_row(sampled("", loader, pcs={"seed": 5}), pcs, tmp_path).distance > 0.01
+    assert any("--seed 5" in text for text in pcs.run.notices())

@@ -11,7 +11,7 @@ from torch import nn
 from torch.utils.data import IterableDataset
 
 from offbeat._base.transformers_version import numbers
-from tests.system.twins.rows import Outcome, Row, compare, table
+from tests.system.twins.rows import Outcome, Row, compare, run_row, table
 
 transformers = pytest.importorskip("transformers")
 from offbeat.integrations.huggingface.trainer import SHORT_STEP, distribute  # noqa: E402
@@ -268,7 +268,6 @@ UNCLIPPED = {"optim": "adamw_torch", "max_grad_norm": 0}
     Row("--seed leaves its sampler alone", classifier, pcs={"seed": 5}),
     Row("max_steps", classifier, {"max_steps": 13}),
     Row("stream", classifier, {"max_steps": 17, "data": Stream(96)}, pcs={"seed": 5}),
-    Row("stream with a rest", classifier, {"max_steps": 17, "data": Stream(76)}, withdraws=REST),
     Row("wrapped training_step", classifier, {"change": wrapped}),
     Row("overflows", classifier, {"change": overflowing} | UNCLIPPED),
     Row("short of memory", classifier, {"change": short_of_memory}, helped=0.05),
@@ -279,15 +278,14 @@ UNCLIPPED = {"optim": "adamw_torch", "max_grad_norm": 0}
         "a callback reads a counter",
         classifier,
         {"kind": CountsForCallback},
-        withdraws="changes trainer.calls",
-        helped=0,
+        refused="changes trainer.calls",  # these PCs keep no checkpoint to go back to
     ),
     Row("eval_on_start", classifier, {"eval_on_start": True, "change": never_evaluates_at_guest}),
     Row(
         "a counter anneals the loss",
         classifier,
         {"kind": Annealing},
-        says="changes trainer.calls|depend on each other",
+        says="changes trainer.calls",
         helped=0,
     ),
     Row("a teacher", classifier, {"change": with_teacher}),
@@ -295,8 +293,7 @@ UNCLIPPED = {"optim": "adamw_torch", "max_grad_norm": 0}
         "a teacher at the main worker",
         classifier,
         {"change": partial(with_teacher, only_at_main=True)},
-        withdraws="worker 1 differs",
-        helped=0,
+        refused="worker 1 differs",
     ),
     Row("unfreezing", classifier, {"change": unfreezing}),
     Row("a guest with half the batch", classifier, {"at_guest": HALVED, "data": examples(72)}, helped=0.15),
@@ -317,6 +314,12 @@ UNCLIPPED = {"optim": "adamw_torch", "max_grad_norm": 0}
 )
 def test_a_trainer_is_its_twin(row, pcs, tmp_path):
     compare(row, pcs, tmp_path)
+
+
+def test_the_rest_of_a_stream_is_a_step_although_an_older_trainer_alone_drops_it(pcs, tmp_path):
+    twins = run_row(Row("", classifier, {"max_steps": 17, "data": Stream(76)}), pcs, tmp_path)
+    assert (twins.distance > 1e-4) == bool(REST)
+    assert any(REST in text for text in pcs.run.notices())
 
 
 def test_a_trainer_that_generates_for_several_micro_batches_keeps_whole_steps(pcs, tmp_path):

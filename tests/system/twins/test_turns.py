@@ -69,15 +69,14 @@ def warnings_of(pcs):
     return [notice.text for notice in pcs.run.trace().notices if notice.what != "choice"]
 
 
-def test_a_callback_that_reads_what_a_pass_has_left_is_named_once(pcs, tmp_path):
-    alone, main, _ = run_twins(pcs, tmp_path, logging_parts, "always")
-    (warning,) = warnings_of(pcs)
-    assert "Parts finds another micro-batch's value in model.parts['fit']" in warning
-    assert "gradient accumulation and --ahead never" in warning
-    assert main.logs != pytest.approx(alone.logs, abs=0.01)
+@pytest.mark.parametrize("take", [dict.get, dict.pop])
+def test_a_callback_that_reads_what_a_pass_has_left_gets_the_lone_values_and_no_worker_takes_turns(pcs, tmp_path, take):
+    alone, main, _ = run_twins(pcs, tmp_path, logging_parts, "always", take=take)
+    assert any("model.parts['fit']" in text for text in warnings_of(pcs))
+    assert main.logs == pytest.approx(alone.logs, abs=1e-5)
 
 
-def test_as_advised_it_gets_the_lone_values(pcs, tmp_path):
+def test_with_accumulation_it_does_in_lockstep(pcs, tmp_path):
     alone, main, _ = run_twins(pcs, tmp_path, logging_parts, "never", accumulation=2)
     assert not warnings_of(pcs)
     assert main.logs == pytest.approx(alone.logs, abs=1e-5)
@@ -89,32 +88,6 @@ def test_with_accumulation_no_helper_gets_the_last_micro_batch_of_a_trainer_with
     assert others <= 1  # a helper gives its first early job back
     assert len(warnings_of(pcs)) == others
     assert pcs.run.trace().column("early").nan_to_num().mean() > 0.3
-
-
-def test_a_callback_that_fails_without_a_pass_ends_no_worker(pcs, tmp_path):
-    run_twins(pcs, tmp_path, logging_parts, "always", take=dict.pop)
-    assert sum("the callback Parts has failed after a step that another" in text for text in warnings_of(pcs)) == 1
-
-
-class Counting(transformers.TrainerCallback):
-    def __init__(self):
-        self.steps = []
-
-    def on_step_end(self, args, state, control, **_):
-        self.steps.append(state.global_step)
-
-
-def test_the_callbacks_after_it_see_each_step_and_are_not_blamed(pcs, tmp_path):
-    def program(seat):
-        options = {"gradient_accumulation_steps": 1, "learning_rate": 1e-3, "eval_strategy": "no"}
-        callbacks = [Parts(dict.pop), counting := Counting()]
-        plain = trainer(seat.folder, model=seat.paced(Keeping()), data=examples(80), callbacks=callbacks, **options)
-        return Outcome(trained(plain, seat.rendezvous).model, counting.steps)
-
-    alone, main, _ = run_twins(pcs, tmp_path, program, "always")
-    assert main.logs == alone.logs
-    assert sum("the callback Parts has failed" in text for text in warnings_of(pcs)) == 1
-    assert not any("callback Counting" in text for text in warnings_of(pcs))
 
 
 class Storing(transformers.Trainer):

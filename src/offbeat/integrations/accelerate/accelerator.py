@@ -84,7 +84,7 @@ class Accelerator(accelerate.Accelerator):
         rendezvous: Rendezvous | None = None,
         buffers: Any = "fresh",
         watchdog: bool = True,
-        adapt: bool = False,
+        adapt: bool | None = None,
         **kwargs: Any,
     ) -> None:
         super().__init__(*args, **kwargs)

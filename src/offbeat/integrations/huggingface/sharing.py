@@ -65,9 +65,9 @@ def watch_readers(trainer: Any, harness: Harness) -> None:
     readers = [*callbacks, "the trainer's log"] if has_own_log else list(callbacks)
     harness.name_reader(" or ".join(readers))
     # Keeping the last micro-batch costs about a seventh of the speed with texts of uneven lengths, and most callbacks
-    # read nothing of it. A warning covers the model's attributes, but a hook may write where the run does not look.
+    # read nothing of it. The run watches the model's attributes, but a hook may write where the run does not look.
     may_read_unwatched = has_own_log or (bool(callbacks) and _has_own_hooks(trainer.model))
-    # A step of one micro-batch can only be shared in turns, so there a warning must do.
+    # A step of one micro-batch can only be shared in turns, so there that watch must do.
     needs_last = may_read_unwatched and trainer.args.gradient_accumulation_steps > 1
     if not (needs_last or can_tell_last(trainer)):
         harness.spare_last()

@@ -83,7 +83,7 @@ def distribute(
     rendezvous: Rendezvous | None = None,
     buffers: Any = "fresh",
     watchdog: bool = True,
-    adapt: bool = False,
+    adapt: bool | None = None,
 ) -> T:
     """Make ``trainer`` a worker of the run, and return it. The other arguments are those of `Replica`.
 

@@ -119,7 +119,7 @@ class OffbeatStrategy(SingleDeviceStrategy):
         buffers: Any = "fresh",
         device: str | torch.device | None = None,
         watchdog: bool = True,
-        adapt: bool = False,
+        adapt: bool | None = None,
         **kwargs: Any,
     ) -> None:
         _follow_imports()

@@ -2,6 +2,9 @@
 
 Each worker adds steps, but it also lengthens the queue at the host's link, and with it the delay of all. So the expected
 speed-up has a peak. The peak moves to more workers as a run gets older: see `plan.delay_cost`.
+
+That estimate is too hopeful for a short run, which cannot make up for the late updates of its start. So a run's length also
+limits its workers, except that any run may have two.
 """
 
 from __future__ import annotations
@@ -28,15 +31,26 @@ INCUMBENT = 1.2
 FORGETTING = 1800.0
 """The seconds in which the known exchange of a worker that stands by halves, so that a link that was slow gets another
 chance. In an older run that takes as long as the run had lasted when the worker began to stand by."""
+STEPS_EACH = 100
+"""A run has at most one worker for this many of its steps. With more, it ends with a worse model than one machine."""
+YOUNG_RUN, LONG_EXCHANGE = 5000, 3.0
+"""A run of fewer than `YOUNG_RUN` steps has only two workers if an exchange among more would take `LONG_EXCHANGE` steps.
+From scratch, it could otherwise be slower than one machine."""
+
+
+def most_workers(steps: float) -> int:
+    """For a run of this many ``steps``."""
+    return max(2, int(steps / STEPS_EACH))
 
 
 class Candidate(NamedTuple):
     """A worker whose steps have been timed."""
 
     pace: Pace
-    is_needed: bool = False  # whether it takes part in any case
+    is_needed: bool = False  # whether it takes part however long its exchanges take
     since: float | None = None  # when it began to stand by, in seconds of the run; None: it takes part
     behind: int = 0  # the updates that it lacks
+    insists: bool = False  # whether it takes part even in a run that is too short for it
 
 
 def sharing(present: Sequence[Pace], planned: Sequence[Pace]) -> tuple[float, float]:
@@ -63,6 +77,26 @@ class Fleet(NamedTuple):
 
     def chosen(self) -> list[int]:
         """The places of the workers for the next round, ascending."""
+        each = self.candidates
+        places = sorted(
+            self._fastest(), key=lambda k: (not each[k].insists, each[k].since is not None, each[k].pace.step)
+        )
+        while len(places) > 2 and not each[places[-1]].insists and self._is_too_short_for(places):
+            places.pop()
+        return sorted(places)
+
+    def _is_too_short_for(self, places: Sequence[int]) -> bool:
+        """Whether the run is too short for these workers. One of unknown length has to grow into them."""
+        length = max(self.planner.total, self.planner.position) if self.planner.total else YOUTH + self.planner.position
+        if len(places) > most_workers(length):
+            return True
+        paces = self.paces(places)
+        exchange = median_low(pace.exchange.at(self.planner.prices, self.codec).seconds for pace in paces[1:])
+        margin = 1.0 if self.candidates[places[-1]].since is None else INCUMBENT
+        return length < YOUNG_RUN and margin * exchange >= LONG_EXCHANGE * min(pace.step for pace in paces)
+
+    def _fastest(self) -> list[int]:
+        """The places of the workers with which the run is expected to end soonest."""
         candidates, active = self.candidates, self.active
         if candidates and not active:  # all others have stalled
             active = [min(candidates, key=lambda place: candidates[place].pace.step)]

@@ -15,6 +15,7 @@ from ...core.descent import SGD, Rule, Tempo, count
 from ...core.method import Descending, Local
 from ...core.values import require, require_kind
 from .codecs import DENSE, FOUR_BITS, TERNARY, finest_within, prices, size_of
+from .fleet import most_workers
 from .leaving import last_codec
 from .messages import Move, UnpackedMove, UnpackedUpdate, Update, header_of
 from .plan import Pinned
@@ -270,7 +271,8 @@ class AddedMoves(ClockedMethod):
         steps = [each.pace.step for each in timetable.rows.values() if each.is_planned]
         exchange = max(timetable.longest(codec), row.pace.exchange.at(timetable.prices, codec))
         step = 0.0 if row.is_misjudged else row.pace.step
-        return Standby(len(steps), min(steps, default=0.0), step, exchange.seconds, exchange.bottleneck)
+        too_few = round(timetable.total) if len(steps) >= most_workers(timetable.total) else 0
+        return Standby(len(steps), min(steps, default=0.0), step, exchange.seconds, exchange.bottleneck, too_few)
 
     def round(self, s: ClockedServerState) -> int:
         return s.timetable.version

@@ -398,10 +398,10 @@ class Timetable:
         candidates = {}
         fastest = min((row.pace.step for row in rows.values()), default=0.0)
         for place, row in rows.items():
-            is_needed = self.fixed.use_all or row.pace.is_near or row.insists
+            insists = self.fixed.use_all or row.insists
             behind = self.version + 1 - row.round if row.stands_by else 0
             pace = row.pace._replace(step=fastest) if row.is_misjudged else row.pace
-            candidates[place] = Candidate(pace, is_needed, row.since, behind)
+            candidates[place] = Candidate(pace, insists or row.pace.is_near, row.since, behind, insists)
         has_untimed = any(not (self._is_timed(row) or row.stands_by) for row in self.rows.values())
         run = self.total, situation.position, has_untimed, self.crowding
         planner = Planner((), self.prices, math.inf, self.fixed, *run)

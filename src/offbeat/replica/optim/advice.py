@@ -1,4 +1,4 @@
-"""What a script's user must know when a named method meets its optimizer: what is in force, and what to expect."""
+"""What a script's user must know when a named method meets its optimizer: what is in force, and what is not."""
 
 from __future__ import annotations
 
@@ -8,7 +8,6 @@ from dataclasses import fields
 from typing import Any
 
 from ...auto.choice import Automatic
-from ...core.adaptation import adapted
 from ...core.clocked import ClockedMethod
 from ...core.descent import Rule, Tempo
 from ...core.method import Method
@@ -19,10 +18,7 @@ from .naming import name_of
 from .optimizer import OptimizerBinding
 
 SETTINGS = "lr", "momentum", "nesterov", "betas", "eps", "weight_decay"
-FALLS_BEHIND = (
-    "with {optimizer} at the script's learning rate, {workers} workers of {method} are likely to end behind the script alone, "
-    "whatever their throughput. {advice}, and check with offbeat compare whether the method pays"
-)
+UNASKED = ". That adapts it to the number of workers, which --no-adapt turns off"
 NO_EFFECT = "--adapt has no effect: {} has its own way to make up for the number of workers"
 
 
@@ -85,10 +81,24 @@ def in_force(method: Method, binding: OptimizerBinding) -> str:
         text = f"{_inner(method).name} takes the steps" if rule is None else f"the optimizer is {brief(rule)}"
     else:
         text = f"the optimizer is the script's {name_of(binding.given)}"
-    limit = "up to " * (binding.adapts and tempo.rate > binding.gain)  # after a ramp
-    changes = [f"{limit}{tempo.rate:.3g} times the learning rate"] * (tempo.rate != 1)
-    changes += [f"its momentum to the power of {tempo.size:g}"] * (tempo.size != 1)
-    return text + (f", with {' and '.join(changes)}" if changes else "")
+    changes = []
+    if tempo.rate != 1:
+        limit = "up to " * (tempo.rate > binding.gain)  # after a ramp
+        rate = f" ({own * tempo.rate:.3g})" if (own := _initial_rate(binding)) else ""
+        changes.append(f"{limit}{tempo.rate:.3g} times the learning rate{rate}")
+    if tempo.size != 1:
+        changes.append(f"its momentum to the power of {tempo.size:g}")
+    is_unasked = changes and binding.adapts is None and tempo != Tempo(binding.gain)
+    return text + (f", with {' and '.join(changes)}" if changes else "") + UNASKED * bool(is_unasked)
+
+
+def _initial_rate(binding: OptimizerBinding) -> float | None:
+    """The rate that the script has given its optimizer's first group, before any schedule."""
+    if binding.rule is None and binding.served is None:
+        return None
+    group = binding.given.param_groups[0]
+    rate = group.get("max_lr", group.get("initial_lr", group.get("lr")))
+    return None if rate is None else float(rate)
 
 
 def caveat(method: Method) -> str:
@@ -97,20 +107,9 @@ def caveat(method: Method) -> str:
 
 
 def outlook(method: Method, binding: OptimizerBinding, workers: int | None) -> str:
-    """What to expect of these ``workers``; empty if nothing bad is known. None: several, whose number is not known yet."""
-    if workers == 1 or (binding.rule is None and binding.served is None):
-        return ""
-    if method.combines is None:
-        return NO_EFFECT.format(method.name) if binding.adapts else ""
-    if binding.adapts or binding.gain != 1 or getattr(method, "gain", 1) != 1:
-        return ""
-    helps = adapted(method, workers or 2, binding.kind) != Tempo()
-    return FALLS_BEHIND.format(
-        optimizer=name_of(binding.given).partition("(")[0],
-        workers=workers or "several",
-        method=_inner(method).name,
-        advice="Add --adapt" if helps else "--adapt does not change that, so try --gain or a longer run",
-    )
+    """A message if ``--adapt`` changes nothing for these ``workers``. None: several, whose number is not known yet."""
+    is_idle = binding.adapts and workers != 1 and method.combines is None
+    return NO_EFFECT.format(method.name) if is_idle and not (binding.rule is None and binding.served is None) else ""
 
 
 def _inner(method: Method) -> Method:

@@ -97,7 +97,12 @@ class OptimizerBinding:
     """
 
     def __init__(
-        self, optimizer: Any, flat: Parameters, monitor: StepMonitor, is_automatic: bool = False, adapts: bool = False
+        self,
+        optimizer: Any,
+        flat: Parameters,
+        monitor: StepMonitor,
+        is_automatic: bool = False,
+        adapts: bool | None = None,
     ) -> None:
         """``optimizer`` is None, an `OptionalOptimizer`, or as for `UserRule`."""
         self.optional = optimizer if isinstance(optimizer, OptionalOptimizer) else None
@@ -118,7 +123,7 @@ class OptimizerBinding:
         """Made before the worker joins, when they still equal the model."""
         self.dial: Dial | None = None  # None: the method has no rate, or a schedule
         self.gain, self.adapts, self.tempo = 1.0, adapts, Tempo()
-        """What the user has asked for, and how all steps of the run therefore differ from the script's."""
+        """What the user has asked for (see `RunConfig.adaptation`), and how all steps of the run therefore differ from the script's."""
         self.absent: list[int] = []
         """The parameters without a gradient, if the method has got the last one as a vector."""
         self.make_rule: Callable[..., UserRule] = UserRule
@@ -174,12 +179,17 @@ class OptimizerBinding:
     def read_tempo(self, terms: Terms, workers: int, step: float = math.inf) -> None:
         """Update `tempo` for a ``step`` of a run with these ``terms`` and ``workers``. Raises ``ValueError`` if
         it cannot be adapted."""
-        self.gain, self.adapts = terms.gain, self.adapts or terms.adapts
+        method, wishes = terms.method, {self.adapts, terms.adapts}
+        self.gain, self.adapts = terms.gain, True if True in wishes else False if False in wishes else None
         self.tempo = Tempo(self.gain)
-        if self.adapts and workers > 1 and terms.method.combines is not None:
-            if self.rule is None and self.served is None:
-                raise ValueError(NOTHING_TO_ADAPT.format(terms.method.name))
-            self.tempo = self.tempo.times(adapted(terms.method, workers, self.kind, step))
+        if self.adapts is False or workers == 1 or method.combines is None:
+            return
+        is_scripts = self.rule is not None or self.served is not None
+        if self.adapts and not is_scripts:
+            raise ValueError(NOTHING_TO_ADAPT.format(method.name))
+        # Several optimizers may be rivals, and a method with a gain of its own has been tuned.
+        if self.adapts or (is_scripts and len(self.all_given) == 1 and getattr(method, "gain", 1) == 1):
+            self.tempo = self.tempo.times(adapted(method, workers, self.kind, step, is_full=bool(self.adapts)))
 
     def read_numbers(self, groups: list[dict[str, Any]], method: Method) -> None:
         """Update `numbers` from the replica's ``groups``, unless the script's optimizer steps.

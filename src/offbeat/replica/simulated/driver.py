@@ -101,7 +101,7 @@ class SimulatedWorkers(Standalone):
         shapes = dict(self._hello.get("layout", ()))
         self._simulation = DrivenSimulation(method, binding, x, shapes, self._cluster, order.seed)
         self._record.trace = trace = self._simulation.trace
-        trace.header |= {"script": order.script} | tuning_header(order.gain, order.adapts)
+        trace.header |= {"script": order.script} | tuning_header(order.gain, bool(order.adapts))
         if binding.rule is not None or binding.served is not None:
             trace.header["optimizer"] = self._hello["optimizer_name"]
         if binding.rule is not None and (rule := local_rule(method)) is not None:

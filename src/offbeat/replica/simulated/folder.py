@@ -28,7 +28,7 @@ class SimulationOrder:
     script: str = ""  # for the trace
     seed: int = 0
     gain: float = 1.0
-    adapts: bool = False
+    adapts: bool | None = None  # see `RunConfig.adaptation`
     gradients: int | None = None  # after which the script's loops end
     is_cell: bool = False  # of a comparison, which shows the progress itself, and needs no model
     fallback: str = ""  # the method for a script that has neither one of its own nor an optimizer

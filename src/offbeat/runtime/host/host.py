@@ -27,9 +27,8 @@ from ..._base.token import require_secret
 from ...auto.choice import Automatic
 from ...checkpoints.file import Checkpoint
 from ...checkpoints.line import place_of
-from ...checkpoints.restore_point import RestorePoint
 from ...checkpoints.schedule import COPY_RATE, SHORTEST, SNAPSHOT_COST, SaveSchedule, daily_use
-from ...checkpoints.store import CheckpointStore, described, gone_back, is_copy, line_of
+from ...checkpoints.store import CheckpointStore, described, gone_back, is_copy, line_of, setback_to
 from ...core.clocked import ClockedMethod
 from ...core.gossip import GossipMethod
 from ...core.loops import messages
@@ -59,6 +58,7 @@ from ..protocol.wire.frames import AskHost, Frame, Guest, Hello, Jobs, Model, Pa
 from ..shutdown import SAME_SIGNAL, SIGNAL_SKEW
 from . import snapshot
 from .archive import Archive
+from .choices import choices_of
 from .computations import Computations
 from .model_file import BEST_MODEL, files_of, model_content, write_model
 from .notice_board import NoticeBoard
@@ -363,7 +363,7 @@ class Host(Actor[ServerMachine | CoordinatorMachine]):
             machine, line = self.machine, self.machine.dispatcher.line.number
             present = machine.snapshot() if machine.awaits_checkpoint else None
         if present is not None:
-            self._restore(*self.checkpoints.choose(present, self.config.setback), "the run goes back to")
+            self._restore(present, self.checkpoints.for_run(present), "the run goes back to")
         elif line and isinstance(machine, AutomaticServerMachine):
             name, size = self.checkpoints.latest(line)
             if name and name != self._newest_checkpoint:
@@ -412,31 +412,34 @@ class Host(Actor[ServerMachine | CoordinatorMachine]):
                     self.perform([Transmit(session.link, frame, data)])
         self.checkpoints.close(under_way)
 
-    def _goes_back(self, point: RestorePoint, checkpoint: Checkpoint | None) -> bool:
+    def _goes_back(self, checkpoint: Checkpoint | None) -> bool:
         """Whether the run is to continue from a ``checkpoint`` at which it does not stand yet."""
-        return checkpoint is not None and point.is_exact and checkpoint.name != self.machine.dispatcher.line.stands_at
+        return checkpoint is not None and checkpoint.name != self.machine.dispatcher.line.stands_at
 
     def _restore(
-        self, point: RestorePoint, checkpoint: Checkpoint | None, verb: str, lost: int = 0, is_takeover: bool = False
+        self,
+        present: dict[str, Any],
+        checkpoint: Checkpoint | None,
+        verb: str,
+        lost: int = 0,
+        is_takeover: bool = False,
     ) -> None:
-        """Bring the run to a restore ``point``, and let the main worker join there. ``checkpoint`` is the newest one.
+        """Bring the run to its newest ``checkpoint``, if it has one, and let the main worker join there. The run's snapshot
+        has the ``present`` content.
 
         The terminals get a sentence that begins with ``verb``. ``lost`` are the steps that were cut from the trace before.
         """
         line = self.machine.dispatcher.line
-        if checkpoint is not None and self._goes_back(point, checkpoint):
-            text = f"{verb} {described(point, checkpoint, None if is_takeover else max(point.lost_steps, lost))}"
+        if checkpoint is not None and self._goes_back(checkpoint):
+            setback = setback_to(checkpoint, present)
+            text = f"{verb} {described(checkpoint, None if is_takeover else max(setback.steps, lost))}"
             if is_takeover:
                 text += ". The trace begins here"
-            if point.is_checkpoint_old:
-                text += self._keep_abandoned(checkpoint.position + point.lost_steps)
+            if setback.is_far:
+                text += self._keep_abandoned(checkpoint.position + setback.steps)
             self._go_back(checkpoint, text)
             return
-        if checkpoint is not None and not point.is_exact:
-            self.board.log.warning(f"the run continues from {described(point, checkpoint, 0)}")
-            with self.lock:
-                line.end()
-        elif checkpoint is None and line.number and self.machine.gradients and not line.stands_at:
+        if checkpoint is None and line.number and self.machine.gradients and not line.stands_at:
             self.board.log.warning(NONE_COPIED if is_takeover else NO_CHECKPOINT.format(self.checkpoints.folder))
         with self.network.locked():
             self.act(self.machine.admit_main)
@@ -684,8 +687,6 @@ class Host(Actor[ServerMachine | CoordinatorMachine]):
                 complete = self.archive.trace.close() and complete
         self.has_passed = self.has_passed and complete
         self.checkpoints.close()
-        if complete and MAIN in self.machine.finished:
-            self.checkpoints.discard()
         if self.reception is not None and self.is_final:
             if complete and self.machine.running:
                 self._hand_out(self.reception, watch)
@@ -843,7 +844,7 @@ class Host(Actor[ServerMachine | CoordinatorMachine]):
 
     def resume(self, restarted: bool = False) -> bool:
         """Resume the run from the newest intact snapshot in the folder. Returns False if there is none. A run
-        with shared steps then goes on to its `RestorePoint`.
+        with shared steps then goes on to its newest checkpoint.
 
         The workers of the snapshot count as crashed and join again. Gradients since the snapshot are lost; the log has
         their number. ``restarted``: all workers were started again, so none has ended its loop.
@@ -862,8 +863,8 @@ class Host(Actor[ServerMachine | CoordinatorMachine]):
         effects = self.machine.resume(content, str(path), self.now(), restarted)
         taken = "state", "x", "common"  # the machine has them
         content = {name: value for name, value in content.items() if name not in taken}
-        point, checkpoint = self.checkpoints.choose(content, self.config.setback)
-        size, goes_back = content["trace"], self._goes_back(point, checkpoint)
+        checkpoint = self.checkpoints.for_run(content)
+        size, goes_back = content["trace"], self._goes_back(checkpoint)
         if size and checkpoint is not None and goes_back:
             size = length_before(self.folder / "trace.jsonl", MAIN, checkpoint.outline["steps"].get(MAIN, 0))
         lost, seconds = self.archive.open(size, self._header())
@@ -873,7 +874,7 @@ class Host(Actor[ServerMachine | CoordinatorMachine]):
             self.board.log.warning(self._resumption(path, content, lost, seconds))
         if isinstance(self.machine, CoordinatorMachine) and self.machine.begins_anew:
             self.board.log.warning(f"{path.name} {self.machine.begins_anew}")
-        self._restore(point, checkpoint, "resumed from", lost, is_copy(content))
+        self._restore(content, checkpoint, "resumed from", lost, is_copy(content))
         return True
 
     def _resumption(self, path: Path, content: dict[str, Any], lost: int, seconds: float) -> str:
@@ -899,9 +900,11 @@ class Host(Actor[ServerMachine | CoordinatorMachine]):
             self._machine_for(outline).require_fit(outline, str(path))
 
     def _machine_for(self, content: dict[str, Any]) -> ServerMachine | CoordinatorMachine:
-        """A new machine for resuming a snapshot: with its method, if the first worker or the run had chosen that."""
-        is_open = self.config.method is None or (isinstance(self.config.method, Automatic) and content.get("automatic"))
-        return self._new_machine(replace(self.config, method=self.parse(content["method"])) if is_open else self.config)
+        """A new machine for resuming a snapshot: with the flags that this launch has left out, and with its method, if the
+        first worker or the run had chosen that."""
+        config = self.config.continuing(choices_of(content, self.folder))
+        is_open = config.method is None or (isinstance(config.method, Automatic) and content.get("automatic"))
+        return self._new_machine(replace(config, method=self.parse(content["method"])) if is_open else config)
 
     def flush(self) -> None:
         """Write the recorded entries to the trace file."""
@@ -967,7 +970,6 @@ class Host(Actor[ServerMachine | CoordinatorMachine]):
                 "gradients": machine.gradients,
                 "minibatches": machine.leases.used,
                 "bound": self.config.gradients,
-                "exact": self.config.is_exact,
                 "total": machine.leases.foreseen,
                 "launched": self.config.workers,
                 "refused": machine.records.refused,

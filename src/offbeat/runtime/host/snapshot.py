@@ -11,6 +11,7 @@ Format 7 has the 128-bit XXH3 as its hash. Earlier ones have SHA-256, which take
 Format 8 has the `CheckpointLine`, the `Origins`, and the helpers' shares of the work.
 Format 9 has the time for which the run has trained: see `Records.trained`.
 Format 10 has what peers have in common beside the model, and which of them have stopped: see `CoordinatorMachine.restore`.
+Format 11 has the flags that change the result, and among its notes the findings of shared steps: see `choices_of`.
 """
 
 from __future__ import annotations
@@ -41,7 +42,7 @@ from ..protocol.tensors.tensor_bytes import aligned_bytes, view
 MAGIC = formats.SNAPSHOT.encode() + b"\n"
 IN_ONE_PIECE = b"offbeat snapshot 1\n", b"offbeat snapshot 2\n"
 WITH_SHA = *IN_ONE_PIECE, *(b"offbeat snapshot %d\n" % number for number in (3, 4, 5, 6))
-EARLIER = *WITH_SHA, *(b"offbeat snapshot %d\n" % number for number in (7, 8, 9))
+EARLIER = *WITH_SHA, *(b"offbeat snapshot %d\n" % number for number in (7, 8, 9, 10))
 HEAD = len(MAGIC) + 33
 """Bytes before a snapshot's content: the name of the format, and the content's hash."""
 LONGEST_LINE = 65

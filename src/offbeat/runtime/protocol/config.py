@@ -3,15 +3,16 @@
 from __future__ import annotations
 
 import math
-from dataclasses import dataclass
-from typing import Literal, get_args
+from collections.abc import Mapping
+from dataclasses import dataclass, replace
+from typing import Any
 
 from ...core.method import Method
 from ...core.values import require, require_count
 
 TRANSPORTS = ("auto", "shared", "tcp")
-GoBack = Literal["auto", "always", "never"]
-"""Whether a run goes back to a checkpoint that is older than its host's model: see `choose_restore_point`."""
+CHOICES = "gradients", "is_exact", "gain", "adapts"
+"""The settings that change the result, and that a resumed run keeps unless they are given again. None: not given."""
 
 
 @dataclass(frozen=True)
@@ -48,29 +49,34 @@ class RunConfig:
     """Whether other machines are invited, so that `workers` counts only a part of the workers."""
     has_launcher: bool = False
     """Whether a launcher looks after worker 0, and ends the run if that cannot come. So the run waits for it."""
-    go_back: GoBack = "auto"
-    """See `GoBack`."""
-    is_exact: bool = False
+    is_exact: bool | None = None
     """Whether all steps are shared, in lockstep and with dense messages. No other worker than the main one takes a step."""
-    gain: float = 1.0
+    gain: float | None = None
     """A factor for the learning rates of the workers' scripts."""
-    adapts: bool = False
-    """Whether those scripts' optimizers are adapted to the number of workers: see `core.adaptation`."""
+    adapts: bool | None = None
+    """Whether those scripts' optimizers are adapted to the number of workers: see `adaptation`."""
 
     @property
-    def setback(self) -> GoBack:
-        """What holds of `go_back`. An exact run could not go on without its optimizer, so it goes back however far."""
-        return "always" if self.is_exact and self.go_back == "auto" else self.go_back
+    def adaptation(self) -> bool | None:
+        """The user's wish for `core.adaptation`. One who gives a gain has tuned the rate, and needs no default."""
+        return False if self.adapts is None and self.gain is not None else self.adapts
+
+    def choices(self) -> dict[str, Any]:
+        """The `CHOICES`, for a snapshot."""
+        return {name: getattr(self, name) for name in CHOICES}
+
+    def continuing(self, choices: Mapping[str, Any]) -> RunConfig:
+        """These settings for a run that has had those ``choices``."""
+        return replace(self, **{name: choices[name] for name in CHOICES if getattr(self, name) is None})
 
     def __post_init__(self) -> None:
         if self.gradients is not None:
             require_count(self, "gradients")
         require_count(self, "workers")
-        require(self, "gain", 0 < self.gain < math.inf, "must be a finite number above 0")
+        require(self, "gain", self.gain is None or 0 < self.gain < math.inf, "must be a finite number above 0")
         require(self, "transport", self.transport in TRANSPORTS, f"choose one of {', '.join(TRANSPORTS)}")
         require(self, "transport", not self.relay or self.transport != "shared", "the relay needs tcp or auto")
         require(self, "device", not self.device.startswith("mps"), "it has no float64 for counts: use cpu")
-        require(self, "go_back", self.go_back in get_args(GoBack), f"choose one of {', '.join(get_args(GoBack))}")
         require(self, "linger", self.linger >= 0, "must be 0 seconds or more")
         require(self, "memory", self.memory is None or self.memory > 0, "must be above 0 GB")
         for name in ("timeout",) if self.every is None else ("timeout", "every"):

@@ -490,9 +490,10 @@ class HostMachine(ABC, Generic[S]):
             config.transport,
             blocks=self._guess(session, hello) if first else [],
             has_invitation=config.has_invitation,
-            is_exact=config.is_exact,
-            gain=config.gain,
-            adapts=config.adapts,
+            is_exact=bool(config.is_exact),
+            gain=config.gain or 1.0,
+            adapts=config.adaptation,
+            is_automatic=self.admission.automatic is not None,
             checkpoint=self.dispatcher.line.stands_at if worker == MAIN else "",
             **extra,
         )
@@ -857,6 +858,7 @@ class HostMachine(ABC, Generic[S]):
         return {
             **self.admission.content(),
             "seed": self.config.seed,
+            "choices": self.config.choices(),
             **self.model_state.changes(),
             "seconds": self.seconds,
             "trained": self.records.trained,

@@ -314,7 +314,7 @@ class ClockedWorker(Worker):
 
     def accept_edit(self, x: Tensor, before: Tensor | None) -> bool:
         self.engine.note_edit()
-        if self.engine.owns_model:
+        if self.engine.owns_model or self.owns_run:
             return Driver.accept_edit(self, x, before)
         if self.adds_to_model:
             return super().accept_edit(x, before)

@@ -50,7 +50,8 @@ class Terms(NamedTuple):
     dtypes: Sequence[str] = ()  # see `Welcome.dtypes`
     is_exact: bool = False  # see `RunConfig.is_exact`
     gain: float = 1.0  # see `RunConfig.gain`
-    adapts: bool = False  # see `RunConfig.adapts`
+    adapts: bool | None = None  # see `RunConfig.adaptation`
+    is_automatic: bool = False  # whether a host has chosen the method, since nobody has named one
 
     @property
     def has_several(self) -> bool:

@@ -227,7 +227,9 @@ class RemoteServer(Exchange):
         self.history = frame.history
         first = self._combined(replies, self._united)
         rest = self.servers[0].step, first, terms.has_invitation, terms.checkpoint, terms.dtypes, terms.is_exact
-        return Terms(terms.worker, method, terms.seed, terms.workers, *rest, terms.gain, terms.adapts)
+        return Terms(
+            terms.worker, method, terms.seed, terms.workers, *rest, terms.gain, terms.adapts, terms.is_automatic
+        )
 
     def _prepare_for(self, method: ServerMethod, x0: Tensor) -> None:
         self.network.urgent = method.late > 0  # replies arrive during the script's own computation

@@ -17,7 +17,7 @@ from torch import Tensor
 
 from ...runtime.protocol.accounts.jobs import HelperJob, Role
 from ...runtime.protocol.accounts.minibatches import PassKey
-from ...runtime.protocol.accounts.note_table import FORCED_SHARING, SHARING, WAS_EXACT
+from ...runtime.protocol.accounts.note_table import FORCED_SHARING, SHARING
 from ...runtime.protocol.accounts.note_values import Unshared
 from ...runtime.protocol.accounts.requests import AskJob, DeclareSharing
 from ...runtime.protocol.hosting.records import Records
@@ -36,10 +36,6 @@ NOTICEABLE = 5.0
 """Seconds after which the terminal says that they wait."""
 UNASKED = 20.0
 """Seconds for which a helper gets early jobs without asking. Then it asks once, to get the run's news and its outline."""
-NO_LONGER_EXACT = (
-    "the run was launched with --exact, and now continues without it. It may quantize, work ahead or take whole steps, "
-    "which changes the model. To prevent that, stop it and resume with --exact"
-)
 
 
 @dataclass
@@ -98,7 +94,7 @@ class JobBroker:
 
     @property
     def _is_exact(self) -> bool:
-        return self._records.lifecycle.config.is_exact
+        return bool(self._records.lifecycle.config.is_exact)
 
     @property
     def _is_forced(self) -> bool:
@@ -114,7 +110,6 @@ class JobBroker:
     def lead(self, request: DeclareSharing, is_automatic: bool) -> None:
         """Follow the main worker's choice."""
         self._notes.set(FORCED_SHARING, request.is_forced)
-        self._note_exactness()
         if not (request.is_forced or is_automatic):
             return
         self._is_led, self._may_return = bool(request.micro_batches), request.may_return
@@ -122,14 +117,6 @@ class JobBroker:
         if request.micro_batches or self._notes.value(SHARING) is not Unshared.WHOLE:
             self._records.announce_choice(request.text)
         self._notes.set(SHARING, request.micro_batches or Unshared.WHOLE)
-
-    def _note_exactness(self) -> None:
-        """Warn if a resume or a takeover has left out ``--exact``, which holds for one launch only."""
-        if self._is_exact:
-            self._notes.set(WAS_EXACT, True)
-        elif self._notes.value(WAS_EXACT):
-            self._notes.set(WAS_EXACT, False)
-            self._records.announce_once(NO_LONGER_EXACT)
 
     def parts_of(self, worker: int, request: AskJob) -> int:
         """How many of a helper's micro-batches make one of the main worker's. With 0 it stands by, and the terminals

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from contextlib import AbstractContextManager
 from dataclasses import dataclass
-from typing import Any, NamedTuple, Protocol
+from typing import Any, NamedTuple, NoReturn, Protocol
 
 from torch import nn
 
@@ -54,6 +54,9 @@ class Script(Protocol):
     def warn(self, kind: str, text: str) -> None:
         """Show a warning on both terminals, once for each ``kind``. The ``text`` calls this worker "it"."""
 
+    def refuse(self, text: str) -> NoReturn:
+        """End the run at all workers, and raise `RunRefused`. The ``text`` says what to change."""
+
     def request(self, request: HostRequest[A]) -> A:
         """The host's answer to a request. Raises ``ValueError`` if it refuses."""
 
@@ -62,8 +65,17 @@ class Script(Protocol):
 
     # at the main worker
 
-    def begin_step(self, is_shared: bool) -> None:
-        """Restore or write a checkpoint if one is due. Raises ``SystemExit`` if the worker is asked to stop."""
+    def begin_step(self, is_shared: bool, sound_steps: int | None) -> None:
+        """Restore or write a checkpoint if one is due. Raises ``SystemExit`` if the worker is asked to stop. The run may yet
+        have to go back to its first ``sound_steps``, so a checkpoint of those or fewer steps is kept."""
+
+    def keep_counters(self, name: str, get: Callable[[], Any]) -> Any:
+        """Let checkpoints have the small state that ``get`` returns. Returns that of the checkpoint from which this process
+        continues, or None."""
+
+    def go_back(self, sound_steps: int) -> None:
+        """Raise `MustRestart`, so that the script continues from a checkpoint of at most these ``sound_steps``. Returns if
+        there is none."""
 
     def settle(self) -> None:
         """Make the weights as they are the start of a step, so that helpers get the script's edits too."""

@@ -9,7 +9,6 @@ from typing import Any
 
 from ...runtime.protocol.accounts.jobs import HelperJob
 from ...runtime.protocol.accounts.minibatches import Lease
-from ...runtime.protocol.accounts.note_table import IS_DEPENDENT
 from ...runtime.protocol.wire import frames as f
 from ..auditor import Auditor
 from ..choice import StepChoice, Wish
@@ -21,6 +20,7 @@ from ..open_step import Ends
 from ..worker.leading import LeaderEngine
 from ..worker.participant import SharingParticipant
 from .early import EarlyJobSender
+from .findings import FindingsKeeper
 from .inputs import JobInputs
 from .interface import LoopSettings, OwnStep, Script
 from .micro_batches import sizes_of
@@ -50,9 +50,7 @@ class LeaderLoop:
     ) -> None:
         terms = participant.worker.terms
         self._auditor = Auditor(script.weights.names, terms.is_exact, earlier=terms.step)
-        self._is_dependent = terms.is_exact and script.notes.read(IS_DEPENDENT) is True
-        if self._is_dependent:
-            self._auditor.owed_by_all = math.inf
+        self._findings = FindingsKeeper(self._auditor, script, participant.worker.node.step)
         self.dealer = Dealer(participant.codings, is_forced, self._auditor, ahead)
         self._inputs = JobInputs(self.dealer, script, may_send)
         self._early = EarlyJobSender(self.dealer, self._inputs, script)
@@ -74,9 +72,10 @@ class LeaderLoop:
         dealer, worker, script = self.dealer, self._worker, self._script
         scale = self._settings.scale
         self._engine = None
+        self._auditor.begin_step(worker.node.step)
 
         # Pack the micro-batches before the script can change them. A newcomer can wait for the next step.
-        has_jobs = bool(dealer.helpers) or not dealer.step
+        has_jobs = (bool(dealer.helpers) or not dealer.step) and not self._auditor.is_script_ruled_out
         if has_jobs:
             self._inputs.begin(own.micro_batches, own.reload)
         self._begin(own, may_look_ahead=has_jobs)
@@ -118,7 +117,8 @@ class LeaderLoop:
                     self._note_computed(action.micro_batch)
                     self._end_micro_batch()
                     last = action.micro_batch
-            self._state.end_step(has_last=last == len(own.micro_batches) - 1)
+            if self._state.needs_last and last != len(own.micro_batches) - 1:
+                script.warn("overwritten state", self._state.missed_last())
 
             # The script clips the gradient, and its optimizer steps.
             while True:
@@ -134,11 +134,12 @@ class LeaderLoop:
         """See `Dealer.verdict`."""
         self._take_news()
         worker = self._worker
-        return self.dealer.verdict(worker.now(), worker.minibatches_left, self._state.finding, self._script.lapse)
+        return self.dealer.verdict(worker.now(), worker.minibatches_left, self._script.lapse)
 
     def note_whole_step(self, own: OwnStep) -> None:
         """Let the dealer know of a step that is not shared, since it decides when to share again."""
         self._take_news()
+        self._auditor.unchecked.clear()  # no checkpoint from before a whole step is of any use
         self._begin(own, may_look_ahead=False)
 
     def _begin(self, own: OwnStep, may_look_ahead: bool) -> None:
@@ -146,7 +147,11 @@ class LeaderLoop:
         began = now()
         following = self._early.prepare(own.micro_batches, own.peek if may_look_ahead else None)
         loading = own.loading + (now() - began if following else 0.0)
-        ends = Ends(settings.first, settings.keeps_last or dealer.lag.wish == "never", settings.needs_notice)
+        keeps_last = settings.keeps_last or dealer.lag.wish == "never"
+        if self._state.needs_last and not keeps_last:
+            keeps_last = True
+            self._script.warn("keeps last", self._state.keeps_last())
+        ends = Ends(settings.first, keeps_last, settings.needs_notice)
         dealer.begin(sizes_of(own.micro_batches), now(), loading, ends, following)
         if self._evaluations != self._script.evaluations:
             self._evaluations = self._script.evaluations
@@ -176,6 +181,8 @@ class LeaderLoop:
         if engine is not None:
             timing = timing._replace(main_in=engine.transit(helper))
         self.dealer.note_weights_read(helper, frame.read)
+        self._state.note(frame.advancing)
+        self._heed_state()
         is_needed = self.dealer.report(helper, frame.number, timing, arrival, frame.finding)
         if is_needed and engine is not None:
             engine.answers[frame.number, helper] = frame
@@ -219,6 +226,7 @@ class LeaderLoop:
         if audit := next((job.audit for job in jobs.values() if job.audit), None):
             self._probe = AuditProbe(audit, self._script.model, self._weights, common.scale or 1.0)
             self._probed = {index for job in jobs.values() for index in job.indices}
+            self._state.renew()
 
     def _give_out_early(self, deal: DealAhead, job_at: Callable[[LeaderEngine], HelperJob]) -> None:
         if (engine := self._engine_for(list(deal.jobs))) is not None:
@@ -276,12 +284,19 @@ class LeaderLoop:
 
     def _end_micro_batch(self) -> None:
         self._state.after()
+        self._heed_state()
         if self._probe is not None:
             self._probe.end()
 
+    def _heed_state(self) -> None:
+        """Stop the helpers if the script has state that each micro-batch advances."""
+        if self._state.advancing:
+            self._auditor.rule_out_script(*self._state.finding)
+
     def _end_audit(self) -> None:
         if self._probe is not None and self._engine is not None:
-            self._auditor.add_own(self.dealer.step, self._probe.finding(), self._engine.bits or Bits.DENSE)
+            bits = self._engine.bits or Bits.DENSE
+            self._auditor.add_own(self.dealer.step, self._probe.finding(), bits, not self._state.has_suspects)
         self._close_probe()
 
     def _note_computed(self, index: int) -> None:
@@ -305,7 +320,6 @@ class LeaderLoop:
         if engine is None or frame is None:
             dealer.take_back(helper)  # the connection was lost meanwhile
             return {}
-        self._state.note(frame.advancing)
         if not self._auditor.trains_the_same(helper, frozen_in(self._weights), frame.frozen):
             dealer.distrust(helper)
             return {}
@@ -362,12 +376,11 @@ class LeaderLoop:
 
     def _tell_findings(self) -> None:
         warn = self._script.warn
-        for warnings in self._auditor.warnings, self._state.warnings:
-            while warnings:
-                warn(*warnings.popitem())
-        if self._auditor.owed_by_all == math.inf and not self._is_dependent:
-            self._is_dependent = True
-            self._script.notes.write(IS_DEPENDENT, True)
+        if self._script.is_at_end:
+            self._auditor.settle_doubts()
+        self._findings.act()
+        while self._auditor.warnings:
+            warn(*self._auditor.warnings.popitem())
         while self.dealer.too_small:
             helper = self.dealer.too_small.pop()
             warn(

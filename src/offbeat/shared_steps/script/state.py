@@ -1,11 +1,13 @@
 """`StateWatch`: finds what a micro-batch leaves behind. With shared steps, that follows only the micro-batches of its worker.
 
 State that each micro-batch *advances*, such as a counter, a sum, a codebook or a teacher, covers only a share of a step.
+So does a write to a trainable parameter, as by ``nn.Embedding(max_norm=1)``. Helpers must not help with such a script.
 Batch norm is the exception: see `statistics`. A value that is merely *overwritten*, such as the last loss, goes up and down.
 It is right after a step if the main worker has ended that with its last micro-batch.
 
-The watch compares attributes, and the variables of hooks and callbacks, before and after the main worker's first micro-batches. A
-buffer with ``persistent=False`` may be a cache that grows now and then, so it is reported only if every micro-batch changes it.
+The watch compares attributes, and the variables of hooks and callbacks, before and after the main worker's first micro-batches
+of each audit. A buffer with ``persistent=False`` may be a cache that grows now and then, so it is reported only if
+every micro-batch changes it.
 """
 
 from __future__ import annotations
@@ -27,7 +29,7 @@ SAMPLED = 16
 """The numbers that are read of a frozen parameter."""
 DEPTH, LARGEST = 2, 256
 """How deep dictionaries are searched, and the most entries that such a one, or a tensor among the attributes, may have."""
-BUFFER, FROZEN = "the buffer ", "the frozen parameter "
+BUFFER, FROZEN, TRAINED = SAVED = "the buffer ", "the frozen parameter ", "the parameter "
 """The beginnings of the names for which any change counts."""
 UNSAVED = "the unsaved buffer "
 """That of those which may move either way, but must change each time."""
@@ -38,14 +40,12 @@ NAMED = 3
 LIBRARIES = "torch", "offbeat", "transformers", "lightning"
 """The packages whose functions have no variables of the script."""
 OWN_CURE = "For a sum in your own loop, use micro_batches.record"
-ADVANCING = (
-    "each micro-batch changes {}, which therefore covers only one worker's share of a step. Results that depend on it "
-    "differ from those of the script alone, unless you derive it from the step's number or change it once per step. {}"
-)
+ADVANCING = "each micro-batch changes {}, which would cover only one worker's share of a step"
+ADVICE = "To use the helpers, derive it from the step's number, or change it once per step"
+KEEPS_LAST = "it computes the last micro-batch of each step itself, since {} may read {}, which each one overwrites"
 OVERWRITTEN = (
-    "it has ended a step without computing its last micro-batch last, so {} finds another micro-batch's value in {}. "
-    "That happens in turns, with a Trainer, and if a helper's job comes back. It is rare with gradient accumulation and "
-    "--ahead never"
+    "it has repeated a helper's job after the last micro-batch of a step, so in that step {} finds another micro-batch's "
+    "value in {}"
 )
 _MODULE_PARTS = frozenset(vars(nn.Module()))
 
@@ -53,25 +53,28 @@ _MODULE_PARTS = frozenset(vars(nn.Module()))
 class StateWatch:
     """Looks for what micro-batches leave behind, in a ``model``, in its hooks and in the objects that are added.
 
-    At the main worker, the script's thread calls `before` and `after` around a micro-batch, and `end_step`. It only
-    reads, and stops after `WATCHED` micro-batches. Once `advancing` has a name, it does not change.
+    At the main worker, the script's thread calls `before` and `after` around a micro-batch. The watch only
+    reads. It compares all values for `WATCHED` micro-batches, and again after each call of `renew`. A write to one of the
+    trainable parameters is seen in any micro-batch, unless it goes through ``.data``. Once `advancing` has a name, it
+    does not change.
     """
 
     def __init__(self, model: nn.Module) -> None:
         self.advancing = ""
         """The names of the first state that is found to advance; empty while none is known."""
         self.cure = OWN_CURE
-        """The end of the warning about it, in the words of the script's library."""
+        """The end of the advice about it, in the words of the script's library."""
         self.reader = "code after a step"
         """What may read an overwritten value; empty if the script has no such code."""
-        self.warnings: dict[str, str] = {}
-        """By their subjects. The owner removes what it has told the user, and tells of each subject once."""
+        self.overwritten: set[str] = set()
+        """The names of such values that are known."""
         self._model = model
+        self._trained = {name: p for name, p in model.named_parameters() if p.requires_grad}
         self._objects: dict[str, tuple[object, Collection[str]]] = {}
         self._before: dict[str, float] | None = None
+        self._versions: list[int] | None = None  # of the trained parameters, before the present micro-batch
         self._ways: dict[str, bool] | None = None  # of the numbers that have always moved: whether upwards
         self._changes = Counter[str]()  # by name: the micro-batches that have changed it
-        self._has_missed_last = False  # see `end_step`
         self._count = 0
 
     def add(self, name: str, thing: object, carried: Collection[str] = ()) -> None:
@@ -81,42 +84,62 @@ class StateWatch:
 
     def note(self, name: str) -> None:
         """Record that state with this ``name`` advances, unless that is empty."""
-        if name and not self.advancing:
-            self.advancing = name
-            self.warnings["advancing state"] = ADVANCING.format(name, self.cure)
+        self.advancing = self.advancing or name
 
     @property
-    def finding(self) -> str | None:
-        """`advancing`, or None while a number may still turn out to advance."""
-        has_suspects = bool(self._ways) and self._count < WATCHED
-        return None if has_suspects and not self.advancing else self.advancing
+    def finding(self) -> tuple[str, str]:
+        """What the terminal says of `advancing`: the fact, and what to do."""
+        is_of_model = self.advancing.startswith(SAVED)
+        return ADVANCING.format(self.advancing), ADVICE if is_of_model else f"{ADVICE}. {self.cure}"
+
+    @property
+    def has_suspects(self) -> bool:
+        """Whether a value may still turn out to advance, or to be overwritten."""
+        return self._count < WATCHED and bool(self._ways or (self._count == 1 and self._changes))
+
+    @property
+    def needs_last(self) -> bool:
+        """Whether the main worker must end each step with its last micro-batch, for the `reader`."""
+        return bool(self.reader and self.overwritten)
+
+    def renew(self) -> None:
+        """Watch the next micro-batches too, since a script may begin a habit at any time."""
+        if self._count >= WATCHED:
+            self._count, self._ways, self._changes = 0, None, Counter()
 
     def before(self) -> None:
+        self._versions = [p._version for p in self._trained.values()]
         if self._count < WATCHED:
             self._before = self._read()
 
     def after(self) -> None:
         """After the micro-batch, if `before` was called for it."""
-        before, self._before = self._before, None
+        before, versions, self._before, self._versions = self._before, self._versions, None, None
+        written = (
+            name for (name, p), old in zip(self._trained.items(), versions or (), strict=False) if p._version != old
+        )
+        self.note(_listed(TRAINED + name for name in written))
         if before is None:
             return
         after = self._read()
         changed = {name: now > before.get(name, 0.0) for name, now in after.items() if now != before.get(name, 0.0)}
-        self._changes.update(name for name in changed if not name.startswith((BUFFER, FROZEN)))
+        self._changes.update(name for name in changed if not name.startswith(SAVED))
         ways = {name: way or name.startswith(UNSAVED) for name, way in changed.items() if not name.startswith(IDENTITY)}
         self._count += 1
         self._ways = ways if self._ways is None else dict(ways.items() & self._ways.items())
-        self.note(_listed(name for name in ways if name in before and name.startswith((BUFFER, FROZEN))))
+        self.note(_listed(name for name in ways if name in before and name.startswith(SAVED)))
         if self._count == WATCHED:
             self.note(_listed(self._ways))
-
-    def end_step(self, has_last: bool) -> None:
-        """The main worker has a step's gradient. It ``has_last`` if the step's last micro-batch was its own last one."""
-        self._has_missed_last |= not has_last
         usual = max(2, self._count / 2)  # a cache changes less often
-        overwritten = {name for name, count in self._changes.items() if count >= usual}.difference(self._ways or ())
-        if overwritten and self.reader and self._has_missed_last:
-            self.warnings["overwritten state"] = OVERWRITTEN.format(self.reader, _listed(overwritten))
+        self.overwritten |= {name for name, count in self._changes.items() if count >= usual}.difference(self._ways)
+
+    def keeps_last(self) -> str:
+        """What the terminal says if the main worker `needs_last`."""
+        return KEEPS_LAST.format(self.reader, _listed(self.overwritten))
+
+    def missed_last(self) -> str:
+        """The warning for a step that the main worker has not ended as it `needs_last`."""
+        return OVERWRITTEN.format(self.reader, _listed(self.overwritten))
 
     @torch.no_grad()
     def _read(self) -> dict[str, float]:
@@ -142,7 +165,9 @@ class StateWatch:
                     kind = UNSAVED if name in module._non_persistent_buffers_set else BUFFER
                     yield kind + path + name, _summary(buffer)
             for name, p in module.named_parameters(recurse=False):
-                if not p.requires_grad and _is_readable(p) and p.is_contiguous():
+                if p.requires_grad and _is_readable(p):
+                    yield TRAINED + path + name, p.sum(dtype=torch.float32)
+                elif _is_readable(p) and p.is_contiguous():
                     yield FROZEN + path + name, p.view(-1)[:: max(1, p.numel() // SAMPLED)].sum(dtype=torch.float32)
             own = {name: each for name, each in vars(module).items() if name not in _MODULE_PARTS}
             yield from _numbers(f"model.{prefix}".rstrip("."), own, DEPTH, ".{}")

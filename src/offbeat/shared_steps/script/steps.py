@@ -9,7 +9,8 @@ from typing import Any
 from torch import nn
 
 from ...kernels import background
-from ...runtime.protocol.accounts.note_table import SENDS_DATA, TAKES_TURNS
+from ...runtime.protocol.accounts.note_table import SENDS_DATA, TAKES_TURNS, WISHES
+from ...runtime.protocol.accounts.note_values import SharingWishes
 from ...runtime.protocol.accounts.requests import AskEpoch, DeclareSharing
 from ...runtime.rendezvous import Rendezvous
 from ...runtime.worker.clocked import ClockedWorker
@@ -67,8 +68,9 @@ class SharedSteps:
             self._participant = SharingParticipant(worker)
         self._is_main = worker.terms.worker == MAIN
         self._is_exact = worker.terms.is_exact and worker.terms.has_several
-        self._wish: Wish = "always" if self._is_exact else wishes.share_steps
-        self._ahead: Wish | None = "never" if self._is_exact else wishes.ahead
+        lasting = self._lasting(SharingWishes(wishes.share_steps, wishes.ahead))
+        self._wish: Wish = "always" if self._is_exact else lasting.share_steps or "auto"
+        self._ahead: Wish | None = "never" if self._is_exact else lasting.ahead
         self._local_data = wishes.local_data
         self._obstacle = "--share-steps never says so" if self._wish == "never" and self._is_main else ""
         self._micro_batches = 0  # in a step of the last pass
@@ -80,6 +82,17 @@ class SharedSteps:
         self._has_told_batch = False
         if self._is_exact and self._participant is None:
             raise ValueError(NOT_EXACT.format("the run has a method without them"))
+
+    def _lasting(self, given: SharingWishes) -> SharingWishes:
+        """The wishes that are ``given``, and for the rest those of the run's earlier launches."""
+        worker = self._worker
+        if not (self._is_main and isinstance(worker, ClockedWorker) and worker.can_share):
+            return given
+        earlier = self._script.notes.read(WISHES) or SharingWishes()
+        wishes = SharingWishes(given.share_steps or earlier.share_steps, given.ahead or earlier.ahead)
+        if wishes != earlier:
+            self._script.notes.write(WISHES, wishes)
+        return wishes
 
     # what a script or its library says
 
@@ -219,7 +232,7 @@ class SharedSteps:
         worker, leader = self._worker, self._leader
         if self._helper is not None:
             self._helper.pause()
-        self._script.begin_step(is_shared=worker.owns_run)
+        self._script.begin_step(worker.owns_run, None if leader is None else leader.dealer.auditor.sound_steps())
         if leader is None or worker.left:
             return whole_step(own.micro_batches)
         if self._declared != (worker.joins, self._wants_to_share):

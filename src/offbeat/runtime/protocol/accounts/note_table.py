@@ -19,9 +19,9 @@ SHARING: Note[int | v.Unshared] = Note(
 FORCED_SHARING = Note("forced sharing of steps", bool, Writer.HOST, Lifetime.LAUNCH)
 """Whether the user has asked for that, by ``--share-steps always``."""
 WAS_EXACT = Note("launched as exact", bool, Writer.HOST)
-"""Whether the last launch that shared steps had ``--exact``."""
-IS_DEPENDENT = Note("micro-batches depend on each other", bool, Writer.MAIN, Lifetime.LAUNCH)
-"""Whether an audit has found that under ``--exact``, so that no helper may help after a restart either."""
+"""Whether the last launch had ``--exact``. Only snapshots up to format 10 have it."""
+WISHES = Note("wishes for shared steps", v.SharingWishes, Writer.MAIN, Lifetime.FOLDER)
+FINDINGS = Note("findings of shared steps", v.Findings, Writer.MAIN, Lifetime.FOLDER)
 TAKES_TURNS = Note("workers may take turns", bool, Writer.MAIN, Lifetime.LAUNCH)
 """Whether even steps of one micro-batch are shared, by helpers that work ahead."""
 MAX_STEPS = Note("steps of the run", int, Writer.MAIN, Lifetime.LAUNCH)

@@ -4,11 +4,29 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 from enum import StrEnum
-from typing import Any, NamedTuple, TypedDict
+from typing import Any, Literal, NamedTuple, TypedDict
 
 
 class Unshared(StrEnum):
     WHOLE = "whole"  # the run has given up sharing its steps
+
+
+@dataclass(frozen=True)
+class SharingWishes:
+    """What the user has last said by ``--share-steps`` and ``--ahead``; None: nothing."""
+
+    share_steps: Literal["auto", "always", "never"] | None = None
+    ahead: Literal["auto", "always", "never"] | None = None
+
+
+@dataclass
+class Findings:
+    """What the checks of shared steps have found. The texts are those of the terminal."""
+
+    of_script: str = ""  # no helper may help
+    barred: dict[str, str] = field(default_factory=dict)  # by worker: it has affected steps, and never helps again
+    doubted: list[int] = field(default_factory=list)  # workers that have not, and may help after a restart
+    sound_steps: int | None = None  # until the run has gone back: the steps that it may keep
 
 
 class Per(StrEnum):

@@ -34,7 +34,8 @@ class Writer(Enum):
 class Lifetime(Enum):
     """How long a note lasts."""
 
-    RUN = auto()  # through resumes and takeovers
+    RUN = auto()  # through resumes and takeovers; it goes back with the run to a checkpoint
+    FOLDER = auto()  # likewise, but it never goes back
     LAUNCH = auto()  # until all scripts are started again, perhaps with other settings
 
 

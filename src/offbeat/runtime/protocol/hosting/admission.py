@@ -101,7 +101,7 @@ class Admission:
         rule = None if self.named is None else local_rule(self.named)
         if not self.optimizer_name or (rule is None and self.optimizer is None):
             return {}
-        tuning = tuning_header(self.config.gain, self.config.adapts)
+        tuning = tuning_header(self.config.gain or 1.0, bool(self.config.adapts))
         return {"optimizer": self.optimizer_name, **tuning} | ({} if rule is None else {"replaced_rule": repr(rule)})
 
     def agree(self, hello: Hello) -> str:

@@ -190,8 +190,10 @@ class Welcome(Frame, tag=3):
     """See `RunConfig.is_exact`."""
     gain: Annotated[float, Meta(gt=0)] = 1.0
     """See `RunConfig.gain`."""
-    adapts: bool = False
-    """See `RunConfig.adapts`."""
+    adapts: bool | None = None
+    """See `RunConfig.adaptation`."""
+    is_automatic: bool = False
+    """Whether the run is in the automatic mode."""
     checkpoint: CheckpointName = ""
     """For the main worker: the checkpoint at which the run stands, if it does."""
     dtypes: list[Short] = []
