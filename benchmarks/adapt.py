@@ -1,4 +1,4 @@
-"""How much do the papers' methods learn from a script's steps, with and without ``--adapt``?
+"""How much do the papers' methods learn from a script's steps, with ``--no-adapt``, by default, and with ``--adapt``?
 
 Three small scripts train from scratch for 1,000 steps: a transformer on tiny Shakespeare with AdamW, an autoencoder of MNIST
 with Adam, and a classifier of MNIST with SGD and momentum. Each has the best of three learning rates for one machine, which
@@ -36,7 +36,8 @@ from offbeat.runtime.rendezvous import Rendezvous
 
 METHODS = "auto", "dana-zero", "gap-aware", "dana-ga", "gem", "slowmo", "all-reduce", "easgd", "pull-gossip"
 WORKERS, SEEDS = (4, 16), 1
-ADAPTED = " --adapt"
+FLAGS = {False: " --no-adapt", None: "", True: " --adapt"}
+"""By the wish of a run."""
 
 
 @cache
@@ -45,11 +46,14 @@ def alone(name: str, seed: int, steps: int, factor: float) -> float:
 
 
 @cache
-def efficiency(name: str, method: str, workers: int, seed: int, adapts: bool) -> float:
+def efficiency(name: str, method: str, workers: int, seed: int, adapts: bool | None) -> float:
     job = JOBS[name]
     is_sgd = isinstance(job.optimizer([torch.zeros(1)], job.lr), torch.optim.SGD)
-    if adapts and adapted(method_of(method), workers, "momentum" if is_sgd else "adaptive") == Tempo():
+    tempo = partial(adapted, method_of(method), workers, "momentum" if is_sgd else "adaptive")
+    if adapts is None and tempo(is_full=False) == Tempo():
         return efficiency(name, method, workers, seed, False)
+    if adapts and tempo() == tempo(is_full=False):
+        return efficiency(name, method, workers, seed, None)
     with tempfile.TemporaryDirectory() as folder:
         SimulationOrder(repr(ob.Cluster(workers)), seed=seed, adapts=adapts, is_cell=True).write(Path(folder))
         try:
@@ -57,7 +61,7 @@ def efficiency(name: str, method: str, workers: int, seed: int, adapts: bool) ->
         except Failure:
             loss = math.inf
     share = needed_alone(STEPS, loss, partial(alone, name, seed))[0] / STEPS
-    print(f"{name}, {workers} workers, {method}{ADAPTED * adapts}, seed {seed}: {loss:.4f}, {share:.2f}", flush=True)
+    print(f"{name}, {workers} workers, {method}{FLAGS[adapts]}, seed {seed}: {loss:.4f}, {share:.2f}", flush=True)
     return share
 
 
@@ -65,24 +69,24 @@ def measure(names: Sequence[str], methods: Sequence[str], sizes: Sequence[int], 
     torch.set_num_threads(1)  # for the same bits on each machine
     logging.getLogger("offbeat").setLevel(logging.ERROR)
     rows = []
-    for name, workers, method, adapts in product(names, sizes, methods, (False, True)):
-        if not (adapts and method == "auto"):
+    for name, workers, method, adapts in product(names, sizes, methods, FLAGS):
+        if adapts is None or method != "auto":
             shares = tuple(efficiency(name, method, workers, seed, adapts) for seed in range(seeds))
-            rows.append(Row(method + ADAPTED * adapts, "x", shares, f"{name}, {workers}"))
+            rows.append(Row(method + FLAGS[adapts], "x", shares, f"{name}, {workers}"))
     return rows
 
 
 def summary(record: Record) -> list[tuple[str, ...]]:
-    """A line for each method, and a column for each script and number of workers: unchanged / adapted."""
+    """A line for each method, and a column for each script and number of workers: unchanged / default / full."""
 
     def figure(row: Row) -> str:
         return f"{mean:.2f}" if (mean := statistics.fmean(row.values)) >= SHORTEST else "-"
 
     def cell(group: str, method: str) -> str:
-        return " / ".join(figure(row) for what in (method, method + ADAPTED) if (row := record.find(group, what)))
+        return " / ".join(figure(row) for flag in FLAGS.values() if (row := record.find(group, method + flag)))
 
     groups = dict.fromkeys(row.group for row in record.rows)
-    methods = dict.fromkeys(row.what.removesuffix(ADAPTED) for row in record.rows)
+    methods = dict.fromkeys(row.what.partition(" ")[0] for row in record.rows)
     return [("method", *groups), *((f"`{method}`", *(cell(group, method) for group in groups)) for method in methods)]
 
 
