@@ -18,6 +18,7 @@ from hypothesis import settings
 
 import offbeat as ob
 from offbeat.overlay import workers as overlays
+from offbeat.replica import per_worker
 from offbeat.replica.exit import _process
 from offbeat.runtime.protocol.wire import frames as f
 from offbeat.runtime.worker.host_link import HostLink
@@ -167,6 +168,12 @@ def _real_files() -> Iterator[None]:
     """Take away the overlay that this process has got if a test has made it a launched worker."""
     yield
     overlays.end()
+
+
+@pytest.fixture(autouse=True)
+def _nothing_per_worker() -> None:
+    """Forget what the scripts of earlier tests have passed to ``per_worker``."""
+    per_worker.accepted.clear()
 
 
 @pytest.fixture(autouse=True)

@@ -209,7 +209,7 @@ def test_another_worker_saves_nothing_and_evaluates_on_all_data(serve: Serve, tm
     assert (accelerator.is_main_process, ours.saved, files(tmp_path / "out")) == (False, [], [])
     assert accelerator.on_main_process(lambda: 1)() is None
     for view in accelerator, accelerator.state, accelerate.PartialState():
-        assert (view.process_index, view.local_process_index, view.num_processes) == (0, 0, 1)
+        assert X[view.process_index :: view.num_processes].equal(X)
         assert (view.is_main_process, view.is_local_main_process) == (False, False)
     assert [len(outputs) for outputs in ours.evaluated] == [7, 7, 7]
     assert len(list(accelerator.prepare(DataLoader(Rows(), 2)))) == 11
@@ -363,6 +363,7 @@ def test_an_interval_that_is_due_while_a_script_catches_up_waits_until_it_may_sa
 
         reset()
         accelerator, step, loader = prepared(run, loader=DataLoader(X, 2))
+        accelerator.max_steps = 33
         for _ in range(3):
             for x in loader:
                 step(x)
@@ -394,7 +395,7 @@ def test_epochs_follow_the_run_if_each_has_two_passes(clock: Clock) -> None:
 
 @pytest.mark.parametrize("kind", [torch.tensor, float, int])
 @pytest.mark.parametrize("reduces", [True, False], ids=["reduce", "len(loader)"])
-def test_a_sum_over_an_epoch_covers_the_run_or_is_named(clock: Clock, reduces, kind) -> None:
+def test_a_sum_over_an_epoch_covers_the_run_or_is_refused(clock: Clock, reduces, kind) -> None:
     run = clock.serve(config(SERVER, 2))
 
     def ours() -> list[float]:
@@ -422,9 +423,11 @@ def test_a_sum_over_an_epoch_covers_the_run_or_is_named(clock: Clock, reduces, k
                 if reduces and not epoch:
                     replica.reduce(total)
 
-    means, _ = clock.together(ours, other)
-    assert means == pytest.approx([1, 1]) if reduces else max(means) < 0.7
-    assert any("accelerator.reduce(total)" in text for text in run.notices()) != reduces
+    if reduces:
+        assert clock.together(ours, other)[0] == pytest.approx([1, 1])
+    else:
+        with pytest.raises(ob.RunRefused, match=r'accelerator.reduce\("loss"\)'):
+            clock.together(ours, other)
 
 
 @pytest.mark.parametrize("is_launched", [False, True], ids=["alone", "launched"])
@@ -451,7 +454,17 @@ def test_offbeat_keeps_its_state_in_one_attribute(clock: Clock) -> None:
     plain = set(dir(accelerate.Accelerator(cpu=True)))
     accelerator, *_ = prepared(clock.serve(config(SERVER)))
     added = {name for name in set(dir(accelerator)) - plain if not name.startswith("__")}
-    assert added == {"_offbeat", "epochs", "every", "global_step", "max_steps", "new_steps", "replica", "step_loss"}
+    assert added == {
+        "_offbeat",
+        "epochs",
+        "every",
+        "global_step",
+        "max_steps",
+        "new_steps",
+        "record",
+        "replica",
+        "step_loss",
+    }
 
 
 def test_reading_the_step_changes_nothing_and_accumulate_ends_the_training(clock: Clock) -> None:
@@ -496,25 +509,36 @@ def prepared(run, size=1, **loaders):
     return accelerator, step, *(accelerator.prepare(loader) for loader in loaders.values())
 
 
-def test_a_script_that_counts_its_own_steps_or_names_no_end_is_warned(serve: Serve, caplog) -> None:
-    accelerator, step, loader = prepared(serve(config(SERVER, 2)), loader=DataLoader(X))
-    for x in loader:
-        step(x)
-    assert "replace `global_step += 1` by `global_step = accelerator.global_step`" in caplog.text
-    assert "set accelerator.max_steps before the loop" in caplog.text
-    accelerator.replica.leave()
+def test_a_script_that_names_no_end_is_refused_if_its_method_cannot_wait_for_the_last_steps(clock: Clock) -> None:
+    _, _, loader = prepared(clock.serve(config(SERVER, 2)), loader=DataLoader(X))
+    with pytest.raises(ob.RunRefused, match=r"Set accelerator\.max_steps before the loop"):
+        next(iter(loader))
 
 
-def test_a_script_that_saves_by_its_own_interval_is_warned(serve: Serve, tmp_path, caplog) -> None:
-    accelerator, step, loader = prepared(serve(config(SERVER, 2)), loader=DataLoader(X))
-    accelerator.max_steps = 99
-    for x in loader:
-        step(x)
-        if accelerator.global_step % 10 == 0:
-            accelerator.save_state(tmp_path)
-    assert "saves within an epoch without accelerator.every" in caplog.text
-    assert "does not read" not in caplog.text
-    accelerator.replica.leave()
+@pytest.mark.parametrize("due", ["global_step = accelerator.global_step", "without accelerator.every"])
+def test_a_script_that_saves_by_its_own_counter_or_interval_is_refused(clock: Clock, tmp_path, due) -> None:
+    run = clock.serve(config(ob.methods.ASGD(lr=0.01), 2))
+
+    def ours() -> None:
+        accelerator, step, loader = prepared(run, loader=DataLoader(X))
+        accelerator.max_steps = 22
+        for count, x in enumerate(loader, 1):
+            run.rendezvous(0).system.sleep(1.0)
+            step(x)
+            if (accelerator.global_step if "every" in due else count) > 4:
+                accelerator.save_state(tmp_path / "state")
+
+    def other() -> None:
+        optimizer = torch.optim.SGD((model := net()).parameters(), 0.01)
+        with ob.Replica(model, optimizer=optimizer, rendezvous=(place := run.rendezvous(1))) as replica:
+            for (x,) in Steps(Harness(replica), DataLoader(X), 0, 1, PassPlan(stop=22)):
+                loss_of(model, x).backward()
+                place.system.sleep(1.0)
+                replica.step()
+
+    with pytest.raises(ob.RunRefused, match=due):
+        clock.together(ours, other)
+    assert not (tmp_path / "state").exists()
 
 
 def test_each_shuffled_loader_is_shared_and_a_look_at_a_minibatch_costs_none(serve: Serve) -> None:
@@ -554,12 +578,19 @@ def test_a_loop_that_the_run_cannot_share_or_count_is_refused(serve: Serve, size
         accelerator.replica.leave(done=False)
 
 
-def test_a_replica_refuses_a_step_that_accelerates_own_optimizer_would_ignore(serve: Serve, caplog) -> None:
+def test_accelerates_own_accelerator_is_refused_because_each_worker_would_be_main(clock: Clock) -> None:
+    accelerator, model = accelerate.Accelerator(cpu=True), net()
+    model, optimizer = accelerator.prepare(model, torch.optim.SGD(model.parameters(), 0.1))
+    with pytest.raises(ob.RunRefused, match="is_main_process is true at every worker"):
+        ob.Replica(model, optimizer=optimizer, rendezvous=clock.serve(config(SERVER, 2)).rendezvous(0))
+
+
+def test_a_replica_refuses_a_step_that_accelerates_own_optimizer_would_ignore(serve: Serve) -> None:
     accelerator, model = accelerate.Accelerator(cpu=True, gradient_accumulation_steps=2), net()
     model, optimizer = accelerator.prepare(model, torch.optim.SGD(model.parameters(), 0.1))
     begin_and_go(run := serve(config(SERVER, 2)), net(), DataLoader(X), 1)
+    ob.per_worker("process")
     with ob.Replica(model, optimizer=optimizer, rendezvous=run.rendezvous(1)) as replica:
-        assert "is_main_process is true at every worker" in caplog.text
         with accelerator.accumulate(model), pytest.raises(RuntimeError, match="while accelerate accumulates gradients"):
             replica.step(lambda: loss_of(model, X))
         before = model[0].weight.clone()

@@ -1,4 +1,4 @@
-"""Each way to ask a library who is main, to wait, to gather, or for the rate and the step keeps its meaning or warns.
+"""Each way to ask a library who is main, to wait, to gather, or for the rate and the step keeps its meaning or is refused.
 
 Each library's script evaluates the calls of its list inside of a step, alone and at two workers.
 """
@@ -6,6 +6,7 @@ Each library's script evaluates the calls of its list inside of a step, alone an
 # ruff: noqa: F811 (the fixture pcs)
 from __future__ import annotations
 
+import contextlib
 import re
 from functools import partial
 
@@ -28,7 +29,7 @@ from offbeat.integrations.lightning import OffbeatStrategy  # noqa: E402
 
 pytestmark = pytest.mark.filterwarnings("ignore::UserWarning:lightning", "ignore::FutureWarning")
 MAIN, SAME = "is true only at the main worker", "is the same as alone"
-"""Any other entry of a list is the same as alone too, and is a part of its warning."""
+"""Any other entry of a list is a part of the call's refusal."""
 
 OF_STATE = {
     "is_main_process": MAIN,
@@ -42,23 +43,25 @@ OF_STATE = {
     "num_processes": SAME,
     "process_index": SAME,
     "local_process_index": SAME,
-    "wait_for_everyone()": "wait_for_everyone does not wait",
+    "wait_for_everyone()": "wait_for_everyone where it cannot wait",
 }
 OF_ACCELERATE = {f"{one}.{call}": due for one in ("accelerator", "State()") for call, due in OF_STATE.items()} | {
     "enters(accelerator.main_process_first())": SAME,
     "enters(accelerator.local_main_process_first())": SAME,
     "enters(accelerator.split_between_processes([1, 2]))": SAME,
-    "accelerator.process_index == 0": "accelerator.process_index is 0 at every worker",
+    "[5, 6][accelerator.process_index :: accelerator.num_processes]": SAME,
+    "accelerator.process_index == 0": MAIN,
+    "3 % accelerator.num_processes == accelerator.process_index": SAME,
     "accelerator.pad_across_processes(one)": SAME,
     "accelerator.gather(one)": "accelerator.gather covers only",
     "accelerator.gather_for_metrics(one)": "accelerator.gather_for_metrics covers only",
     "accelerator.reduce(one)": "accelerator.reduce covers only",
-    "accelerator.set_trigger(), accelerator.check_trigger()": "set_trigger does not reach",
+    "accelerator.set_trigger(), accelerator.check_trigger()": "set_trigger, which does not reach",
     "utils.gather(one)": "utils.gather covers only",
     "utils.gather_object([1])": "utils.gather_object covers only",
-    "utils.reduce(one)": "utils.reduce covers only",
-    "utils.broadcast(one)": "utils.broadcast gives this worker its own",
-    "utils.broadcast_object_list([1])": "utils.broadcast_object_list gives this worker its own",
+    "utils.reduce(one)": SAME,
+    "utils.broadcast(one)": "utils.broadcast would give it its own",
+    "utils.broadcast_object_list([1])": "utils.broadcast_object_list would give it its own",
 }
 OF_ALL = {
     "optimizer.param_groups[0]['lr']": SAME,
@@ -70,7 +73,7 @@ CALLS = {
         "trainer.is_local_process_zero()": MAIN,
         "trainer.state.is_world_process_zero": MAIN,
         "args.should_save": MAIN,
-        "args.process_index != 0": "args.process_index is 0 at every worker",
+        "args.process_index == 0": MAIN,
         "args.world_size, args.process_index, args.local_process_index, args.local_rank, args.should_log": SAME,
         "enters(args.main_process_first())": SAME,
         "trainer.state.max_steps, trainer.lr_scheduler.get_last_lr()": SAME,
@@ -82,9 +85,10 @@ CALLS = {
         "rank_zero_only(yes)()": MAIN,
         "strategy.reduce_boolean_decision(True)": MAIN,
         "trainer.world_size, trainer.local_rank, trainer.node_rank": SAME,
+        "[5, 6][trainer.global_rank :: trainer.world_size]": SAME,
         "trainer.current_epoch, trainer.estimated_stepping_batches": SAME,
-        "strategy.barrier()": "strategy.barrier does not wait",
-        "strategy.broadcast(1)": "strategy.broadcast gives this worker its own",
+        "strategy.barrier()": "strategy.barrier where it cannot wait",
+        "strategy.broadcast(1)": "strategy.broadcast would give it its own",
         "strategy.reduce(one)": "strategy.reduce covers only",
         "module.all_gather(one)": "all_gather covers only",
         "module.log('most', one, on_epoch=True, reduce_fx='max')": "self.log('most', on_epoch=True) covers only",
@@ -94,9 +98,10 @@ CALLS = {
         "fabric.global_rank == 0": MAIN,
         "rank_zero_only(yes)()": MAIN,
         "fabric.world_size, fabric.local_rank, fabric.node_rank": SAME,
+        "[5, 6][fabric.global_rank :: fabric.world_size]": SAME,
         "enters(fabric.rank_zero_first())": SAME,
-        "fabric.barrier()": "fabric.barrier does not wait",
-        "fabric.broadcast(1)": "fabric.broadcast gives this worker its own",
+        "fabric.barrier()": "fabric.barrier where it cannot wait",
+        "fabric.broadcast(1)": "fabric.broadcast would give it its own",
         "fabric.all_gather(one)": "fabric.all_gather covers only",
         "fabric.all_reduce(one)": "fabric.all_reduce covers only",
     },
@@ -165,7 +170,7 @@ def fitted(module, rendezvous, **options):
 
 def with_lightning(rendezvous, model, in_step, folder):
     fit = fitted(Asking(model, in_step), rendezvous)
-    return fit.current_epoch * 6
+    return fit.global_step
 
 
 def with_fabric(rendezvous, model, in_step, folder):
@@ -196,11 +201,11 @@ def enters(context) -> bool:
         return True
 
 
-@STEPS
-@pytest.mark.parametrize("library", CALLS)
-def test_each_call_means_what_it_means_alone_or_warns_once(pcs, tmp_path, library, steps):
+def asking(library, calls, folder):
+    """A program that returns the answers of these ``calls``."""
+
     def program(rendezvous, paced):
-        answers = {call: set() for call in CALLS[library]}
+        answers = {call: set() for call in calls}
         tools = {"State": accelerate.PartialState, "utils": accelerate.utils, "rank_zero_only": rank_zero_only}
         tools |= {"yes": lambda: True, "one": torch.ones(1), "enters": enters, "metric": torchmetrics.MeanMetric()}
 
@@ -208,23 +213,42 @@ def test_each_call_means_what_it_means_alone_or_warns_once(pcs, tmp_path, librar
             for call, found in answers.items():
                 found.add(repr(eval(call, tools | names)))
 
-        assert SCRIPTS[library](rendezvous, paced(Net()), in_step, tmp_path) == 12
+        assert SCRIPTS[library](rendezvous, paced(Net()), in_step, folder) == 12
         return answers
 
-    alone, main, guest = pcs.train(program, share_steps=steps)
-    notices = pcs.run.notices()
+    return program
+
+
+@STEPS
+@pytest.mark.parametrize("library", CALLS)
+def test_each_call_means_what_it_means_alone(pcs, tmp_path, library, steps):
+    calls = {call: due for call, due in CALLS[library].items() if due in (MAIN, SAME)}
+    alone, main, guest = pcs.train(asking(library, calls, tmp_path), share_steps=steps)
     assert pcs.have_shared() == (steps == "auto")
     assert main == alone
-    for call, due in CALLS[library].items():
+    for call, due in calls.items():
         assert guest[call] in (({"False"}, {"None"}) if due == MAIN else [alone[call]]), call
-        if due not in (MAIN, SAME):
-            assert sum(due in text for text in notices) == 1, call
-    counts_own_steps = (library, steps) == ("Lightning", "never")
-    assert any("replica.global_step, which counts all" in text for text in notices) == counts_own_steps
+
+
+@pytest.mark.parametrize(
+    ("library", "call"),
+    [(name, call) for name in CALLS for call, due in CALLS[name].items() if due not in (MAIN, SAME)],
+)
+def test_any_other_call_is_refused(pcs, tmp_path, library, call):
+    with pytest.raises(ob.RunRefused, match=re.escape(CALLS[library][call])):
+        pcs.train(asking(library, [call], tmp_path))
+
+
+@pytest.mark.parametrize("library", CALLS)
+def test_a_script_can_say_that_it_means_such_calls(pcs, tmp_path, library):
+    ob.per_worker("barrier", "broadcast", "gather", "metric")
+    calls = [call for call, due in CALLS[library].items() if due not in (MAIN, SAME)]
+    alone, main, guest = pcs.train(asking(library, calls, tmp_path))
+    assert main == guest == alone
 
 
 @pytest.mark.parametrize("library", ["Trainer", "accelerate"])
-def test_a_loss_that_reduces_its_count_of_boxes_gets_its_own_and_is_told_that_this_is_right(pcs, tmp_path, library):
+def test_a_loss_that_reduces_its_count_of_boxes_gets_its_own(pcs, tmp_path, library):
     def program(rendezvous, paced):
         sums = set()
 
@@ -235,8 +259,6 @@ def test_a_loss_that_reduces_its_count_of_boxes_gets_its_own_and_is_told_that_th
         return sums
 
     assert list(pcs.train(program)) == [{1.0}] * 3
-    (notice,) = (text for text in pcs.run.notices() if "covers only" in text)
-    assert "That is right for a loss" in notice
 
 
 def test_the_lists_and_the_manual_have_each_public_name_of_the_libraries():
@@ -263,14 +285,12 @@ class Counting(Asking):
     def __init__(self, net) -> None:
         super().__init__(net, lambda **_: None)
         self.positive = torchmetrics.Accuracy("binary")
-        self.all_inputs = torchmetrics.CatMetric()
         self.epochs = []
 
     def training_step(self, batch, index):
         x = batch["x"]
         log = partial(self.log, on_step=False, on_epoch=True, batch_size=len(x))
         self.positive(x[:, 0] > 0, batch["labels"])
-        self.all_inputs.update(x)
         log("metric", self.positive)
         log("sum", float(len(x)), reduce_fx="sum", sync_dist=True)
         log("mean", x.mean(), sync_dist=True)
@@ -280,7 +300,6 @@ class Counting(Asking):
         return super().training_step(batch, index)
 
     def on_train_epoch_end(self):
-        self.log("late", 1.0, sync_dist=True)
         self.epochs.append({name: float(value) for name, value in self.trainer.callback_metrics.items()})
 
 
@@ -293,14 +312,43 @@ def test_lightning_logs_the_epoch_of_all_workers_and_the_modules_own_rate(pcs, t
         return module.epochs
 
     alone, main, _ = pcs.train(program, share_steps=steps)
-    told = {found[1] for text in pcs.run.notices() if (found := re.search(": (.*) covers only", text))}
-    due = {"compute() of torchmetrics' self.all_inputs", "sync_dist=True in on_train_epoch_end"}
-    if steps == "never":
-        due.add("self.log('unsynced', on_epoch=True)")
-        for epoch in *alone, *main:
-            del epoch["unsynced"]
-    assert told == due
     assert main == [pytest.approx(epoch, abs=1e-6) for epoch in alone]
+
+
+class Collecting(Counting):
+    def __init__(self, net) -> None:
+        super().__init__(net)
+        self.all_inputs = torchmetrics.CatMetric()
+
+    def training_step(self, batch, index):
+        self.all_inputs.update(batch["x"])
+        return super().training_step(batch, index)
+
+
+class SyncingLate(Counting):
+    def on_train_epoch_end(self):
+        self.log("late", 1.0, sync_dist=True)
+
+
+@pytest.mark.parametrize(
+    ("kind", "due"), [(Collecting, "self.all_inputs covers"), (SyncingLate, "on_train_epoch_end covers")]
+)
+def test_lightning_refuses_what_it_cannot_add_up(pcs, kind, due):
+    with pytest.raises(ob.RunRefused, match=due):
+        pcs.train(lambda rendezvous, paced: fitted(kind(paced(Net())), rendezvous), share_steps="never")
+
+
+def test_lightning_warms_up_logs_and_saves_by_the_runs_steps(pcs, tmp_path):
+    def program(rendezvous, paced):
+        seen, folder = set(), tmp_path / ("alone" if rendezvous is None else str(rendezvous.worker))
+        saving = L.pytorch.callbacks.ModelCheckpoint(folder, "{step}", every_n_train_steps=3, save_top_k=-1)
+        module = Asking(paced(Net()), lambda trainer, **_: seen.add(trainer.global_step))
+        fitted(module, rendezvous, callbacks=[saving], enable_checkpointing=True, max_epochs=4)
+        return seen, sorted(path.name for path in folder.glob("*.ckpt"))
+
+    alone, main, guest = pcs.train(program, share_steps="never")
+    assert main[1] == alone[1]
+    assert main[0] | guest[0] == alone[0] != main[0]
 
 
 @pytest.mark.parametrize("library", ["Trainer", "accelerate", "Lightning"])
@@ -319,7 +367,6 @@ def test_a_script_may_wait_for_a_late_helper_in_its_first_step(pcs, tmp_path, li
 
     assert_same(*pcs.train(program))
     assert pcs.have_shared()
-    assert not any(re.search("covers only|is 0 at every|its own value", text) for text in pcs.run.notices())
 
 
 @pytest.mark.parametrize("event", ["on_step_begin", "on_step_end"])
@@ -342,7 +389,7 @@ def test_a_callback_of_a_trainer_may_wait_for_all_workers_in_each_step(pcs, tmp_
 
 
 @pytest.mark.parametrize("value", ["run-7", True, None])
-def test_lightning_warns_of_a_broadcast_of_the_script_and_not_of_its_own(pcs, tmp_path, value):
+def test_lightning_refuses_a_broadcast_of_the_script_and_not_its_own(pcs, tmp_path, value):
     def in_step(strategy, trainer, **_):
         assert trainer.log_dir
         if value is not None:
@@ -352,19 +399,20 @@ def test_lightning_warns_of_a_broadcast_of_the_script_and_not_of_its_own(pcs, tm
         options = {"logger": L.pytorch.loggers.CSVLogger(tmp_path), "enable_checkpointing": True, "max_epochs": 1}
         fitted(Asking(paced(Net()), in_step), rendezvous, max_time=None if value else {"days": 1}, **options)
 
-    pcs.train(program)
-    assert any("strategy.broadcast gives" in text for text in pcs.run.notices()) == (value is not None)
+    refusal = pytest.raises(ob.RunRefused, match="broadcast would give")
+    with contextlib.nullcontext() if value is None else refusal:
+        pcs.train(program)
 
 
-def test_lightning_warns_of_a_broadcast_before_fit(pcs, caplog):
-    assert OffbeatStrategy(rendezvous=pcs.run.rendezvous(1)).broadcast(7) == 7
-    assert "strategy.broadcast gives" in caplog.text
+def test_lightning_refuses_a_broadcast_before_fit_that_cannot_arrive(pcs):
+    with pytest.raises(ob.RunRefused, match="broadcast would give"):
+        OffbeatStrategy(rendezvous=pcs.run.rendezvous(1)).broadcast(7)
 
 
-def test_lightnings_own_fabric_is_named_and_offbeats_refuses_lockstep(pcs):
+def test_lightnings_own_fabric_is_refused_and_offbeats_refuses_lockstep(pcs):
     fabric = L.Fabric(accelerator="cpu", devices=1)
     model = Net().to(fabric.device)
-    ob.Replica(model, optimizer=torch.optim.SGD(model.parameters()), rendezvous=pcs.run.rendezvous(0)).leave()
-    assert any("import Fabric from offbeat.integrations.fabric" in text for text in pcs.run.notices())
+    with pytest.raises(ob.RunRefused, match=r"import Fabric from offbeat\.integrations\.fabric"):
+        ob.Replica(model, optimizer=torch.optim.SGD(model.parameters()), rendezvous=pcs.run.rendezvous(0))
     with pytest.raises(ValueError, match="DDPStrategy, which would keep its processes in lockstep"):
         Fabric(accelerator="cpu", devices=2, strategy="ddp")

@@ -466,7 +466,7 @@ def test_a_slow_worker_0_validates_and_saves_the_result(
     trainer = make_trainer(tmp_path, strategy, callbacks=[Overtake(run, data(), epochs, stop), *saving], **options)
     trainer.fit(module, data(), loader(2))
     run.join()
-    assert trainer.global_step < len(run.trace()) == steps
+    assert trainer.global_step == len(run.trace()) == steps
     result = torch.load(run.folder / "model.pt")
     for state in module.state_dict(), *(torch.load(one.best_model_path)["state_dict"] for one in saving):
         torch.testing.assert_close(dict(state), dict(result), rtol=0, atol=0)
@@ -612,7 +612,8 @@ def test_loggers_open_only_when_the_worker_has_its_number(serve: Serve, tmp_path
     ob.Replica(Module(), rendezvous=run.rendezvous(0)).leave()
     trainer = make_trainer(tmp_path, OffbeatStrategy(rendezvous=run.rendezvous()), logger=CSVLogger(tmp_path / "logs"))
     trainer.fit(Module(), loader())
-    assert trainer.global_rank == 1
+    assert trainer.global_rank != 0
+    assert trainer.global_rank < trainer.world_size
     assert not (tmp_path / "logs").exists()
 
 

@@ -186,6 +186,17 @@ def test_a_table_keeps_the_header_that_a_script_writes_only_to_a_new_file(run, o
     assert text("log.csv").split() == ["worker", "0", "0"]
 
 
+@pytest.mark.parametrize("order", [(0, 1, 2), (1, 2, 0)], ids=str)
+def test_lines_about_minibatches_are_all_kept_and_others_once(run, order):
+    for line in "header", "minibatch {}", "epoch", "minibatch {}":
+        for worker in order:
+            run.overlays[worker].has_own_data = "{}" in line
+            with run(worker), open("log.txt", "w" if line == "header" else "a") as file:
+                print(line.format(worker), file=file)
+    minibatches = [f"minibatch {worker}" for worker in order]
+    assert text("log.txt").splitlines() == ["header", *minibatches, "epoch", *minibatches]
+
+
 def test_all_append_to_a_file_outside_of_the_working_folder(run):
     for worker in 1, 0, 2, 1:
         with run(worker), open("../notes", "a") as file:

@@ -257,7 +257,7 @@ ROLE_TESTS = {
     r"\.is_to_help\b": {"replica/data/shard.py"},
     # what a role promises beyond its steps: the order of the data, and whose weights are the result
     r"\.(owns_run|adds_to_model)\b": {
-        *("runtime/worker/clocked.py", "replica/data/origins.py", "replica/harness.py"),
+        *("runtime/worker/clocked.py", "replica/data/origins.py", "replica/data/passes.py", "replica/harness.py"),
         *("replica/model_sync.py", "replica/result.py", "replica/stepper.py"),
     },
 }

@@ -26,7 +26,7 @@ ONLY_FOR_OWN_LOOPS = {
         "ACCUMULATES": "libraries' passes are not watched",
         "next_key": "libraries name their epochs",
     },
-    "replica/data/reduction.py": {"reduce": "only a call of replica.reduce gets there"},
+    "replica/data/reduction.py": {"_last_share": "only a call of replica.reduce gets there"},
     "replica/data/shard.py": {"__init__": "they check the arguments of shard"},
     "replica/data/sources.py": {"__init__": "for ranks, and for a wrapped loader, which `Steps` refuses first"},
     "runtime/protocol/accounts/lifecycle.py": {"miscounted": "libraries name their epochs"},

@@ -116,7 +116,7 @@ def test_statistics_stay_if_the_model_cannot_be_called_again() -> None:
     for _ in range(2):
         statistics.recompute()
     assert len(messages) == 1
-    assert "remain those of this worker" in messages[0]
+    assert "do not fit the run's weights" in messages[0]
     assert all(torch.equal(buffer, before[name]) for name, buffer in model.named_buffers())
 
 

@@ -290,7 +290,7 @@ def test_a_sum_is_exact_or_says_so_under_a_method_whose_rounds_need_each_worker(
         return replica.reduce(sum(number for number in replica.shard(DATA) if step(replica) is None))
 
     for worker, total in enumerate(launch(clock, "peers", work)[1]):
-        assert total == 190 or f"worker {worker}: the result of reduce after pass 0 is an estimate" in caplog.text
+        assert total == 190 or f"worker {worker}: its sum over pass 0 is" in caplog.text
 
 
 @PATHS

@@ -6,6 +6,7 @@ from concurrent.futures import ThreadPoolExecutor, wait
 
 import pytest
 
+from offbeat.errors import RunRefused
 from offbeat.replica import neighbours
 from offbeat.replica.process import process_of
 from offbeat.runtime.rendezvous import Rendezvous
@@ -55,9 +56,9 @@ def test_nobody_waits_for_ever_for_a_worker_that_has_not_started(process, monkey
     assert "has not come to barrier 1 before the training" in caplog.text
 
 
-def test_a_broadcast_brings_plain_values_and_loads_no_code(process, caplog):
+def test_a_broadcast_brings_plain_values_and_loads_no_code(process):
     first, other = process(0), process(1)
+    first.worker = 0
     assert held_back(lambda: other.broadcast("cast", [None]), lambda: first.broadcast("cast", ["name"])) == ["name"]
-    assert "worker 3" not in caplog.text
-    assert held_back(lambda: other.broadcast("cast", None), lambda: first.broadcast("cast", print)) is None
-    assert "worker 3: cast gives this worker its own value" in caplog.text
+    with pytest.raises(RunRefused, match="worker 3: cast would give it its own value"):
+        held_back(lambda: other.broadcast("cast", None), lambda: first.broadcast("cast", print))

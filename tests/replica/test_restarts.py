@@ -29,6 +29,7 @@ from tests.support.loaders import (
     number_dataset,
     run_config,
     standalone_replica,
+    train_by_turns,
     train_on,
 )
 from tests.support.virtual_runs import Clock
@@ -47,7 +48,6 @@ def restarted(run: Any, replica: ob.Replica, model: nn.Module | None = None, **o
 
 
 def test_a_stream_goes_on_where_the_worker_was(clock: Clock) -> None:
-    """The other worker is an epoch ahead meanwhile."""
     run, stream = clock.serve(run_config()), DataLoader(Numbers(), 2)
     a, b = make_replicas(run)
 
@@ -55,50 +55,51 @@ def test_a_stream_goes_on_where_the_worker_was(clock: Clock) -> None:
         for _ in replica.epochs(3):
             yield from train_on(replica, replica.shard(stream))
 
-    seen = flatten(train(a)) + flatten(islice(train(b), 6 + 2))
+    first = train(a)
+    seen = flatten(islice(first, 12 + 3)) + flatten(islice(train(b), 2))
     b = restarted(run, b)
     loop = train(b)
     seen += next(loop)
-    assert b.passes.position == 12 + 6
-    seen += flatten(loop)
+    assert b.passes.position > 12 + 5
+    seen += flatten(train_by_turns(first, loop))
     assert sorted(seen) == sorted(3 * ALL)
     a.leave()
     b.leave()
 
 
-def test_the_loop_over_a_stream_that_is_over_runs_once(clock: Clock) -> None:
+def test_the_loop_over_a_stream_that_is_over_repeats_nothing(clock: Clock) -> None:
     run, stream = clock.serve(run_config(workers=1)), DataLoader(Numbers(), 2)
     (replica,) = make_replicas(run, 1)
     flatten(train_on(replica, replica.shard(stream)))
     flatten(islice(train_on(replica, replica.shard(stream)), 5))
     replica = restarted(run, replica)
-    assert [flatten(train_on(replica, replica.shard(stream))) for _ in range(2)] == [ALL[-2:], ALL[10:]]
+    assert [flatten(train_on(replica, replica.shard(stream))) for _ in range(2)] == [[], ALL[10:]]
     replica.leave()
 
 
-def test_a_snapshot_has_partitions_and_notes() -> None:
+def test_a_snapshot_has_the_place_of_a_stream_and_notes() -> None:
     run, resumed = Dispatcher(Leases()), Dispatcher(Leases())
-    stream = Opening(0, 1, None, "stream a", first=7, partitions=2)
+    stream = Opening(0, 1, None, "stream a", first=7)
     run.join(1)
     run.answer(1, AskPlace(stream))
     run.answer(1, WriteNote("best", "a"))
     assert "not kept" in run.answer(1, WriteNote("best", MAX_NOTE * "b")).bulletin.warning
-    run.leases.use(1, [Lease(0, 1, 1), Lease(0, 1, 3)])
+    run.leases.use(1, run.leases.take(1, 4).leases[1::2])
     resumed.load(run.state())
     resumed.join(2)
-    place = resumed.answer(2, AskPlace(stream._replace(first=0, partitions=3)))
-    assert (place.first, place.streamed) == (7, ((1, 2, 4), (2, 3, 0)))
+    place = resumed.answer(2, AskPlace(stream._replace(first=0)))
+    assert place.first == 7
+    assert list(resumed.leases.take(2, 3).leases) == [Lease(0, 1, index) for index in (0, 2, 4)]
     assert resumed.answer(2, ReadNote("best")).text == "a"
 
 
-def test_a_resumed_run_takes_the_order_of_its_first_worker() -> None:
-    """A release may have listed another one."""
+def test_a_resumed_run_refuses_another_order() -> None:
     leases, resumed = Leases(), Leases()
     leases.open(0, Opening(0, 0, 5, "loader a"))
     resumed.load(leases.state())
     resumed.join(0)
     resumed.join(1)
-    assert "another order" in Dispatcher(resumed).answer(0, LeaseRequest(Opening(0, 0, 5, "loader b"))).bulletin.warning
+    assert "another order" in Dispatcher(resumed).answer(0, LeaseRequest(Opening(0, 0, 5, "loader b"))).bulletin.refused
     assert Dispatcher(resumed).answer(1, LeaseRequest(Opening(0, 0, 5, "loader c"))).bulletin.refused
 
 

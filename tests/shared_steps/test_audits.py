@@ -249,7 +249,7 @@ def test_an_error_that_ends_a_helper_is_named_and_its_size_remembered(clock):
     assert team.has_said("It now gets only smaller ones")
 
 
-def summing(team, worker, epochs, factor=1.0, data=DATA[:48]):
+def summing(team, worker, epochs, factor=1.0, data=DATA[:48], records=True):
     """Returns each epoch's sum of the data."""
     replica, sums = team.replica(worker), []
     replica.share_steps()
@@ -260,8 +260,9 @@ def summing(team, worker, epochs, factor=1.0, data=DATA[:48]):
                 compute(replica, 1.0)
                 (plain(replica.model, x, worker, 0) * (factor if worker else 1) / 4).backward()
                 total += float(x.square().sum())
+                micro_batches.record(square=x.square().sum())
             replica.step()
-        sums.append(replica.reduce(total))
+        sums.append(replica.reduce("square" if records else total))
     replica.finish()
     return sums
 
@@ -274,12 +275,18 @@ def test_short_epochs_with_sums_are_audited_from_the_first_job_on(clock, factor)
     assert share_of_guest(team) == 0
 
 
-def test_a_sum_with_audits_in_it_is_scaled_and_says_so(clock):
+def test_a_sum_of_records_has_audited_micro_batches_once(clock):
     team = Team(clock)
-    main, _ = clock.map(lambda worker: summing(team, worker, 1, data=DATA), range(2))
-    assert main == pytest.approx(summing(team, None, 1, data=DATA), rel=0.005)
-    assert team.has_said("a close estimate, because audits have computed 0.75 of its 24 steps twice")
-    assert not team.has_said("computed again")
+    main, guest = clock.map(lambda worker: summing(team, worker, 2, data=DATA), range(2))
+    assert main == guest == pytest.approx(summing(team, None, 2, data=DATA), rel=1e-6)
+    assert share_of_guest(team) > 0.2
+    assert not team.has_said("estimate")
+
+
+def test_a_sum_in_a_variable_with_audits_in_it_is_refused(clock):
+    team = Team(clock)
+    with pytest.raises(ob.RunRefused, match="compute some micro-batches twice"):
+        clock.map(lambda worker: summing(team, worker, 1, data=DATA, records=False), range(2))
 
 
 def taught(model, x, worker, step):

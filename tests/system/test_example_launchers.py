@@ -8,6 +8,7 @@ import os
 import re
 import signal
 import subprocess
+import sys
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from types import SimpleNamespace
@@ -275,3 +276,19 @@ def test_the_process_that_hosts_a_job_stays_while_others_train(monkeypatch: pyte
         server = JobServer(process, patience=10.0, failed=lambda: False)
         server.wait()
         assert (clock.now, process.wait(120)) == (35.0, -signal.SIGTERM)
+
+
+@pytest.mark.parametrize(("fault", "status"), [("", 0), ("3 minibatches are left", 3)])
+def test_rank_0_of_a_job_reports_an_incomplete_run_and_still_writes_its_files(tmp_path, fault, status):
+    server = f"import json; print(json.dumps({{'fault': {fault!r}}}))"
+    script = f"""
+import atexit, subprocess, sys
+from offbeat.launcher.hosting import JobServer
+log = open("log", "w")
+atexit.register(log.write, "last words")
+process = subprocess.Popen([sys.executable, "-c", {server!r}], stdout=subprocess.PIPE)
+atexit.register(JobServer(process, 120.0, lambda: False).end)
+"""
+    ended = subprocess.run([sys.executable, "-c", script], cwd=tmp_path, capture_output=True, text=True, timeout=240)
+    assert (ended.returncode, (tmp_path / "log").read_text()) == (status, "last words")
+    assert fault in ended.stderr

@@ -71,7 +71,7 @@ def unfinished_work(status: RunStatus, have_scripts_ended: bool) -> str:
 
 
 def show_verdict(trace: Trace) -> bool:
-    """Print what is wrong with a run that has ended. Returns whether it has failed."""
+    """Print what is wrong with a run that has ended. Returns whether it has failed, or is incomplete."""
     changes = [notice for notice in trace.notices if isinstance(notice, Rollback | Undo)]
     if count := len(trace.rollbacks):
         last, times = changes[-1], "once" if count == 1 else f"{count} times"
@@ -81,7 +81,7 @@ def show_verdict(trace: Trace) -> bool:
         err.print(f"offbeat: the run is incomplete: {shown(text)}")
     if trace.verdict:
         err.print(f"offbeat: the run has failed: {shown(trace.verdict)}")
-    return bool(trace.verdict)
+    return bool(trace.verdict or trace.shortfalls)
 
 
 def show_model(folder: Path) -> None:

@@ -22,7 +22,7 @@ from ..runtime.shutdown import grace
 from ..watch.status import RunStatus
 from .arguments import arg
 from .board import board
-from .command import FAILED, INTERRUPTED, PARTLY, Command, usage_errors, writable
+from .command import FAILED, INTERRUPTED, PARTLY, USAGE, Command, usage_errors, writable
 from .display import command_line, err, line_printer, shown, tell
 from .ending import show_model, show_outcome, show_own_files
 from .invitation import ADVICE, Invitation
@@ -178,6 +178,8 @@ class JoinCommand(Command):
                 ).run()
         if end.why:
             err.print(f"offbeat: {shown(end.why)}\nlogs are in {shown(folder / 'logs')}")
+        if end.is_refused:
+            return USAGE
         if guest.result is None:
             if end.ending is RunOutcome.STOPPED:
                 err.print("offbeat: this machine has left the run; run the same command to join again")
@@ -194,7 +196,7 @@ class JoinCommand(Command):
             show_model(folder)
         show_own_files(last, self.script, has_main_worker=guest.first == 0)
         if guest.result.verdict:
-            err.print(f"offbeat: the run has failed: {shown(guest.result.verdict)}")
+            err.print(f"offbeat: the run has failed, or is incomplete: {shown(guest.result.verdict)}")
             return FAILED
         return PARTLY if end.failed else 0
 

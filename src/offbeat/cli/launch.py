@@ -35,7 +35,7 @@ from ..watch.overview import kept_up
 from ..watch.status import RunStatus
 from .arguments import arg
 from .board import board
-from .command import FAILED, INTERRUPTED, PARTLY, Command, usage_errors, writable
+from .command import FAILED, INTERRUPTED, PARTLY, USAGE, Command, usage_errors, writable
 from .display import command_line, err, line_printer, shown, stored_command
 from .ending import (
     read_trace,
@@ -392,6 +392,8 @@ class LaunchCommand(Command):
             end = run.run()
         if end.why:
             err.print(f"offbeat: {shown(end.why)}\nlogs are in {shown(folder / 'logs')}")
+        if end.is_refused:
+            return USAGE
         status = {RunOutcome.OVER: 0, RunOutcome.FAILED: FAILED, RunOutcome.STOPPED: INTERRUPTED}[end.ending]
         trace = read_trace(folder)
         done, has_added = trace.gradients, len(set(counts)) > 1 or not self.resume
@@ -431,8 +433,8 @@ class LaunchCommand(Command):
             wait = " The other machines wait." if self.invite and end.ending is not RunOutcome.OVER else ""
             command = command_line([argv[0], *flags, *argv[1:]], self.script)
             err.print(f"offbeat: the run is incomplete: {unfinished}.{wait} To continue it, run\n  {shown(command)}")
-        if show_verdict(trace):
-            return FAILED
+        if show_verdict(trace) or unfinished:
+            return status or FAILED
         if end.failed and end.ending is RunOutcome.OVER:
             show_failures(last, [end.processes[name] for name in end.failed])
             return PARTLY

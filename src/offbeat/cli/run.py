@@ -272,7 +272,8 @@ class Serve(Command):
             gc.freeze()  # a full collection would search all of torch for 0.1 s, while all threads wait
             complete = server.run(_reporter(server, show_status, (forward_log, whereabouts.check)), self.evaluations)
             is_over = not server.stop_requested or server.is_final
-            _reporter(server, show_status, over=True)()  # tells a launcher which workers have left
+            # tells a launcher which workers have left, and what is wrong with the result
+            _reporter(server, lambda last: show_status(last | {"fault": server.verdict or server.lacks}), over=True)()
             live.close()  # the table erases the last lines of the terminal, so nothing may be printed below it
             if not self.status:
                 show_outcome(status.RunStatus(server.status()))
@@ -286,7 +287,7 @@ class Serve(Command):
         for number in (signal.SIGTERM, signal.SIGINT):  # Python removes handlers before it exits
             signal.signal(number, signal.SIG_IGN)
         failed = INCOMPLETE if is_over and server.is_written and server.machine.lifecycle.miscounted else FAILED
-        if complete and server.verdict and not self.status:  # a launcher reads it in the trace
+        if complete and (server.verdict or server.lacks) and not self.status:  # a launcher reads it in the trace
             return _exit_if_busy(server, INCOMPLETE)
         return _exit_if_busy(server, failed if not complete else 0 if is_over else stopped)
 

@@ -12,7 +12,9 @@ from importlib import import_module
 from importlib.util import find_spec
 from typing import TYPE_CHECKING, Any
 
-from ..replica.process import USE_REDUCE, process_of
+import torch
+
+from ..replica.process import ONE, USE_REDUCE, process_of, rank_of
 from ..runtime.rendezvous import Rendezvous
 
 if TYPE_CHECKING:
@@ -30,9 +32,10 @@ else:
 
 
 class Fabric(FabricBase):
-    """A ``Fabric`` with one device, whose rank is the number of its worker. Without a launcher it is as Lightning's.
+    """A ``Fabric`` with one device, that knows of the other workers. Without a launcher it is as Lightning's.
 
-    Only worker 0 logs and saves. ``world_size`` stays 1, so sizes and schedules are those of one machine.
+    Only worker 0 logs and saves. ``world_size`` stays 1 and ``global_rank`` 0, so sizes, schedules and data are those of
+    one machine. But ``global_rank == 0`` holds only at worker 0.
 
     Args:
         rendezvous: As for `Replica`.
@@ -50,15 +53,19 @@ class Fabric(FabricBase):
                 f"this Fabric has a {type(self.strategy).__name__}, which would keep its processes in lockstep: leave "
                 "out strategy=, pass devices=1, and start the script with offbeat launch"
             )
-        rank_zero_only.rank = self.global_rank
+        rank_zero_only.rank = self._offbeat.worker
 
     @property
     def global_rank(self) -> int:
-        return self._offbeat.worker
+        return rank_of(self._offbeat.worker)
+
+    @property
+    def world_size(self) -> int:
+        return ONE
 
     @property
     def is_global_zero(self) -> bool:
-        return self.global_rank == 0
+        return not self._offbeat.worker
 
     def print(self, *args: Any, **kwargs: Any) -> None:
         if self._offbeat.is_local_main_process:
@@ -84,10 +91,16 @@ class Fabric(FabricBase):
     def broadcast(self, obj: Any, src: int = 0) -> Any:
         return self._offbeat.broadcast("fabric.broadcast", obj)
 
-    def all_gather(self, *args: Any, **kwargs: Any) -> Any:
-        self._offbeat.note_own_minibatches("fabric.all_gather", USE_REDUCE)
-        return super().all_gather(*args, **kwargs)
+    def all_gather(self, data: Any, group: Any = None, sync_grads: bool = False) -> Any:
+        if not sync_grads:  # else it is a part of the loss, and right as it is
+            self._note_gather("fabric.all_gather")
+        return super().all_gather(data, group, sync_grads)
 
     def all_reduce(self, *args: Any, **kwargs: Any) -> Any:
-        self._offbeat.note_own_minibatches("fabric.all_reduce", USE_REDUCE)
+        self._note_gather("fabric.all_reduce")
         return super().all_reduce(*args, **kwargs)
+
+    def _note_gather(self, call: str) -> None:
+        """An evaluation has all data at each worker."""
+        if torch.is_grad_enabled() and self._offbeat.is_training:
+            self._offbeat.note_own_minibatches(call, USE_REDUCE)

@@ -11,6 +11,7 @@ import sys
 import threading
 import time
 from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 
 from .._base import stopping
@@ -33,6 +34,8 @@ SILENCE = 300.0
 """Seconds for which the server may be silent at the end of the run, when it writes files and evaluates the model."""
 ANSWERS = 5.0
 """Seconds within which a running server answers."""
+FAULTY = 3
+"""The exit status of rank 0 if the run has failed, or is incomplete."""
 
 
 def host(run: Rendezvous, failed: Callable[[], bool], interrupted: Callable[[], bool] = lambda: False) -> None:
@@ -74,7 +77,7 @@ def host(run: Rendezvous, failed: Callable[[], bool], interrupted: Callable[[], 
         output = (out / "server.log").read_text(errors="replace").strip().splitlines()[-3:]
         reason = "\n".join(output) or f"its server has ended with status {process.wait()}"
         raise LinkLost(f"the run cannot be hosted at port {job.port}: {reason}")
-    atexit.register(server.wait)
+    atexit.register(server.end)
 
 
 def worker_folder(run: Rendezvous) -> Path | None:
@@ -155,7 +158,10 @@ class JobServer:
         """Set when the server accepts workers, and when it has ended."""
         self.last_seen = time.perf_counter()
         """When it last had a worker."""
-        threading.Thread(target=self._read, daemon=True).start()
+        self.fault = ""
+        """Why the run has failed or is incomplete, once it is over."""
+        self._reader = threading.Thread(target=self._read, daemon=True)
+        self._reader.start()
 
     def _read(self) -> None:
         assert self.process.stdout is not None
@@ -165,10 +171,20 @@ class JobServer:
                     status = json.loads(text)
                     if status.get("workers"):
                         self.last_seen = time.perf_counter()
+                    self.fault = status.get("fault", self.fault)
                     if "address" in status:
                         self.listening.set()
         self.process.wait()
         self.listening.set()
+
+    def end(self) -> None:
+        """At exit, `wait`, and let the job fail if the run has a `fault`."""
+        self.wait()
+        if self.owner == os.getpid() and not self.failed() and self.process.poll() is not None:
+            self._reader.join(ANSWERS)
+            if self.fault:
+                SERVER.error(f"the run has failed, or is incomplete: {self.fault}")
+                vars(sys)["_offbeat_exit"] = _LastExit(FAULTY)
 
     def wait(self) -> None:
         """Wait for the end of the run. After ``patience`` seconds without a worker, end it.
@@ -191,6 +207,17 @@ class JobServer:
         self.process.terminate()
         with contextlib.suppress(subprocess.TimeoutExpired):
             self.process.wait(LAST)
+
+
+class _LastExit:
+    """Ends the process with a ``status`` when it is deleted. An exit function cannot change the status, and must not cut
+    the others short. Python empties ``sys`` last, after it has closed the script's files."""
+
+    def __init__(self, status: int) -> None:
+        self._exit = partial(os._exit, status)
+
+    def __del__(self) -> None:
+        self._exit()
 
 
 def _create(folder: Path) -> Path:

@@ -97,6 +97,18 @@ class _WorkerOverlay(Overlay):
     def __init__(self, folder: Path, loans: Loans) -> None:
         super().__init__(folder)
         self._loans, self._home = loans, os.path.join(os.path.realpath(os.getcwd()), "")
+        self.has_own_data = False
+        """Whether the script works on a minibatch that no other worker has. What it appends then, nobody else does."""
+
+    @contextlib.contextmanager
+    def writing(self, path: str, mode: str) -> Iterator[str]:
+        if mode == "a" and self.has_own_data:
+            self._versions.pop(path, None)
+            self._loans.end(path)  # so that the main worker does not take the file away with everybody's lines
+            yield path
+            return
+        with super().writing(path, mode) as target:
+            yield target
 
     def _is_common_log(self, path: str, mode: str) -> bool:
         """Whether all workers append to the real file. Outside of the working folder, other programs may do so too."""
@@ -281,6 +293,19 @@ def end() -> None:
 def in_place() -> contextlib.AbstractContextManager[None]:
     """See `Overlay.in_place`."""
     return contextlib.nullcontext() if _calls is None else _calls.overlay.in_place()
+
+
+@contextlib.contextmanager
+def own_data() -> Iterator[None]:
+    """A block in which this worker `has_own_data`."""
+    if _calls is None or not isinstance(overlay := _calls.overlay, _WorkerOverlay):
+        yield
+        return
+    before, overlay.has_own_data = overlay.has_own_data, True
+    try:
+        yield
+    finally:
+        overlay.has_own_data = before
 
 
 def inputs() -> set[str]:

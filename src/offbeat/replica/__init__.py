@@ -22,8 +22,8 @@ its own disk (`worker_files`), and one that has crashed warms up instead (`adjus
 
 **The data** (`data`). The host leases minibatches to whichever worker is free, because fixed shares would make fast
 workers wait and would lose a dead worker's data. Leases travel with messages that are sent anyway. They are numbered
-within a pass, so a ``break`` does not lengthen the next one. Only streams have fixed shares, because their items cannot
-be read again. Workers compare 16 examples of each dataset. Each reads them twice and uses the difference as its
+within a pass, so a ``break`` does not lengthen the next one. The items of a stream are leased in the same way.
+Workers compare 16 examples of each dataset. Each reads them twice and uses the difference as its
 tolerance, since a digest would mistake augmentation or rounding for different data. If it is unclear whether the script
 has skipped a minibatch, it counts as used, so that nothing is trained twice. The worker's `LeaseBook` has the only record
 of each minibatch. One that has become void while a loader read ahead never reaches the script.

@@ -29,9 +29,13 @@ MINIBATCHES = 20
 BYTES = 256 << 20
 """Bytes that the tensors of all these calls have at most; the last call is always kept."""
 UNREACHED = (
-    "batch norm: the statistics of {} do not fit the run's weights, because the script computes their input outside of "
-    "the model's modules, or in compiled code. Put that code into the forward of a module of "
-    "the model, and call this module"
+    "the batch norm statistics of {} do not fit the run's weights, because the script computes their input outside of the "
+    "model's modules, or in compiled code. Put that code into the forward of a module of the model, and call this module, "
+    'or pass buffers="average"'
+)
+FAILED = (
+    "the batch norm statistics do not fit the run's weights, because the model could not be called again ({}). Pass "
+    'buffers="average" for the mean of all workers\' statistics'
 )
 
 
@@ -67,7 +71,8 @@ class BatchNormStatistics:
         self._trial: dict[nn.Module, list[torch.Tensor]] | None = None  # the first input of each module in one
         self._counts = Counter[nn.Module]()  # how often each layer was called again
         self._tracked: list[int] | None = None  # each layer's count of minibatches, after the first step
-        self._has_warned = False
+        self.misfit = ""
+        """Why some statistics are those of other weights; empty if none are."""
         listener = CallListener(self.record, self._note_output)
         self._hooks = ModuleHooks(model, listener) if self.layers else None
 
@@ -89,12 +94,9 @@ class BatchNormStatistics:
                     fresh = self._repeat(calls)
             except Exception as error:
                 what = str(error).splitlines()[0][:200] if str(error) else type(error).__name__
-                self.log.warning(
-                    f"batch norm: the model could not be called again ({what}), so the statistics remain those of "
-                    "this worker"
-                )
+                self.misfit = FAILED.format(what)
+                self.log.warning(self.misfit)
                 self.calls.clear()
-                self._has_warned = True
         self._fresh, self._trained = fresh, set()
         self._warn_of_others(fresh)
 
@@ -250,14 +252,14 @@ class BatchNormStatistics:
 
     def _warn_of_others(self, fresh: set[nn.Module]) -> None:
         """Say once which layers are trained, and not ``fresh``."""
-        if self._has_warned or self._tracked is None or fresh | self._frozen == set(self.layers):
+        if self.misfit or self._tracked is None or fresh | self._frozen == set(self.layers):
             return
         counts = zip(self.layers, self._tracked, self._minibatches(), strict=True)
         used = {layer for layer, first, last in counts if last > first} - fresh - self._frozen
         trained = {layer for layer in used if all(p.requires_grad for p in layer.parameters())}
         if names := [name for name, module in self.model.named_modules() if module in trained]:
-            self._has_warned = True
-            self.log.warning(UNREACHED.format(", ".join(names[:3]) + (" and others" if names[3:] else "")))
+            self.misfit = UNREACHED.format(", ".join(names[:3]) + (" and others" if names[3:] else ""))
+            self.log.warning(self.misfit)
 
 
 def _has_statistics(module: nn.Module) -> bool:

@@ -65,6 +65,8 @@ class Departure(Duties):
     def close_passes(self, done: bool) -> None:
         if done:
             self.passes.skips.close()
+        for text in self.sync.omissions if done and self.passes.is_main and self.passes.has_host else ():
+            self.passes.tell(text, is_lacking=True)
         self.intervals.close()
 
     @property

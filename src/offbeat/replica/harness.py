@@ -14,6 +14,7 @@ from typing import Any, NoReturn
 import torch
 from torch import Tensor
 
+from ..core.method import only_sends_gradients
 from ..core.rates import parts_of
 from ..runtime.protocol.accounts.done import Done, Tally
 from ..runtime.protocol.accounts.minibatches import EPOCHS, PassKey
@@ -22,7 +23,7 @@ from ..runtime.worker.run_notes import RunNotes
 from ..shared_steps.open_step import First
 from ..shared_steps.script.micro_batches import MicroBatches
 from .data.passes import PassPlan
-from .data.reduction import may_wait
+from .data.reduction import may_wait, reduce, reduce_steps
 from .data.run_length import RunLength
 from .data.schedulers import StepsDue
 from .data.shard import Shard
@@ -101,7 +102,26 @@ class Harness:
         """See `Passes.refuse_partial`."""
         self._passes.refuse_partial(kind, text)
 
+    def report_lack(self, text: str) -> None:
+        """Let the run end as incomplete. ``text`` says what it lacks, and calls this worker "it"."""
+        self._passes.tell(text, is_lacking=self._passes.is_main)
+
+    # sums
+
+    def reduce(self, value: Tensor | str, caller: str) -> Any:
+        """`Replica.reduce` for a script that records and reduces by the object with the name ``caller``."""
+        return reduce(self._passes, value, "sum", "", None, (caller, caller))
+
+    def reduce_steps(self, values: Mapping[str, Tensor]) -> dict[str, Tensor]:
+        """See `reduce_steps`. Only the main worker waits, and gets the sums."""
+        return reduce_steps(self._passes, values, None if self._passes.is_main else 0.0)
+
     # the position
+
+    @property
+    def commits_steps(self) -> bool:
+        """Whether the main worker can wait at the end of a pass until the model has all its steps."""
+        return self._worker.is_clocked or only_sends_gradients(self._worker.terms.method)
 
     @property
     def position(self) -> int:
@@ -353,6 +373,10 @@ class Harness:
         """The learning rates that the script's groups have now."""
         return self.replica._present_rates()
 
+    def expect_rates_by_step(self) -> None:
+        """See `RunRates.is_by_step`."""
+        self.replica._rates.is_by_step = True
+
     def act_as_wrapper(self, optimizer: Any) -> None:
         """Let a library that looks for the ``optimizer`` inside of a wrapper find it."""
         vars(self.replica)["optimizer"] = optimizer
@@ -367,9 +391,10 @@ class Harness:
         """Follow an optimizer whose ``load_state_dict`` has replaced its groups."""
         self.replica._share_groups()
 
-    def report_unknown_schedulers(self) -> None:
-        """Warn of a scheduler that steps within a pass, and that does not follow the run."""
-        self.replica._rates.reports = True
+    def adopt_schedulers(self) -> None:
+        """Let those follow the run that the script steps itself, now and before each pass."""
+        self.replica._schedulers.adopts = True
+        self.replica._schedulers.adopt()
 
     def follow(self, scheduler: Any, due: Callable[[], int]) -> None:
         """Let ``scheduler.step()`` advance it to ``due()`` steps."""

@@ -30,6 +30,7 @@ class Intervals:
 
     def new_steps(self) -> range:
         """See `Replica.new_steps`."""
+        self.passes.note_step_read()
         last = self.passes.cursor.origin if self._listed is None else self._listed
         self._listed = max(last, self.passes.global_step)
         return range(last + 1, self._listed + 1)
@@ -77,4 +78,4 @@ class Intervals:
         if passes.alone or not passes.is_at_end or passes.has_plain_epochs:
             return
         if any(last < passes.global_step - self._is_early for last in self._reached.values()):
-            passes.warn_host("last step", passes.missed(f"step {passes.global_step}"))
+            passes.report_missed(f"step {passes.global_step}")

@@ -12,7 +12,6 @@ import math
 import torch
 from torch import Tensor
 
-from .._base.log import WORKER
 from ..model.layout import local
 from ..model.parameters import Parameters
 from ..runtime.protocol.tensors.values import Values
@@ -29,6 +28,8 @@ class LastValues:
         self.flat, self._weights_state = flat, weights_state
         self.is_constrained = False
         """Whether the script has been seen to edit its weights between two steps."""
+        self.resized = ""
+        """The name of a parameter that the script has given another size, so that the result cannot have it."""
         self._expected = 0  # steps after which an edit is still expected
         self._parts: dict[int, Tensor] = {}  # by parameter, on the CPU; NaN where it has set nothing
         self._is_load = False
@@ -68,7 +69,7 @@ class LastValues:
         for k in changed:
             part = local(flat.tensors[k].detach()).cpu().reshape(-1)
             if len(part) != flat.sizes[k]:
-                WORKER.warning(f"the script has resized {flat.names[k]} after its last step: model.pt has the old size")
+                self.resized = flat.names[k]
                 continue
             values = part.to(flat.dtype, copy=True)
             if befores is not None:

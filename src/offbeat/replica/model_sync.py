@@ -425,6 +425,16 @@ class ModelSync:
             self.buffers.frozen.disown()
         return obstacle is None
 
+    @property
+    def omissions(self) -> list[str]:
+        """What the run's result lacks of the model that the script has at its end."""
+        texts = [statistics.misfit for statistics in self.buffers.statistics]
+        if self._last.resized:
+            texts.append(f"model.pt has the old size of {self._last.resized}: resize it before the training")
+        if self.buffers.frozen is not None:
+            texts.append(self.buffers.frozen.omission)
+        return [text for text in texts if text]
+
     def _last_values(self) -> Values | None:
         """The weights that the script has set since its last step. The method gets only those of a constraint, which
         correct that step."""

@@ -10,7 +10,7 @@ from torch import nn
 CURE = "import Accelerator from offbeat.integrations.accelerate, which needs no Replica: see docs/recipes/accelerate.md"
 EACH_IS_MAIN = (
     "its model comes from accelerate's own Accelerator, whose is_main_process is true at every worker, so all of them "
-    f"would call save_state and open trackers. Use replica.main in its place, or {CURE}"
+    f"would call save_state and open trackers, and whose gathers cover one worker: {CURE}"
 )
 
 

@@ -1,7 +1,7 @@
 """`WorkerProcess`: the answers to a script that asks a library who is main, waits for others, or gathers.
 
 A worker looks like a script that runs alone, but it computes only some of the minibatches. So each such call either
-means what it means alone, or says at its first use what it covers and what to write instead. All integrations come here
+means what it means alone, or refuses the run, and says what to write instead. All integrations come here
 for that, and ``docs/recipes/processes.md`` lists the calls.
 """
 
@@ -10,28 +10,25 @@ from __future__ import annotations
 import contextlib
 import weakref
 from collections.abc import Callable, Iterator
-from functools import partial
-from typing import Any, Self
+from typing import Any
 
-from .._base.log import WORKER, show_by_default
+from ..errors import RunRefused
 from ..runtime.rendezvous import Rendezvous
 from .data.passes import Passes
+from .data.reduction import await_main
 from .joining import membership
 from .neighbours import Neighbours, main_process_first
+from .per_worker import Kind, is_meant, with_way_out
 
 NO_WAIT = (
-    "{} does not wait during the training, because each worker goes at its own pace. That matters only if the others read "
-    "a file which the main worker writes: let only that one read it, or read it after the training"
+    "its script calls {} where it cannot wait for worker 0: within a pass, or under a method whose rounds need every "
+    "worker. Remove the call, and let only worker 0 read the files that it writes during the training"
 )
 OWN_VALUE = (
-    "{} gives this worker its own value, and not the main worker's: compute the value at every worker, or pass it as an "
-    "argument of the script. To end the training for all, stop it at the main worker"
+    "{} would give it its own value, and not that of worker 0. Compute the value at every worker, or pass it as an "
+    "argument of the script, and stop the training for all at worker 0"
 )
-OWN_MINIBATCHES = (
-    "{} covers only this worker's minibatches of the training, and not those of the others. That is right for a loss, "
-    "but not for a figure of the whole run: {}"
-)
-OWN_INDEX = "{} is 0 at every worker, so a comparison with it does not tell which one is the main one: use {}"
+OWN_MINIBATCHES = "{} covers only this worker's minibatches of the training, and not those of the others: {}"
 USE_REDUCE = "add up sums and counts in the loop, and call `total = replica.reduce(total)` after it, at every worker"
 
 
@@ -46,7 +43,6 @@ class WorkerProcess:
         self._loops = 0
         self._is_alone = False  # see `as_if_alone`
         self._is_complete = False  # see `complete`
-        self._early: dict[str, str] = {}  # warnings before it has joined, by their kind
 
     def join(self, passes: Passes) -> None:
         """Record that the worker has joined, and that its training begins."""
@@ -54,8 +50,6 @@ class WorkerProcess:
         self._passes = weakref.ref(passes)
         self._has_joined = True
         self.neighbours.begin_training()
-        while self._early:
-            passes.warn_host(*self._early.popitem())
 
     @property
     def is_training(self) -> bool:
@@ -88,11 +82,10 @@ class WorkerProcess:
         number = self.neighbours.number
         return self._is_alone or not (self.worker if number is None else number)
 
-    def index(self, call: str, cure: str) -> int:
-        """The index of the process. It stays 0, because libraries choose GPUs and slices of gathered values by it."""
-        if self.is_main_process:
-            return 0
-        return _Index(partial(self.tell, call, OWN_INDEX.format(call, cure)))
+    @property
+    def rank(self) -> int:
+        """See `rank_of`. Before the training, it is that of the main worker at one worker of each machine."""
+        return rank_of(int(not self.is_main_process))
 
     @contextlib.contextmanager
     def as_if_alone(self) -> Iterator[None]:
@@ -108,11 +101,13 @@ class WorkerProcess:
     # waiting
 
     def wait(self, call: str) -> None:
-        """The barrier of this name. Outside of the training it waits for the first worker of the machine."""
+        """The barrier of this name. Between passes it waits for the main worker, and outside of the training for the
+        first worker of the machine. Neither of those waits for anyone."""
         if self._is_alone:
             return
         if self.is_training:
-            self.tell_at_main("wait", NO_WAIT.format(call))
+            if (passes := self._passes()) is not None and not (is_meant("barrier") or await_main(passes)):
+                self.refuse("barrier", NO_WAIT.format(call))
             return
         with self.neighbours.in_turn("barrier"):
             pass
@@ -141,13 +136,14 @@ class WorkerProcess:
 
     def note_own_value(self, call: str) -> None:
         """Record that a ``call`` has not brought the main worker's value."""
-        if self.worker:
-            self.tell(call, OWN_VALUE.format(call))
+        is_over = self._has_joined and not self.is_training
+        if self.worker and not is_over:  # afterwards, no value of this worker reaches the result
+            self.refuse("broadcast", OWN_VALUE.format(call))
 
-    def note_own_minibatches(self, call: str, cure: str) -> None:
+    def note_own_minibatches(self, call: str, cure: str, kind: Kind = "gather") -> None:
         """Record that a ``call`` was to combine values of the training, and has only this worker's."""
-        if not self._is_complete:
-            self.tell_at_main(call, OWN_MINIBATCHES.format(call, cure))
+        if not (self._is_complete or self.worker):
+            self.refuse(kind, OWN_MINIBATCHES.format(call, cure))
 
     @contextlib.contextmanager
     def complete(self) -> Iterator[None]:
@@ -159,48 +155,52 @@ class WorkerProcess:
         finally:
             self._is_complete = before
 
-    # warnings
-
-    def tell(self, kind: str, text: str) -> None:
-        """Warn once, also on the host's terminal, unless the run has only one worker."""
+    def refuse(self, kind: Kind, text: str) -> None:
+        """See `Passes.refuse_partial`. Before it joins, only a worker other than 0 knows that the run has several."""
         if (passes := self._passes()) is not None:
-            if passes.worker.terms.has_several:
-                passes.warn_host(kind, text)
-        elif self.worker and kind not in self._early:  # the script may fail before it joins
-            self._early[kind] = text
-            show_by_default()
-            WORKER.warning(f"worker {self.worker}: {text}")
-
-    def tell_at_main(self, kind: str, text: str) -> None:
-        """`tell` what all workers would."""
-        if not self.worker:
-            self.tell(kind, text)
+            passes.refuse_partial(kind, text)
+        elif self.worker and not is_meant(kind):
+            raise RunRefused(f"worker {self.worker}: {with_way_out(kind, text)}")
 
 
-class _Index(int):
-    """A 0 that calls ``warn`` when it is compared with a number."""
+class _Constant(int):
+    """A number that is pickled and copied as a plain one."""
 
-    _warn: Callable[[], None]
+    def __reduce__(self) -> tuple[Any, ...]:
+        return int, (int(self),)
 
-    def __new__(cls, warn: Callable[[], None]) -> Self:
-        index = super().__new__(cls)
-        index._warn = warn
-        return index
+    def __reduce_ex__(self, protocol: Any) -> tuple[Any, ...]:
+        return self.__reduce__()
+
+
+class _OtherRank(_Constant):
+    """The rank of a worker other than the main one.
+
+    It is 0, because each worker needs all data: ``files[rank::world_size]`` and ``i % world_size == rank`` leave out
+    nothing. But ``rank == 0`` asks for the main worker, and is false.
+    """
 
     def __eq__(self, other: object) -> bool:
-        if type(other) is int:
-            self._warn()
-        return super().__eq__(other)
+        return type(other) is not int and int(self) == other
 
     def __ne__(self, other: object) -> bool:
-        if type(other) is int:
-            self._warn()
-        return super().__ne__(other)
+        return not self == other
 
     __hash__ = int.__hash__
 
-    def __reduce__(self) -> tuple[Any, ...]:
-        return int, ()
+
+class _WorldSize(_Constant):
+    def __rmod__(self, other: int) -> int:
+        return _Constant(other % int(self))  # which an `_OtherRank` equals
+
+
+ONE = _WorldSize(1)
+"""The size of the world that a library reports to a worker's script."""
+
+
+def rank_of(worker: int) -> int:
+    """The rank that it reports to this ``worker``: see `_OtherRank`."""
+    return _OtherRank() if worker else 0
 
 
 _processes = weakref.WeakValueDictionary[object, WorkerProcess]()

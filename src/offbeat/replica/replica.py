@@ -45,8 +45,7 @@ from .data.shard import Shard
 from .departure import Departure
 from .edits import ParameterGuard, StepMonitor
 from .exit import ExitGuard
-from .guesses import checks_script
-from .guesses.bystanders import MetricWatch, report_plain_fabric
+from .guesses.bystanders import MetricWatch, refuse_plain_fabric
 from .guesses.skips import Skips
 from .intervals import Intervals
 from .joining import (
@@ -119,7 +118,7 @@ class Replica(Optimizer):
             updates the model on the workers, this optimizer takes the steps. If it updates the model on the server, the
             server copies the settings of each group of an ``SGD``, ``Adam`` or ``AdamW``: see `ServerOptimizer`.
         scheduler: A learning rate scheduler of ``optimizer``, or a list of them. Its ``step()`` then follows the
-            progress of the whole run: see `schedule`.
+            progress of the whole run: see `schedule`. The replica also finds those of torch and timm by itself.
         group: The process group of the ranks that together form this worker, for a model that is wrapped in
             `DistributedDataParallel` or sharded with ``fully_shard``.
         rendezvous: How to reach the run. By default, this is read from the environment.
@@ -201,7 +200,6 @@ class Replica(Optimizer):
         self.ranks = ranks = _ranks_of(group, flat)
         refuse_second(rendezvous)
         warn_of_early_copy()
-        is_checked = checks_script()
         own = CombinedOptimizer(optimizer) if isinstance(optimizer, Sequence) else optimizer
         monitor = StepMonitor(flat.tensors, id(self))
         self._binding = binding = OptimizerBinding(own, flat, monitor, wish.is_automatic, adapt)
@@ -233,13 +231,14 @@ class Replica(Optimizer):
         folder = worker_folder(rendezvous)
         self._files = WorkerFiles(folder, worker, binding) if folder and ranks.size == 1 else None
         holder = weakref.ref(self)  # a replica leaves its run when the script drops it
-        self._rates = RunRates(partial(_groups, binding.given, holder), passes, not binding.optional, is_checked)
-        self._schedulers = Schedulers(passes, self._rates)
+        self._rates = RunRates(partial(_groups, binding.given, holder), passes)
+        self._schedulers = Schedulers(passes, self._rates, adopts=not binding.optional)
         self._settings = RunSettings(binding.given, passes, self._rates, self._schedulers)
         self._kept = KeptObjects(passes)
         self._intervals = Intervals(passes, self._kept)
         schedule = ScheduleState(self._rates, self._schedulers)
         self._checkpoints = checkpoints = CheckpointManager(passes, module, self._files, self._kept, schedule)
+        passes.keep_totals(checkpoints.keep_counters)
         self._restored = restored = None if checkpoints.restores else self._restore_optimizers()
         if restored is not None:
             worker.log.info(f"worker {worker.terms.worker} continues with its optimizer's state")
@@ -252,17 +251,19 @@ class Replica(Optimizer):
         )
 
         register(worker, rendezvous)
+        if self._frozen is not None and self.main and hello["description"].library == "peft":
+            self._frozen.exported = {key for _, key in hello["description"].names}
 
         # what the script asks of other libraries
         self._process = process_of(rendezvous, has_barriers=False)
         self._process.join(passes)
         self._group_guard = GroupGuard(passes, rendezvous.patience) if is_tied else None
         self._metrics = MetricWatch(self._process)
-        if self.main and worker.terms.has_several and is_checked:
+        if self.main and worker.terms.has_several:
             passes.before_minibatch.append(self._metrics.before_minibatch)
-            report_plain_fabric(self._process)
-        if self.id and is_prepared(module) and not binding.optional:  # an integration passes an optional one
-            passes.warn_host("accelerate", EACH_IS_MAIN)
+            refuse_plain_fabric(self._process)
+        if is_prepared(module) and not binding.optional:  # an integration passes an optional one
+            passes.refuse_partial("process", EACH_IS_MAIN)
         for one in schedulers:
             self.schedule(one)
 
@@ -311,8 +312,11 @@ class Replica(Optimizer):
 
     @property
     def workers(self) -> int:
-        """The number of workers that the run was launched with. Workers that join by invitation are not counted."""
-        return self.worker.terms.workers
+        """The number of workers that the run was launched with. At one that has joined beyond those, it is its `id` + 1.
+
+        Do not split data by the two: `shard` needs all data at each worker.
+        """
+        return max(self.worker.terms.workers, self.id + 1)
 
     @property
     def main(self) -> bool:
@@ -327,6 +331,7 @@ class Replica(Optimizer):
         is right after a restart. To accumulate gradients, use ``shard(loader, accumulate=k)``. In a script without
         `shard` or `steps`, it is this worker's steps times the number of workers.
         """
+        self.passes.note_step_read()
         return self.passes.global_step
 
     def every(self, steps: int) -> list[int]:
@@ -355,7 +360,7 @@ class Replica(Optimizer):
 
     @overload
     def reduce(
-        self, value: float, reduction: Reduction = "sum", *, name: str = "", wait: float | None = None
+        self, value: float | str, reduction: Reduction = "sum", *, name: str = "", wait: float | None = None
     ) -> float: ...
 
     def reduce(
@@ -367,11 +372,15 @@ class Replica(Optimizer):
         tensor of ``int64``. With "mean", ``value`` is a mean over minibatches, and workers are weighted by their
         numbers. Calls are matched by ``name``, and then by their order.
 
-        It waits for all living workers, and is exact. If a worker has died with its part, or minibatches were
-        computed twice, the result is scaled to the size of the pass, and a warning says so. With ``wait``, it waits at
-        most that many seconds, and then estimates without a warning.
+        With `share_steps`, pass the name under which `MicroBatches.record` has got the numbers. That gives their sum,
+        with each micro-batch once. A total in a variable would have those twice that an audit has computed, so the run
+        is refused.
+
+        It waits for all living workers, and is exact. If a worker has died with its part, the result is scaled to the
+        size of the pass, and the run ends as incomplete. With ``wait``, it waits at most that many seconds, and
+        accepts an estimate.
         """
-        return reduce(self.passes, value, reduction, name, wait)
+        return reduce(self.passes, value, reduction, name, wait, ("micro_batches", "replica"))
 
     def data_state(self) -> dict[str, Any]:
         """Return which minibatches are in the run's current model, for a checkpoint of your own.
@@ -496,6 +505,8 @@ class Replica(Optimizer):
             return loss
         self._prepare_step()
         scaling = self._scaler_reader.read(self, self._binding.all_given, grad_scaler)
+        if scaling.has_overflowed:
+            self._schedulers.note_overflow()
         if is_void or self._sync.is_step_void():  # its minibatch is repeated, with the rest of its round
             return None if closure is None else torch.enable_grad()(closure)()
         loss = self._stepper.step(loss, closure and partial(self._evaluate, closure), scaling)
@@ -643,9 +654,8 @@ class Replica(Optimizer):
           loader with a ``batch_size`` may have any. To check the data, 16 examples
           are read twice. The ranks of a ``group`` split each minibatch: rank r of G gets the examples r, r + G, ...
         - *A sequence or a map-style dataset* is split in the same way, item by item.
-        - *Any other iterable* is split in a fixed pattern: worker i of n gets the items i, i + n, ... A restarted
-          worker skips the items that it has already used. In a run with an invitation or with `share_steps`, each item
-          goes to the next free worker instead. In both cases, each worker reads all items.
+        - *Any other iterable* is a stream. Each worker reads all its items, and each item goes to the next free one.
+          The ranks of a ``group`` take one item each for a step.
 
         Passes are numbered in the order in which the script starts them, which must be the same on all workers. To
         resume from your own checkpoint, use `load_data_state`. For one that was saved without `data_state`, pass the
@@ -692,6 +702,7 @@ class Replica(Optimizer):
         ``ReduceLROnPlateau``, whose steps depend on a metric.
         """
         advance = None if scheduler is None else self._schedulers.by_epochs(scheduler)
+        self._schedulers.adopt()
         kept = self._kept
 
         def begin(epoch: int) -> None:
@@ -789,7 +800,8 @@ class Replica(Optimizer):
                     result.fetch(partial(self._guard.leave, True))
             finally:
                 self._buffers.close()
-            yield result
+            with self.passes.asking_at_end(None if result.ending is None else result.ask):
+                yield result
             result.share_last_writes()
             self.worker.note_result()
 
@@ -835,7 +847,7 @@ class Replica(Optimizer):
 
     def _read_settings(self) -> None:
         """Take over the settings for the next step."""
-        self._binding.read_tempo(self.worker.terms, self.worker.size, self.global_step)
+        self._binding.read_tempo(self.worker.terms, self.worker.size, self.passes.global_step)
         self._share_groups()
 
     def _share_groups(self) -> None:

@@ -16,7 +16,9 @@ from ..kernels.home import Home
 from ..model.block_parameters import BlockParameters
 from ..model.layout import layout_of
 from ..runtime.protocol.accounts.notes import Note, T
+from ..runtime.protocol.accounts.requests import A, HostRequest
 from ..runtime.protocol.tensors.values import overlaid
+from ..runtime.protocol.wire.frames import StateTensor
 from ..runtime.rendezvous import Rendezvous
 from ..runtime.worker.ending import Ending
 from ..runtime.worker.own_model import OwnModel
@@ -71,8 +73,20 @@ class Result:
         with self._connection("model.pt is the last model, and not the one that it has chosen"):
             if self.ending is not None:
                 x = self.sync.flat.read()
-                self.ending.set_result(x, self._fragments(len(x)))
+                self.ending.set_result(x, self._fragments(len(x)), self._changed_buffers())
                 self._watch()
+
+    def _changed_buffers(self) -> list[tuple[StateTensor, Tensor]]:
+        """Those that belong to the weights of the model, such as the statistics of its batch norms."""
+        frozen = self.sync.buffers.frozen
+        return [] if frozen is None else list(frozen.changed(done=True, only_buffers=True))
+
+    def ask(self, request: HostRequest[A]) -> A:
+        """The host's answer to a `RequestAtEnd`. Without a connection, it is an empty one."""
+        with self._connection("the run does not get its last sums and findings"):
+            if self.ending is not None:
+                return self.ending.hosts[0].ask(request)
+        return request.answer_kind()
 
     def follow_writes(self) -> None:
         """At worker 0, make `share_last_writes` act after whole steps too. Call it right after `fetch`."""

@@ -152,10 +152,7 @@ class Stepper:
             objective = "unknown"
         if gauge is not None and gauge.is_due():
             vitals = gauge.weights(), gauge.gradient(scale or 1.0) if with_gradient else math.nan
-        is_unfinished = self.rates.is_schedule_unfinished
-        return Remarks(
-            numbers.rate, numbers.scheduled, numbers.settings, is_unfinished, objective, vitals, self._shared
-        )
+        return Remarks(numbers.rate, numbers.scheduled, numbers.settings, objective, vitals, self._shared)
 
     def _with_present_numbers(self, remarks: Remarks) -> Remarks:
         """``remarks`` after a closure, which may have set the rate."""

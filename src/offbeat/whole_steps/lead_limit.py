@@ -90,19 +90,11 @@ class LeadLimit:
 
     def holds_within(self, worker: int, opening: Opening) -> bool:
         """Whether a worker must wait for its next minibatch of the pass that it has opened. It does from now on."""
-        pass_ = self._leases.passes.get(opening.key)
         if not self._binds(worker):
             return False
-        if pass_ is None or not opening.partitions:
-            passes = self._leases.passes
-            has_more = any(passes[key].waiting for key in (opening.key, *passes.like(opening)) if key in passes)
-            return self._hold(worker, has_more and not self.allowance(worker))
-        main = self._roster.stay(MAIN)
-        if main.is_beyond(opening.key) or not opening.key.has_positions:
-            return False
-        unreported = ROUNDS * main.round * opening.partitions
-        lead = pass_.progress_of(worker) - pass_.progress_of(MAIN)
-        return self._hold(worker, lead > max(self.slack, unreported))
+        passes = self._leases.passes
+        has_more = any(passes[key].waiting for key in (opening.key, *passes.like(opening)) if key in passes)
+        return self._hold(worker, has_more and not self.allowance(worker))
 
     def _hold(self, worker: int, is_due: bool) -> bool:
         if is_due:

@@ -76,7 +76,7 @@ class Rounds(Engine):
     def _must_take_part(self) -> bool:
         """The main worker writes the script's files, and others cannot take over data that are not leased."""
         worker, opening = self.worker, self.worker.book.current_pass
-        has_own_data = opening is None or bool(opening.partitions) or not worker.book.stepped
+        has_own_data = opening is None or not worker.book.stepped
         return has_own_data or worker.terms.worker == 0 or not worker.conduct.may_stand_by
 
     def _stand_by(self) -> None:

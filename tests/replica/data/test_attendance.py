@@ -68,7 +68,7 @@ def test_nobody_waits_in_such_rounds_if_saving_is_quick(clock, monkeypatch):
     assert not any(holds)
 
 
-def test_a_worker_with_its_own_part_of_a_stream_waits_too(clock):
+def test_the_others_wait_in_a_stream_too(clock):
     leads = []
 
     def work(replica, run):
@@ -77,7 +77,7 @@ def test_a_worker_with_its_own_part_of_a_stream_waits_too(clock):
             step(replica)
             if replica.every(20):
                 compute(replica, 30.0)
-                leads.append(2 * run.machine.records.steps[1] - item)
+                leads.append(run.machine.gradients - item)
 
     pair(clock, work)
     assert max(leads) <= 30
@@ -88,8 +88,8 @@ def test_the_others_name_their_wait_and_go_on_if_the_main_script_hangs(clock, mo
     run = pair(clock, saving(saved := {}, 20.0, range(100)))
     assert [*saved][:1] == [20]
     assert 40 not in saved
-    for text in "the other workers wait for worker 0", "it has missed steps 40 to":
-        assert sum(text in notice for notice in run.notices()) == 1
+    assert sum("the other workers wait for worker 0" in notice for notice in run.notices()) == 1
+    assert sum("it has missed steps 40 to" in each.text for each in run.machine.records.checks.shortfalls()) == 1
 
 
 def test_a_library_skips_no_epoch_after_a_long_evaluation(clock):

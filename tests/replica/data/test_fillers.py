@@ -106,16 +106,19 @@ def test_a_step_with_minibatches_and_fillers_is_taken(clock):
     assert -25 - 2 * 2 <= run.x().item() <= -25
 
 
-def test_a_for_loop_gets_no_filler_and_an_endless_one_is_named(clock, monkeypatch):
+def test_a_for_loop_gets_no_filler_and_an_endless_one_is_refused(clock, monkeypatch):
     monkeypatch.setattr(dummy_steps, "CYCLING", 100)
     run = clock.serve(RunConfig(METHODS["server"], workers=2))
 
     def script(worker):
         with join(run, worker, 13) as replica:
-            return len([learn(replica, [x]) for _ in range(10) for x in replica.shard(DATA)])
+            return len([learn(replica, [x]) for _ in range(epochs) for x in replica.shard(DATA)])
 
+    epochs = 4
     assert sum(clock.map(script, range(2))) == 13
-    assert any("keeps asking for minibatches" in text for text in run.notices())
+    run, epochs = clock.serve(RunConfig(METHODS["server"], workers=2), "endless"), 10**6
+    with pytest.raises(ob.RunRefused, match="keeps asking for minibatches"):
+        clock.map(script, range(2))
 
 
 def test_a_filler_is_in_no_sum(clock):

@@ -1,4 +1,4 @@
-"""In a run with an invitation, the items of a stream go to whichever worker is free, also to one that joins late."""
+"""The items of a stream go to whichever worker is free, also to one that joins late."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from torch.utils.data import DataLoader, IterableDataset
 import offbeat as ob
 from offbeat.replica.data import leased_stream
 from offbeat.runtime.protocol.accounts.leases import Leases
-from offbeat.runtime.protocol.accounts.minibatches import Opening, is_streamed
+from offbeat.runtime.protocol.accounts.minibatches import Opening
 from tests.support.loaders import (
     flatten,
     leave_run,
@@ -92,7 +92,7 @@ def stopped_after(clock, steps, **settings):
 
 
 @pytest.mark.parametrize("steps", [(15,), (10, 7), (4, 0)], ids=str)
-def test_leases_continue_exactly_where_partitions_were_also_after_a_later_restart(clock, steps):
+def test_a_stream_continues_exactly_with_other_workers_also_after_a_later_restart(clock, steps):
     seen, state = stopped_after(clock, steps)
     run = clock.serve(run_config(workers=1, has_invitation=True))
     (replica,) = make_replicas(run, 1)
@@ -104,66 +104,48 @@ def test_leases_continue_exactly_where_partitions_were_also_after_a_later_restar
     assert sorted(seen + flatten(steps_of(replica))) == EACH_ONCE
 
 
-def test_partitions_continue_where_leases_were(clock):
+def test_a_lone_script_continues_the_stream_of_a_run(clock):
     seen, state = stopped_after(clock, (15,), has_invitation=True)
     replica = standalone_replica()
     replica.load_data_state(state)
     assert seen + flatten(steps_of(replica)) == EACH_ONCE
 
 
-@pytest.mark.parametrize("partitions", [1, 2, 3])
-@pytest.mark.parametrize("used", [(0, 1, 3, 6), (1, 2), (0, 1, 2), (7,)], ids=str)
-def test_partitions_get_exactly_the_items_that_leases_have_not_used_and_so_do_later_leases(used, partitions):
+@pytest.mark.parametrize(
+    ("streamed", "used"), [({(0, 1): 3}, {0, 1, 2}), ({(0, 2): 7, (1, 2): 2}, {0, 2, 4, 6, 1}), ({(2, 3): 6}, {2, 5})]
+)
+def test_a_stream_that_was_stored_in_partitions_has_exactly_its_unused_items(streamed, used):
     leases, resumed, stream = Leases(), Leases(), Opening(0, 0, None, "stream a")
     leases.join(0)
     leases.open(0, stream)
-    leases.use(0, [lease for lease in leases.take(0, 8).leases if lease.minibatch in used])
-    resumed.load(leases.state())
+    state = leases.state()
+    state["passes"][0]["streamed"] = streamed
+    resumed.load(state)
     resumed.join(0)
-    resumed.open(0, stream._replace(partitions=partitions))
-    assert tuple(k for k in range(40) if is_streamed(k, resumed.place(0, stream).streamed)) == used
     resumed.open(0, stream)
-    assert [lease.minibatch for lease in resumed.take(0, 10 - len(used)).leases] == sorted(set(range(10)) - set(used))
+    assert [lease.minibatch for lease in resumed.take(0, 10 - len(used)).leases] == sorted(set(range(10)) - used)
 
 
-def test_a_snapshot_that_knows_the_end_of_a_leased_stream_leaves_nothing_unused_for_partitions():
-    leases, resumed, stream = Leases(), Leases(), Opening(0, 0, None, "stream a")
-    leases.join(0)
-    leases.open(0, stream)
-    leases.end(stream.key, 5)
-    leases.use(0, leases.take(0, 5).leases[:4])
-    assert not leases.take(0, 1).leases
-    resumed.load(leases.state())
-    resumed.join(0)
-    resumed.open(0, stream._replace(partitions=1))
-    assert resumed.place(0, stream).streamed == ((0, 1, 4),)
-    assert resumed.unused == 0
+@pytest.mark.parametrize("method", [ob.methods.ASGD(lr=1e-4), ob.AddedMoves()], ids=lambda method: method.name)
+@pytest.mark.parametrize("steps", [None, 0, 5], ids=["never started", "lost at once", "lost later"])
+def test_the_items_of_a_launched_worker_that_is_lost_are_trained(clock, method, steps):
+    run = clock.serve(run_config(method, linger=1.0))
+    replicas, seen = make_replicas(run, 1 if steps is None else 2), []
+    if steps is not None:
+        run.let_others_begin()
+        seen = flatten(islice(loop := train_on(replicas[1], replicas[1].shard(DataLoader(Numbers(24)))), steps))
+        loop.close()
+        replicas[1].leave(done=False)
+    seen += flatten(train_on(replicas[0], replicas[0].shard(DataLoader(Numbers(24)))))
+    assert sorted(seen) == list(range(24))
 
 
-def test_a_run_whose_workers_have_partitions_keeps_them_although_it_could_share_its_steps(clock):
-    """Release 0.8.0 has stored such runs. Here the second worker is an epoch behind."""
-    seen, state = stopped_after(clock, (9, 2))
-    run = clock.serve(run_config(ob.Automatic()))
-
-    def script(worker):
-        optimizer = torch.optim.SGD((model := nn.Linear(1, 1)).parameters(), 1e-4)
-        replica = ob.Replica(model, optimizer=optimizer, rendezvous=run.rendezvous(worker))
-        replica.share_steps()
-        if replica.main:
-            replica.load_data_state(state)
-        numbers = flatten(steps_of(replica))
-        replica.leave()
-        return numbers
-
-    assert sorted(seen + flatten(clock.map(script, range(2)))) == EACH_ONCE
-
-
-def test_a_worker_with_a_partition_of_a_generator_trains_on_after_it_has_lost_its_connection(clock):
-    """With leases, it would need the items of its void round again."""
+def test_a_worker_with_a_generator_trains_on_after_it_has_lost_its_connection(clock):
+    """It needs the items of its void round again."""
     run = clock.serve(run_config(ob.methods.AsyncLocalSGD(period=3), workers=1))
     (replica,) = make_replicas(run, 1)
     loop = train_on(replica, replica.shard(iter(Numbers(24))))
     seen = flatten(islice(loop, 5))
     run.cut(0)
-    assert seen + flatten(loop) == list(range(24))
+    assert seen + flatten(loop) == [*range(6), *range(3, 24)]
     assert replica.worker.joins > 1

@@ -1,7 +1,8 @@
-"""A learning rate that follows a worker's own count of steps is warned of, and one that follows the run is not."""
+"""A learning rate that follows a worker's own count of steps is refused, and one that follows the run is not."""
 
 from __future__ import annotations
 
+import contextlib
 import math
 
 import pytest
@@ -59,22 +60,25 @@ def train(run, kind, before=lambda *_: None, after=lambda *_: None):
     return rates
 
 
+def refused(is_due):
+    return pytest.raises(ob.RunRefused, match="global_step") if is_due else contextlib.nullcontext()
+
+
 @pytest.mark.parametrize("kind", [None, Told], ids=["by hand", "by a scheduler's argument"])
 @pytest.mark.parametrize("is_own", [True, False])
-def test_only_a_rate_from_enumerate_is_warned_of(clock: Clock, kind, is_own, caplog) -> None:
+def test_only_a_rate_from_enumerate_is_refused(clock: Clock, kind, is_own) -> None:
     def set_rate(replica, scheduler, i):
         t = i if is_own else replica.global_step
         scheduler.step(t) if scheduler else replica.param_groups[0].update(lr=0.01 * (1 - t / STEPS))
 
-    train(clock.serve(run_config(ob.methods.ASGD())), kind, before=set_rate)
-    assert ("the argument of the scheduler, from replica.global_step" in caplog.text) == is_own
-    assert "pass it to the replica" not in caplog.text
+    with refused(is_own):
+        train(clock.serve(run_config(ob.methods.ASGD())), kind, before=set_rate)
 
 
-def test_the_watch_can_be_turned_off(clock: Clock, caplog, monkeypatch) -> None:
-    monkeypatch.setenv("OFFBEAT_CHECK_SCRIPT", "0")
-    train(clock.serve(run_config(ob.methods.ASGD())), Told, before=lambda _, scheduler, i: scheduler.step(i))
-    assert "from replica.global_step" not in caplog.text
+def test_a_script_can_say_that_it_means_such_a_rate(clock: Clock) -> None:
+    ob.per_worker("rate")
+    rates = train(clock.serve(run_config(ob.methods.ASGD())), Told, before=lambda _, scheduler, i: scheduler.step(i))
+    assert 10 < len(rates) < STEPS
 
 
 def test_a_scheduler_of_timm_gets_the_runs_number_of_updates(clock: Clock, caplog) -> None:
@@ -86,7 +90,7 @@ def test_a_scheduler_of_timm_gets_the_runs_number_of_updates(clock: Clock, caplo
 
 
 @pytest.mark.parametrize("is_own", [True, False], ids=["enumerate", "the number from steps"])
-def test_minibatches_that_come_out_of_order_mislead_no_warning(clock: Clock, is_own, caplog, monkeypatch) -> None:
+def test_minibatches_that_come_out_of_order_mislead_no_refusal(clock: Clock, is_own, monkeypatch) -> None:
     """The reserve of a round may begin with minibatches that lie before the last one of the round before."""
     optimizer = torch.optim.SGD((model := nn.Linear(1, 1)).parameters(), 0.01)
     replica = ob.Replica(
@@ -104,9 +108,9 @@ def test_minibatches_that_come_out_of_order_mislead_no_warning(clock: Clock, is_
 
     monkeypatch.setattr(replica.passes.worker, "draw", reordered)
     numbers = []
-    for i, number in enumerate(replica.steps(STEPS)):
-        optimizer.param_groups[0]["lr"] = 0.01 * (1 - (i if is_own else number) / STEPS)
-        train_step(replica, torch.ones(1))
-        numbers.append(number)
-    assert numbers == order
-    assert ("by the same amount in each of its steps" in caplog.text) == is_own
+    with refused(is_own):
+        for i, number in enumerate(replica.steps(STEPS)):
+            optimizer.param_groups[0]["lr"] = 0.01 * (1 - (i if is_own else number) / STEPS)
+            train_step(replica, torch.ones(1))
+            numbers.append(number)
+    assert is_own or numbers == order

@@ -248,8 +248,11 @@ def test_all_workers_have_the_same_order_whatever_generator_draws_it(clock: Cloc
 
 
 def test_passes_that_differ_among_workers_are_refused(clock: Clock) -> None:
+    """The run goes on without a worker that has other data after a restart."""
     run = clock.serve(run_config())
     a, b = make_replicas(run)
+    b.leave(done=False)
+    b = ob.Replica(b.model, rendezvous=run.rendezvous(1))
     secret = random.Random()
     by_time = ShuffledBatches(lambda batches: secret.shuffle(batches))
     cases: list[tuple[Any, Any, str]] = [
@@ -508,15 +511,22 @@ def test_minibatches_that_make_steps_of_another_size_are_refused_with_the_cure(c
     leave_run(run, first, second)
 
 
-def test_a_worker_beyond_the_launched_ones_is_told_that_it_repeats_a_stream(
-    clock: Clock, caplog: pytest.LogCaptureFixture
-) -> None:
+def test_a_launched_worker_with_other_data_ends_the_run(clock: Clock) -> None:
+    a, b = make_replicas(clock.serve(run_config()))
+    assert list(a.shard(loader(batch=4)))
+    for replica in b, a:
+        with pytest.raises(ob.RunRefused, match="pass 0 has 12 minibatches at this worker and 6 at others"):
+            list(replica.shard(loader(batch=2)))
+
+
+def test_a_worker_beyond_the_launched_ones_shares_a_stream(clock: Clock) -> None:
     run = clock.serve(run_config(workers=1))
     replicas = make_replicas(run)
-    for replica in replicas:
-        assert "takes the same items" not in caplog.text
-        list(train_on(replica, replica.shard(iter([torch.ones(1, 1)]))))
-    assert "worker 1 takes the same items as worker 0" in caplog.text
+    assert replicas[1].id < replicas[1].workers
+    seen = train_by_turns(
+        *(train_on(replica, replica.shard(iter(torch.arange(6.0).view(6, 1)))) for replica in replicas)
+    )
+    assert sorted(flatten(seen)) == list(range(6))
     leave_run(run, *replicas)
 
 

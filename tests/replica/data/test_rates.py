@@ -12,7 +12,6 @@ import torch
 from torch.optim import lr_scheduler as schedulers
 
 import offbeat as ob
-from offbeat.replica.data.rates import NOT_GIVEN
 from offbeat.runtime.protocol.accounts.requests import ShareRates
 from tests.support.loaders import DATASET_SIZE, leave_run, loader, run_config, train_by_turns, train_step
 from tests.support.virtual_runs import Clock, VirtualRun
@@ -246,35 +245,6 @@ def test_a_rate_that_is_a_tensor_stays_the_same_tensor(clock: Clock) -> None:
     leave_run(run, a.replica, b.replica)
     assert b.optimizer.param_groups[0]["lr"] is rate
     assert b.share == pytest.approx(0.5)
-
-
-@pytest.mark.parametrize(
-    ("how", "warns"), [("step", True), ("given", False), ("epoch", False), ("by hand", False), ("alone", False)]
-)
-def test_a_scheduler_that_steps_within_a_pass_and_was_not_given_is_reported(
-    how: str, warns: bool, clock: Clock, caplog: pytest.LogCaptureFixture
-) -> None:
-    script = Script(None if how == "alone" else clock.serve(run_config(ASGD, workers=1)))
-    replica, counts = script.replica, []
-    scheduler: Any = None if how == "by hand" else schedulers.CosineAnnealingLR(script.optimizer, 100)
-    if how == "given":
-        replica.schedule(scheduler)
-    replica.worker.log.addHandler(caplog.handler)
-    try:
-        for _ in range(2):
-            for (x,) in replica.shard(loader(shuffle=False)):
-                train_step(replica, x)
-                counts.append(len({id(record) for record in caplog.records if record.message.endswith(NOT_GIVEN)}))
-                if how == "by hand":
-                    script.set(script.share * 0.9)
-                elif how != "epoch":
-                    scheduler.step()
-            if how == "epoch":
-                scheduler.step()
-    finally:
-        replica.worker.log.removeHandler(caplog.handler)
-    replica.leave()
-    assert counts == [0] + [int(warns)] * (2 * LENGTH - 1)
 
 
 def test_a_warm_up_by_hand_from_0_leaves_no_worker_at_0(clock: Clock) -> None:

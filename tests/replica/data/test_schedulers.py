@@ -151,7 +151,7 @@ def test_a_scheduler_counts_the_steps_of_streams_and_of_loops_without_passes(clo
     for k, x in enumerate(b.shard(Stream()), 1):
         train_step(b, x)
         scheduler.step()
-        assert scheduler.last_epoch == b.passes.position == 2 * k
+        assert scheduler.last_epoch == b.passes.position == k
     leave_run(run, a, b)
     replica = standalone_replica()
     scheduler = replica.schedule(schedulers.ExponentialLR(replica, 0.9))

@@ -105,20 +105,33 @@ def test_a_run_that_is_started_again_may_have_other_settings(clock):
     assert [Script(run, worker, lr=0.01).one_step().group["lr"] for worker in range(2)] == [0.01, 0.01]
 
 
-def test_a_late_worker_with_an_unregistered_scheduler_gets_the_rate_of_the_run_and_a_warning(clock):
+def test_a_late_worker_with_an_unregistered_scheduler_has_the_rate_of_the_run(clock):
     run, schedule = clock.serve(CONFIG), lambda optimizer: MultiStepLR(optimizer, [1, 2])
     Script(run, 0, schedule, is_given=False).train(9, only=4)
     late = Script(run, 1, schedule, is_given=False).one_step()
     assert late.group["lr"] == pytest.approx(0.001)
-    said(run, "worker 1: it begins in pass 4 with a scheduler that the replica does not know")
+    assert late.scheduler.last_epoch == 4
 
 
-@pytest.mark.parametrize(("epochs", "is_past"), [(4, False), (6, True)])
-def test_a_scheduler_past_its_end_is_reported(clock, epochs, is_past):
+@pytest.mark.parametrize(("epochs", "takes_all"), [(4, False), (6, True), (6, False)])
+def test_a_scheduler_past_its_end_is_refused_if_the_script_may_have_miscounted(clock, epochs, takes_all):
     run = clock.serve(CONFIG)
     script = Script(run, 0, lambda optimizer: LambdaLR(optimizer, lambda k: (1 + math.cos(math.pi * k / 40)) / 2))
-    for _ in script.replica.epochs(epochs):
-        for _ in script.replica.shard(DATA):
-            script.step()
-            script.scheduler.step()
-    assert any("use replica.global_step" in notice for notice in run.notices()) == is_past
+
+    def train():
+        for epoch in script.replica.epochs(epochs):
+            if epoch == 1 and not takes_all:
+                other = Script(run, 1).one_step()
+                for _ in islice(other.loop, 4):
+                    other.step()
+                other.loop.close()
+                other.replica.leave(done=False)
+            for _ in script.replica.shard(DATA):
+                script.step()
+                script.scheduler.step()
+
+    if epochs == 4 or takes_all:
+        train()
+    else:
+        with pytest.raises(ob.RunRefused, match=r"use replica\.global_step"):
+            train()

@@ -137,10 +137,8 @@ def test_the_minibatches_of_a_step_are_leased_together(clock: Clock, data: Any) 
 def test_streams_are_divided_by_steps_as_well(clock: Clock) -> None:
     run = clock.serve(run_config())
     a, b = make_replicas(run)
-    assert [list(replica.shard(iter(range(7)), accumulate=2)) for replica in (a, b)] == [
-        [[0, 1], [4, 5]],
-        [[2, 3], [6]],
-    ]
+    first, second = (iter(replica.shard(iter(range(7)), accumulate=2)) for replica in (a, b))
+    assert sorted([next(first), next(second), *first, *second]) == [[0, 1], [2, 3], [4, 5], [6]]
     leave_run(run, a, b)
 
 
@@ -347,7 +345,7 @@ class Nested(ShuffledBatches):
         self.batch_sampler = inside
 
 
-def test_workers_take_turns_with_the_items_of_a_stream(clock: Clock, caplog: pytest.LogCaptureFixture) -> None:
+def test_workers_share_the_items_of_a_stream(clock: Clock) -> None:
     """All workers see the same random numbers in a stream, even those that are drawn during the iteration."""
     run = clock.serve(run_config())
     replicas = make_replicas(run)
@@ -360,14 +358,13 @@ def test_workers_take_turns_with_the_items_of_a_stream(clock: Clock, caplog: pyt
         return (int(n) for (x,) in loader() for n in x)
 
     for kind in (drawn, islice):
-        seen = []
+        items, loops = [], []
         for i, replica in enumerate(replicas):
             random.seed(i), torch.manual_seed(i)
-            seen.append(list(replica.shard(kind())))
-        items = flatten(seen)
+            loops.append(iter(replica.shard(kind())))
+            items.append(next(loops[-1]))
+        items += flatten(loops)
         assert len(items) == len(set(items)) == (9 if kind is drawn else DATASET_SIZE)
-        assert len(seen[0]) - len(seen[1]) == len(items) % 2
-    assert caplog.text.count("cannot be divided by index") == 2  # once at each worker
     leave_run(run, *replicas)
 
 

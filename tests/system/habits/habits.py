@@ -458,7 +458,6 @@ class Sums(Habit):
     """It adds up a number over all examples, in the way that the manual gives for its library."""
 
     ways = "loop", "trainer", "lightning"
-    may_change, cause = "sum", "on_epoch=True lack its earlier steps"  # as Lightning's own resume does
 
 
 HABITS: tuple[type[Habit], ...] = (

@@ -127,7 +127,7 @@ def _rates(home: Home, right: Diary, marks: frozenset[int]):
 
 def _sums(home: Home, right: Diary, is_disturbed: bool):
     for worker, epoch, total in home.diary.sums:
-        is_estimate = any(f"worker {worker}: the result of reduce after pass {epoch} " in line for line in home.lines)
+        is_estimate = any(f"worker {worker}: its sum over pass {epoch} " in line for line in home.lines)
         if total != right.sums[epoch][2] and not (is_estimate and is_disturbed):
             yield f"the sum of epoch {epoch} is {total} at worker {worker}, and {right.sums[epoch][2]} alone"
 

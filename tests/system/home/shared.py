@@ -116,8 +116,9 @@ class SharedScript:
         loader.ahead = traits.read_ahead
         for epoch in replica.epochs(traits.epochs):
             self.model.train()
-            seen = sum(self._step(step) for step in replica.shard(loader, accumulate=traits.accumulate))
-            self.diary.sums.append((replica.id, epoch, replica.reduce(seen)))
+            for step in replica.shard(loader, accumulate=traits.accumulate):
+                self._step(step)
+            self.diary.sums.append((replica.id, epoch, replica.reduce("seen")))
             if traits.evaluates:
                 self.model.eval()
                 with torch.no_grad():
@@ -127,9 +128,8 @@ class SharedScript:
         self.diary.finals[replica.id] = self.model.state_dict()
         self.diary.states[replica.id] = len(self.optimizer.state)
 
-    def _step(self, micro_batches) -> int:
-        """Returns the sum of the examples that this worker has seen."""
-        model, machine, replica, seen = self.model, self.machine, self.replica, 0
+    def _step(self, micro_batches) -> None:
+        model, machine, replica = self.model, self.machine, self.replica
         count = sum(tokens(examples).sum() for examples in micro_batches.all)
         for examples in micro_batches:
             self.diary.gradients.append(replica.id)
@@ -140,8 +140,7 @@ class SharedScript:
             factor = 1.0 if replica.main else {"garbage": 1e9, "nan": torch.nan}.get(fault, 1.0)
             loss = factor * model(examples) / count
             self.scaler.scale(loss - model.uses[examples].sum()).backward()
-            micro_batches.record(loss=loss, used=model.uses.detach().sum())
-            seen += int(examples.sum())
+            micro_batches.record(loss=loss, used=model.uses.detach().sum(), seen=int(examples.sum()))
         self.scaler.unscale_(replica)
         norm, rate = nn.utils.clip_grad_norm_(model.learning(), 0.5), self.optimizer.param_groups[0]["lr"]
         if replica.main:
@@ -152,7 +151,6 @@ class SharedScript:
         self.scheduler.step()
         if self.traits.clamps:
             model.body[0].weight.data.clamp_(-0.4, 0.4)
-        return seen
 
     def _lags(self, counts: list[float]) -> tuple[int, int]:
         """How many of the helpers' micro-batches were early, and how many at stray weights. These have ``counts`` of
@@ -249,14 +247,13 @@ def play(schedule: Schedule, log=None) -> list[str]:
         if not (path := home.launcher.pc.folder / "run/model.pt").exists():
             return [f"there is no model: {home.launcher.supervisor.why}", *oracle.errors(home)]
         is_exact = not any(NONE_COPIED in text for text in home.terminal)
-        is_told = any("is a close estimate, because audits" in text for text in home.terminal)
-        found = [*oracle.errors(home), *_differences(schedule, home.diary, torch.load(path), is_exact, is_told)]
+        found = [*oracle.errors(home), *_differences(schedule, home.diary, torch.load(path), is_exact)]
         found += [line for line in home.lines if line.startswith("refused") and "number" not in line][:1]
         found += [line[:200] for line in home.lines if line.startswith("the host failed")]
         return found + [f"the owner had to resume the run {played.resumes} times"] * (played.resumes > 0)
 
 
-def _differences(schedule: Schedule, diary: SharedDiary, model: dict, is_exact: bool, has_audited_sums: bool):
+def _differences(schedule: Schedule, diary: SharedDiary, model: dict, is_exact: bool):
     right = alone(schedule.traits)
     tolerance = {torch.float64: 1e-9, torch.float32: 1e-4, torch.bfloat16: 0.03}[schedule.traits.dtype]
     is_ahead = schedule.traits.is_ahead and any(early for early, _ in diary.lags.values())
@@ -281,7 +278,4 @@ def _differences(schedule: Schedule, diary: SharedDiary, model: dict, is_exact: 
     if not schedule.events and not any(schedule.joins) and set(schedule.paces) == {1.0}:
         if not schedule.loses_claims and diary.gradients.count(0) > 0.6 * len(right.gradients):
             yield f"the main worker has computed {diary.gradients.count(0)} of {len(right.gradients)} micro-batches"
-        # each helper's audits count up to three micro-batches of an epoch twice, whose sums vary by about a quarter
-        audited = 3 * (len(schedule.paces) - 1)
-        margin = 0.25 * audited / (schedule.traits.examples / 4) if has_audited_sums else 0
-        yield from (f"a sum is {total}" for _, k, total in diary.sums if abs(total / right.sums[k][2] - 1) > margin)
+        yield from (f"a sum is {total}" for _, k, total in diary.sums if total != right.sums[k][2])

@@ -48,7 +48,7 @@ class Accelerator(accelerate.Accelerator):
     - *Data.* A loop over the training loader gets this worker's share of the minibatches, as whole steps or as
       parts of shared ones. Other loaders stay whole, so ``gather_for_metrics`` is right at each worker.
     - *Steps.* `global_step`, `max_steps`, `every` and prepared schedulers count the steps of all workers together.
-    - *Worker 0* is the main process. Only it saves states and has trackers. Every ``process_index`` is 0.
+    - *Worker 0* is the main process. Only it saves states and has trackers. ``process_index == 0`` holds only there.
     - *End.* After the step `max_steps`, or else in ``end_training``, each worker waits for the others and gets the
       final model.
 
@@ -137,12 +137,23 @@ class Accelerator(accelerate.Accelerator):
         return self._offbeat.new_steps()
 
     def reduce(self, tensor: Any, reduction: str = "sum", scale: float = 1.0) -> Any:
-        """As in accelerate, and it also takes a number. Right after a pass of a run, a sum covers all workers."""
+        """As in accelerate, and it also takes a number. Right after a pass of a run, a sum covers all workers.
+
+        It also takes a name, and returns the sum of what `record` has got under that name in the last loop. The losses
+        that ``backward`` has had are named "loss". If the workers share their steps, only such a sum is possible.
+        """
+        if isinstance(tensor, str):
+            return self._offbeat.total(tensor) * scale
         if isinstance(tensor, int | float):
             return self.reduce(torch.tensor(tensor, device=self.device), reduction, scale).item()
         covered = recursively_apply(lambda part: self._offbeat.reduced(part, reduction), tensor)
         with self._offbeat.reducing(tensor):
             return super().reduce(covered, reduction, scale)
+
+    def record(self, **numbers: Any) -> None:
+        """Inside of the training loop, record numbers about the present micro-batch for `reduce`, such as how many of its
+        answers are right. Call it before ``backward``."""
+        self._offbeat.record(numbers)
 
     @property
     def step_loss(self) -> float:
@@ -248,7 +259,8 @@ class _Worker(AcceleratorBase):
 
     def clip_grad_norm_(self, parameters: Any, max_norm: float, norm_type: float = 2) -> Any:
         if not self._offbeat.clips_mean:
-            return super().clip_grad_norm_(parameters, max_norm, norm_type)
+            self._offbeat.norm = super().clip_grad_norm_(parameters, max_norm, norm_type)
+            return self._offbeat.norm
         self.unscale_gradients()
         return clip_mean_by_norm(self._offbeat.harness, parameters, max_norm, norm_type)
 
@@ -291,7 +303,7 @@ class _Worker(AcceleratorBase):
     def log(self, values: Any, step: int | None = None, *args: Any, **kwargs: Any) -> None:
         if step is not None:
             self._offbeat.expect_count()
-        self._offbeat.note_log()
+        self._offbeat.note_log(values)
         if self.is_main_process:
             super().log(values, step, *args, **kwargs)
 

@@ -4,11 +4,17 @@ from __future__ import annotations
 
 import contextlib
 import math
+from collections import defaultdict
 from collections.abc import Callable, Iterator
 from typing import Any
 
 import torch
 from torch import Tensor
+
+from ...replica.data.totals import UNREAD
+
+FOR_LOSS = "accelerate.utils.reduce"
+"""The call by which losses of transformers count what they divide by. It is right for a micro-batch as it is."""
 
 
 class StepCount:
@@ -23,6 +29,8 @@ class StepCount:
         self._asked: dict[int, int] = {}  # by interval: the step at the last call of `every`
         self._losses: list[Tensor] = []  # since the last step
         self._step_loss: Tensor | None = None  # their mean at that step
+        self._records = defaultdict[str, list[Tensor | float]](list)  # of the last loop that has any
+        self._loop: object = None
 
     @property
     def global_step(self) -> int:
@@ -56,6 +64,22 @@ class StepCount:
         """Record a call of ``backward``."""
         if loss.numel() == 1:
             self._losses.append(loss.detach().float().reshape(()))
+            self.record({"loss": self._losses[-1]})
+
+    def record(self, numbers: dict[str, Tensor | float]) -> None:
+        """See `Accelerator.record`."""
+        loader = self.accelerator.gradient_state.active_dataloader
+        if (loop := (id(loader), getattr(loader, "iteration", 0))) != self._loop:
+            self._loop = loop
+            self._records.clear()
+        for name, number in numbers.items():
+            self._records[name].append(number.detach() if isinstance(number, Tensor) else number)
+            if len(self._records[name]) > UNREAD:
+                self._records[name] = [self.total(name)]
+
+    def total(self, name: str) -> float:
+        """The sum of what the last loop has recorded as ``name``."""
+        return sum(map(float, self._records[name]), 0.0)
 
     def read_step_loss(self) -> float:
         """See `Accelerator.step_loss`."""

@@ -18,8 +18,8 @@ from ...shared_steps.script.micro_batches import MicroBatches
 
 IRREGULAR = "the script does not call accelerator.backward once for each micro-batch, inside of accelerator.accumulate"
 OWN_LOSS = (
-    "its script logs within an epoch, and its loop sees only some micro-batches of each shared step. A sum of their losses "
-    "is too low: log accelerator.step_loss, which is the mean of all"
+    "its script logs {!r} within an epoch, and its loop sees only some micro-batches of each shared step, so a sum over "
+    "them is too low. Log accelerator.step_loss, which is the mean loss of all"
 )
 STATE_CURE = (
     "Use accelerator.global_step in place of the index of enumerate(loader), and accelerator.step_loss for the loss of "

@@ -19,7 +19,7 @@ from accelerate.state import PartialState
 from accelerate.utils import operations
 
 from ...compat import patches
-from ...replica.process import WorkerProcess, process_of
+from ...replica.process import ONE, WorkerProcess, process_of
 from ...runtime.rendezvous import Rendezvous
 
 if TYPE_CHECKING:
@@ -29,8 +29,8 @@ else:
 
 Function = Callable[..., Any]
 OWN_TRIGGER = (
-    "accelerator.set_trigger does not reach the other workers within an epoch: decide at the main worker, which ends the "
-    "training for all when it stops"
+    "its script calls accelerator.set_trigger, which does not reach the other workers. Call it only at the main worker, "
+    "which ends the training for all when it stops"
 )
 
 
@@ -99,7 +99,11 @@ class GatheringAccelerator(AcceleratorBase):
     def process_index(self) -> int:
         if (owner := _owner()) is None:
             return int(super().process_index)
-        return owner.process.index("accelerator.process_index", "accelerator.is_main_process")
+        return owner.process.rank
+
+    @property
+    def num_processes(self) -> int:
+        return int(super().num_processes) if _owner() is None else ONE
 
     def gather(self, *args: Any, **kwargs: Any) -> Any:
         with _gathering("accelerator.gather"):
@@ -115,7 +119,7 @@ class GatheringAccelerator(AcceleratorBase):
 
     def set_trigger(self) -> None:
         if (owner := _owner()) is not None and owner.process.worker:
-            owner.process.tell("trigger", OWN_TRIGGER)
+            owner.process.refuse("broadcast", OWN_TRIGGER)
         super().set_trigger()
 
     def check_trigger(self) -> Any:

@@ -11,8 +11,9 @@ import contextlib
 import copy
 import json
 import math
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from itertools import islice
+from numbers import Real
 from pathlib import Path
 from typing import Any
 
@@ -31,7 +32,7 @@ from ...runtime.protocol.accounts.epoch_sums import MAX_NUMBERS
 from ...runtime.protocol.accounts.note_table import PLACE, RHYTHM
 from ...runtime.protocol.accounts.note_values import Rhythm
 from ..trainers import DATA_STATE, LibraryWorker, Steps, harness_of, run_identity
-from .count import StepCount
+from .count import FOR_LOSS, StepCount
 from .sharing import OWN_LOSS, STATE_CURE, StepFeed
 
 HABIT = 3
@@ -41,7 +42,7 @@ MAX_NAMED = 5
 MAX_FILLERS = 100_000
 """How many loops a script may begin after the end of the training."""
 IN_PASS = (
-    "add up sums and counts in the loop, and call `total = accelerator.reduce(total)` right after it, at every worker. "
+    'call accelerator.record(correct=number) in the loop, and accelerator.reduce("correct") after it, at every worker. '
     "For the loss of a step, log accelerator.step_loss"
 )
 OWN_COUNT = (
@@ -54,8 +55,8 @@ OWN_INTERVAL = (
     "multiples of n: replace `if global_step % n == 0:` by `for global_step in accelerator.every(n):`"
 )
 NO_END = (
-    "its script does not say where the training ends, so a model that it saves before accelerator.end_training() may "
-    "lack the last steps of other workers: set accelerator.max_steps before the loop"
+    "its script does not say where the training ends, so under {} a model that it saves before accelerator.end_training() "
+    "would lack the last steps of other workers. Set accelerator.max_steps before the loop"
 )
 NOT_SHARED = (
     "optimizer.step() was called outside of a loop over the training data, so each worker would train on all of them. "
@@ -87,8 +88,13 @@ ENDS_BEHIND = (
     f"same model again and again. The run is not stopped: {USE_EPOCHS}, and resume the run"
 )
 OWN_SHARE = (
-    "its script {} after an epoch. What it has collected in that epoch covers only this worker's minibatches: for the "
-    "sum of all workers, call `total = accelerator.reduce(total)` right after the loop, at every worker"
+    "its script {} after an epoch, and what it has collected covers only this worker's minibatches. Right after the loop, "
+    'at every worker, get the sum of the losses as accelerator.reduce("loss"), and any other sum by the name that '
+    "accelerator.record has got"
+)
+BESIDE = (
+    "its steps also use a second loader that does not shuffle. Each worker reads that one from its beginning, so its "
+    "minibatches do not match those of the first: combine the data sets (torch.utils.data.StackDataset)"
 )
 
 
@@ -111,7 +117,7 @@ class SharedLoader:
         return self.training.loop(self)
 
     def __len__(self) -> int:
-        self.training.has_read_length = True
+        self.training.note_length(self.prepared)
         return len(self.rest)
 
     def __getattr__(self, name: str) -> Any:
@@ -133,7 +139,10 @@ class AccelerateTraining(StepCount, LibraryWorker):
         self.is_step_open = False
         """Whether no exit of ``accumulate`` will complete the last step: it was outside, or other optimizers may follow."""
         self.has_read_length = False
-        """Whether the script has asked for the length of a loader since its last minibatch."""
+        """Whether the script has asked for the length of the training loader since its last minibatch."""
+        self.norm: Tensor | None = None
+        """That of the gradient which it has last clipped."""
+        self._last_loss: Tensor | None = None
         self._saved_place: dict[str, Any] | None = None  # inside of `saving`
         self._loaders: list[Any] = []  # as accelerate has prepared them, in order
         self._beside: list[Any] = []  # those in loops that are not shared, and that do not evaluate
@@ -147,6 +156,7 @@ class AccelerateTraining(StepCount, LibraryWorker):
         self._steps: Steps | None = None  # of the present pass
         self._loader: Any = None  # of that pass
         self._feed: StepFeed | None = None  # of the present step
+        self._rates: list[float] = []  # of the last step
         self._is_helped = False  # whether another worker has computed a micro-batch of its steps
         self._knows_step_loss = False  # whether the script reads it
         self._minibatches = 0  # with a gradient since the last step
@@ -224,7 +234,6 @@ class AccelerateTraining(StepCount, LibraryWorker):
         self.harness.leave_gradients()
         self.harness.advise_on_metrics(IN_PASS)
         self.harness.advise_on_state(STATE_CURE)
-        self.harness.report_unknown_schedulers()
         replica.share_steps(accelerator.scaler)
         self.harness.give_out_jobs(False)
         self.harness.announce_last()
@@ -232,10 +241,9 @@ class AccelerateTraining(StepCount, LibraryWorker):
             self.harness.keep_whole_steps("the script has several optimizers")
         for prepared in accelerator._schedulers:
             replica.schedule(prepared.scheduler)
+        self.harness.adopt_schedulers()
         for number, kept in enumerate(accelerator._custom_objects):
             self.harness.keep_object(f"{type(kept).__name__} {number}", kept)
-        if accelerator.max_steps is None and replica.main and self.harness.has_several:
-            self.harness.warn_host("end", NO_END)
         return self.harness
 
     def _models(self) -> list[nn.Module]:
@@ -285,6 +293,10 @@ class AccelerateTraining(StepCount, LibraryWorker):
         harness.share_groups()
 
     # loops
+
+    def note_length(self, prepared: Any) -> None:
+        """Record that the script asks for the length of a loader."""
+        self.has_read_length |= prepared is self._loader
 
     def epochs(self, epochs: range) -> Iterator[int]:
         self._has_epochs = True
@@ -381,6 +393,8 @@ class AccelerateTraining(StepCount, LibraryWorker):
         accelerator.max_steps = harness.length.stop(accelerator.max_steps)
         stop = accelerator.max_steps
         harness.stop_at(stop)
+        if stop is None and replica.main and not harness.commits_steps:
+            harness.refuse_partial("counter", NO_END.format(harness.method_name))
         if self._joined_in is None:
             self._joined_in = harness.run_epoch(math.ceil(stop / length) if stop and length else 0)
         if not self._has_epochs and self._number < self._joined_in:
@@ -388,7 +402,12 @@ class AccelerateTraining(StepCount, LibraryWorker):
         elif not self._has_epochs and self._has_effects and replica.main:
             harness.warn_host("repeats", WILL_REPEAT)
         plan = PassPlan(
-            None if length is None else self._first, start, stop, set_epoch=prepared.set_epoch, needs_step=True
+            None if length is None else self._first,
+            start,
+            stop,
+            set_epoch=prepared.set_epoch,
+            needs_step=True,
+            may_be_last=stop is None,
         )
         steps = self._steps = Steps(harness, prepared.base_dataloader, self._number, size, plan)
         self._loader, self.is_behind, self._is_broken = prepared, self._number < self._joined_in, True
@@ -493,7 +512,16 @@ class AccelerateTraining(StepCount, LibraryWorker):
         self._is_new = False
         if self._steps is not None and self._feed is not None and loss.numel() == 1:
             super().add_loss(loss)
-            self._feed.step.record(loss=loss)
+            self._last_loss = self._losses[-1]
+
+    def record(self, numbers: dict[str, Tensor | float]) -> None:
+        if self._steps is not None and self._feed is not None:
+            self._feed.step.record(**numbers)
+
+    def total(self, name: str) -> float:
+        self.end_if_due(moves_on=True)
+        self._is_summed = True
+        return 0.0 if self.replica is None else float(self.harness.reduce(name, "accelerator"))
 
     def after_backward(self) -> None:
         if self._steps is not None and self._feed is not None:
@@ -551,12 +579,9 @@ class AccelerateTraining(StepCount, LibraryWorker):
         if self._irregular >= HABIT or not self._feed.is_last:
             raise ValueError(ACCUMULATES.format(count, size))
         self._feed.before_step()
+        self._rates = self.harness.rates()
         if self.replica is not None and not all(map(_shuffles, beside)):
-            self.harness.warn_host(
-                "beside",
-                "its steps also use a second loader that does not shuffle. Each worker reads that one from its beginning, "
-                "so its minibatches do not match those of the first: combine the data sets (torch.utils.data.StackDataset)",
-            )
+            self.harness.refuse_partial("loader", BESIDE)
 
     def _exchange(self) -> None:
         self._stepped.clear()
@@ -573,7 +598,7 @@ class AccelerateTraining(StepCount, LibraryWorker):
         self.steps, self.is_step_open = self.replica.global_step, not self._depth
         if self._steps is not None and not self._steps.has_more():
             self._reach_end(self._steps)
-        if self.accelerator.max_steps is None:
+        if self.accelerator.max_steps is None and not self._has_epochs:
             self.expect_count()
 
     def _reach_end(self, steps: Steps) -> None:
@@ -595,16 +620,16 @@ class AccelerateTraining(StepCount, LibraryWorker):
         return [step for step in self.replica.every(interval) if step and step % interval == 0]
 
     def expect_count(self, at_interval: bool = False) -> None:
-        """The script does something for which it may count its steps, perhaps ``at_interval``s of them. Warn if it does
-        not take these from the run."""
+        """The script does something for which it may count its steps, perhaps ``at_interval``s of them. Refuse the run
+        if it does not take these from the run, and a count of its own has missed some."""
         replica = self.replica
         if replica is None or self._steps is None or self._taken < 2:
             return
-        if replica.main and self.harness.has_several:
+        if replica.main and self._taken < replica.global_step - self._origin:
             if not self.is_counted:
-                self.harness.warn_host("counter", OWN_COUNT)
-            elif at_interval and not self._has_intervals:
-                self.harness.warn_host("interval", OWN_INTERVAL)
+                self.harness.refuse_partial("counter", OWN_COUNT)
+            elif at_interval and not self._has_intervals and self._steps.has_more() and self.harness.others.steps:
+                self.harness.refuse_partial("counter", OWN_INTERVAL)
 
     # between two passes
 
@@ -617,12 +642,27 @@ class AccelerateTraining(StepCount, LibraryWorker):
         """Record that the script evaluates, logs or saves."""
         self._has_effects |= self._is_between_passes
 
-    def note_log(self) -> None:
-        if self._is_helped and not (self._knows_step_loss or self._is_between_passes):
-            self.harness.warn_host("own loss", OWN_LOSS)
+    def note_log(self, values: Any) -> None:
+        """Record that the script logs these ``values``."""
+        if self._is_helped and not (self._knows_step_loss or self._is_between_passes or self._has_evaluated):
+            for name in values if isinstance(values, Mapping) else ():
+                if not self._is_no_sum(values[name]):
+                    self.harness.refuse_partial("sum", OWN_LOSS.format(name))
         self.note_effect()
         if self.has_read_length and not self._is_summed:
-            self._warn_of_own_share("reads len(loader) and logs")
+            self._refuse_own_share("reads len(loader) and logs")
+
+    def _is_no_sum(self, value: Any) -> bool:
+        """Whether a logged ``value`` is no number, or one that the main worker of a shared step has as it is alone."""
+        if not (isinstance(value, Real) or getattr(value, "ndim", 1) == 0):
+            return True
+        number, size = float(value), self.accelerator.gradient_accumulation_steps
+        known = [float(each) for each in (self._last_loss, self.norm) if each is not None]
+        known += [known[0] * size, known[0] / size] if known else []
+        is_count = number.is_integer() and 0 <= number <= self.harness.position
+        return is_count or any(
+            math.isclose(number, each, rel_tol=1e-4) for each in (*known, *self._rates, *self.harness.rates())
+        )
 
     def note_gather(self, call: str) -> None:
         """Record that the script wants to combine values of all processes by this ``call``."""
@@ -630,12 +670,12 @@ class AccelerateTraining(StepCount, LibraryWorker):
             return
         if self._is_between_passes:
             if call != "accelerator.reduce":
-                self._warn_of_own_share(f"calls {call}")
-        elif self._steps is not None:
+                self._refuse_own_share(f"calls {call}")
+        elif self._steps is not None and not (self._is_new and call == FOR_LOSS):
             self.process.note_own_minibatches(call, IN_PASS)
 
     def reducing(self, value: Any) -> contextlib.AbstractContextManager[None]:
-        """The context of ``reduce``. A gradient at the end of a shared step needs no warning, since it is complete."""
+        """The context of ``reduce``. A gradient at the end of a shared step is complete."""
         part = None if self._feed is None else self._feed.step.part
         if self.replica is None or part is None or not (part.is_shared and part.has_ended):
             return contextlib.nullcontext()
@@ -644,27 +684,19 @@ class AccelerateTraining(StepCount, LibraryWorker):
 
     def reduced(self, value: Tensor, reduction: str) -> Tensor:
         """The sum of all workers' ``value``, if that is asked for right after a pass. Otherwise ``value`` itself."""
-        replica = self.replica
-        if replica is None or not self._is_between_passes or self._has_evaluated or not self.harness.has_several:
+        if self.replica is None or not self._is_between_passes or self._has_evaluated or not self.harness.has_several:
             return value
         if reduction != "sum" or value.numel() > MAX_NUMBERS:
-            self._warn_of_own_share(f"reduces {value.numel():,} numbers by {reduction!r}")
+            self._refuse_own_share(f"reduces {value.numel():,} numbers by {reduction!r}")
             return value
         self._is_summed = True
-        if not self._is_over:
-            return replica.reduce(torch.zeros_like(value) if self._is_filled else value)
-        if not 0 < self._own < self._whole:
-            return value
-        text = (
-            f"the result of reduce after the last epoch is an estimate from its {self._own:g} of {self._whole:g} steps"
-        )
-        self.harness.warn_host("estimate", f"{text}, because the run is over")
-        estimate = value * (self._whole / self._own)
-        return estimate if value.is_floating_point() else estimate.round().to(value.dtype)
+        self.end_if_due(moves_on=True)
+        total: Tensor = self.harness.reduce(torch.zeros_like(value) if self._is_filled else value, "accelerator")
+        return total
 
-    def _warn_of_own_share(self, what: str) -> None:
+    def _refuse_own_share(self, what: str) -> None:
         if self.replica is not None and self.is_main_process and self._is_between_passes and self._own < self._whole:
-            self.harness.warn_host("own share", OWN_SHARE.format(what))
+            self.harness.refuse_partial("sum", OWN_SHARE.format(what))
 
     # the run's model, and the end
 
@@ -683,7 +715,7 @@ class AccelerateTraining(StepCount, LibraryWorker):
         if self._missed <= MAX_NAMED:
             text = f"it does not save {folder}, because the run's model has moved on from that epoch"
             last = ", nor any further such checkpoint" if self._missed == MAX_NAMED else ""
-            self.harness.warn_host(str(folder), text + last)
+            self.harness.report_lack(text + last)
 
     def place(self) -> dict[str, Any] | None:
         return self._saved_place or super().place()
@@ -723,7 +755,7 @@ class AccelerateTraining(StepCount, LibraryWorker):
             self.end()
 
     def end(self) -> None:
-        """Wait for the other workers, and put the result of the run into the models. It stays open for `close_result`."""
+        """Wait for the other workers, and put the result of the run into the models. It stays open until `close_result`."""
         if self._is_over or (self.replica is None and self._loaded is None):
             return
         replica = self._join().replica
@@ -736,7 +768,7 @@ class AccelerateTraining(StepCount, LibraryWorker):
         self._is_over, self._loaded, self._unloaded = True, None, []
         if self._steps is not None:
             self._steps.close()
-        if not replica.main or self.harness.is_alone:
+        if self.harness.is_alone:
             replica.finish()
             return
         self._ending.enter_context(replica.finishing()).follow_writes()

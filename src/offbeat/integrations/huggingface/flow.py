@@ -22,8 +22,8 @@ else:
 
 ACTIONS = "should_save", "should_evaluate", "should_log"
 NOT_COMPUTED = (
-    "the callback {} has failed after a step that another worker has computed, with {!r}. What a forward pass leaves behind "
-    "is missing there, so the rest of its on_step_end is skipped"
+    "the callback {} has failed with {!r} after a step that another worker has computed, whose forward pass it may need. "
+    "Let it skip such a step, or accumulate gradients and launch with --share-steps always --ahead never"
 )
 Tell = Callable[[str, Any], Any]
 """Passes the event of this name to all callbacks. It gets the trainer's ``control``, and returns it."""
@@ -208,9 +208,8 @@ class RunFlow:
             yield
         except (AttributeError, LookupError, TypeError, ZeroDivisionError) as error:
             # Only the main worker's callbacks write files, and audits cover what the others' do to the model.
-            warn = self.harness.warn_host if self.harness.replica.main else self.harness.warn_once
-            name = type(callback).__name__
-            warn(f"callback {name}", NOT_COMPUTED.format(name, error))
+            if self.harness.replica.main:
+                self.harness.refuse(NOT_COMPUTED.format(type(callback).__name__, error))
 
     def _tell_begin(self, number: int, control: Any, tell: Tell) -> Any:
         if number <= self._begun:
@@ -243,7 +242,7 @@ class RunFlow:
             text = (
                 f"it has missed the steps {past[0]} to {past[-1]}, in which is_world_process_zero is false for {names}"
             )
-            self.harness.warn_host(text, text)
+            self.harness.report_lack(text)
 
     @contextlib.contextmanager
     def _as_other_process(self) -> Iterator[None]:
@@ -298,7 +297,7 @@ class RunFlow:
             return near[-1:] or [step]
         if missed := steps[: len(steps) - len(near)]:
             named = f"step {missed[0]}" if len(missed) == 1 else f"the steps {missed[0]} to {missed[-1]}"
-            self.harness.warn_host(named, f"it has missed the checkpoints of {named}: the run is at step {step}")
+            self.harness.report_lack(f"it has missed the checkpoints of {named}: the run is at step {step}")
         return near[-(trainer.args.save_total_limit or 0) :] or [step]
 
     def take_logged(self) -> list[int]:

@@ -19,11 +19,12 @@ from transformers.trainer_callback import ExportableState
 from ..._base.log import WORKER
 from ...compat.mixins import extend
 from ...replica.data.passes import PassPlan
-from ...replica.process import process_of
+from ...replica.process import ONE, process_of
 from ...replica.replica import Replica
 from ...replica.result import Result
 from ...runtime.host.export import TOKENIZER
 from ...runtime.protocol.accounts.note_values import TrainerStart
+from ..accelerate.count import FOR_LOSS
 from ..accelerate.state import present_process
 from ..trainers import LibraryWorker, join
 from .checkpoints import (
@@ -44,6 +45,10 @@ from .sums import TrainerSums
 NO_RESULTS = "_runtime", "_per_second", "_time", "epoch", "num_tokens", "num_input_tokens_seen"
 """The ends of the names of those metrics of an evaluation that say nothing about the model."""
 USE_EVALUATION = "measure it in an evaluation. The logged loss covers all workers"
+SAMPLED = (
+    "with whole steps, the metrics that TRL logs during the training are means over this worker's minibatches, and "
+    "num_tokens is left out. The loss and evaluations cover all workers"
+)
 
 
 class TrainerRun(LibraryWorker):
@@ -65,6 +70,7 @@ class TrainerRun(LibraryWorker):
         self.operations = OperationCounts(trainer)
         self.shared_step: TrainerStep | None = None  # the present step, if the workers share it
         self.sums: TrainerSums | None = None  # None unless the run has several workers
+        self.lacks_tokens = False  # whether TRL's count of them misses the steps of other workers
         self.is_computing = False  # inside of `computing`
         self.step_length = 0  # the minibatches of the present step
         self.losses: list[Tensor] = []  # its parts of that step's loss
@@ -89,7 +95,7 @@ class TrainerRun(LibraryWorker):
 
     def note_gather(self, call: str) -> None:
         """Record that the program wants to combine values of all processes by this ``call``."""
-        if self.trainer.is_in_train:
+        if self.trainer.is_in_train and not (self.is_computing and call == FOR_LOSS):
             self.process.note_own_minibatches(call, USE_EVALUATION)
 
     @contextlib.contextmanager
@@ -97,13 +103,17 @@ class TrainerRun(LibraryWorker):
         """The context of a micro-batch. What TRL gathers in it goes into its metrics, which a `TrainerStep` completes."""
         is_trl = hasattr(self.trainer, "_metrics")  # unsloth copies its trainers into other modules
         if is_trl and self.shared_step is None and self.harness.others.steps:
-            self.process.note_own_minibatches("with whole steps, each metric that TRL gathers", USE_EVALUATION)
+            self.lacks_tokens = True
+            if self.harness.replica.main:
+                self.harness.warn_host("sampled metrics", SAMPLED)
         self.is_computing = True
         try:
             with self.process.complete() if is_trl else contextlib.nullcontext():
                 yield
         finally:
             self.is_computing = False
+        if is_trl and self.lacks_tokens and isinstance(self.trainer._metrics, dict):
+            self.trainer._metrics.get("train", {}).pop("num_tokens", None)
 
     def compute(self, compute: Callable[[Any], Tensor], inputs: Any) -> Tensor:
         """The loss of the trainer's next call of ``training_step``, which is ``compute`` for one micro-batch."""
@@ -383,11 +393,12 @@ class _NotSaving:
     """A mixin for the training arguments of all workers except 0, which then write and delete no files."""
 
     should_save = False
+    world_size = ONE
     should_log = True  # as alone, but without a comparison of the index
 
     @property
     def process_index(self) -> int:
-        return present_process().index("args.process_index", "trainer.is_world_process_zero()")
+        return present_process().rank
 
     def __reduce__(self) -> tuple[Any, ...]:
         return object.__new__, (type(self).__bases__[1],), vars(self)  # pickle could not find the extended class

@@ -28,6 +28,8 @@ class CallbackStates:
 
     def __init__(self, trainer: Any, identity: str) -> None:
         self.trainer, self.identity = trainer, identity
+        self.step: int | None = None
+        """The last step whose end they have seen, if that is known."""
         self._unmarked = set[str]()  # files of the run without its identity: from ``ckpt_path``, or an earlier release
 
     def dump(self) -> str:
@@ -36,7 +38,8 @@ class CallbackStates:
         named = {path for state in states.values() for path in _files(state)}
         own = {"machine": socket.gethostname(), "unmarked": sorted(path for path in named if not self._is_marked(path))}
         return dumps_note(
-            states | {KEY: own}, lambda x: {"tensor": x.tolist()} if isinstance(x, torch.Tensor) else str(x)
+            states | {KEY: own | {"step": self.step}},
+            lambda x: {"tensor": x.tolist()} if isinstance(x, torch.Tensor) else str(x),
         )
 
     def load(self, text: str, saves: bool) -> list[str]:
@@ -44,6 +47,7 @@ class CallbackStates:
         it lacks. Returns a sentence for each best checkpoint among them."""
         states = json.loads(text or "{}", object_hook=lambda x: torch.tensor(x["tensor"]) if "tensor" in x else x)
         lost, own = [], states.get(KEY, {})
+        self.step = own.get("step")
         for callback in self._callbacks():
             if not (state := states.get(callback.state_key)):
                 continue

@@ -1,8 +1,8 @@
 """Adds the other workers' minibatches to what a Lightning module has logged or measured in an epoch of training.
 
 In a shared step, what a helper's micro-batch has added travels with its gradient, and so counts exactly if that does.
-After an epoch in which others have taken whole steps, the main worker waits for their sums. It waits only for what DDP
-would sum too: logs with ``sync_dist=True``, and metrics of torchmetrics.
+After an epoch in which others have taken whole steps, the main worker waits for their sums. A value that is no sum or
+mean cannot be completed, so the run is refused.
 """
 
 from __future__ import annotations
@@ -21,8 +21,8 @@ from ...runtime.protocol.accounts.epoch_sums import MAX_NUMBERS
 from ...shared_steps.script.part import StepPart
 
 LOG_SUMS = (
-    "log sums or means in training_step, with on_epoch=True and sync_dist=True, and read them from "
-    "trainer.callback_metrics. Validation needs no change"
+    "log sums or means in training_step, with on_epoch=True, and read them from trainer.callback_metrics, or measure it in "
+    "a validation"
 )
 USE_SUMS = (
     "use a metric whose states are small sums, as with thresholds=. Make it an attribute of the module, update it only in "
@@ -34,21 +34,23 @@ STATE_CURE = (
 IN_ROUNDS = "the rounds of {} let no worker wait for a sum, so measure it in a validation, or use the automatic mode"
 HOOKS_OF_MINIBATCHES = "training_step", "on_train_batch_start", "on_before_backward", "on_after_backward"
 """Those that have run for all of a worker's minibatches when its pass ends."""
-RECORD, CARRIED = "sums of ", 1024
-"""The beginning of the name of a log's or a metric's record, and the most numbers that travel with a micro-batch."""
+RECORD = "sums of "
+"""The beginning of the name of a log's or a metric's record."""
 
 
 class EpochLogs:
-    """The logs and metrics of the present epoch of a ``trainer``."""
+    """The logs and metrics of the present epoch of a ``trainer``. It may continue from an ``earlier`` `state`."""
 
-    def __init__(self, trainer: Any, harness: Harness) -> None:
+    def __init__(self, trainer: Any, harness: Harness, earlier: dict[str, Tensor]) -> None:
         self._results = trainer.fit_loop.epoch_loop._results
         self._harness = harness
         modules = trainer.lightning_module.named_modules()
         self._metrics = {name: one for name, one in modules if getattr(one, "sync_on_compute", False)}
         self._updates = Counter[str]()  # in this epoch's calls of ``training_step``
         self._before: dict[str, Tensor] | None = None  # a helper's sums, during a micro-batch
-        self._received: dict[str, Tensor] = {}  # the sums of the helpers' micro-batches
+        self._others = dict(
+            earlier
+        )  # what the steps of this worker have beside its own sums; at a helper it is negative
         self._waiting = defaultdict[str, list[float]](list)  # their records, until this worker has logged that name too
 
     @contextlib.contextmanager
@@ -70,12 +72,18 @@ class EpochLogs:
         before, self._before = self._before, None
         if before is not None:
             for name, sums in self._small_sums().items():
-                part.records[RECORD + name] += (sums - before.get(name, 0.0)).tolist()
+                added = sums - before.get(name, 0.0)
+                part.records[RECORD + name] += added.tolist()
+                self._others[name] = self._others.get(name, 0.0) - added
 
     def _small_sums(self) -> dict[str, Tensor]:
         logs = {key: one for key, one in self._results.valid_items() if one.is_tensor and one.meta.on_epoch}
         metrics = logs | {name: one for name, one in self._metrics.items() if _has_only_sums(one)}
-        return {name: _sums_of(one) for name, one in metrics.items() if _size_of(one) <= CARRIED}
+        return {name: _sums_of(one) for name, one in metrics.items()}
+
+    def state(self) -> dict[str, Tensor]:
+        """The sums of this worker's steps so far, for a checkpoint."""
+        return self._others | {name: own + self._others.get(name, 0.0) for name, own in self._small_sums().items()}
 
     def end_step(self, part: StepPart) -> None:
         """At the main worker, keep what the helpers have recorded in a step."""
@@ -87,10 +95,10 @@ class EpochLogs:
                 continue
             if not len(numbers := self._waiting.pop(name)) % _size_of(metric):
                 added = torch.tensor(numbers, dtype=torch.float64).view(-1, _size_of(metric)).sum(0)
-                self._received[name] = self._received.get(name, 0.0) + added
+                self._others[name] = self._others.get(name, 0.0) + added
 
     def summable(self, is_shared: bool) -> dict[str, Any]:
-        """The logs and metrics whose states can be added up, by name. The terminal names the others."""
+        """The logs and metrics whose states can be added up, by name. Any other one refuses the run."""
         harness = self._harness
         found: dict[str, Any] = {}
         left_out: list[tuple[str, str]] = []
@@ -99,8 +107,7 @@ class EpochLogs:
             if not (result.is_tensor and meta.on_epoch) or "epoch" in meta.fx or meta.sync.rank_zero_only:
                 continue
             is_additive = meta.is_mean_reduction or meta.is_sum_reduction
-            is_wanted = is_shared or meta.sync.should
-            if is_additive and is_wanted and meta.fx in HOOKS_OF_MINIBATCHES and harness.may_wait:
+            if is_additive and meta.fx in HOOKS_OF_MINIBATCHES and harness.may_wait:
                 found[key] = result
             elif not (is_shared and meta.fx == "on_before_optimizer_step"):
                 left_out.append((f"self.log({meta.name!r}, on_epoch=True)", LOG_SUMS))
@@ -112,23 +119,20 @@ class EpochLogs:
                 left_out.append((f"compute() of torchmetrics' self.{name}", USE_SUMS))
         for call, cure in left_out:
             harness.process.note_own_minibatches(
-                call, cure if harness.may_wait else IN_ROUNDS.format(harness.method_name)
+                call, cure if harness.may_wait else IN_ROUNDS.format(harness.method_name), "metric"
             )
         return found if harness.has_several else {}
 
     def add_up(self, summable: dict[str, Any], has_all_steps: bool) -> None:
         """After the pass, give the main worker the states of all. The others keep their own. ``has_all_steps``: no other
         worker has taken any."""
-        replica = self._harness.replica
-        for name, metric in summable.items():
+        totals = {name: _sums_of(metric) + self._others.get(name, 0.0) for name, metric in summable.items()}
+        is_main = self._harness.replica.main
+        if totals and not (is_main and has_all_steps):
+            totals = self._harness.reduce_steps(totals)
+        for name, total in totals.items() if is_main else ():
+            metric = summable[name]
             states = {key: getattr(metric, key) for key in metric._defaults}
-            own = _sums_of(metric)
-            if replica.main and has_all_steps and len(own) <= CARRIED:
-                total = own + self._received.get(name, 0.0)
-            else:
-                total = replica.reduce(own, name=name, wait=None if replica.main else 0.0)
-            if not replica.main:
-                continue
             parts = total.split_with_sizes([state.numel() for state in states.values()])
             for (key, state), part in zip(states.items(), parts, strict=True):
                 setattr(metric, key, (part if state.is_floating_point() else part.round()).view_as(state).to(state))

@@ -8,7 +8,8 @@ from __future__ import annotations
 
 import contextlib
 import math
-from collections import OrderedDict
+import operator
+from collections import OrderedDict, deque
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, NamedTuple
@@ -25,6 +26,7 @@ from ...runtime.protocol.accounts.note_table import CALLBACKS
 from ...shared_steps.script.micro_batches import MicroBatches
 from ..trainers import Steps, run_identity
 from .callbacks import CallbackStates
+from .count import RunCount
 from .finetuning import Unfreezing
 from .logs import EpochLogs
 
@@ -35,17 +37,12 @@ if TYPE_CHECKING:
 else:
     FitLoopBase = EpochLoopBase = OptimizationBase = object  # see `extend`
 
-OWN_STEPS = (
-    "with whole steps, Lightning's global_step, batch_idx, log_every_n_steps and every_n_train_steps count only this "
-    "worker's. If a warm-up or an interval depends on them, read trainer.strategy.replica.global_step, which counts all"
-)
 WATCHED_STEPS = 2
 """The run's first steps, in which the main worker looks whether a step's first micro-batch sets a learning rate."""
 HELPERS_RATE = (
-    "its module sets the learning rate for a micro-batch, and in a shared step that counts only if the main worker computes "
-    "that one. Unless each micro-batch sets it, do so in optimizer_step or on_train_epoch_start"
+    "its module sets the learning rate in some micro-batches, and in a shared step that is lost if a helper computes those. "
+    "Set it in optimizer_step or on_train_epoch_start"
 )
-RESUMED_LOGS = "it has continued within epoch {}, so that epoch's logs with on_epoch=True lack its earlier steps"
 NONE_LEFT = (
     "its module sets the learning rate in a step's first micro-batch, so it computes that one as well as the last. With an "
     "accumulation of 2, that leaves none for helpers: set the rate in optimizer_step"
@@ -84,8 +81,16 @@ class LightningFit:
         self.is_over = False
         """Whether the run has taken its ``max_steps``, or was stopped."""
         self.states = CallbackStates(trainer, "" if harness.is_alone else run_identity(harness))
+        self.count = RunCount(trainer, harness)
+        harness.expect_rates_by_step()
+        self.logs: EpochLogs | None = None
+        """Of the present epoch."""
+        self.earlier_sums: dict[str, Any] = {}
+        """The `EpochLogs.state` in the checkpoint from which it continues."""
         self.losses: list[Tensor] = []
         """With a scaler, those of the calls of ``backward`` since the last step."""
+        self.has_set = deque([True], maxlen=2)
+        """For this worker's last micro-batches, whether a hook has assigned a learning rate, even an equal one."""
         self.sets_rates = False
         """Whether the module has set a learning rate in a micro-batch that does not end its step."""
         self._result: Result | None = None
@@ -161,11 +166,14 @@ class LightningFit:
         if self._result is None:
             self._ending.enter_context(self.harness.process.looping())
             self._result = self._ending.enter_context(self.replica.finishing())
+            self._result.follow_writes()  # callbacks put their averages into the model at the end
             self.trainer.strategy.optimizers = self._optimizers
         return self._result
 
     def close(self, done: bool) -> None:
         """Leave the run, unless the worker has, and let it end."""
+        if not done:  # its model may hold anything, so the result stays
+            self._ending.__exit__(RuntimeError, RuntimeError("the script has failed"), None)
         with self._ending:
             self.replica.leave(done)
         self.trainer.limit_val_batches, self.trainer.num_sanity_val_steps = self._validation
@@ -256,7 +264,10 @@ class _FitLoop(FitLoopBase):
         _continue_counters(self, fit)
         _agree_with_main(self, fit)
         fit.restore_callbacks()
-        _count_earlier_steps(self.epoch_loop, fit.harness.earlier_steps)
+        if not fit.harness.earlier_steps:
+            fit.states.step = max(fit.states.step or 0, fit.place.first + fit.place.done)
+        elif fit.harness.earlier_steps > self.epoch_loop._batches_that_stepped:
+            fit.count.go_to(fit.harness.earlier_steps)
         _follow_run(self, fit)
 
     @property
@@ -278,12 +289,6 @@ class _FitLoop(FitLoopBase):
         if fit.is_training and fit.replica.main and trainer.should_stop:
             fit.replica.stop()
         result = fit.finish()
-        lacks_steps = not fit.harness.takes_all_steps or fit.harness.others.steps > 0
-        for callback in trainer.checkpoint_callbacks if lacks_steps else ():
-            # it counts this worker's steps, and would miss the run's last one
-            if getattr(callback, "_every_n_train_steps", 0) and not callback._should_skip_saving_checkpoint(trainer):
-                callback._save_topk_checkpoint(trainer, metrics := callback._monitor_candidates(trainer))
-                callback._save_last_checkpoint(trainer, metrics)
         super().on_run_end()
         states = result.share_note(CALLBACKS, fit.states.dump()) or ""
         if not fit.replica.main:
@@ -302,6 +307,7 @@ def _continue_counters(loop: Any, fit: LightningFit) -> None:
             "earlier batches": batches.total.completed - batches.current.completed,
             "automatic": automatic.state_dict(),
             "manual": manual.state_dict(),
+            "sums": {} if fit.logs is None else fit.logs.state(),
         }
 
     if position := fit.place.first + fit.place.done:
@@ -312,6 +318,7 @@ def _continue_counters(loop: Any, fit: LightningFit) -> None:
             harness.begin_after(epoch, fit.epoch_length)
         return
     fit.place, epochs._batches_that_stepped = FitPlace(*saved["place"]), saved["stepped"]
+    fit.earlier_sums = saved.get("sums", {})
     automatic.load_state_dict(saved["automatic"])
     manual.load_state_dict(saved["manual"])
     for name in "ready", "started", "processed", "completed":
@@ -339,6 +346,8 @@ def _agree_with_main(loop: Any, fit: LightningFit) -> None:
         loop.max_epochs = len(length.epochs(range(trainer.max_epochs)))
     if trainer.enable_validation and (trainer.val_check_batch or math.inf) < trainer.num_training_batches:
         fit.harness.expect_interval(int(trainer.val_check_batch) // trainer.accumulate_grad_batches)
+    for interval in fit.count.intervals:
+        fit.harness.expect_interval(interval)
 
 
 def _follow_run(loop: Any, fit: LightningFit) -> None:
@@ -352,17 +361,6 @@ def _follow_run(loop: Any, fit: LightningFit) -> None:
     if epoch > current.processed:
         fit.place = fit.place.in_epoch(current.processed, length)._replace(done=0).in_epoch(epoch, length)
         _begin_epoch(loop, epoch)
-
-
-def _count_earlier_steps(loop: Any, steps: int) -> None:
-    """Let ``global_step`` continue from the ``steps`` that this worker has taken before a restart."""
-    # A helper that runs out of memory within the optimizer's step has counted that batch, but not the step.
-    if steps > min(loop._batches_that_stepped, loop.global_step):
-        loop._batches_that_stepped = steps
-        automatic = loop.automatic_optimization.optim_progress.optimizer.step.total
-        manual = loop.manual_optimization.optim_step_progress.total
-        automatic.ready = automatic.completed = steps
-        manual.ready = manual.completed = steps * len(loop.trainer.optimizers)
 
 
 class _Epoch:
@@ -390,7 +388,8 @@ class _Epoch:
         self.step: MicroBatches[Any] | None = None  # the present one
         if type(fetcher).__name__ == "_DataLoaderIterDataFetcher":
             fit.harness.keep_whole_steps("training_step reads its minibatches itself")
-        self._logs = EpochLogs(trainer, fit.harness)
+        self._logs = fit.logs = EpochLogs(trainer, fit.harness, fit.earlier_sums)
+        fit.earlier_sums = {}
         self._is_shared = False  # whether any step was
         self._taken_to = self.plan.start  # the position up to which this worker has taken all steps
         self._rates: list[float] = []  # before a hook of a minibatch
@@ -410,15 +409,13 @@ class _Epoch:
             self.step = step
             self._is_shared |= step.part.is_shared
             self._taken_to += fit.harness.position == self._taken_to + 1
-            if (
-                not step.part.is_shared
-                and fit.harness.position > fit.trainer.fit_loop.epoch_loop._batches_that_stepped + 1
-            ):
-                fit.harness.process.tell_at_main("own steps", OWN_STEPS)
+            is_counted = fit.harness.has_several
+            if is_counted:
+                fit.count.go_to(self._number(step.part.is_shared) - 1)
             while (index := step.part.next()) is not None:
                 self.ends_step, self.index = not step.part.has_queued, index
                 k = len(step) if self.ends_step else index + 1
-                if step.part.is_shared:
+                if is_counted:
                     self._count_to(index)
                 self.fetcher.done = self.ends_step and not steps.has_more() and not steps.is_cut()
                 reached = min((steps.done - 1) * self.accumulate + k, self.length)
@@ -430,6 +427,36 @@ class _Epoch:
                     self._logs.begin_micro_batch()
                 yield step.part.input_of(step.all[index]), self.fetcher.fetched, 0
                 self._logs.end_micro_batch(step.part)
+
+    def _number(self, is_shared: bool) -> int:
+        """That of the present step in the run. Only the worker's last one of the epoch gets the epoch's last number."""
+        fit, steps = self.fit, self.steps
+        last = min(steps.first + (fit.epoch_length or math.inf), self.plan.stop or math.inf)
+        if is_shared or fit.harness.position < last:
+            return fit.harness.position
+        return int(last) - steps.has_more()
+
+    def catch_up(self, step: int) -> None:
+        """After a step of the optimizer, go through the ends of the others' steps before ``step``, and stand at that one."""
+        fit, first = self.fit, self.steps.first
+        loop, seen = fit.trainer.fit_loop.epoch_loop, fit.states.step
+        if not fit.harness.has_several:
+            return
+        if fit.replica.main and seen is not None and seen + 1 < step:
+            near = fit.count.near(range(max(seen, first) + 1, step))
+            fit.count.report_missed(range(seen + 1, near[0] if near else step))
+            own = self.reached, loop.batch_progress.is_last_batch
+            loop.batch_progress.is_last_batch = False
+            for number in near:
+                if not fit.trainer.should_stop:
+                    fit.count.jump_to(number - 1)
+                    fit.states.step, self.reached = number, min((number - first) * self.accumulate, self.length)
+                    fit.count.end_batch(self.reached - 1)
+                    loop.on_advance_end(self.fetcher)
+                    loop._batches_that_stepped = number - 1  # which that call has counted
+            self.reached, loop.batch_progress.is_last_batch = max(own[0], self.reached), own[1]
+        fit.count.jump_to(step - 1)
+        fit.states.step = step
 
     @contextlib.contextmanager
     def training_step(self) -> Iterator[None]:
@@ -454,27 +481,28 @@ class _Epoch:
 
     def _note_rates(self) -> None:
         self._rates = self.fit.harness.rates()
+        self.fit.has_set.append(False)
 
     def check_rates(self) -> None:
         """See whether a hook of a minibatch has set a rate. That has no effect at a helper, which takes no step."""
-        if self._rates != self.fit.harness.rates():
+        rates, has_set = self.fit.harness.rates(), self.fit.has_set
+        has_set[-1] |= any(map(operator.is_not, rates, self._rates))
+        if self._rates != rates:
             self.fit.sets_rates |= not self.ends_step
             if self.step is not None and not self.step.part.takes_step:
-                if not self.step.part.is_audit:
-                    self.fit.harness.warn_host("helper's rate", HELPERS_RATE)
+                if not (self.step.part.is_audit or has_set[0]):  # else the main worker's micro-batches set it too
+                    self.fit.harness.refuse_partial("rate", HELPERS_RATE)
             elif self.fit.sets_rates and self.accumulate == 2 and self._is_shared and self.fit.replica.main:
                 self.fit.harness.warn_host("first rate", NONE_LEFT)
 
     def _count_to(self, index: int, is_begun: bool = False) -> None:
-        """Bring the Trainer's counts to the micro-batch ``index`` of a shared step, as if it had computed all before."""
+        """Bring the Trainer's counts to the micro-batch ``index`` of a step, as if it had computed all before."""
         loop = self.fit.trainer.fit_loop.epoch_loop
         progress = loop.batch_progress
         others = (self.steps.done - 1) * self.accumulate + index + is_begun - progress.current.ready
         for counts in progress.current, progress.total:
             for name in "ready", "started", "processed", "completed":
                 setattr(counts, name, getattr(counts, name) + others)
-        if not self.fit.replica.main:
-            _count_earlier_steps(loop, self.fit.harness.position - 1)
 
     def complete_step(self, compute: Callable[[Any, int], object]) -> None:
         """After a micro-batch that ends a shared step, send or receive its gradients. The optimizer's step has begun, so
@@ -490,8 +518,9 @@ class _Epoch:
         self._logs.end_step(step.part)
         self._count_to(len(step) - 1, is_begun=True)
 
-    def end(self) -> None:
-        """Count the last steps of the others, after those of this worker. At the end of the run, wait for them."""
+    def end(self) -> int | None:
+        """Count the last steps of the others, after those of this worker. At the end of the run, wait for them. Returns the
+        epoch's last step, unless the run was stopped."""
         fit, steps, self.is_ended = self.fit, self.steps, True
         is_stopped = fit.harness.stopped()
         if not is_stopped:
@@ -501,16 +530,14 @@ class _Epoch:
         fit.is_over = is_stopped or steps.end in (steps.first, self.plan.stop)
         is_last = fit.is_over or steps.epoch + 1 >= fit.epochs
         summable = {} if is_stopped else self._logs.summable(self._is_shared)
-        if summable and fit.replica.main and self.plan.start > steps.first:
-            fit.harness.warn_host("resumed logs", RESUMED_LOGS.format(steps.epoch))
+        fit.logs = None
         if summable or not is_last:
             next(steps, None)  # the pass ends, and the model gets the shipped parameters
             self._logs.add_up(summable, has_all_steps=self._taken_to == steps.end)
         if is_last:
             steps.close()
             fit.finish()
-            for callback in fit.trainer.checkpoint_callbacks if fit.harness.has_several else ():
-                callback._last_global_step_saved = -1  # the model has changed without a step of this worker
+        return None if is_stopped else steps.end
 
 
 class _EpochLoop(EpochLoopBase):
@@ -534,7 +561,12 @@ class _EpochLoop(EpochLoopBase):
             super().run(iter(fetcher))
             if epoch.steps.exhausted and not epoch.is_ended:  # the others have taken the last steps
                 epoch.ends_step, self.batch_progress.is_last_batch = True, not epoch.steps.is_cut()
-                epoch.end()
+                if (last := epoch.end()) is not None and last > self._batches_that_stepped:
+                    fit.count.go_to(last - 1)
+                    fit.count.add_steps(1)  # as the optimizer's step would
+                    epoch.catch_up(last)
+                    if fit.replica.main:
+                        fit.count.end_batch(epoch.reached - 1)
                 self.on_advance_end(fetcher)
         finally:
             self._offbeat = None
@@ -564,8 +596,10 @@ class _EpochLoop(EpochLoopBase):
         """The Trainer calls this first after a step, before callbacks that may save."""
         if self.trainer.is_global_zero or not update_plateau_schedulers:  # others have validated on one minibatch
             super().update_lr_schedulers(interval, update_plateau_schedulers)
-        if (epoch := self._offbeat) is not None and epoch.steps.exhausted and not epoch.is_ended:
-            epoch.end()
+        epoch = self._offbeat
+        if epoch is not None and epoch.ends_step and (interval, update_plateau_schedulers) == ("step", False):
+            last = epoch.end() if epoch.steps.exhausted and not epoch.is_ended else None
+            epoch.catch_up(last or self._batches_that_stepped + 1)
 
     def _should_check_val_fx(self, data_fetcher: Any) -> bool:
         """Whether the run has passed a multiple of ``val_check_interval`` since the last check."""
@@ -589,9 +623,10 @@ class _EpochLoop(EpochLoopBase):
         validates = fit.replica.main and self._should_check_val_fx(data_fetcher)
         with fit.replica.shipped() if validates else contextlib.nullcontext():
             super().on_advance_end(data_fetcher)
-        epoch.checked = epoch.reached
+        epoch.checked = max(epoch.checked, epoch.reached)
+        step = self.trainer.global_step
         saved = [getattr(callback, "_last_global_step_saved", -1) for callback in self.trainer.checkpoint_callbacks]
-        if validates or self.trainer.global_step in saved:
+        if validates or any(not step % interval for interval in fit.count.intervals) or step in saved:
             fit.note_callbacks()
 
 

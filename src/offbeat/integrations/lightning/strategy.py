@@ -25,7 +25,7 @@ from ...replica.data.following import can_advance
 from ...replica.harness import Harness
 from ...replica.joining import choose_method
 from ...replica.neighbours import main_process_first
-from ...replica.process import process_of
+from ...replica.process import ONE, process_of, rank_of
 from ...replica.replica import Replica
 from ...runtime.rendezvous import Rendezvous
 from ..trainers import clip_mean_by_norm, clip_mean_by_value, join, redirected_save
@@ -97,8 +97,7 @@ class OffbeatStrategy(SingleDeviceStrategy):
       optimizers manually, like a GAN, needs a method of the first kind. Its worker calls `Replica.exchange` after each
       ``training_step``.
     - *Steps.* Epochs, ``max_steps``, ``limit_train_batches``, ``val_check_interval`` and schedulers count the steps of
-      all workers together. Unless they share their steps, ``trainer.global_step`` counts only this worker's, and so do
-      the intervals for logging and saving.
+      all workers together. So do ``global_step``, ``batch_idx`` and the intervals for logging and saving.
     - *Worker 0* validates, logs and saves, using the run's current model. If it stops early, the run ends for all
       workers. ``trainer.is_global_zero`` is True only on this worker. The others validate on one minibatch, so that
       callbacks find their metrics.
@@ -144,9 +143,10 @@ class OffbeatStrategy(SingleDeviceStrategy):
         """This worker's part in the present call of ``fit``."""
         self.replica: Replica | None = None
         """None until ``fit`` is called."""
-        self.global_rank = rendezvous.worker or 0
+        self._worker = rendezvous.worker or 0
+        self.global_rank, self.world_size = rank_of(self._worker), ONE
         is_unknown = rendezvous.worker is None and bool(rendezvous.servers)
-        rank_zero_only.rank = 1 if is_unknown else self.global_rank  # loggers open when the run has given the number
+        rank_zero_only.rank = 1 if is_unknown else self._worker  # loggers open when the run has given the number
 
     @property
     def root_device(self) -> torch.device:
@@ -159,7 +159,7 @@ class OffbeatStrategy(SingleDeviceStrategy):
 
     @property
     def is_global_zero(self) -> bool:
-        return self.global_rank == 0
+        return not self._worker
 
     def reduce_boolean_decision(self, decision: bool, all: bool = True) -> bool:
         return decision and self.is_global_zero  # worker 0 decides whether to save or to stop
@@ -188,12 +188,11 @@ class OffbeatStrategy(SingleDeviceStrategy):
 
     def broadcast(self, obj: Any, src: int = 0) -> Any:
         trainer = getattr(self.lightning_module, "_trainer", None)
-        if self.global_rank and not _is_of_trainer(obj, trainer):
-            self._process.note_own_value("strategy.broadcast")
-        return obj
+        return obj if _is_of_trainer(obj, trainer) else self._process.broadcast("strategy.broadcast", obj)
 
-    def all_gather(self, tensor: torch.Tensor, *args: Any, **kwargs: Any) -> torch.Tensor:
-        self._note_gather("all_gather")
+    def all_gather(self, tensor: torch.Tensor, group: Any = None, sync_grads: bool = False) -> torch.Tensor:
+        if not sync_grads:  # else it is a part of the loss, and right as it is
+            self._note_gather("all_gather")
         return tensor
 
     def reduce(self, tensor: Any, *args: Any, **kwargs: Any) -> Any:
@@ -241,7 +240,8 @@ class OffbeatStrategy(SingleDeviceStrategy):
         if harness.clips_mean:
             vars(extend(self.precision_plugin, _ClippingMean))["_offbeat"] = harness
         self.replica = replica = harness.replica
-        self.global_rank = rank_zero_only.rank = replica.id
+        self._worker = rank_zero_only.rank = replica.id
+        self.global_rank = rank_of(replica.id)
         self.fit = fit = LightningFit(trainer, harness)
         self._states = fit.states
         harness.advise_on_metrics(USE_SUMS)
@@ -279,6 +279,8 @@ class OffbeatStrategy(SingleDeviceStrategy):
         epoch = self._trainer.fit_loop.epoch_loop._offbeat
         with contextlib.nullcontext() if epoch is None else epoch.training_step():
             output = super().training_step(*args, **kwargs)
+        if epoch is not None:
+            epoch.fit.count.note_batch(output, args[0] if args else None)
         if (fit := self.fit) is not None and fit.is_training and len(self.optimizers) > 1:
             losses, fit.losses = fit.losses, []
             fit.harness.exchange(losses)
@@ -332,7 +334,7 @@ class OffbeatStrategy(SingleDeviceStrategy):
             return super().load_checkpoint(checkpoint_path, *args, **kwargs)
         self._harness.warn_once(
             path,
-            f"{path} is only on worker 0's machine, so worker {self.global_rank} uses the run's final model instead: the "
+            f"{path} is only on worker 0's machine, so worker {self._worker} uses the run's final model instead: the "
             "figures of that checkpoint are in worker 0's output",
         )
         checkpoint: dict[str, Any] = trainer._checkpoint_connector.dump_checkpoint(weights_only=True)

@@ -104,7 +104,7 @@ class DataComparison:
         self._remember(source.data, again if is_repeatable else None)
         if has_digests:
             self._digested[source.length] = again
-        if sample:
+        if sample or (is_reference and self._after_restart == "accept"):  # a stream has none
             after_restart = self._after_restart if is_reference else "warn"
             answer = self._request(CompareData(opening, sample, may_help, after_restart))
             if is_reference:

@@ -32,9 +32,7 @@ def data_state(passes: Passes) -> dict[str, Any]:
         if worker.is_clocked or not isinstance(method, ServerMethod)
     }
     rests = [
-        rest._asdict()
-        | {"left": [k for k in rest.left if (series, rest.number, k) not in own]}
-        | {"streamed": [list(partition) for partition in rest.streamed]}
+        rest._asdict() | {"left": [k for k in rest.left if (series, rest.number, k) not in own]} | {"streamed": []}
         for rest in done.rests
     ]
     return state | {"passes": done.passes, "length": done.length, "rests": rests}

@@ -21,6 +21,7 @@ class _Lead(NamedTuple):
     kind: type[Any]  # the scheduler's original class
     due: Callable[[], int]
     around: Callable[[], AbstractContextManager[None]]
+    on_argument: Callable[[], None] = lambda: None
 
 
 def can_advance(scheduler: Any) -> bool:
@@ -40,10 +41,15 @@ def follows(scheduler: Any) -> bool:
     return hasattr(type(scheduler), "_offbeat_lead")
 
 
-def follow(scheduler: Any, due: Callable[[], int], around: Callable[[], AbstractContextManager[None]]) -> None:
-    """From now on ``scheduler.step()`` advances it to ``due()`` steps; with arguments it steps once. All its steps are
-    taken inside of ``with around()``."""
-    _subclass(scheduler, _Lead(_lead(scheduler).kind, due, around), step=_step)
+def follow(
+    scheduler: Any,
+    due: Callable[[], int],
+    around: Callable[[], AbstractContextManager[None]],
+    on_argument: Callable[[], None] = lambda: None,
+) -> None:
+    """From now on ``scheduler.step()`` advances it to ``due()`` steps. With arguments it calls ``on_argument``, and steps
+    once. All its steps are taken inside of ``with around()``."""
+    _subclass(scheduler, _Lead(_lead(scheduler).kind, due, around, on_argument), step=_step)
 
 
 def counts_updates(scheduler: Any) -> bool:
@@ -110,6 +116,7 @@ def _lead(scheduler: Any) -> _Lead:
 def _step(scheduler: Any, *args: Any, **kwargs: Any) -> None:
     lead = _lead(scheduler)
     if args or kwargs:
+        lead.on_argument()
         with lead.around():
             lead.kind.step(scheduler, *args, **kwargs)
     else:

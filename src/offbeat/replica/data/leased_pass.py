@@ -164,18 +164,23 @@ class LeasedPass:
 
     @property
     def _ends_run(self) -> bool:
-        """Whether this is the main worker's last pass, with a method that commits each step by the end of its pass."""
+        """Whether no later pass would make up for this one, with a method that commits each step by the end of its pass.
+        That holds for the main worker's last pass, and for each pass over a stream."""
         passes = self.passes
         worker = self.worker
         key = self.opening.key
-        is_main_of_several = worker.terms.worker == 0 and worker.terms.has_several
         is_training = key.has_positions and passes.running <= 1
-        if worker.left or not (is_main_of_several and is_training):
+        is_stream = self.opening.length is None and not passes.is_leading
+        if worker.left or not ((passes.is_main or is_stream) and worker.terms.has_several and is_training):
             return False
         has_end = passes.cursor.end is not None and self.opening.length is not None
         is_named = has_end and (key.is_first_of_epoch or key.number == 0)
         commits = worker.is_clocked or only_sends_gradients(worker.terms.method)
-        return commits and worker.may_pause and (is_named or self.indexed.end == self.plan.stop)
+        return (
+            commits
+            and worker.may_pause
+            and (is_stream or is_named or self.plan.may_be_last or self.indexed.end == self.plan.stop)
+        )
 
     def __iter__(self) -> Iterator[list[Any]]:
         while (indices := self._ahead.popleft() if self._ahead else self._next()) is not None:

@@ -1,8 +1,9 @@
-"""A pass over a stream without fixed partitions, because other machines may join, or steps may be shared.
+"""A pass over a stream.
 
-Its items are leased by their numbers, as the minibatches of a data set are. Each worker reads the whole stream, and uses
-the items that it has leased. A lease may lie behind what it has read, if another worker has returned it. So it keeps the
-last items that it has passed over, and for an older one it reads the stream again.
+Its items are leased by their numbers, as the minibatches of a data set are, so those of a lost worker go to another one.
+Each worker reads the whole stream, and uses the items that it has leased. A lease may lie behind what it has read, if a
+worker has returned it. So it keeps the last items that it has passed over, and for an older one it reads the stream
+again. Of an iterator, which allows no second reading, it also keeps the last ones that it has used.
 """
 
 from __future__ import annotations
@@ -44,10 +45,12 @@ class NumberedStream(DataSource):
         """The number of items, once the end was read."""
         self._fetched: dict[int, Any] = {}  # for this worker
         self._restart()
-        self._digest = digest(self._passed[0][0] if self.reach(1) else None)
+        self._digest = passes.ranks.broadcast(digest(self._passed[0][0] if self.reach(1) else None))
 
     def _restart(self) -> None:
-        self._items = self.draws.read()
+        ranks = self.passes.ranks
+        groups = zip(*[self.draws.read()] * ranks.size, strict=False)  # a step needs an item for each rank
+        self._items = (group[ranks.rank] for group in groups)
         self._passed: dict[int, tuple[Any, int]] = {}  # by number: an item and its bytes
         self.read = self._bytes = 0
 
@@ -69,15 +72,17 @@ class NumberedStream(DataSource):
         if index < self.read and index not in self._passed:
             if isinstance(self.source.items, Iterator):
                 raise ValueError(
-                    f"another worker has returned item {index} of this {self.name}, which can be read only "
+                    f"the run needs item {index} of this {self.name} again, which can be read only "
                     "once: pass an IterableDataset or a DataLoader"
                 )
             self.passes.worker.log.info(f"reading this {self.name} again, up to its item {index}")
             self._restart()
         if not self.reach(index + 1):
             return False
-        self._fetched[index], size = self._passed.pop(index)
-        self._bytes -= size
+        self._fetched[index], size = self._passed[index]
+        if self.passes.alone or not isinstance(self.source.items, Iterator):
+            del self._passed[index]
+            self._bytes -= size
         return True
 
     def order(self, draws_seed: bool = False) -> Iterator[list[Any]]:

@@ -8,14 +8,22 @@ from __future__ import annotations
 import math
 import weakref
 from collections.abc import Callable, Iterator
-from contextlib import suppress
-from typing import NamedTuple, NoReturn
+from contextlib import contextmanager, suppress
+from typing import Any, NamedTuple, NoReturn
 
 from ...errors import LinkLost, RunRefused
 from ...runtime.protocol.accounts.done import Done
 from ...runtime.protocol.accounts.minibatches import COUNTED, Lease, Opening, PassKey
 from ...runtime.protocol.accounts.note_table import MAIN_EPOCH
-from ...runtime.protocol.accounts.requests import A, AskEpoch, HostRequest, KeepLast, RefuseRun, Tell
+from ...runtime.protocol.accounts.requests import (
+    A,
+    AddPart,
+    AskEpoch,
+    HostRequest,
+    KeepLast,
+    RefuseRun,
+    Tell,
+)
 from ...runtime.rendezvous import Rendezvous
 from ...runtime.worker.driver import Driver, raise_refusal
 from ...runtime.worker.lease_book import Share
@@ -34,6 +42,7 @@ from .dummy_steps import Fillers
 from .origins import RunOrigins
 from .run_length import RunLength
 from .sources import Clones
+from .totals import StepTotals
 
 ACCUMULATES = (
     "its script takes one step for {0} minibatches. global_step, every and max_steps count these minibatches, and a worker "
@@ -62,6 +71,8 @@ class PassPlan(NamedTuple):
     """Whether no other pass is expected, unless this one is part of an epoch."""
     needs_step: bool = False
     """Whether the loop is a script's own, which may fail after a pass without any step."""
+    may_be_last: bool = False
+    """Whether the script may save its result after the pass, without saying that its training is over."""
     is_training: bool = False
     """Whether the pass may have steps. `Shard` sets this field and the next."""
     may_share: bool = False
@@ -100,7 +111,7 @@ class Passes:
         self.cursor = Cursor(max_steps)
         self.fillers = Fillers(self.cursor)
         self.attendance = Attendance(worker, self.cursor, self.request)
-        self.length = RunLength(self.notes, self.is_main, self.run_epoch, self.warn_host)
+        self.length = RunLength(self.notes, self.is_main, self.run_epoch, self.warn_host, self.refuse_partial)
         self.clones: Clones = weakref.WeakKeyDictionary()
         self.own_classes = KnownClasses()
         """Those that a job may carry to this worker."""
@@ -122,8 +133,12 @@ class Passes:
         """The number of the last pass that the script has begun: its epoch, if it has one."""
         self.share: Share | None = None
         """Of the last pass that has ended."""
+        self.barriers = 0
+        """How many the script has come to since."""
         self.has_sums = False
         """Whether the script has called `Replica.reduce`."""
+        self.knows_step = False
+        """Whether the script has got the number of a step from the run."""
         self.has_plain_epochs = False
         """Whether the script cannot loop over `epochs`, because an integration numbers its passes."""
         self.ahead_at: int | None = None
@@ -132,6 +147,10 @@ class Passes:
         """Called with the number of a pass that begins."""
         self.before_minibatch: list[Callable[[int, int], None]] = []
         """Called before each minibatch, with the passes and the minibatches that precede it in the run."""
+        self.ask_at_end: Callable[[Any], Any] | None = None
+        """Takes the place of the worker's connection while that has left, and has the run's result: see `Result.ask`."""
+        self.totals: StepTotals | None = None
+        """Those of the last pass for training that has begun, or of a checkpoint."""
         self.lapse = ""
         """Why shared steps can no longer give the result of the script alone, to follow "since"; empty if they can."""
         self._keeps_last = False  # see `expect_intervals`
@@ -202,7 +221,7 @@ class Passes:
         has_all_numbers = last is None or self.has_plain_epochs  # a script's own loop may leave some out
         if has_all_numbers and first is not None and first < epoch:
             missed = f"epoch {first}" if first + 1 == epoch else f"epochs {first} to {epoch - 1}"
-            self.report_missed(f"the end of {missed}")
+            self.report_missed(f"the end of {missed}", is_lacking=False)
         self.notes.write(MAIN_EPOCH, epoch)
 
     def resume(self, done: Done, run: Done, first: int, step: int, start: int) -> None:
@@ -234,6 +253,20 @@ class Passes:
         return self.cursor.steps
 
     @property
+    def is_leading(self) -> bool:
+        """Whether this is the main worker of shared steps, which takes all steps of the run."""
+        return self.worker.owns_run
+
+    @property
+    def takes_whole_steps(self) -> bool:
+        return self.worker.adds_to_model and not self.is_leading
+
+    @property
+    def has_missed_steps(self) -> bool:
+        """Whether this is the main worker, and a count of its own minibatches would be below the run's."""
+        return self.is_main and not self.is_leading and self.minibatches < self.position - 1 - self.cursor.origin
+
+    @property
     def is_at_limit(self) -> bool:
         """Whether the run has taken `Cursor.max_steps`."""
         return self.cursor.max_steps is not None and self.global_step >= self.cursor.max_steps
@@ -260,11 +293,13 @@ class Passes:
             self.cursor.count_from(first + skip - (key.number - epoch) * (length or 0))
         is_last = self.guard.epochs_left == 0 if self._current is not None else is_whole_run
         self.cursor.begin_pass(key, first, length, is_last)
+        if self.totals is None or self.totals.key != key or self.minibatches:
+            self.totals = StepTotals(key)
 
     def leave(self, key: PassKey, share: Share) -> None:
         """Record that the loop over a pass is left, at its end or before, and that this worker has had ``share`` of it."""
         self.running -= 1
-        self.share = share
+        self.share, self.barriers = share, 0
         if key.has_positions:
             self.completed = max(self.completed, key.number + 1)
 
@@ -291,9 +326,26 @@ class Passes:
         if self.running == 1:  # a pass inside of another one is an evaluation
             self.weight = weight
 
+    def note_step_read(self) -> None:
+        self.knows_step = True
+
     def expect_plain_epochs(self) -> None:
-        self.has_plain_epochs = True
+        self.has_plain_epochs = self.knows_step = True
         self.attendance.expect_epochs()
+
+    def count_barrier(self) -> int:
+        """The number of a barrier that the script has come to, since its last pass."""
+        self.barriers += 1
+        return self.barriers
+
+    @contextmanager
+    def asking_at_end(self, ask: Callable[[Any], Any] | None) -> Iterator[None]:
+        """A block with this `ask_at_end`."""
+        self.ask_at_end = ask
+        try:
+            yield
+        finally:
+            self.ask_at_end = None
 
     def note_sum(self) -> None:
         self.has_sums = True
@@ -301,6 +353,11 @@ class Passes:
     def note_lapse(self, cause: str) -> None:
         """Set the `lapse`, unless there is one."""
         self.lapse = self.lapse or cause
+
+    def keep_totals(self, keep: Callable[[str, Callable[[], Any]], Any]) -> None:
+        """Let checkpoints have the `totals`, and continue those of the last one. ``keep`` is `keep_counters`."""
+        saved = keep("totals", lambda: {} if self.totals is None else self.totals.state())
+        self.totals = StepTotals.restored(saved) if saved else None
 
     def expect_objects(self) -> None:
         """Record that the script has registered objects, which the run restores."""
@@ -415,8 +472,12 @@ class Passes:
 
     def request(self, request: HostRequest[A]) -> A:
         """The host's answer to a request. Raises ``ValueError`` if it refuses."""
-        with self.guard.driving():
-            answer = self.worker.patiently(lambda: self.worker.ask(request))
+        answer: A
+        if self.ask_at_end is not None and isinstance(request, Tell | AddPart):
+            answer = self.ask_at_end(request)
+        else:
+            with self.guard.driving():
+                answer = self.worker.patiently(lambda: self.worker.ask(request))
         raise_refusal(answer.bulletin.refused)
         if warning := answer.bulletin.warning:
             self.warn_once(warning, warning)
@@ -442,17 +503,19 @@ class Passes:
             self.worker.report.warnings.append(text[:2000])
         self.warn_once(kind, f"worker {self.worker.terms.worker}: {text}")
 
-    @staticmethod
-    def missed(what: str) -> str:
-        """The warning that the main worker has not been there for ``what``."""
-        return f"it has missed {what}, and with it what its script does there, such as saving"
+    def report_missed(self, what: str, is_lacking: bool = True) -> None:
+        """Tell the terminals at once that the main worker has not been there for ``what``. ``is_lacking``: its script is
+        known to act there."""
+        text = f"it has missed {what}, and with it what its script does there, such as saving"
+        self.tell(text, is_lacking)
 
-    def report_missed(self, what: str) -> None:
-        """Tell the terminals at once that the main worker has `missed` something."""
-        text = self.missed(what)
-        self.warn_once(text, f"worker 0: {text}")
-        if not self.worker.left:
-            self.request(Tell(text))
+    def tell(self, text: str, is_lacking: bool) -> None:
+        """Put ``text`` about this worker on the terminals at once. ``is_lacking``: it says what the run's result lacks,
+        and the run ends as incomplete."""
+        if text not in self._logged:
+            self.warn_once(text, f"worker {self.worker.terms.worker}: {text}")
+            if self.has_host or self.ask_at_end is not None:
+                self.request(Tell(text[:2000], is_lacking))
 
     def report_refusal(self, reason: str) -> None:
         """Tell the host's terminal why this worker, which ``reason`` calls "it", is about to raise an error."""

@@ -30,26 +30,19 @@ MAX_OWED = 32
 """How many changes of other workers a worker remembers, in case its script repeats them."""
 MAX_MERGED = 8
 """How many equal changes may arrive as one, and still cancel as many of the script."""
-NEAR_END = 0.2
-"""A schedule whose rate still changes in each step is unfinished above this share of its peak."""
-NOT_GIVEN = (
-    "a scheduler changes the learning rate within a pass, and counts only the steps of this worker, so with several "
-    "workers its schedule ends unfinished: pass it to the replica, as in Replica(model, optimizer=optimizer, "
-    "scheduler=scheduler), or call replica.schedule(scheduler). With accelerate, prepare it"
-)
 
 
 class RunRates:
     """Keeps the rates of one worker's parameter groups equal to those of the run."""
 
-    def __init__(self, groups: Callable[[], list[Group]], passes: Passes, reports: bool, checks_count: bool) -> None:
-        """``reports``: whether to warn of a scheduler that steps within a pass, and that was not given.
-        ``checks_count``: whether to warn of a rate that follows the script's own count of steps."""
-        self.groups, self.passes, self.reports = groups, passes, reports
-        self.is_schedule_unfinished = False  # see `Progress.is_schedule_unfinished`
+    def __init__(self, groups: Callable[[], list[Group]], passes: Passes) -> None:
+        self.groups, self.passes = groups, passes
+        self.is_by_step = False
+        """Whether the script changes its rates only by the run's counters, and never by a metric of its own worker. It
+        then repeats another worker's change by its next step or never, and a later one is a further change."""
         self._scheduled = set[int]()  # the groups of the schedulers that were given, each by its `_key`
-        self._told = set[int]()  # those of the given schedulers whose steps take an argument
-        self._own_count = OwnCount() if checks_count else None
+        self._own_count = OwnCount()
+        self._is_told = False  # see `note_told`
         self._seen = self._read()  # the rates as they were left in the groups
         self._factors: Numbers = (1.0,) * len(self._seen)  # see `SharedRates.factors`
         self._units: dict[int, float] = {}  # by group: its last rate for the factor 1, which a rate of 0 does not show
@@ -59,7 +52,6 @@ class RunRates:
         self._has_begun = self._is_loaded = False
         self._stepped_in: int | None = None  # the number of the pass of the last step
         self._sent_in: int | None = None  # that of the last change that was sent at once
-        self._peak = 0.0  # the highest rate of a scheduler that was not given
         self._minibatch_in = 0  # that of the present minibatch, which is later if the script lags behind the run
 
     def add_scheduler(self, groups: Sequence[Group]) -> None:
@@ -67,9 +59,9 @@ class RunRates:
         self._scheduled.update(map(_key, groups))
         self._seen = self._read()  # making a scheduler sets its first rates
 
-    def add_told(self, groups: Sequence[Group]) -> None:
-        """Record that the script tells the scheduler of ``groups`` where it is, in the argument of each step."""
-        self._told.update(map(_key, groups))
+    def note_told(self) -> None:
+        """Record that the script tells a scheduler where it is, in the argument of a step."""
+        self._is_told = True
 
     def note_loaded(self) -> None:
         """Record that the script has loaded a scheduler from a checkpoint, whose rates have the changes so far."""
@@ -100,21 +92,16 @@ class RunRates:
                 passes.request(CheckIn())
             self._begin()
         is_within, self._stepped_in = self._stepped_in == passes.number, passes.number
-        if unknown := self.of_unknown_schedulers():  # their changes cannot be told from others
+        is_told, self._is_told = self._is_told, False
+        if self.of_unknown_schedulers():  # their changes cannot be told from others
             before, self._seen = self._seen, self._read()
-            is_comparable = is_within and passes.running and len(before) == len(self._seen) > 0
-            if all(_key(self.groups()[k]) in self._told for k in unknown):
-                self._watch_count(bool(is_comparable) and before != self._seen)
-            elif self.reports and is_comparable and any(before[k] != self._seen[k] for k in unknown):
-                passes.warn_host("scheduler", NOT_GIVEN)
-                self._peak = max(self._peak, *(before[k] for k in unknown))
-                self.is_schedule_unfinished = any(self._seen[k] > NEAR_END * self._peak for k in unknown)
-            elif is_comparable:
-                self.is_schedule_unfinished = False
+            self._watch_count(is_within and before != self._seen)
             return
         self._notice()
+        if self.is_by_step:
+            self._owed.clear()
         run, is_changed, self._is_changed = worker.shared_rates, self._is_changed, False
-        self._watch_count(is_changed and is_within and not self._scheduled)
+        self._watch_count(is_within and (is_told or (is_changed and not self._scheduled)))
         if is_changed and (run is None or run.number <= passes.number):
             self._offer(passes.position if is_within else 0)
         elif run is None or (run.number, run.position) > (max(self._minibatch_in, passes.number), passes.position):
@@ -128,15 +115,13 @@ class RunRates:
                 self._owed.append(factors)
 
     def _watch_count(self, is_set: bool) -> None:
-        """Warn if the rates that the script sets follow its own count. ``is_set``: it has set one since its last step."""
-        if self._own_count is None:
-            return
+        """Refuse rates that follow the script's own count. ``is_set``: it has set one since its last step."""
         # the position never goes back, so it says nothing about a minibatch that lies before one of an earlier step
         is_in_order = self.passes.position > self.passes.cursor.stepped
         if not (is_set and is_in_order and self._seen and self.passes.running):
             self._own_count.forget()
-        elif self._own_count.is_shown_by(self.passes.position, self._seen[0]):
-            self.passes.warn_host("own count", OWN_COUNT)
+        elif self._own_count.is_shown_by(self.passes.position, self._seen[0], self.passes.knows_step):
+            self.passes.refuse_partial("rate", OWN_COUNT)
 
     def _begin(self) -> None:
         """Begin with the rates of the run, if it has any."""

@@ -11,6 +11,7 @@ from collections.abc import Callable
 from ...runtime.protocol.accounts.note_table import EPOCH_RANGE, MAX_STEPS
 from ...runtime.protocol.accounts.note_values import EpochRange
 from ...runtime.worker.run_notes import RunNotes
+from ..per_worker import Kind
 
 MAX_EMPTY = 1000
 """How many passes a script may begin after the run's last step, in order to come to its own."""
@@ -21,11 +22,18 @@ ENDLESS = (
 
 
 class RunLength:
-    """``await_start`` returns when the main worker has begun. ``warn`` is `Passes.warn_host`."""
+    """``await_start`` returns when the main worker has begun. ``warn`` is `Passes.warn_host`, and ``refuse`` is
+    `Passes.refuse_partial`."""
 
     def __init__(
-        self, notes: RunNotes, is_main: bool, await_start: Callable[[], object], warn: Callable[[str, str], None]
+        self,
+        notes: RunNotes,
+        is_main: bool,
+        await_start: Callable[[], object],
+        warn: Callable[[str, str], None],
+        refuse: Callable[[Kind, str], None],
     ) -> None:
+        self._refuse = refuse
         self._notes = notes
         self._is_main = is_main
         self._await_start = await_start
@@ -73,8 +81,7 @@ class RunLength:
         return range(own.start, stop)
 
     def note_pass_after_end(self) -> None:
-        """Warn if the script keeps waiting for steps that the run will not take. Raises ``ValueError`` if that is
-        because its own limit is higher."""
+        """Raise ``ValueError`` if the script keeps waiting for steps that the run will not take. A lone one is warned."""
         self._empty += 1
         if self._empty <= MAX_EMPTY:
             return
@@ -84,6 +91,7 @@ class RunLength:
                     f"max_steps = {own}: the run has ended at step {stop}, as worker 0 has set it, and this script does "
                     "not leave its loop: give all machines the same settings"
                 )
+        self._refuse("counter", ENDLESS)
         self._warn("endless", ENDLESS)
 
 

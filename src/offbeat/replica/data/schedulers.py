@@ -3,6 +3,9 @@
 A script sizes its scheduler for all minibatches, as in ``OneCycleLR(optimizer, total_steps=epochs * len(loader))``. One
 of N workers takes about one N-th of them, so counting its own steps would end the schedule far too early. A restarted
 worker would also begin the schedule again.
+
+A scheduler of torch or timm that the script has not passed on is *adopted*. Nothing says how the script uses it, so the
+run is refused unless that is after each step or between passes.
 """
 
 from __future__ import annotations
@@ -19,7 +22,8 @@ from torch.optim.lr_scheduler import CosineAnnealingWarmRestarts, CyclicLR, Redu
 
 from ...runtime.protocol.accounts.note_table import SCHEDULER_PASSES, SCHEDULER_UNIT
 from ...runtime.protocol.accounts.note_values import PassLine, Per
-from .following import advance, can_advance, counts_updates, follow, follow_updates, steps_taken
+from ..instances import instances
+from .following import advance, can_advance, counts_updates, follow, follow_updates, follows, steps_taken
 from .passes import Passes
 from .rates import Group, RunRates
 
@@ -30,6 +34,15 @@ PAST_END = (
     "its {} is past the end of its schedule, at step {} of the run. A counter of the script counts only this worker's "
     "steps: use replica.global_step instead, and end the run with Replica(..., max_steps=)"
 )
+IRREGULAR = (
+    "its script does not step its {} once after each step, so that cannot follow the steps of the run. Step it always, "
+    "join phases by SequentialLR, and pass it as Replica(model, optimizer=optimizer, scheduler=scheduler), or prepare it "
+    "with accelerate"
+)
+BASES = ("torch.optim.lr_scheduler", "LRScheduler"), ("timm.scheduler.scheduler", "Scheduler")
+"""The modules and classes of the schedulers that are adopted."""
+SEARCH_SHARE = 0.1
+"""The most of its time that a worker spends on looking for new schedulers, if its passes are very short."""
 
 
 def checked(given: Any, optimizer: Any) -> list[Any]:
@@ -76,10 +89,18 @@ def _groups(scheduler: Any) -> list[Group]:
     return list(getattr(getattr(scheduler, "optimizer", None), "param_groups", ()))
 
 
-class Schedulers:
-    """The schedulers of one replica."""
+def _outermost(schedulers: list[Any]) -> list[Any]:
+    """Those that are no part of another one, which steps them."""
+    values = (value for scheduler in schedulers for value in vars(scheduler).values())
+    parts = {id(part) for value in values for part in (value if isinstance(value, list | tuple) else [value])}
+    return [scheduler for scheduler in schedulers if id(scheduler) not in parts]
 
-    def __init__(self, passes: Passes, rates: RunRates) -> None:
+
+class Schedulers:
+    """The schedulers of one replica. It ``adopts`` some unless a library's loop steps them."""
+
+    def __init__(self, passes: Passes, rates: RunRates, adopts: bool) -> None:
+        self.adopts = adopts
         self.passes = passes
         self.rates = rates
         self.others: list[Any] = []
@@ -88,7 +109,10 @@ class Schedulers:
         self._followed: list[Any] = []
         self._unused: list[Any] = []  # those that have not stepped here yet
         self._dues: list[StepsDue] = []
+        self._overflows = 0  # steps that a scaler has skipped
+        self._next_search: float | None = None  # None before the first one
         if not passes.alone:
+            passes.before_pass.append(lambda _: self.adopt())
             passes.before_minibatch.append(self._before_minibatch)
 
     @property
@@ -101,29 +125,79 @@ class Schedulers:
         """The schedulers that the replica knows."""
         return list({id(each): each for each in (*self._given, *self._followed, *self.others)}.values())
 
-    def add(self, scheduler: Any) -> None:
+    def add(self, scheduler: Any, is_adopted: bool = False) -> None:
         """Let a scheduler of the script follow the run. Alone, and if it needs an argument, it stays as it is."""
         require_scheduler(scheduler)
         if scheduler in self._given:
             return
+        is_late = self._next_search is not None
+        if is_late:  # a script may make a new one for each epoch
+            self._drop(
+                [
+                    due
+                    for due in self._dues
+                    if due.is_late and due.scheduler.__class__.__name__ == type(scheduler).__name__
+                ]
+            )
         self._given.append(scheduler)
         if self.passes.alone:
             return
+        name = type(scheduler).__name__ if is_late else str(len(self._given))
         if counts_updates(scheduler):
-            self._follow_updates(scheduler)
-        elif _takes_argument(scheduler):
-            self.rates.add_told(_groups(scheduler))
-        else:
-            due = self.steps_due(scheduler, str(len(self._given)))
-            worker = self.passes.worker
-            self.follow(scheduler, lambda: steps_taken(scheduler) + 1 if worker.left else due())
+            self._follow_updates(scheduler, name)
+        elif not _takes_argument(scheduler):
+            due = self.steps_due(scheduler, name, is_late)
+            worker, count = self.passes.worker, self._checked(due) if is_adopted else due
+            self.follow(scheduler, lambda: steps_taken(scheduler) + 1 if worker.left else count())
             if due.unit is Per.CALL:
                 advance(scheduler, worker.terms.step * worker.terms.workers)
 
-    def _follow_updates(self, scheduler: Any) -> None:
+    def _drop(self, dues: list[StepsDue]) -> None:
+        """Leave the schedulers of these ``dues`` out of checkpoints, if the script has stepped them."""
+        for due in (due for due in dues if due.unit is not None and steps_taken(due.scheduler) > 0):
+            self._dues.remove(due)
+            self._given.remove(due.scheduler)
+            self._followed.remove(due.scheduler)
+
+    def adopt(self) -> None:
+        """`add` the schedulers that the script has made for its optimizer since the last call, and has not passed on."""
+        passes, groups, began = self.passes, self.rates.groups(), self.passes.worker.now()
+        if passes.running or not (self.adopts and passes.has_host) or began < (self._next_search or began):
+            return
+        if any("initial_lr" in group for group in groups):  # which each scheduler adds
+            own, found = set(map(id, groups)), (one for base in BASES for one in instances(*base))
+            ours = [one for one in found if not own.isdisjoint(map(id, _groups(one)))]
+            for scheduler in sorted(_outermost(ours), key=lambda one: type(one).__name__):
+                counts = counts_updates(scheduler) or (can_advance(scheduler) and not _takes_argument(scheduler))
+                if counts and not follows(scheduler):
+                    self.add(scheduler, is_adopted=True)
+        self._next_search = began + (passes.worker.now() - began) / SEARCH_SHARE
+
+    def note_overflow(self) -> None:
+        """Record a step that a scaler skips. A script may then leave out the step of its scheduler."""
+        self._overflows += 1
+
+    def _checked(self, due: StepsDue) -> Callable[[], int]:
+        """``due`` for an adopted scheduler. At a worker that takes all steps, each call is one step, as it is alone."""
+        passes, worker = self.passes, self.passes.worker
+        last = passes.guard.steps - self._overflows
+
+        def count() -> int:
+            nonlocal last
+            steps, is_repeated = passes.guard.steps - self._overflows, due.minibatches == passes.minibatches
+            has_gap, last = steps > last + 1, steps
+            if not passes.running:
+                return due()
+            if is_repeated or (has_gap and passes.takes_whole_steps):
+                passes.refuse_partial("rate", IRREGULAR.format(type(due.scheduler).__name__))
+            return due.next_step() if passes.is_leading or not worker.terms.has_several else due()
+
+        return count
+
+    def _follow_updates(self, scheduler: Any, name: str) -> None:
         """Give a scheduler of timm the run's number of updates, in place of the script's."""
         passes = self.passes
-        per_update = StepsDue(scheduler, self.passes, str(len(self._given)))
+        per_update = StepsDue(scheduler, self.passes, name)
         self.rates.add_scheduler(_groups(scheduler))
         update = follow_updates(scheduler, lambda own: per_update() if passes.running else own, self.rates.scheduling)
 
@@ -133,9 +207,9 @@ class Schedulers:
 
         passes.before_minibatch.append(catch_up)
 
-    def steps_due(self, scheduler: Any, name: str) -> StepsDue:
+    def steps_due(self, scheduler: Any, name: str, is_late: bool = False) -> StepsDue:
         """A `StepsDue` that is told of each minibatch."""
-        self._dues.append(StepsDue(scheduler, self.passes, name))
+        self._dues.append(StepsDue(scheduler, self.passes, name, is_late))
         return self._dues[-1]
 
     def follow(self, scheduler: Any, due: Callable[[], int]) -> None:
@@ -144,7 +218,7 @@ class Schedulers:
             self._followed.append(scheduler)
             self._unused.append(scheduler)
             self.rates.add_scheduler(_groups(scheduler))
-        follow(scheduler, due, self._stepping)
+        follow(scheduler, due, self._stepping, self.rates.note_told)
 
     def by_epochs(self, scheduler: Any) -> Callable[[int], None]:
         """The function that advances ``scheduler`` to an epoch: see `Replica.epochs`."""
@@ -173,9 +247,9 @@ class Schedulers:
         self._find_loaded()
         for due in self._dues:
             due.before_minibatch(passes, minibatches)
-            may_miscount = self.passes.cursor.max_steps is None and self.passes.worker.terms.has_several
+            may_miscount = self.passes.cursor.max_steps is None and self.passes.has_missed_steps
             if due.is_past_end(minibatches) and may_miscount:
-                self.passes.warn_host("past its end", PAST_END.format(type(due.scheduler).__name__, minibatches))
+                self.passes.refuse_partial("counter", PAST_END.format(type(due.scheduler).__name__, minibatches))
         self.rates.before_minibatch(passes)
 
 
@@ -190,8 +264,11 @@ class StepsDue:
     its scheduler before its first step.
     """
 
-    def __init__(self, scheduler: Any, passes: Passes, name: str) -> None:
-        """``name`` tells its notes from those of other schedulers."""
+    def __init__(self, scheduler: Any, passes: Passes, name: str, is_late: bool = False) -> None:
+        """``name`` tells its notes from those of other schedulers. ``is_late``: the script has made it inside of its loop
+        over the epochs, so that its schedule begins with the next pass."""
+        self.is_late = is_late
+        self._origin = 0  # the position at which its schedule has begun
         self.scheduler = scheduler
         self.passes = passes
         self.name = name
@@ -220,7 +297,7 @@ class StepsDue:
             self.per_step[max(since_last, 1)] += 1
             size = max(self.per_step, key=lambda n: (self.per_step[n], n))
             unit = size
-            due = passes.position // size
+            due = (passes.position - self._origin) // size
         elif passes.completed and self.per_step:  # the next call within a pass counts its last minibatches
             unit = self.unit
             due = 0
@@ -236,6 +313,14 @@ class StepsDue:
         if passes.has_host and unit is not None and unit != self.unit:
             self.unit = unit
             passes.notes.write(SCHEDULER_UNIT.of(self.name), unit)
+        return due
+
+    def next_step(self) -> int:
+        """One step more than it has taken, which is due at the present minibatch from now on."""
+        self()
+        due = steps_taken(self.scheduler) + 1
+        if isinstance(self.unit, int):
+            self._origin = self.passes.position - due * self.unit
         return due
 
     def is_past_end(self, minibatches: int) -> bool:
@@ -273,6 +358,8 @@ class StepsDue:
         self._is_called = False
         if is_first:
             self._joined_after = passes
+            if self.is_late:
+                self._origin = self.passes.cursor.next_training[1] - steps_taken(self.scheduler)
             if minibatches and not self.unit:
                 self.unit = self.passes.notes.read(SCHEDULER_UNIT.of(self.name))
             if self.unit is Per.PASS:
@@ -280,4 +367,4 @@ class StepsDue:
                 advance(self.scheduler, (passes - self._line.origin) // self._line.stride)
         is_in_use = is_first or is_called  # without a call, the script may have ended this schedule
         if is_in_use and isinstance(self.unit, int):
-            advance(self.scheduler, minibatches // self.unit)
+            advance(self.scheduler, (minibatches - self._origin) // self.unit)

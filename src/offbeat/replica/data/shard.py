@@ -12,6 +12,7 @@ import torch
 from torch.utils.data import DataLoader, IterableDataset
 
 from ...core.copies import copy_of
+from ...overlay.workers import own_data
 from ...runtime.protocol.accounts.minibatches import PassKey
 from ...runtime.worker.lease_book import Share
 from ...shared_steps.script.micro_batches import MicroBatches
@@ -27,7 +28,6 @@ from .loader_state import LoaderState
 from .passes import Passes, PassPlan
 from .resized_pass import ResizedPass, sized_pass
 from .sources import AccumulatedSource, DataSource, LoaderSource, SequenceSource, StreamSource
-from .streamed_pass import StreamedPass, has_partitions
 
 T = TypeVar("T")
 
@@ -38,7 +38,7 @@ class Shard(Generic[T]):
     Its length is that of the whole pass. Other attributes are those of the data.
     """
 
-    current_pass: IndexedPass | StreamedPass | BystanderPass
+    current_pass: IndexedPass | BystanderPass
     """The pass from which the last item was requested."""
 
     def __init__(
@@ -153,9 +153,6 @@ class Shard(Generic[T]):
         if passes.worker.has_other_data and not plan.may_share:
             self.current_pass = BystanderPass(key, passes.first(plan), self._first_item)
             return self.current_pass.items(skip, share)
-        if isinstance(source, StreamSource) and not self._is_leased(source, key):
-            self.current_pass = StreamedPass(passes, source, key, plan)
-            return self._partition(self.current_pass, skip, share)
         leased: LeasedPass
         if isinstance(source, StreamSource):
             leased = LeasedStream(IndexedStream(passes, source, key, plan), share)
@@ -167,14 +164,6 @@ class Shard(Generic[T]):
         if self._steps is not None and plan.is_training:
             return self._by_role(self._steps, leased, skip)
         return self._leases(leased, skip)
-
-    def _partition(self, streamed: StreamedPass, skip: int, share: Share) -> Generator[Any]:
-        """The items of this worker's partition of a stream."""
-        if self._steps is not None and streamed.plan.is_training:
-            self._steps.rule_out("each of them reads its own part of a stream, in a run without --invite")
-            self._steps.begin_pass(self._accumulate or 1)
-        with closing(streamed.items(skip, share)) as items:
-            yield from map(self._as_whole_step, items)
 
     def _leases(self, leased: LeasedPass, skip: int) -> Generator[Any]:
         """The items of a pass that has no shared steps."""
@@ -209,17 +198,6 @@ class Shard(Generic[T]):
                     if not is_to_help():
                         return
 
-    def _is_leased(self, stream: StreamSource, key: PassKey) -> bool:
-        """Whether the items of a stream are leased. Otherwise each worker has a partition, and never reads an item twice."""
-        passes = self._passes
-        if passes.ranks.size > 1:
-            return False
-        if passes.worker.terms.has_invitation:
-            return True
-        may_share = self._sharing is not None and self._sharing.may_share(self._accumulate or 1)
-        is_repeatable = not isinstance(stream.items, Iterator)  # whole steps may need an item again
-        return may_share and is_repeatable and not has_partitions(passes, key)
-
     def _track_order(self, key: PassKey, resumes: bool) -> None:
         """See `RunOrigins.track`. Runs on other data, or with another model, have another subject."""
         source = self._source
@@ -249,6 +227,8 @@ class Shard(Generic[T]):
         share = Share(key)
         plan = self._training_plan() if is_training else self._plan._replace(is_whole_run=False)
         steps = guard.steps
+        if isinstance(self._data, range):
+            passes.note_step_read()
         passes.enter(key, has_fixed_data=isinstance(source, DataSource) and not isinstance(self._data, range))
         try:
             if is_watched and is_training:
@@ -269,15 +249,22 @@ class Shard(Generic[T]):
                     guard.unfinished = True  # the end of a nested pass has reset it
                     if state is not None:
                         state.done = max(state.done, current.done * (self._accumulate or 1))
-                    with passes.skips.watching(current.opening) if is_watched else nullcontext():
-                        yield item
+                    is_shared = isinstance(item, MicroBatches) and item.part.is_shared
+                    watching = passes.skips.watching(current.opening) if is_watched else nullcontext()
+                    try:
+                        with watching, nullcontext() if is_shared else own_data():
+                            yield item
+                    finally:
+                        if is_training and passes.totals is not None and isinstance(item, MicroBatches):
+                            passes.totals.add(item.part, with_records=is_watched or plan.needs_step)
                     model.recover()  # first, so that the pass has the minibatches that are to be repeated
         finally:
             passes.leave(key, share)
             if is_training and passes.is_at_limit:  # also if the script has left the loop itself
                 guard.unfinished = False
                 guard.epochs_left = 0
-        share.whole = current.end - current.first - skip
+                share.whole = max(0, passes.global_step - max(passes.cursor.next_training[1] + skip, plan.start))
+        share.whole = max(0, current.end - max(current.first + skip, plan.start))
         if key.has_positions:
             goes_on = is_training and not (plan.is_whole_run or current.end == plan.stop)
             is_cut_short = passes.position < current.end and passes.stopped()  # nobody takes the remaining steps

@@ -364,7 +364,7 @@ class AccumulatedSource(DataSource):
 
 
 class StreamSource:
-    """Any other iterable: see `streamed_pass` and `leased_stream`."""
+    """Any other iterable: see `leased_stream`."""
 
     kind = "stream"
 

@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-import gc
-import sys
 import weakref
 from collections.abc import Iterator
 from typing import Any
 
+from ..instances import instances
 from ..process import USE_REDUCE, WorkerProcess
 from ..process_group import has_process_group
 
@@ -24,19 +23,19 @@ _tended = weakref.WeakValueDictionary[int, Any]()  # by id, because the hash of 
 
 
 def take_care_of(metric: Any) -> None:
-    """Leave it to the caller to complete a ``metric``, or to warn of it."""
+    """Leave it to the caller to complete a ``metric``, or to refuse it."""
     _tended[id(metric)] = metric
 
 
-def report_plain_fabric(process: WorkerProcess) -> None:
-    """Warn if the script has a ``Fabric`` that does not know of the other workers."""
-    fabrics = (fabric for module in FABRICS for fabric in _instances(module, "Fabric"))
+def refuse_plain_fabric(process: WorkerProcess) -> None:
+    """Refuse the run if the script has a ``Fabric`` that does not know of the other workers."""
+    fabrics = (fabric for module in FABRICS for fabric in instances(module, "Fabric"))
     if any(fabric.world_size == 1 and not hasattr(fabric, "_offbeat") for fabric in fabrics):
-        process.tell("fabric", PLAIN_FABRIC)
+        process.refuse("process", PLAIN_FABRIC)
 
 
 class MetricWatch:
-    """Warns of metrics of torchmetrics that the training loop of a ``process`` updates."""
+    """Refuses the run if the training loop of a ``process`` updates a metric of torchmetrics."""
 
     def __init__(self, process: WorkerProcess) -> None:
         self.cure = USE_REDUCE
@@ -48,9 +47,10 @@ class MetricWatch:
         self._minibatches += 1
         metrics = list(self._updated())
         if self._minibatches == FIRST and not has_process_group():  # in which a metric sums by itself
-            metrics = list(filter(_wants_all, _instances("torchmetrics.metric", "Metric")))
+            metrics = list(filter(_wants_all, instances("torchmetrics.metric", "Metric")))
         if self._minibatches == LAST and metrics:
-            self._process.note_own_minibatches(f"compute() of torchmetrics' {type(metrics[0]).__name__}", self.cure)
+            call = f"compute() of torchmetrics' {type(metrics[0]).__name__}"
+            self._process.note_own_minibatches(call, self.cure, "metric")
             metrics = []
         self._counts = [(weakref.ref(one), one._update_count) for one in metrics]
 
@@ -66,15 +66,3 @@ def _wants_all(metric: Any) -> bool:
     """Whether a metric is meant to cover all processes."""
     is_log = type(metric).__name__ == "_ResultMetric"  # of Lightning
     return getattr(metric, "sync_on_compute", False) and not is_log
-
-
-def _instances(module: str, name: str) -> list[Any]:
-    """The objects of a class, if the script has imported its ``module``. Their libraries keep no list of them."""
-    if (base := getattr(sys.modules.get(module), name, None)) is None:
-        return []
-    kinds = [base]
-    for kind in kinds:
-        kinds += kind.__subclasses__()
-    ids = set(map(id, kinds))
-    # a list of all objects would hold the tuples that other threads are filling, and those would get a SystemError
-    return [one for one in gc.get_referrers(*kinds) if id(type(one)) in ids]

@@ -1,7 +1,8 @@
 """Finds a learning rate that a script computes from a count of its own steps, such as that of ``enumerate``.
 
-A worker's position in the run advances by uneven jumps. A rate that follows the run changes in proportion to each jump.
-One that follows the worker's own count changes by the same amount, however far the run has moved.
+A script that sets a new rate in each step, and does not ask for the run's step, can only have such a count. One that asks
+may do so just for its log. But a worker's position in the run advances by uneven jumps, and a rate that follows the run
+changes in proportion to each. One that follows the worker's own count changes by the same amount.
 """
 
 from __future__ import annotations
@@ -9,9 +10,8 @@ from __future__ import annotations
 import math
 
 OWN_COUNT = (
-    "its script changes the learning rate by the same amount in each of its steps, however many the run has taken in "
-    "between. A counter or enumerate counts only this worker's steps, so the schedule will not reach its end: compute "
-    "the rate, or the argument of the scheduler, from replica.global_step"
+    "its script changes the learning rate with each of its own steps, however many the run has taken in between, so the "
+    "schedule would not reach its end. Compute the rate, or the argument of the scheduler, from replica.global_step"
 )
 UNEVEN = 1.45
 """Two jumps are uneven from this ratio on."""
@@ -30,12 +30,15 @@ class OwnCount:
         """Record a step that tells nothing: it begins a pass, is out of order, or has no new rate."""
         self._steps.clear()
 
-    def is_shown_by(self, position: int, rate: float) -> bool:
-        """Record a step. Returns whether the rates so far follow the worker's own count."""
+    def is_shown_by(self, position: int, rate: float, knows_step: bool) -> bool:
+        """Record a step. Returns whether the rates so far follow the worker's own count. ``knows_step``: the script has
+        got the number of a step from the run."""
         self._steps = [*self._steps[-2:], (position, rate)]
         if len(self._steps) == 3:
             (p0, r0), (p1, r1), (p2, r2) = self._steps
-            if p0 < p1 < p2 and (r1 - r0) * (r2 - r1) > 0:
+            if not knows_step:
+                self._votes += p2 - p0 > 2
+            elif p0 < p1 < p2 and (r1 - r0) * (r2 - r1) > 0:
                 jumps, changes = math.log((p2 - p1) / (p1 - p0)), math.log((r2 - r1) / (r1 - r0))
                 if abs(jumps) >= math.log(UNEVEN):  # the ratio of the logarithms is near 0 or near 1
                     self._votes += (abs(changes / jumps) < 0.2) - (changes / jumps > 0.5)

@@ -210,7 +210,7 @@ class Skips:
             return
         if self._pass.key.is_in_epoch or self._pass == self._trained:
             if not self.count and self.worker.terms.has_several:
-                others = "" if self._pass.partitions else "; other workers get it, and all further ones that it skips"
+                others = "; other workers get it, and all further ones that it skips"
                 self.worker.log.warning(f"worker {self.worker.terms.worker} has skipped {leases[0]}{others}")
             self.count += len(leases)
 

@@ -147,6 +147,7 @@ class Host(Actor[ServerMachine | CoordinatorMachine]):
         self.is_written = False  # whether `close` has written the last snapshot and the model
         self.ending = ""  # what the host does after the end of the run, as text for users
         self.verdict = ""  # why the run has failed although it is complete: see `Trace.verdict`
+        self.lacks = ""  # what its result lacks: see `Trace.shortfalls`
         self._abandoned: Tensor | None = None  # the model [d] before the run went back, while that may be undone
         self.computations = Computations(self.network.wake)
         self.network.staging.is_computing = self.computations.delay
@@ -715,7 +716,7 @@ class Host(Actor[ServerMachine | CoordinatorMachine]):
             return self.stop_requested == was_stopped and not self.stop_repeated
 
         description = files_of(self.machine.admission, self.machine.model_state)
-        reception.hand_out(description, self.verdict or self.failure, goes_on)
+        reception.hand_out(description, self.verdict or self.failure or self.lacks, goes_on)
         self.ending = "ending"
 
     def _write_last(self, watch: Callable[[], None]) -> bool:
@@ -762,9 +763,12 @@ class Host(Actor[ServerMachine | CoordinatorMachine]):
         machine, pilot = self.machine, self.machine.records.pilot
         shortfalls = [] if self.config.shard[0] else machine.records.checks.shortfalls()
         findings = [("failed" if each.is_failure else "incomplete", each.text) for each in shortfalls]
+        if skipped := machine.records.checks.skipped:
+            findings.append(("warning", skipped))
         if pilot is not None and (verdict := pilot.verdict(self.seconds)) is not None:
             findings.append((verdict.what, verdict.text + self._write_best_model()))
         self.verdict = "\n".join(text for what, text in findings if what == "failed")
+        self.lacks = "\n".join(text for what, text in findings if what == "incomplete")
         self.has_passed = machine.is_done and not (shortfalls or self.verdict)
         findings = [(what, text) for what, text in findings if what != "failed"]
         for what, text in findings:

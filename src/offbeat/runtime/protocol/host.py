@@ -33,7 +33,7 @@ from .accounts.leases import Leases
 from .accounts.lifecycle import MAIN_PATIENCE, End, RunLifecycle
 from .accounts.minibatches import MAIN
 from .accounts.note_table import SHARING
-from .accounts.requests import ReadNote, WriteNote
+from .accounts.requests import RequestAtEnd
 from .config import RunConfig
 from .hosting.admission import Admission, NumberInUse, OtherKind, Parse, Refusal
 from .hosting.needs import Needs
@@ -424,9 +424,10 @@ class HostMachine(ABC, Generic[S]):
             case f.AskModel():
                 self._on_ask_model(session, frame)
             case f.AskHost(request) if session.state == State.ENDING:
-                session.require(isinstance(request, ReadNote | WriteNote), f"sends {type(request).__name__}")
-                assert isinstance(request, ReadNote | WriteNote)
-                self._send(session, f.HostAnswer.of(self.dispatcher.answer_at_end(session.ender, request)))
+                session.require(isinstance(request, RequestAtEnd), f"sends {type(request).__name__}")
+                assert isinstance(request, RequestAtEnd)
+                answer = self.dispatcher.answer_at_end(session.ender, request, [each.ender for each in self._enders()])
+                self._send(session, f.HostAnswer.of(answer))
             case _:
                 self._on_worker_frame(session, frame, payload)
 
@@ -691,6 +692,9 @@ class HostMachine(ABC, Generic[S]):
         """Answer each `AwaitEnd` whose stage is reached. Workers that are not there are awaited for one time-out."""
         enders = self._enders()
         for session in enders:
+            if self.leases.refusal and session.stage not in ("", "now"):  # its script must not save a result
+                self._dismiss(session, self.leases.refusal, "refused")
+                continue
             if session.stage != "now":
                 is_saving = session.stage == "saved" and any(o.ender == 0 and o is not session for o in enders)
                 is_training = bool(self.sessions.keys() - self.leases.helpers)

@@ -98,7 +98,6 @@ class Remarks(NamedTuple):
     rate: float | None = None
     scheduled: bool = False
     settings: Sequence[list[float]] = ()
-    is_schedule_unfinished: bool = False
     objective: Objective = "fixed"
     vitals: tuple[SupportsFloat, SupportsFloat] | None = None
     shared: Callable[[], dict[str, float]] = dict  # is called after the step, whose closure may end the sharing
@@ -425,7 +424,7 @@ class Driver(ABC):
             self.shared_rates,
         )
         report.absent = [*remarks.absent]
-        report.objective, report.is_schedule_unfinished = remarks.objective, remarks.is_schedule_unfinished
+        report.objective = remarks.objective
         if remarks.vitals is not None:
             report.vitals[len(report.losses) - 1] = float(remarks.vitals[0]), float(remarks.vitals[1])
         if shared := remarks.shared():

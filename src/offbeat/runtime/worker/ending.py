@@ -7,7 +7,7 @@ save the result, and tell the others by a note what it has saved.
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Literal, TypeVar
 
 import torch
@@ -98,9 +98,13 @@ class Ending:
             shares.append(form.unpack(host.receive(f.Model, "the result", form.bytes)[1], model.state_device))
         return shares[0] if fragments is None else fragments.join_shares(shares)
 
-    def set_result(self, x: Tensor, fragments: Fragments | None) -> None:
-        """Make ``x`` [d] the parameters that the run ships: see `result`."""
+    def set_result(
+        self, x: Tensor, fragments: Fragments | None, buffers: Sequence[tuple[f.StateTensor, Tensor]]
+    ) -> None:
+        """Make ``x`` [d] the parameters that the run ships, with these changed ``buffers``: see `result`."""
         for k, host in enumerate(self.hosts):
+            for frame, part in buffers:
+                host.send(frame, part)
             share = x if fragments is None else fragments.share(x, k, len(self.hosts))
             host.send(f.SetValues(True), Form.of(share).pack(share))
         self._wait("now")

@@ -73,6 +73,8 @@ class FrozenState:
         """The entries that were replaced by those of the run."""
         self.average: AveragedModel | None = None
         """See `Replica.moving_average`."""
+        self.exported = set[str]()
+        """Keys that count as changed, because an adapter's file needs them and the host has no copy of its base."""
         self.has_joined = False
         """Whether the worker has joined before. When it joins again, it keeps its state, which training has changed."""
 
@@ -111,7 +113,7 @@ class FrozenState:
         """Report no changes when the worker leaves, because they may not come from training."""
         self.has_joined = False
 
-    def changed(self, done: bool) -> Iterator[tuple[StateTensor, Tensor]]:
+    def changed(self, done: bool, only_buffers: bool = False) -> Iterator[tuple[StateTensor, Tensor]]:
         """The tensors of the ``state_dict`` that the script has changed, replaced or added, each part as a frame and its
         payload. Only their bytes can tell, because a write to ``.data`` leaves no other trace.
 
@@ -128,8 +130,10 @@ class FrozenState:
         ):
             if not keys or id(t) in trained or entry.name in self._trained or entry.name in sealed or _is_sealed(t):
                 continue
+            if only_buffers and (not entry.buffer or entry.name.startswith(AVERAGE)):
+                continue
             t, k = local(t.detach()), numbers.get(entry)
-            if k is None:
+            if k is None or (done and not self.exported.isdisjoint(keys)):
                 differs = True
             elif done or entry.buffer:
                 differs = digest(t) != self.digests[k]
@@ -140,6 +144,18 @@ class FrozenState:
                     StateTensor(count, TensorChange(entry, keys, done, age * entry.name.startswith(AVERAGE)), offset),
                     part,
                 )
+
+    @property
+    def omission(self) -> str:
+        """What the run's result needs of this state, and cannot get; empty if there is nothing."""
+        sealed = {self.entries[k].name for k in self.sealed}
+        if unsent := [key for key, name in self.keys if key in self.exported and name in sealed]:
+            return f"the adapter's file lacks {unsent[0]}, which is quantized: call save_pretrained in the script"
+        saved = {name for _, name in self.keys}
+        changed = (k for k, entry in enumerate(self.entries) if entry.buffer and entry.name in saved)
+        if not self.whole and (k := next(filter(self.has_changed, changed), None)) is not None:
+            return f"model.pt lacks the buffers of the sharded model, such as {self.entries[k].name}: save them in the script"
+        return ""
 
     def has_changed(self, k: int) -> bool:
         """Whether entry ``k`` differs from what the host knows of it."""

@@ -16,7 +16,7 @@ from torch import Tensor
 
 from ..._base.formats import OtherVersion
 from ..._base.log import WORKER
-from ...errors import LinkLost, MessageRejected, MustRestart, NumberTaken, UpdateRefused
+from ...errors import LinkLost, MessageRejected, MustRestart, NumberTaken, RunRefused, UpdateRefused
 from ...kernels import background
 from ..io.network import ProcessNetwork
 from ..io.reactor import Owner
@@ -370,6 +370,8 @@ def checked_answer(request: HostRequest[A], answer: Response, name: str) -> A:
 def refusal(frame: f.Refused, name: str) -> BaseException:
     """The exception for a host's refusal: a `LinkLost` if the worker may join again, `MustRestart` if another process of
     it may, else a ``ValueError``."""
+    if frame.reason.startswith(RunRefused.PREFIX):
+        return RunRefused(frame.reason.removeprefix(RunRefused.PREFIX))
     if frame.code == "restart":
         return MustRestart(frame.reason)
     if frame.code == "taken":

@@ -125,15 +125,14 @@ def test_minibatches_of_a_dead_worker_are_leased_during_a_later_pass() -> None:
     assert draw(leases, 0, pass_(2), 9) == [(0, 0), (0, 1)]
 
 
-def test_a_lone_worker_may_restart_with_other_examples() -> None:
-    """It gets a warning. With several workers the pass is refused, because one could train on what another tests on."""
+def test_a_restart_with_other_examples_is_refused() -> None:
+    """The worker could train on what it has tested on."""
     leases = new_leases(0)
     assert draw(leases, 0, pass_(0, order="loader a examples"), 2) == [(0, 0), (0, 1)]
     use(leases, 0)
     leases.join(0)
     grant = Dispatcher(leases).answer(0, LeaseRequest(pass_(0, order="loader a others"), minibatches=9))
-    assert [lease.minibatch for lease in grant.leases] == [2, 3]
-    assert "other examples or another order than before this worker restarted" in grant.bulletin.warning
+    assert "--data-may-differ" in grant.bulletin.refused
     leases.join(1)
     assert (
         "is over other examples at this worker"

@@ -11,6 +11,7 @@ from offbeat.runtime.worker.run_notes import RunNotes
 pytestmark = pytest.mark.quick
 
 STORED = {
+    "what the result lacks": ['["worker 0: it has missed step 20"]'],
     "sharing of steps": ["8", "whole"],
     "forced sharing of steps": ["true", "false"],
     "launched as exact": ["true", "false"],

@@ -47,7 +47,6 @@ FULL = Progress(
     is_back=True,
     since_reply=0.1,
     shared_rates=SharedRates(0, 0, 1, 0, (0.1,), (1.0,)),
-    is_schedule_unfinished=True,
     marks=[(0, [1.0])],
     shared={0: {"spared": 0.5}},
 )
@@ -66,7 +65,7 @@ def test_a_merged_report_has_every_field():
 
 
 def checks_of(leases):
-    return Checks(RunLifecycle(RunConfig(), leases, (), 0.0, False))
+    return Checks(RunLifecycle(RunConfig(), leases, (), 0.0, False), Dispatcher(leases).notes)
 
 
 @pytest.mark.parametrize(("other", "differ"), [([1.0, 2.0001], False), ([1.0, 2.2], True), ([1.0], True)])
@@ -129,18 +128,24 @@ def test_all_reduce_fails_if_the_optimizers_of_its_peers_take_different_steps(cl
 @METHODS
 def test_a_run_says_how_many_minibatches_have_led_to_no_step(clock, method):
     trace = run_with(clock, method, lambda replica: lambda k: replica.step() if k % 16 else replica.zero_grad())
-    assert trace.shortfalls == ["8 of 128 minibatches have led to no step, because the script has skipped them"]
+    text = "8 of 128 minibatches have led to no step, because the script has skipped them"
+    assert [notice.text for notice in trace.notices].count(text) == 1
     assert not trace.verdict
+    assert not trace.shortfalls
 
 
 @METHODS
 @pytest.mark.parametrize("is_given", [False, True])
-def test_a_run_says_that_its_schedule_has_not_ended(clock, method, is_given):
+def test_a_schedule_comes_to_its_end_also_if_it_is_not_passed(clock, method, is_given):
+    schedulers = []
+
     def prepare(replica):
         scheduler = torch.optim.lr_scheduler.LinearLR(replica, 1.0, 0.0, 4 * len(DATA))
+        schedulers.append(scheduler)
         if is_given:
             replica.schedule(scheduler)
         return lambda _: (replica.step(), scheduler.step())
 
     trace = run_with(clock, method, prepare, 4)
-    assert ["has not reached its end" in text for text in trace.shortfalls] == [True] * (not is_given)
+    assert max(scheduler.last_epoch for scheduler in schedulers) == 4 * len(DATA)
+    assert not trace.shortfalls

@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from dataclasses import astuple
 from typing import Any, assert_never, cast
 
+from ...._base.log import printable
 from ....checkpoints.line import CheckpointLine
 from ....errors import RunRefused
 from ....whole_steps.lead_limit import LeadLimit
@@ -16,12 +17,15 @@ from .jobs import Role
 from .leases import Leases
 from .main_passes import MainPasses
 from .minibatches import MAIN, Opening, PassKey
-from .note_table import TABLE
+from .note_table import LACKING, TABLE
 from .notes import Notes
 from .origins import SEEDED, Origins
 from .pass_table import KEPT
 from .samples import Samples
 from .shared_rates import SharedRates, newer
+
+MOST_LACKING = 16
+"""How many texts a run keeps about what its result lacks."""
 
 
 class Dispatcher:
@@ -42,6 +46,7 @@ class Dispatcher:
         self.holds_back: Callable[[int], bool] = lambda worker: False  # see `RunLifecycle.holds_back`
         self.role_of: Callable[[int], Role] = lambda worker: Role.STEPS
         self.may_wait = True  # whether the method lets the others train while one worker does not
+        self._barrier: tuple[PassKey, int] | None = None  # the main worker's last `PassBarrier`
         self._held_back: set[int] = set()
         self._finished: dict[int, list[Opening]] = {}  # see `Handback.finished`; of workers that may be ahead
 
@@ -68,26 +73,26 @@ class Dispatcher:
             self.leases.take_back(worker, request.handback)
             if isinstance(request, r.RefuseRun):
                 self.refuse_run(worker, request.text)
-            if self.leases.refusal and not isinstance(request, r.WriteNote | r.AskCheckpoint):  # a resume needs these
+            if self.leases.refusal and not isinstance(
+                request, r.WriteNote | r.AskCheckpoint | r.Tell
+            ):  # a resume needs these
                 raise ValueError(self.leases.refusal)
             self._finished.setdefault(worker, []).extend(request.handback.finished)
             if worker == MAIN and _is_progress(request):
                 self.lead_limit.note_progress()
             if self._must_wait(worker, request):
                 return request.answer_kind(bulletin=r.Bulletin(waits=True))
-            warning = ""
             if isinstance(request, r.CompareData) and worker == MAIN:
                 self._check_restart(request)
             if (opening := opened_by(request)) is not None:
                 self.leases.repeat(worker, self._finished.pop(worker))
-                warning = self.leases.open(worker, opening)
+                self.leases.open(worker, opening)
                 if worker == MAIN:
                     self.main_passes.open(opening)
-                wants_more = isinstance(request, r.AskPlace if opening.partitions else r.LeaseRequest)
+                wants_more = isinstance(request, r.LeaseRequest)
                 if wants_more and self.lead_limit.holds_within(worker, opening):
                     return request.answer_kind(bulletin=r.Bulletin(waits=True))
             answer = cast(r.A, self._carry_out(worker, cast(r.AnyRequest, request)))
-            answer.bulletin.warning = answer.bulletin.warning or warning
         except ValueError as error:
             answer = request.answer_kind(bulletin=r.Bulletin(refused=str(error)))
         self.complete(answer.bulletin, worker)
@@ -157,8 +162,14 @@ class Dispatcher:
         training = {other for other, stay in leases.roster.others(worker).items() if not stay.is_ahead}
         return self.may_wait and bool(training - self._held_back)
 
-    def answer_at_end(self, worker: int, request: r.ReadNote | r.WriteNote) -> r.Response:
-        """Like `answer`, for a worker that has left."""
+    def answer_at_end(self, worker: int, request: r.RequestAtEnd, others: Iterable[int] = ()) -> r.Response:
+        """Like `answer`, for a worker that has left. The scripts of the ``others`` have left too, and go on."""
+        try:
+            if isinstance(request, r.AddPart):
+                present = {*others, *self.leases.not_beyond(request.part.key)}
+                return r.SumSoFar(self.sums.add(worker, request.part, present))
+        except ValueError as error:
+            return r.SumSoFar(bulletin=r.Bulletin(refused=str(error)))
         answer = self._carry_out(worker, request)
         answer.bulletin.others = self.tallies.of_others(worker)
         return answer
@@ -173,7 +184,7 @@ class Dispatcher:
                     self.sums.note_taker(grant.leases[0].key, worker)
                 return grant
             case r.AskPlace(opening):
-                return leases.place(worker, opening)
+                return leases.place(opening)
             case r.EndPass(opening, length):
                 leases.end(opening.key, length)
                 if worker == MAIN:
@@ -192,7 +203,7 @@ class Dispatcher:
                 return r.Noted(bulletin=r.Bulletin(warning=warning))
             case r.AskEpoch(epochs):
                 leases.expect_epochs(epochs)
-                return r.RunEpoch(leases.epoch(worker), leases.stopped, complete=leases.left <= 0)
+                return r.RunEpoch(leases.epoch(), leases.stopped, complete=leases.left <= 0)
             case r.StayNear(slack):
                 self.lead_limit.tie(slack)
             case r.StopRun():
@@ -218,6 +229,16 @@ class Dispatcher:
                 self.learn_rates(None if worker in leases.helpers else rates)
             case r.AddPart(part):
                 return r.SumSoFar(self.sums.add(worker, part, leases.not_beyond(part.key)))
+            case r.Tell(text, is_lacking):
+                known, text = self.notes.value(LACKING) or [], f"{self.name_of(worker)}: {printable(text)}"
+                if is_lacking and text not in known and len(known) < MOST_LACKING:
+                    self.notes.set(LACKING, [*known, text])
+            case r.PassBarrier(key, count):
+                if worker == MAIN:
+                    self._barrier = key, count
+                is_behind = self._barrier is None or self._barrier[0] != key or self._barrier[1] < count
+                is_beyond = key.number < 0 and leases.has_begun  # a barrier before the first pass
+                return r.Barrier(is_behind and not is_beyond and MAIN in leases.not_beyond(key))
             case r.AskCheckpoint():
                 return r.CheckpointTerms()
             case r.AskTally():
@@ -227,7 +248,7 @@ class Dispatcher:
                 return r.Assignment()
             case r.AskMove() | r.Lead():
                 return r.Assignment()
-            case r.CheckIn() | r.AskStandby() | r.Tell() | r.DeclareSharing() | r.RefuseRun():
+            case r.CheckIn() | r.AskStandby() | r.DeclareSharing() | r.RefuseRun():
                 pass
             case _:
                 assert_never(request)

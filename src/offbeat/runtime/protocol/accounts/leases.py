@@ -29,9 +29,7 @@ waits for the others. If there are none, the passes in between are *owed*, and i
 
 If a script asks for it, the very last minibatch of a pass is kept for worker 0, so that its loop reaches the end.
 
-In a run with an invitation or with shared steps, the items of a *stream* are leased by their numbers. In other runs each
-worker has a *partition*: number i of n has the items i, i + n, ... The host only records how far each partition is used,
-so that a restarted worker continues there. A stream that was stored in one form can be continued in the other.
+The items of a *stream* are leased by their numbers too. Its length is known once a worker has read its end.
 
 Memory: a few numbers for each unfinished pass, one for each pass that is over before an earlier one, and all leases
 and offers.
@@ -53,6 +51,7 @@ from .pass_record import Numbered, Pass, mismatch
 from .pass_table import PassTable
 from .requests import Grant, Handback, LeaseRequest, PassPlace
 from .roster import Roster, Stay
+from .samples import OTHER_AFTER_RESTART
 
 MAX_GRANT = 10_000
 """The most minibatches in one answer."""
@@ -123,31 +122,22 @@ class Leases:
 
     # passes
 
-    def open(self, worker: int, opening: Opening) -> str:
-        """Let a worker take minibatches from a pass from now on. Returns a warning, or an empty text. Raises
-        ``ValueError`` if the run has the pass with another length or order."""
+    def open(self, worker: int, opening: Opening) -> None:
+        """Let a worker take minibatches from a pass from now on. Raises ``ValueError`` if the run has the pass with another
+        length or order."""
         self._lead_to(worker, opening)
-        warning = self._register(worker, opening)
+        self._register(worker, opening)
         self._compare_length(opening)
-        if (pass_ := self.passes.get(opening.key)) is not None:
-            if opening.partitions:
-                pass_.to_partitions(opening.partitions)
-                pass_.advance_partition(worker, 0)
-            elif pass_.partitions:
-                self.passes.lease_stream(opening.key)
         stay = self.roster.stay(worker)
         stay.current = opening
         reached = max(opening.number, stay.reached.get(opening.series, 0))
         stay.reached[opening.series] = reached
         self.roster[worker].came[opening.series] = reached
-        return warning
 
     @property
     def has_begun(self) -> bool:
         """Whether the run has its start: a minibatch was leased, here or before the snapshot."""
-        if self.used or self.leased:
-            return True
-        return any(any(pass_.streamed.values()) or pass_.returned for pass_ in self.passes.values())
+        return bool(self.used or self.leased) or any(pass_.returned for pass_ in self.passes.values())
 
     @property
     def is_closed(self) -> bool:
@@ -169,8 +159,6 @@ class Leases:
         pass_ = self.passes.get(PassKey(series, newest))
         if pass_ is None:
             return leaves_gap
-        if pass_.partitions:
-            return False
         is_left_to_main = self.shares_steps and worker != MAIN  # which takes the steps of a pass in their order
         return leaves_gap or not (pass_.is_exhausted if is_left_to_main else pass_.drained)
 
@@ -225,15 +213,14 @@ class Leases:
         if opening.number >= newest.number:
             self._newest[opening.series] = opening
 
-    def _register(self, worker: int, opening: Opening) -> str:
-        """Add a pass unless it is known or over, or nothing is left to lease. Returns and raises as `open`."""
+    def _register(self, worker: int, opening: Opening) -> None:
+        """Add a pass unless it is known or over, or nothing is left to lease. Raises as `open`."""
         if min(opening.number, opening.length or 0) < 0:
             raise ValueError(f"a pass {str(opening)[:100]} is invalid: number and length must be at least 0")
-        warning = ""
         pass_ = self.passes.get(opening.key)
         if pass_ is None:
             if self.passes.is_over(opening.key) or self.left <= 0:
-                return ""
+                return
             pass_ = self._add(opening)
         elif pass_.length == opening.length and pass_.order in (opening.order, UNOPENED):
             pass_.order = opening.order
@@ -241,8 +228,10 @@ class Leases:
         elif worker == MAIN and pass_.is_provisional:
             self._withdraw(opening.key)
             pass_ = self._add(opening)
+        elif pass_.length == opening.length and worker == MAIN and (pass_.is_restored or len(self.roster.present) == 1):
+            raise ValueError(OTHER_AFTER_RESTART.format("with other examples or in another order"))
         else:
-            warning = self._reorder(pass_, opening)
+            raise ValueError(mismatch(opening, pass_))
         if pass_.is_restored:
             pass_.is_restored = False
             self._note_length(opening)
@@ -251,12 +240,11 @@ class Leases:
         if worker == MAIN:
             pass_.is_provisional = False
             pass_.has_main_limit = True
-        return warning
 
     def _add(self, opening: Opening) -> Pass:
         key = opening.key
         pass_ = self.passes.add(opening)
-        pass_.is_provisional = not opening.partitions
+        pass_.is_provisional = True
         self._note_length(opening)
         if self.numbered is not None and key.series in (COUNTED, EPOCHS):
             self.numbered.advance(pass_, key.number)
@@ -272,19 +260,6 @@ class Leases:
             self.give_back(worker, [lease for lease in stay.held if lease.key == key])
             if stay.key == key:
                 stay.current = None
-
-    def _reorder(self, pass_: Pass, opening: Opening) -> str:
-        """Accept another order if no worker has the earlier one, since a refusal would end the run. Returns a warning."""
-        is_in_use = len(self.roster.present) > 1 and not pass_.is_restored
-        if is_in_use or pass_.length != opening.length:
-            raise ValueError(mismatch(opening, pass_))
-        pass_.order = opening.order
-        pass_.streamed = {}
-        return (
-            f"pass {opening.number} has other examples or another order than before this worker restarted, so "
-            "some are used twice and others never: set a seed before the DataLoader is created, and give "
-            "random_split a generator"
-        )
 
     def replace_data(self, opening: Opening) -> None:
         """Continue an unfinished pass at the same index, with the length and the order of ``opening``."""
@@ -320,14 +295,10 @@ class Leases:
         if key in self.passes:
             self.passes[key].keeps_last = True
 
-    def place(self, worker: int, opening: Opening) -> PassPlace:
+    def place(self, opening: Opening) -> PassPlace:
         """What a worker cannot know by itself about a pass without a length."""
         pass_ = self.passes.get(opening.key)
-        if pass_ is None:
-            return PassPlace(opening.first)
-        later = self.passes.get(opening.key.following)
-        is_past = later is not None and later.has_partition_of(worker)
-        return PassPlace(pass_.first, tuple(pass_.progress), is_past)
+        return PassPlace(opening.first if pass_ is None else pass_.first)
 
     def skip(self, key: PassKey, count: int) -> None:
         """Mark the first ``count`` minibatches of a pass as used before the run, unless one was leased already."""
@@ -358,7 +329,7 @@ class Leases:
             grant.order = ""
         if request.is_last and not (grant.leases or self.stopped):
             others = (lease for stay in self.roster.others(worker).values() for lease in stay.held)
-            grant.wait = any(lease.series == current.series for lease in others)
+            grant.wait = any(lease.series == current.series and lease.number <= current.number for lease in others)
         if grant.wait or grant.leases:
             self.roster.stay(worker).completed = None
         return grant
@@ -488,12 +459,9 @@ class Leases:
     # ending leases
 
     def use(self, worker: int, leases: Sequence[Lease]) -> None:
-        """Mark minibatches, or items of a stream, as used by a worker."""
+        """Mark minibatches as used by a worker."""
         if leases:
             self.roster.stay(worker).round = len(leases)
-        for lease in leases:
-            if (stream := self.passes.get(lease.key)) is not None and stream.partitions:
-                stream.advance_partition(worker, lease.minibatch + 1)
         for _, _, key in self._end_leases(worker, leases):
             self.used += 1
             self.roster[worker].is_sound = True
@@ -561,13 +529,9 @@ class Leases:
         return opening.number + 1 == self.epochs if opening.key.is_in_epoch else opening.is_whole_run
 
     def offer(self, worker: int, leases: Sequence[Lease], trained: Iterable[Opening] = ()) -> None:
-        """Record that a worker's script has skipped minibatches or items of a stream, and has ``trained`` in passes."""
+        """Record that a worker's script has skipped minibatches, and has ``trained`` in passes."""
         for opening in trained:
             self.used -= self.passes.note_step(opening)
-        for lease in leases:
-            if (stream := self.passes.get(lease.key)) is not None and stream.partitions:
-                stream.advance_partition(worker, lease.minibatch + 1)
-                stream.given_up += 1
         for pass_, index, key in self._end_leases(worker, leases):
             if pass_ is None:
                 continue
@@ -610,12 +574,13 @@ class Leases:
         coming = set(self.not_beyond(key)) if has_more else ()
         return any(other in coming or self.roster.stay(other).holds(key) for other in others)
 
-    def epoch(self, worker: int = MAIN) -> int:
-        """The epoch that the run is in. If the epochs are streams, it is that of ``worker``'s partition."""
+    def epoch(self) -> int:
+        """The epoch that the run is in. No later epoch can use the items of a stream, so it may be an earlier one."""
         epochs = {key.number: pass_ for key, pass_ in self.passes.items() if key.is_first_of_epoch}
-        if streams := [number for number, pass_ in epochs.items() if pass_.partitions]:
-            begun = (number for number in streams if epochs[number].has_partition_of(worker))
-            return max(begun, default=min(streams))
+        if owed := [
+            number for number, pass_ in epochs.items() if pass_.length is None and pass_.drained and pass_.returned
+        ]:
+            return min(owed)
         newest = self.passes.newest(EPOCHS)
         is_owed = any(pass_.drained and pass_.waiting for pass_ in epochs.values())
         is_unfinished = any(key.number == newest for key in self.passes if key.is_in_epoch)
@@ -624,7 +589,7 @@ class Leases:
     def front(self, worker: int) -> Lease | None:
         """See `Bulletin.front`."""
         opening = self.roster.stay(worker).current
-        if opening is None or opening.partitions:
+        if opening is None:
             return None
         key = self._front_pass(opening)
         if (pass_ := self.passes.get(key)) is not None:
@@ -735,7 +700,7 @@ class Leases:
             pass_ = self.passes[key]
             state = pass_.state(self.roster.held_of(key))
             left = sorted(state["returned"] + state["retries"])
-            rests.append(Rest(key.number, pass_.length, pass_.order, pass_.first, pass_.next, left, pass_.progress))
+            rests.append(Rest(key.number, pass_.length, pass_.order, pass_.first, pass_.next, left, ()))
         return Done(series, self.passes.newest(series) + 1, self.lengths.get(series, 0), rests)
 
     def continue_from(self, done: Done) -> None:
@@ -752,11 +717,11 @@ class Leases:
             left = sorted({index for index in rest.left if index < rest.next})
             pass_ = Pass(rest.length, rest.order, next=rest.next, returned=left, first=rest.first, is_restored=True)
             pass_.streamed = {(partition, count): items for partition, count, items in rest.streamed if count}
-            pass_.partitions = max((count for _, count in pass_.streamed), default=0)
             pass_.drained = rest.number < max(done.number, done.passes - 1)
             self.passes[PassKey(done.series, rest.number)] = pass_
             skipped += rest.next - len(left) - done.length
         self.skipped = max(0, skipped)
+        self.passes.lease_partitions()
 
     # snapshots
 
@@ -784,3 +749,4 @@ class Leases:
         self.passes.over = {series: set(numbers) for series, numbers in state["over"].items()}
         self.passes.past_stepless = state.get("stepless", 0)
         self.passes.update({PassKey(*saved["key"]): Pass.restored(saved) for saved in state["passes"]})
+        self.passes.lease_partitions()

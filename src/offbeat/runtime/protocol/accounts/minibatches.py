@@ -74,7 +74,6 @@ class Opening(NamedTuple):
     order: str  # the kind of data, and a digest of the beginning of its order
     limit: Count | None = None  # minibatches after which the training ends, if that is within this pass
     first: Count = 0  # minibatches of earlier passes
-    partitions: Count = 0  # of a stream; 0: its minibatches are leased
     is_whole_run: bool = False  # whether its script expects no other pass for training
 
     @property
@@ -112,8 +111,3 @@ def remedy(leases: Iterable[Lease]) -> str:
         return f"{rate}, or look for values that are not finite in the data"
     more = f" and {len(named) - 8} more" if len(named) > 8 else ""
     return f"look for values that are not finite in the data of {', '.join(named[:8])}{more}, or {rate}"
-
-
-def is_streamed(index: int, streamed: Iterable[tuple[int, int, int]]) -> bool:
-    """Whether one of the partitions of a stream has used its item ``index``: see `PassPlace.streamed`."""
-    return any(index % partitions == partition and index < used for partition, partitions, used in streamed)

@@ -30,6 +30,8 @@ EPOCH_RANGE = Note("epochs of the run", v.EpochRange, Writer.MAIN, Lifetime.LAUN
 """Of its first loop over epochs."""
 MAIN_EPOCH = Note("epoch of worker 0", int, Writer.MAIN)
 """The first epoch whose end it has not come to."""
+LACKING = Note("what the result lacks", list[str], Writer.HOST)
+"""See `Tell.is_lacking`."""
 OUTPUT = Note("output folder", str, Writer.MAIN, spelling=Spelling.PLAIN)
 """Where its program saves its own files."""
 IDENTITY = Note("identity of the run", str, Writer.MAIN, spelling=Spelling.PLAIN)

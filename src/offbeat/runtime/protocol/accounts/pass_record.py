@@ -11,7 +11,7 @@ from dataclasses import dataclass, field, fields
 from itertools import chain
 from typing import Any, NamedTuple
 
-from .minibatches import MAIN, Opening, is_streamed
+from .minibatches import MAIN, Opening
 
 SET_SEED = (
     "If the program shuffles or splits its data while it prepares them, set a seed before that (in a file of settings, "
@@ -46,7 +46,7 @@ class SavedPass:
     failed: set[int] = field(default_factory=set)  # all minibatches that failed once
     drained: bool = False  # whether a worker has completed it: the rest is for workers at later passes, too
     first: int = 0  # as in `Opening`
-    streamed: dict[tuple[int, int], int] = field(default_factory=dict)  # see `PassPlace.streamed`
+    streamed: dict[tuple[int, int], int] = field(default_factory=dict)  # see `Pass.to_leases`
 
 
 @dataclass
@@ -56,7 +56,6 @@ class Pass(SavedPass):
     served: set[int] = field(default_factory=set)  # workers that have had minibatches of it
     leased: int = 0  # its leases that workers hold
     limit: float = math.inf  # as in `Opening`. It is not saved, because a resumed run may train for longer.
-    partitions: int = 0  # as in `Opening`
     is_whole_run: bool = False  # as in `Opening`
     is_restored: bool = False  # whether it is from a snapshot, and no worker has opened it since
     is_provisional: bool = False  # whether its length and order are only those of other workers than the main one
@@ -66,7 +65,7 @@ class Pass(SavedPass):
     offers: dict[frozenset[int], deque[int]] = field(default_factory=dict)  # by the workers that have skipped them
     skippers: dict[int, frozenset[int]] = field(default_factory=dict)  # the same for offers that were taken
     keeps_last: bool = False  # see `KeepLast`
-    given_up: int = 0  # minibatches that all workers have skipped, or in a stream one
+    given_up: int = 0  # minibatches that all workers have skipped
 
     def __post_init__(self) -> None:
         if self.length is not None:
@@ -93,7 +92,6 @@ class Pass(SavedPass):
             }
         pass_ = cls(**{saved.name: copy(state[saved.name]) for saved in fields(SavedPass) if saved.name in state})
         pass_.returned.sort()
-        pass_.partitions = max((partitions for _, partitions in pass_.streamed), default=0)
         pass_.is_restored = True
         return pass_
 
@@ -123,45 +121,13 @@ class Pass(SavedPass):
         awaits_takers = self.is_training and bool(self.offers)
         return self.is_exhausted and self.next >= self.end and not awaits_takers
 
-    def to_partitions(self, partitions: int) -> None:
-        """Divide the rest of this stream into ``partitions``. If it was leased, they get exactly its unused items."""
-        self.partitions = partitions
-        if self.next:
-            unused = {*self.returned, *self.retries}
-            self.streamed[0, 1] = first = min(unused, default=self.next)
-            for index in sorted(set(range(first, self.next)) - unused):
-                self.streamed[index, index + 1] = index + 1  # a partition whose first item is this one
-            self.next = 0
-            self.returned = []
-            self.retries = []
-            self.end = math.inf  # each partition finds it by itself
-
     def to_leases(self) -> None:
-        """Lease those items of this stream that its partitions have not used."""
-        self.next = max(self.streamed.values(), default=0)
-        first = min(map(self.progress_of, range(self.partitions)))
-        progress = self.progress
-        self.returned = [index for index in range(first, self.next) if not is_streamed(index, progress)]
+        """Lease the unused items of a stream that an earlier release has stored in *partitions*. Number i of n had the items
+        i, i + n, ..., and `streamed` has the index after its last used one."""
+        used = {index for (i, n), end in self.streamed.items() for index in range(i, end, n)}
+        self.next = max(self.streamed.values())
+        self.returned = [index for index in range(self.next) if index not in used]
         self.streamed = {}
-        self.partitions = 0
-
-    @property
-    def progress(self) -> list[tuple[int, int, int]]:
-        """Its `PassPlace.streamed`."""
-        return [(*partition, items) for partition, items in self.streamed.items()]
-
-    def advance_partition(self, worker: int, items: int) -> None:
-        """Record that a worker needs none of the first ``items`` of this stream any longer."""
-        partition = worker % self.partitions, self.partitions
-        self.streamed[partition] = max(items, self.streamed.get(partition, 0))
-
-    def progress_of(self, worker: int) -> int:
-        """How many of the first items of this stream a worker needs no longer."""
-        return self.streamed.get((worker % self.partitions, self.partitions), 0)
-
-    def has_partition_of(self, worker: int) -> bool:
-        """Whether a worker has begun this stream."""
-        return any(partition == worker % partitions for partition, partitions in self.streamed)
 
     @property
     def upcoming(self) -> int:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import math
 from collections.abc import Container
-from itertools import pairwise
 
 from .minibatches import Opening, PassKey
 from .pass_record import Pass
@@ -51,15 +50,16 @@ class PassTable(dict[PassKey, Pass]):
             return False
         return number < self.first.get(series, 0) or number in self.over.get(series, ())
 
-    def lease_stream(self, key: PassKey) -> None:
-        """Lease the rest of a stream that was begun in partitions. Earlier ones are over if all their partitions have
-        gone on, which their own records do not show."""
-        for earlier, later in pairwise(other for other in self.of_series(key.series) if other <= key):
-            pass_ = self[earlier]
-            if pass_.partitions and all(map(self[later].has_partition_of, range(pass_.partitions))):
-                pass_.end = 0
-                self.close(earlier)
-        self[key].to_leases()
+    def lease_partitions(self) -> None:
+        """See `Pass.to_leases`. A pass is over if all partitions have gone on, which its own record does not show."""
+        begun = {key: set(pass_.streamed) for key, pass_ in self.items() if pass_.streamed}
+        for key in sorted(begun):
+            later = begun.get(key.following, set())
+            self[key].to_leases()
+            self[key].drained |= bool(later)
+            if any(later >= {(i, n) for i in range(n)} for _, n in later):
+                self[key].returned, self[key].end = [], 0
+                self.close(key)
 
     def note_step(self, opening: Opening) -> int:
         """Record that a worker has taken a step in a pass, so that those with its series and length are for training.
@@ -78,8 +78,7 @@ class PassTable(dict[PassKey, Pass]):
                 pass_.drained |= self._evaluations.pop(key, None) is not None
                 pass_.is_training = True
                 pass_.has_step = key == opening.key
-                if not pass_.partitions:
-                    mistaken += pass_.offered + pass_.given_up
+                mistaken += pass_.offered + pass_.given_up
                 self[key] = pass_
                 self.close(key)
         if opening.key in self:

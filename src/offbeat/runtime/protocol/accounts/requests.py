@@ -18,7 +18,7 @@ from ..fields import Count, Short
 from .done import Done, Tally
 from .epoch_sums import Part, Whole
 from .jobs import HelperJob, Role
-from .minibatches import Lease, Opening, RunRound
+from .minibatches import Lease, Opening, PassKey, RunRound
 from .samples import Sample
 from .shared_rates import SharedRates
 
@@ -156,10 +156,6 @@ class PassPlace(Response):
 
     first: int = 0
     """The `Opening.first` of the first worker that has opened it."""
-    streamed: Sequence[tuple[int, int, int]] = ()
-    """Of a stream: partitions, each as i, n, and the index of the item after the last one used."""
-    is_past: bool = False
-    """Of a stream: whether the worker was at a later pass before it was restarted."""
 
 
 class AskPlace(PassRequest[PassPlace]):
@@ -382,10 +378,25 @@ def note_request(name: str, text: str | None) -> HostRequest[NoteText]:
     return ReadNote(name) if text is None else WriteNote(name, text)
 
 
+class Barrier(Response):
+    """Whether the main worker's script has yet to come to a barrier."""
+
+    is_closed: bool = False
+
+
 class Tell(HostRequest[Noted]):
     """Sends a warning for the terminals at once. One in a report would be lost with its round."""
 
     text: Annotated[str, msgspec.Meta(max_length=2000)]
+    is_lacking: bool = False
+    """Whether it says what the run's result lacks."""
+
+
+class PassBarrier(HostRequest[Barrier]):
+    """Reports that the script has come to its barrier number ``count`` after the pass ``key``."""
+
+    key: PassKey
+    count: Count
 
 
 class RefuseRun(HostRequest[Noted]):
@@ -425,9 +436,11 @@ class AskTally(HostRequest[OwnTally]):
 AnyRequest = (
     CheckIn | LeaseRequest | AskPlace | EndPass | SkipFirst | KeepLast | CompareData | AskEpoch | StopRun | AskDone
     | ContinueFrom | ReadNote | WriteNote | ShareRates | AddPart | AskTally | AskStandby | Tell | DeclareSharing | AskJob
-    | StayNear | Lead | AskMove | AskOrigin | AskCheckpoint | AskMainPass | RefuseRun
+    | StayNear | Lead | AskMove | AskOrigin | AskCheckpoint | AskMainPass | RefuseRun | PassBarrier
 )  # fmt: skip
+RequestAtEnd = ReadNote | WriteNote | Tell | AddPart
+"""What a worker may ask after it has left."""
 AnyResponse = (
     CheckpointTerms | Noted | Grant | PassPlace | RunEpoch | DoneSoFar | NoteText | SumSoFar | OwnTally | Assignment
-    | MainPass
+    | MainPass | Barrier
 )  # fmt: skip

@@ -1,4 +1,4 @@
-"""What a host checks of its run: all minibatches have led to steps, peers have one model, and schedules have ended.
+"""What a host checks of its run: all minibatches are used, peers have one model, and no worker misses a part of the result.
 
 The other checks are made at once, where they apply: `samples` compares the workers' data, and `model_state` follows the
 tensors that are not trained.
@@ -11,6 +11,8 @@ from collections import OrderedDict
 from typing import NamedTuple
 
 from ..accounts.lifecycle import RunLifecycle
+from ..accounts.note_table import LACKING
+from ..accounts.notes import Notes
 from ..wire.frames import Progress
 
 UNUSED = 0.01
@@ -26,25 +28,24 @@ class Shortfall(NamedTuple):
     """A check that does not hold."""
 
     text: str
-    is_failure: bool  # else the script may have meant it
+    is_failure: bool  # else the model is sound, and the result lacks something
 
 
 class Checks:
     """Of one run."""
 
-    def __init__(self, lifecycle: RunLifecycle) -> None:
+    def __init__(self, lifecycle: RunLifecycle, notes: Notes) -> None:
+        self.notes = notes
         self.lifecycle = lifecycle
         self.leases = lifecycle.leases
         self.findings: list[str] = []
         """What other checks have found incomplete."""
-        self._unfinished: dict[int, bool] = {}  # the last `Progress.is_schedule_unfinished` of each worker
         self._marks: OrderedDict[int, tuple[int, list[float]]] = OrderedDict()  # by round: the first peer, and its mark
         self._origin: list[float] | None = None  # the first mark
         self._parted = ""
 
     def observe(self, worker: int, report: Progress) -> str:
         """Take note of a report about gradients. Returns a warning if it is the first to show that models differ."""
-        self._unfinished[worker] = report.is_schedule_unfinished
         for round, mark in report.marks if not self._parted else ():
             other, theirs = self._marks.setdefault(round, (worker, mark))
             self._origin = self._origin or mark
@@ -65,7 +66,7 @@ class Checks:
         if leases.refusal:
             return [Shortfall(leases.refusal, True)]
         found = [Shortfall(self._parted, True)] if self._parted else []
-        found += [Shortfall(text, False) for text in self.findings]
+        found += [Shortfall(text, False) for text in (*self.findings, *(self.notes.value(LACKING) or ()))]
         found += [Shortfall(text, True) for text in leases.other_lengths[:1]]
         if unused := leases.unused:
             text = (
@@ -79,17 +80,14 @@ class Checks:
         if self.lifecycle.lacks_main:
             text = "the script of worker 0 has not come to its end, so it has not saved its result. Resume the run for that"
             found.append(Shortfall(text, False))
-        if stepless := leases.stepless:
-            total = leases.used + stepless
-            text = f"{stepless:,} of {total:,} minibatches have led to no step, because the script has skipped them"
-            found.append(Shortfall(text, False))
-        if len(self._unfinished) > 1 and any(self._unfinished.values()) and not leases.stopped:
-            text = (
-                "the learning rate schedule has not reached its end, because it has counted the steps of one "
-                "worker only: pass the scheduler to the replica, as in Replica(model, optimizer=..., scheduler=...)"
-            )
-            found.append(Shortfall(text, False))
         return found
+
+    @property
+    def skipped(self) -> str:
+        """Says how many minibatches the scripts of all workers have skipped, as they would alone; empty if none."""
+        stepless = self.leases.stepless
+        text = f"{stepless:,} of {self.leases.used + stepless:,} minibatches have led to no step, because the script has skipped them"
+        return text if stepless else ""
 
 
 def _differ(mark: list[float], other: list[float], origin: list[float]) -> bool:

@@ -45,6 +45,8 @@ HELD = (
     "the other workers wait for {}, which would otherwise miss its next checkpoint. To keep them busy, save and evaluate "
     "less often, or launch on the fastest machine"
 )
+SAME_DATA = "Each worker needs all data, so do not split them by a rank or by replica.id"
+"""If a launched worker begins with other data than the main one, that may have only a part of them."""
 AHEAD = (
     "its script is at pass {}, and waits until the run has come there. If the run has not just gone back to a "
     "saved state, the script has read a file of another training: delete that, and start it again"
@@ -81,7 +83,7 @@ class Records:
         self.pilot: Pilot | None = None  # once the run has begun
         self.kept = BestModel(0)  # by the number of its snapshot; 0: none
         self.told: set[str] = set()  # see `tell`
-        self.checks = Checks(lifecycle)
+        self.checks = Checks(lifecycle, dispatcher.notes)
         self.stopped: set[int] = set()  # workers that have left because they were asked to, and have not come back
         self.sent_away: set[int] = set()  # likewise for too many bad updates
         self.is_suspect: Callable[[int], bool] = lambda worker: False  # see `Screen.is_suspect`
@@ -122,7 +124,7 @@ class Records:
         answer = self.dispatcher.answer(session.worker, request)
         bulletin = answer.bulletin
         opening = opened_by(request)
-        if session.worker == 0 and opening and (isinstance(request, LeaseRequest) or opening.partitions):
+        if session.worker == 0 and opening and isinstance(request, LeaseRequest):
             self.lifecycle.begin()
         if opening and self.leases.roster.stay(session.worker).is_ahead:
             session.last_active = self._clock()
@@ -132,6 +134,10 @@ class Records:
             session.last_active = self._clock()
             if self.dispatcher.lead_limit.waited > NOTICEABLE:
                 self.announce_once(HELD.format(self.dispatcher.name_of(MAIN)))
+        is_new = 0 < session.worker < self.config.workers and session.joins == 1 and not self.steps.get(session.worker)
+        if bulletin.refused and opening and is_new and not self.leases.refusal:
+            self.dispatcher.refuse_run(session.worker, f"{bulletin.refused}. {SAME_DATA}")
+            bulletin.refused = self.leases.refusal
         if bulletin.refused and self.leases.refusal:
             self.announce_once(bulletin.refused)
         elif bulletin.refused:
@@ -187,7 +193,7 @@ class Records:
 
     def usage_with(self, worker: int, report: f.Progress, steps: int) -> Usage:
         """That of the run, once it has recorded a ``report`` that covers ``steps`` steps."""
-        held = self.leases.roster.stay(worker).held  # the items of a partition are not counted
+        held = self.leases.roster.stay(worker).held
         used = self.leases.used + sum(lease in held for lease in report.used)
         return Usage(Minibatches(used), Steps(sum(self.steps.values()) + steps))
 

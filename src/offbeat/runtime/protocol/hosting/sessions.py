@@ -61,7 +61,7 @@ DUE: dict[State, Kinds] = {
     State.QUEUED: ANYTIME,
     State.JOINING: ANYTIME | {f.StateTensor, f.StateTaken, f.Model},
     State.SUPPLYING: ANYTIME | {f.StateTensor},
-    State.ENDING: ANYTIME | {f.AwaitEnd, f.AskModel, f.AskHost, f.SetValues},
+    State.ENDING: ANYTIME | {f.AwaitEnd, f.AskModel, f.AskHost, f.SetValues, f.StateTensor},
     State.CALLING: frozenset(),
     State.COMPUTING: JOINED | SHARED | ANSWERS | {f.Push, f.AskModel, f.AskHost, f.Model},
     State.PUBLISHING: ANYTIME | ANSWERS | {f.MovePiece},

@@ -138,7 +138,8 @@ class StateTransfers(Generic[S]):
             if session.buffers is None
             else set(session.buffers[0].entries) - set(session.buffers[1])
         )
-        change, joined = frame.change, self.sessions.get(session.worker) is session
+        change = frame.change
+        joined = self.sessions.get(session.worker) is session or (session.state == State.ENDING and not session.ender)
         session.require(
             k in due if change is None else joined and change.entry.valid,
             f"sends StateTensor {k}, which was not requested",
@@ -172,6 +173,8 @@ class StateTransfers(Generic[S]):
         if frame.change is not None:
             entry, keys, done, age = frame.change
             steps = self.records.steps.get(session.worker, 0) - session.first_step if done else 0
+            if session.state == State.ENDING:  # they belong to the weights that the main worker has chosen
+                age = sum(self.records.steps.values())
             state.offer(Changed.of(entry, keys, torch.cat(arrival.parts), age or steps))
         elif requested:
             self._keep(session, arrival, vault)

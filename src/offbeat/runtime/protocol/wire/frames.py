@@ -322,8 +322,6 @@ class Progress(Frame, tag=10):
     """Whether it is the empty one of a worker that has stood by."""
     shared_rates: SharedRates | None = None
     """The newest learning rates that a script has set, as far as the worker knows."""
-    is_schedule_unfinished: bool = False
-    """Whether a scheduler that counts only this worker's steps is still far from its end."""
     marks: list[tuple[Count, Annotated[list[float], Meta(max_length=1024)]]] = []
     """Of a peer whose model is that of all peers: some rounds, each with a sample of the parameters at its beginning."""
     shared: Annotated[dict[Count, dict[Figure, float]], BY_GRADIENT] = {}
