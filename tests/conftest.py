@@ -38,6 +38,7 @@ from tests.support.virtual_runs import Clock, virtual_clock
 
 os.environ.pop("KUBERNETES_SERVICE_HOST", None)  # in a pod, stopped workers would have another exit status
 os.environ["OFFBEAT_ALLOW_CPU"] = "1"  # on a machine with a GPU, each run would have a warning
+os.environ["OFFBEAT_USE_ALL"] = "1"  # as `_all_workers` does, for other processes
 os.environ["HF_HUB_DISABLE_TELEMETRY"] = "1"  # TRL would report each trainer, from a thread that outlives the test
 
 settings.register_profile("seeded", derandomize=True, database=None, deadline=None)
@@ -103,6 +104,21 @@ def small_blocks(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("offbeat.kernels.blocks.BLOCK", 64)
     monkeypatch.setattr("offbeat.kernels.blocks.LARGE", 8)
     monkeypatch.setattr("offbeat.kernels.devices.PIECE", 2)
+
+
+@pytest.fixture(autouse=True)
+def _all_workers(request: pytest.FixtureRequest) -> Iterator[None]:
+    """Most tests take too few steps for several workers of whole steps. Lift that limit, except for `short_runs`."""
+    with pytest.MonkeyPatch.context() as patches:
+        if "short_runs" not in request.fixturenames:
+            patches.setattr("offbeat.methods.added_moves.fleet.STEPS_EACH", 1e-3)
+        yield
+
+
+@pytest.fixture
+def short_runs(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A short run of whole steps uses fewer workers, as it does for users."""
+    monkeypatch.delenv("OFFBEAT_USE_ALL")
 
 
 @pytest.fixture

@@ -11,7 +11,7 @@ from offbeat.errors import RunRefused
 from offbeat.runtime.protocol.config import RunConfig
 from tests.support.virtual_runs import compute
 
-pytestmark = pytest.mark.quick
+pytestmark = [pytest.mark.quick, pytest.mark.usefixtures("short_runs")]
 
 
 def timed(workers, link, steps):
@@ -22,7 +22,7 @@ def timed(workers, link, steps):
 
 @pytest.mark.parametrize(
     ("workers", "link", "steps", "most"),
-    [(4, 25, 1200, 2), (4, 1, 1200, 4), (4, 25, 5000, 4), (4, 0.01, 60, 2), (8, 0.01, 300, 3), (8, 0.01, 800, 8)],
+    [(4, 25, 1200, 2), (4, 1, 1200, 4), (4, 25, 5000, 4), (4, 0.01, 150, 1), (8, 0.01, 300, 3), (8, 0.01, 800, 8)],
 )
 def test_a_short_run_has_fewer_workers_and_on_a_slow_link_only_two(workers, link, steps, most):
     trace = timed(workers, link, steps).trace
@@ -51,9 +51,31 @@ def steps_of_workers(clock, steps, is_counted=True, **options):
 @pytest.mark.parametrize("is_counted", [True, False], ids=["steps", "a pass"])
 def test_workers_on_the_hosts_machine_stand_by_in_a_short_run_too(clock, is_counted):
     run, steps = steps_of_workers(clock, 100, is_counted)
-    assert steps[1] > 40 > 5 > steps[2]
+    assert steps[0] > 90
     if is_counted:
-        assert any("a run of 100 steps would end with a worse model with more than 2" in text for text in run.notices())
+        assert any(
+            "a run of 100 steps would end with a worse model with more than one" in text for text in run.notices()
+        )
+
+
+@pytest.mark.parametrize("first", [0.1, 0.45, 1.0, 3.0])
+def test_workers_that_will_stand_by_do_not_hurry_the_schedule(clock, first):
+    """Their ``first`` step takes that long, so their first messages arrive within a round of the main worker."""
+    run, positions = clock.serve(RunConfig(ob.Automatic(), workers=4)), []
+
+    def script(worker):
+        model = nn.Linear(2, 1)
+        optimizer = torch.optim.SGD(model.parameters(), 0.01)
+        with ob.Replica(model, optimizer=optimizer, rendezvous=run.rendezvous(worker)) as replica:
+            for _ in replica.epochs(1):
+                for position in replica.shard(range(100)):
+                    compute(replica, first if worker else 0.1)
+                    positions.extend([position] * replica.main)
+                    model(torch.randn(2)).square().sum().backward()
+                    replica.step()
+
+    clock.map(script, range(4))
+    assert max(position - taken for taken, position in enumerate(positions)) <= 12
 
 
 @pytest.mark.parametrize(("length", "options"), [(400, {}), (100, {"use_all": True})])

@@ -294,7 +294,7 @@ def test_a_momentum_of_unknown_meaning_limits_the_gain(clock, is_declared):
         model = nn.Linear(1000, 1)
         optimizer = torch.optim.SGD([{"params": model.parameters(), "mu": 0.9}], 0.01)
         optimizer.offbeat_momentum = {"mu": "sum"} if is_declared else None
-        replica = ob.Replica(model, optimizer=optimizer, rendezvous=run.rendezvous(worker, use_all=True))
+        replica = ob.Replica(model, optimizer=optimizer, rendezvous=run.rendezvous(worker))
         barrier()
         for _ in replica.steps(150):
             model(torch.randn(1000)).sum().backward()

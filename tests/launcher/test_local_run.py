@@ -456,6 +456,19 @@ def test_a_complete_run_can_be_resumed_with_more_epochs(processes: Processes) ->
     assert (status, "no gradient was added: the run was complete already, with 40" in output) == (0, True), output
 
 
+def test_a_task_is_resumed_with_its_own_task_method_seed_and_length(processes: Processes) -> None:
+    def launch(*words: str) -> str:
+        process = processes.offbeat("launch", "--workers", "1", "--out", "run", *words)
+        assert processes.wait(process) == 0, processes.output(process)
+        return processes.output(process)
+
+    launch("--task", "quadratic", "--method", "gem(lr=0.02)", "--seed", "3", "--gradients", "20")
+    assert "the run was complete already, with 20" in launch("--resume")
+    launch("--resume", "--gradients", "30")
+    trace = ob.Trace.read(processes.folder / "run/trace.jsonl")
+    assert (len(trace), trace.header["method"][:11]) == (30, "GEM(lr=0.02")
+
+
 def test_a_run_without_gradients_reports_no_model(processes: Processes) -> None:
     create(processes.folder / "runs/launch/snapshots/1.snapshot")  # the folder of an earlier run
     status, output = launch_script(processes, "train.py", "0", "ends", out=None)

@@ -9,6 +9,7 @@ import re
 import runpy
 import shutil
 import warnings
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -147,6 +148,13 @@ def test_the_run_of_a_script_goes_on_as_it_did_in_its_release(stored: Stored, pr
     if "1.num_batches_tracked" in then:  # its release began to count anew
         then["1.num_batches_tracked"] += before["1.num_batches_tracked"]
     assert (joined(now) - joined(then)).norm() < stored.tolerance * (joined(then) - joined(before)).norm()
+
+
+def test_a_run_of_format_10_keeps_its_gain_and_its_adaptation_without_their_flags(processes: Processes) -> None:
+    (stored,) = (stored for stored in STORED if stored.name == "adapted")
+    run = resume(processes, replace(stored, command=["launch", "--workers", "2"]), stored.then)
+    now, then, before = (joined(load(p)) for p in (run / "model.pt", stored.resumed, stored.folder / "model.pt"))
+    assert (now - then).norm() < stored.tolerance * (then - before).norm()
 
 
 @pytest.mark.parametrize("stored", STOPPED, ids=str)

@@ -121,6 +121,27 @@ def test_a_resume_keeps_the_flags_that_it_does_not_give(clock, given, is_exact):
     torch.testing.assert_close(found["0.weight"], Script(lr=0.005, epochs=1)(None)["0.weight"], atol=5e-3, rtol=0)
 
 
+@pytest.mark.parametrize(("given", "is_shared"), [({}, False), ({"share_steps": "auto"}, True)])
+def test_so_it_does_with_the_wishes_for_shared_steps(clock, given, is_shared):
+    run = Restarts(clock)
+    run.options = {"share_steps": "never"}
+    run.train(Script(epochs=1))
+    run.results.clear()
+    run.options = given
+    run.runs.append(clock.serve(run.config, resume=True, port=1, restarted=True))
+    run.train(Script())
+    assert bool(run.run.machine.records.helped.get(1)) == is_shared
+
+
+@pytest.mark.parametrize("method", [ob.Automatic(), ob.LocalSGD(period=2), ob.AllReduce()], ids=lambda each: each.name)
+def test_more_epochs_of_whole_steps_continue_with_the_optimizer(clock, method):
+    run = Restarts(clock, method, guests=0, has_invitation=False)
+    run.train(Script(epochs=1))
+    run.results.clear()
+    run.runs.append(clock.serve(run.config, resume=True, port=1, restarted=True))
+    torch.testing.assert_close(run.train(Script())["0.weight"], Script()(None)["0.weight"], atol=1e-5, rtol=0)
+
+
 @pytest.mark.parametrize("guests", [0, 1])
 def test_more_epochs_continue_with_the_optimizer_and_the_scaler(clock, guests):
     run = Restarts(clock, guests=guests)

@@ -1,10 +1,10 @@
-"""Each worker has random numbers of its own, and a server reports workers that compute the same gradients."""
+"""Each worker has random numbers of its own, and a run refuses workers that compute the same gradients."""
 
 from __future__ import annotations
 
-import math
 import random
 from collections.abc import Hashable, Iterator
+from contextlib import nullcontext
 
 import numpy
 import pytest
@@ -12,13 +12,12 @@ import torch
 from torch import nn
 
 import offbeat as ob
+from offbeat.errors import RunRefused
 from offbeat.replica.seeds import seed_streams
 from offbeat.runtime.protocol.config import RunConfig
 from offbeat.runtime.protocol.hosting.records import IN_A_ROW, DuplicateDetector
 from offbeat.runtime.rendezvous import Rendezvous
-from tests.support.bowl import Bowl
-from tests.support.runs import connect_worker
-from tests.support.virtual_runs import Clock
+from tests.support.virtual_runs import Clock, compute
 
 
 @pytest.fixture(autouse=True)
@@ -75,20 +74,28 @@ def test_workers_with_equal_steps_are_detected(
     assert duplicates(steps) == expected
 
 
-@pytest.mark.parametrize("has_loss", [True, False])
-@pytest.mark.parametrize("duplicate", [True, False])
-def test_a_server_reports_duplicate_work(clock: Clock, has_loss: bool, duplicate: bool) -> None:
-    """It compares the losses of the workers, or their messages if they have no losses."""
-    run = clock.serve(RunConfig(ob.methods.ASGD(lr=0.01), workers=2, beat=0.05))
-    workers = [connect_worker(run.rendezvous(i), Bowl()) for i in range(2)]
-    for k in range(2 * IN_A_ROW):
-        for i, worker in enumerate(workers):
-            g, _ = Bowl().grad(Bowl().x0(), i * (not duplicate), k)
-            worker.step(g, float(g.sum()) if has_loss else math.nan)
-    for worker in workers:
-        worker.leave(done=True)
-    run.join()
-    assert sum("workers 0 and 1 compute the same gradients" in line for line in run.log_lines) == duplicate
+@pytest.mark.parametrize(
+    ("method", "has_loss"),
+    [(ob.DanaZero(), True), (ob.AllReduce(), True), (ob.LocalSGD(period=8), True), (ob.ASGD(), False)],
+)
+@pytest.mark.parametrize("cure", ["none", "a seed of its own", "it is meant"])
+def test_workers_that_draw_the_same_examples_are_refused(clock: Clock, method, has_loss: bool, cure: str) -> None:
+    """The host compares the losses of the workers, or their messages if they have no losses."""
+    run = clock.serve(RunConfig(method, workers=2))
+    ob.per_worker(*["data"] * (cure == "it is meant"))
+
+    def script(worker):
+        model = nn.Linear(4, 1, bias=False)
+        with ob.Replica(model, rendezvous=run.rendezvous(worker)) as replica:
+            generator = torch.Generator().manual_seed(replica.id * (cure == "a seed of its own"))
+            for _ in replica.steps(8 * IN_A_ROW):
+                compute(replica, 0.1)
+                x = torch.randn(4, generator=generator)
+                model(x).sum().backward()
+                replica.step(x.sum() if has_loss else None)
+
+    with pytest.raises(RunRefused, match="the same gradients as worker") if cure == "none" else nullcontext():
+        clock.map(script, range(2))
 
 
 def test_a_replica_gives_its_script_random_numbers_of_its_own(clock: Clock) -> None:

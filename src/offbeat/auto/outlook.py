@@ -147,8 +147,9 @@ def accumulation_advice(batch: int, step: float, helpers: int, helper: WorkerSpe
 def why_standing_by(standby: Standby) -> str:
     """Why a worker stands by, and what would make it useful, for a sentence that names the worker."""
     name, cures = ADVICE[Bottleneck(standby.bottleneck)]
+    others = "one worker" if standby.workers <= 1 else f"{standby.workers} workers"
     if standby.steps:
-        return f"a run of {standby.steps:,} steps would end with a worse model with more than {standby.workers} workers. To use more, train for longer"
+        return f"a run of {standby.steps:,} steps would end with a worse model with more than {others}. To use more, train for longer"
     if not standby.fastest or not standby.exchange:
         return "the first exchanges have yet to show whether the host's link has room for it"
     if standby.step > SLOW_STEPS * standby.fastest:
@@ -159,7 +160,6 @@ def why_standing_by(standby: Standby) -> str:
     else:
         cause = f"an exchange takes as long as {standby.exchange / standby.fastest:.2g} steps"
         cause += name and f", mostly because of {name}"
-    others = "one worker" if standby.workers == 1 else f"{standby.workers} workers"
     return (
         f"the run is expected to reach the same loss sooner with {others}, since {cause}. To make such a worker useful, "
         f"{_one_of(*cures)}"

@@ -31,6 +31,7 @@ from .optim.advice import caveat, dropped_setting, in_force, outlook
 from .optim.lockstep import OptimizerLockstep
 from .optim.naming import name_of
 from .optim.optimizer import OptimizerBinding
+from .per_worker import is_meant
 from .seeds import seed_streams
 
 _workers: weakref.WeakValueDictionary[object, Driver] = weakref.WeakValueDictionary()
@@ -56,6 +57,7 @@ def introduce(module: nn.Module, binding: OptimizerBinding, wish: MethodWish, re
     """What a replica tells its host. If there is none, a warning about its machine is logged here."""
     hello = module_hello(module)
     hello["optimizer"], hello["optimizer_name"] = binding.as_text(), name_of(binding.given)
+    hello["may_repeat"] = is_meant("data")
     if wish.default is not None:
         hello["default"] = repr(wish.default)
     show_by_default()

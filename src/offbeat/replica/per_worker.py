@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Literal, get_args
 
-Kind = Literal["barrier", "broadcast", "counter", "gather", "loader", "metric", "process", "rate", "sum"]
+Kind = Literal["barrier", "broadcast", "counter", "data", "gather", "loader", "metric", "process", "rate", "sum"]
 
 accepted: set[Kind] = set()
 
@@ -16,7 +16,7 @@ def per_worker(*kinds: Kind) -> None:
     the script wants, or the run has mistaken it, call this at the top of the script. The refusal names the kind.
 
     Args:
-        kinds: Any of "barrier", "broadcast", "counter", "gather", "loader", "metric", "process", "rate" and "sum".
+        kinds: Any of "barrier", "broadcast", "counter", "data", "gather", "loader", "metric", "process", "rate" and "sum".
 
     Raises:
         ValueError: For any other kind.
@@ -24,7 +24,7 @@ def per_worker(*kinds: Kind) -> None:
     Examples:
         >>> ob.per_worker("gather", "everything")
         Traceback (most recent call last):
-        ValueError: per_worker: kind = 'everything': must be one of barrier, broadcast, counter, gather, loader, metric, process, rate, sum
+        ValueError: per_worker: kind = 'everything': must be one of barrier, broadcast, counter, data, gather, loader, metric, process, rate, sum
     """
     if unknown := [kind for kind in kinds if kind not in get_args(Kind)]:
         raise ValueError(f"per_worker: kind = {unknown[0]!r}: must be one of {', '.join(get_args(Kind))}")

@@ -20,7 +20,9 @@ from ..core.server import NotFinite
 from ..core.tree import leaves
 from ..core.units import Minibatches
 from ..kernels.vector import is_large
-from ..runtime.protocol.accounts.requests import AskStandby
+from ..methods.added_moves.fleet import most_workers
+from ..runtime.protocol.accounts.minibatches import MAIN
+from ..runtime.protocol.accounts.requests import AskStandby, LeaseRequest
 from ..runtime.protocol.config import RunConfig
 from ..runtime.protocol.hosting.admission import Parse, Refusal
 from ..runtime.protocol.hosting.outlines import OLD_COPY, Entries, entries_of
@@ -113,12 +115,22 @@ class ClockedServerMachine(ServerMachine):
 
     def _note_standby(self) -> None:
         """Tell the leases who stands by. Otherwise the others would hurry ahead through the data, and through a schedule
-        of learning rates that follows it."""
+        of learning rates that follows it. Newcomers for which the run is too short count as standing by before a plan
+        has them do so."""
         server = self.started
         spares = {worker for worker, own in server.own.items() if self.method.standby(server.state, own)}
-        self.leases.roster.let_stand_by(spares)
+        new = sorted(worker for worker in server.own.keys() - spares - {MAIN} if self._is_unplanned(worker))
+        room = most_workers(self.leases.foreseen or 0, self.leases.used) - (len(server.own) - len(spares) - len(new))
+        self.leases.roster.let_stand_by(spares.union(new[max(0, room) :]))
+
+    def _is_unplanned(self, worker: int) -> bool:
+        """Whether no round has ended yet with a message of this ``worker``."""
+        visits = self.sessions[worker].visits if worker in self.sessions else 0
+        return visits == 0 or (visits == 1 and worker in self.started.waiting)
 
     def _respond(self, session: WorkerSession, frame: f.AskHost) -> f.HostAnswer:
+        if isinstance(frame.request, LeaseRequest):  # the run's length is known only once a pass has begun
+            self._note_standby()
         reply = super()._respond(session, frame)
         if isinstance(frame.request, AskStandby):
             reply.answer.bulletin.waits = self._is_spare(session)

@@ -4,7 +4,7 @@ Each worker adds steps, but it also lengthens the queue at the host's link, and 
 speed-up has a peak. The peak moves to more workers as a run gets older: see `plan.delay_cost`.
 
 That estimate is too hopeful for a short run, which cannot make up for the late updates of its start. So a run's length also
-limits its workers, except that any run may have two.
+limits its workers.
 """
 
 from __future__ import annotations
@@ -38,9 +38,10 @@ YOUNG_RUN, LONG_EXCHANGE = 5000, 3.0
 From scratch, it could otherwise be slower than one machine."""
 
 
-def most_workers(steps: float) -> int:
-    """For a run of this many ``steps``."""
-    return max(2, int(steps / STEPS_EACH))
+def most_workers(total: float, position: float) -> int:
+    """For a run of ``total`` steps that has taken those up to a ``position``. One of unknown length, 0, has to grow into
+    its workers."""
+    return max(1, int(max(total, position) / STEPS_EACH) + (0 if total else 1))
 
 
 class Candidate(NamedTuple):
@@ -81,19 +82,21 @@ class Fleet(NamedTuple):
         places = sorted(
             self._fastest(), key=lambda k: (not each[k].insists, each[k].since is not None, each[k].pace.step)
         )
-        while len(places) > 2 and not each[places[-1]].insists and self._is_too_short_for(places):
+        while len(places) > 1 and not each[places[-1]].insists and self._is_too_short_for(places):
             places.pop()
         return sorted(places)
 
     def _is_too_short_for(self, places: Sequence[int]) -> bool:
-        """Whether the run is too short for these workers. One of unknown length has to grow into them."""
-        length = max(self.planner.total, self.planner.position) if self.planner.total else YOUTH + self.planner.position
-        if len(places) > most_workers(length):
+        """Whether the run is too short for these workers."""
+        total, position = self.planner.total, self.planner.position
+        if len(places) > most_workers(total, position):
             return True
+        if len(places) == 2 or max(total, position) >= YOUNG_RUN:
+            return False
         paces = self.paces(places)
         exchange = median_low(pace.exchange.at(self.planner.prices, self.codec).seconds for pace in paces[1:])
         margin = 1.0 if self.candidates[places[-1]].since is None else INCUMBENT
-        return length < YOUNG_RUN and margin * exchange >= LONG_EXCHANGE * min(pace.step for pace in paces)
+        return margin * exchange >= LONG_EXCHANGE * min(pace.step for pace in paces)
 
     def _fastest(self) -> list[int]:
         """The places of the workers with which the run is expected to end soonest."""

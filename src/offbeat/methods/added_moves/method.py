@@ -271,7 +271,7 @@ class AddedMoves(ClockedMethod):
         steps = [each.pace.step for each in timetable.rows.values() if each.is_planned]
         exchange = max(timetable.longest(codec), row.pace.exchange.at(timetable.prices, codec))
         step = 0.0 if row.is_misjudged else row.pace.step
-        too_few = round(timetable.total) if len(steps) >= most_workers(timetable.total) else 0
+        too_few = round(timetable.total) if len(steps) >= most_workers(timetable.total, s.situation.position) else 0
         return Standby(len(steps), min(steps, default=0.0), step, exchange.seconds, exchange.bottleneck, too_few)
 
     def round(self, s: ClockedServerState) -> int:

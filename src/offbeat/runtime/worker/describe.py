@@ -43,6 +43,7 @@ class Introduction(TypedDict, total=False):
     device: str
     warning: str
     is_adapter: bool
+    may_repeat: bool
 
 
 def task_hello(problem: Problem) -> Introduction:

@@ -22,5 +22,6 @@ has sent its part. `Replica.step` then does nothing at a helper.
     backward.py       lets its gradient leave during the backward pass
     probe.py          a worker's part in an audit
     state.py          finds state that each micro-batch advances
+    findings.py       keeps what both have found, and undoes the steps that it affects
     statistics.py     the running statistics of batch norm
 """

@@ -15,7 +15,8 @@ STORED = {
     "sharing of steps": ["8", "whole"],
     "forced sharing of steps": ["true", "false"],
     "launched as exact": ["true", "false"],
-    "micro-batches depend on each other": ["true"],
+    "wishes for shared steps": ['{"share_steps": "always", "ahead": null}'],
+    "findings of shared steps": ['{"of_script": "", "barred": {"1": "it differs"}, "doubted": [2], "sound_steps": 7}'],
     "workers may take turns": ["true"],
     "steps of the run": ["60"],
     "epochs of the run": ["[0, 3]"],
@@ -80,7 +81,6 @@ def test_a_new_launch_may_have_other_settings_and_keeps_the_progress():
     assert dropped == {
         "sharing of steps",
         "forced sharing of steps",
-        "micro-batches depend on each other",
         "workers may take turns",
         "steps of the run",
         "epochs of the run",

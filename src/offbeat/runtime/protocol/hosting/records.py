@@ -31,6 +31,11 @@ from .sessions import Session, State
 
 IN_A_ROW = 5
 """Consecutive steps at which two workers must be equal before they count as duplicates."""
+SAME_GRADIENTS = (
+    "it computes the same gradients as worker {}, so the model would see only a part of its data. Add replica.id to the "
+    "seed of the script's own generator and to any seed that it sets after it has joined, or shard a DataLoader. If all "
+    'workers are meant to have the same data, call offbeat.per_worker("data") at its top'
+)
 KEPT = 1000
 """Steps that are remembered. Duplicates are found if they are at most this many steps apart."""
 MAX_DEVICE = 400
@@ -223,7 +228,8 @@ class Records:
         )
         sent = report.sent + [0] * count
         overdue = set(report.overdue)
-        self._find_duplicates(session.worker, step, losses, first)
+        if session.hello is not None and not (session.hello.problem or session.hello.may_repeat):
+            self._find_duplicates(session.worker, step, losses, first)
         self.dispatcher.tallies.add(session.worker, Tally.of(losses, *map(sum, zip(*report.work, strict=True))))
         if warning := self.checks.observe(session.worker, report):
             self.announce(Notice(now, sum(self.steps.values()), "alarm", warning))
@@ -304,7 +310,7 @@ class Records:
             )
 
     def _find_duplicates(self, worker: int, step: int, losses: list[float], first: Tensor | None) -> None:
-        """Warn if another worker computes the same gradients.
+        """Refuse the run if another worker computes the same gradients, since the model would see only a part of its data.
 
         Losses are compared. A message without a finite loss is compared by ``first``, a tensor of it.
         """
@@ -313,12 +319,7 @@ class Records:
             mark = loss if math.isfinite(loss) else sample(first) if k == last and first is not None else None
             pair = None if mark is None else self._duplicates.compare(worker, step + k, mark)
             if pair is not None and not self.config.shard[0]:
-                self.warn(
-                    f"workers {pair[0]} and {pair[1]} compute the same gradients: {IN_A_ROW} steps in a row "
-                    "were equal, so the work is done twice; the script sets a seed after it has joined the run, or "
-                    "draws from a generator with one seed for all: set the seed before, add the worker's number "
-                    "(replica.id) to it, or let the run divide a DataLoader: see docs/recipes/seeds.md"
-                )
+                self.dispatcher.refuse_run(worker, SAME_GRADIENTS.format(sum(pair) - worker))
 
     def add_divergence(self, session: Session, step: int, problem: str, leases: list[Lease]) -> str:
         """Record that a worker diverged, and return a message that names the ``problem`` and the minibatches that led

@@ -120,6 +120,8 @@ class Hello(Frame, tag=1):
     """Whether the worker keeps a copy of the run, for which it needs `Outline` frames."""
     is_adapter: bool = False
     """Whether the worker trains adapters of a pretrained model, whose frozen parameters are not a part of the result."""
+    may_repeat: bool = False
+    """Whether its script means to compute the same gradients as other workers, as with one batch of all data."""
     standing: ScriptStanding = "new"
     """Of the main worker: by this the host decides whether the run goes back to a checkpoint."""
 
