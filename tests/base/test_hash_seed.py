@@ -1,31 +1,35 @@
 """Which ``PYTHONHASHSEED`` the workers of a run get."""
 
-from unittest import mock
-
 import pytest
 
 from offbeat._base import hash_seed
 
 
 @pytest.mark.parametrize(
-    ("own", "stored", "is_resumed", "seed", "warns"),
+    ("own", "stored", "is_resumed", "seed"),
     [
-        ("", None, False, "0", False),
-        ("7", None, False, "7", False),
-        ("random", None, False, "random", False),
-        ("", "7", True, "7", False),
-        ("007", "7", True, "7", False),
-        ("", "7", False, "0", False),  # of a run that never began
-        ("", None, True, "0", False),  # a run of an earlier release
-        ("", "damaged", True, "0", False),
-        ("8", "7", True, "8", True),
+        ("", None, False, "0"),
+        ("7", None, False, "7"),
+        ("random", None, False, "0"),
+        ("", "7", True, "7"),
+        ("007", "7", True, "7"),
+        ("", "7", False, "0"),  # of a run that never began
+        ("", None, True, "0"),  # a run of an earlier release
+        ("", "damaged", True, "0"),
+        ("", "random", True, "0"),
     ],
 )
-def test_the_users_seed_comes_before_the_stored_one(tmp_path, monkeypatch, own, stored, is_resumed, seed, warns):
+def test_the_users_seed_comes_before_the_stored_one(tmp_path, monkeypatch, own, stored, is_resumed, seed):
     monkeypatch.setenv("PYTHONHASHSEED", own)
     if stored is not None:
         (tmp_path / hash_seed.FILE).write_text(stored)
-    with mock.patch.object(hash_seed.LAUNCH, "warning") as warning:
-        assert hash_seed.settle_seed(tmp_path, is_resumed) == seed
+    assert hash_seed.settle_seed(tmp_path, is_resumed) == seed
     assert hash_seed.stored_seed(tmp_path) == seed
-    assert warning.called == warns
+
+
+def test_a_run_is_not_resumed_with_another_seed(tmp_path, monkeypatch):
+    monkeypatch.setenv("PYTHONHASHSEED", "8")
+    (tmp_path / hash_seed.FILE).write_text("7")
+    with pytest.raises(ValueError, match="is 8, and the run has begun with 7"):
+        hash_seed.settle_seed(tmp_path, True)
+    assert hash_seed.stored_seed(tmp_path) == "7"

@@ -67,9 +67,9 @@ class Home:
         self.invitation = Invitation.stored(self.folder / "run")
         return host
 
-    def guest(self, name: str, *words: str) -> subprocess.Popen[str]:
+    def guest(self, name: str, *words: str, **environment: str) -> subprocess.Popen[str]:
         flags = "--name", name, "--out", f"{name}-{len(self.processes.started)}"
-        return self.processes.offbeat("join", *flags, *words, OFFBEAT_INVITATION=self.invitation.word)
+        return self.processes.offbeat("join", *flags, *words, OFFBEAT_INVITATION=self.invitation.word, **environment)
 
     def shows(self, process: subprocess.Popen[str], text: str) -> None:
         wait_until(lambda: process.poll() is not None or text in self.processes.output(process), text)
@@ -122,12 +122,8 @@ def test_the_invitation_says_whether_guests_get_the_data(home: Home, is_local: b
 
 
 def test_a_notice_names_the_machine_at_all_terminals_and_in_the_trace(home: Home) -> None:
-    (settings := home.folder / "settings.json").write_text('{"alpha": 16, "r": 8}')
-    host = home.host("launch", "train.py", "--warn", str(settings))
-    settings.write_text('{"alpha": 32, "r": 8}')
-    guest = home.guest("laptop", "train.py", "--warn", str(settings))
-    for terminal in host, guest:
-        home.shows(terminal, "the configuration at laptop differs from that at desktop in alpha: copy")
+    host = home.host("launch", "train.py", "--warn")
+    guest = home.guest("laptop", "train.py", "--warn")
     notice = "laptop (worker 1): DataLoader worker 0 is slow"
     home.shows(host, notice)
     home.shows(guest, notice)
@@ -157,6 +153,40 @@ def test_a_machine_that_differs_is_told_how_and_starts_no_worker(home: Home) -> 
     home.ends(guest, 0)
     home.ends(host, 0)
     assert not list(home.folder.glob("laptop-*/model*"))
+
+
+def test_a_guest_with_other_settings_or_modules_takes_no_step_unless_they_may_differ(home: Home) -> None:
+    """The guest's worker is there before the first machine's, so the host has to send it away afterwards."""
+    before = """
+import json, os, time
+import losses
+json.load(open("settings.json"))
+while os.environ["OFFBEAT_WORKER"] == "0" and not os.path.exists("begin"):
+    time.sleep(0.05)
+"""
+    (home.folder / "train.py").write_text(before + SCRIPT)
+
+    def write(weight: int) -> None:
+        (home.folder / "losses.py").write_text(f"WEIGHT = {weight}")
+        (home.folder / "settings.json").write_text(f'{{"alpha": {weight}, "r": 8}}')
+
+    write(10)
+    host, guest = home.host("launch", "train.py"), home.guest("laptop", "train.py")
+    home.shows(host, "the other workers wait for")
+    write(1)
+    (home.folder / "begin").touch()
+    home.ends(guest, 2, "settings.json differs from that at desktop in alpha: copy it from there, or join with")
+    home.shows(guest, "--may-differ losses.py if it is meant")
+    home.shows(host, "is refused: losses.py differs from that at desktop; settings.json")
+    write(10)
+    home.ends(home.guest("laptop", "--may-differ", "losses.py", "train.py"), 2, "--may-differ alpha")
+    assert not (home.folder / "gate-passed-1").exists()
+    home.ends(home.guest("laptop", "train.py", PYTHONHASHSEED="5"), 2, "PYTHONHASHSEED is 5 here and 0 in the run")
+    guest = home.guest("laptop", "--may-differ", "losses.py,alpha,PYTHONHASHSEED", "train.py", PYTHONHASHSEED="5")
+    home.shows(guest, "its hash seed is 5")
+    home.gate.open()
+    home.ends(host, 0)
+    home.ends(guest, 0)
 
 
 def test_a_guest_leaves_and_comes_back_and_outlasts_a_crash_of_the_server(home: Home) -> None:

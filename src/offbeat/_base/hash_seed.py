@@ -22,9 +22,9 @@ SEED_PATTERN = r"\A(random|[0-9]{1,10})\Z"
 
 
 def users_seed() -> str:
-    """The seed in this process's environment; empty if there is none."""
+    """The seed in this process's environment; empty if there is none, or if each process would draw its own."""
     seed = os.environ.get(VARIABLE, "").strip()
-    return seed if seed in ("", "random") else str(int(seed))
+    return "" if seed in ("", "random") else str(int(seed))
 
 
 def stored_seed(folder: Path) -> str:
@@ -47,18 +47,18 @@ def store_seed(folder: Path, seed: str) -> None:
 
 
 def choose_seed(runs_seed: str) -> str:
-    """The seed for this machine's workers: the user's, or else the run's if it has one. Warns if these differ."""
-    own = users_seed()
+    """The seed for this machine's workers: the user's, or else the run's if it has one. Raises ``ValueError`` if these differ."""
+    own, runs_seed = users_seed(), runs_seed.removeprefix("random")  # which earlier releases have stored
     if own and runs_seed and own != runs_seed:
-        LAUNCH.warning(
-            f"{VARIABLE} is {own} here, and the run has {runs_seed}, so a set of strings has another order here. That "
-            "spoils the model if the script numbers its labels by a set: unset the variable to use the run's"
+        raise ValueError(
+            f"{VARIABLE} is {own}, and the run has begun with {runs_seed}, so a set of labels would have another order: "
+            "unset the variable to use the run's"
         )
     return own or runs_seed or DEFAULT_SEED
 
 
 def settle_seed(folder: Path, is_resumed: bool) -> str:
-    """Choose and store the seed of the run that this machine hosts in ``folder``."""
+    """Choose and store the seed of the run that this machine hosts in ``folder``. Raises as `choose_seed`."""
     seed = choose_seed(stored_seed(folder) if is_resumed else "")
     store_seed(folder, seed)
     return seed

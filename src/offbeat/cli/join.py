@@ -53,9 +53,9 @@ class JoinCommand(Command):
     --trainer trl sft --config sft.yaml."""
     name: Annotated[str | None, arg(metavar="NAME", default_help="(default: its host name)")] = None
     """The name of this machine in the run."""
-    own: Annotated[str, arg(metavar="FLAG,FLAG", default_help="(default: none)")] = ""
-    """Flags of the script whose values may differ from the host's, without their dashes, as in batch,data-dir.
-    Settings in its YAML or JSON files can be named too."""
+    own: Annotated[str, arg(metavar="NAME,NAME", default_help="(default: none)")] = ""
+    """What may differ from the first machine's, as a refusal names it: flags of the script without their dashes, as in
+    batch,data-dir, settings in its files, files such as losses.py, and optimizer, length or PYTHONHASHSEED."""
     model: bool = True
     """Download the trained model at the end of the run."""
     copy: bool = True
@@ -126,6 +126,7 @@ class JoinCommand(Command):
             require_safe_loader()
             own = [flag.strip().lstrip("-") for flag in self.own.split(",")]
             command, variables = worker_command(self.script, self.trainer), {"OFFBEAT_PATIENCE": "inf"}
+            variables["OFFBEAT_MAY_DIFFER"] = ",".join(own)
             variables |= {"OFFBEAT_USE_ALL": "1"} if self.use_all else {}
             request, seconds = introduce(self.name, self.workers, self.script, own), grace()
             each_worker, invitation = worker_variables(self.workers, self.gpus), self._read_invitation()
@@ -144,7 +145,7 @@ class JoinCommand(Command):
                     return FAILED
                 copies.mark(folder, invitation.token)
             hash_seed.store_seed(folder, guest.hash_seed)  # for a takeover
-            variables[hash_seed.VARIABLE] = hash_seed.choose_seed(guest.hash_seed)
+            variables[hash_seed.VARIABLE] = request.hash_seed or guest.hash_seed
             if self.trainer:
                 start_seed.store(folder, guest.start_seed)
                 variables[start_seed.VARIABLE] = str(guest.start_seed)
@@ -155,8 +156,6 @@ class JoinCommand(Command):
                     + self._takeover(folder)
                 )
             tell(f"this machine is {guest.name} in the run at {guest.address}")
-            if guest.warning:
-                tell(guest.warning)
             with unblocked_output(), board(self.show, guest.first) as show_status:
                 end = LocalRun(
                     folder,
@@ -183,6 +182,8 @@ class JoinCommand(Command):
         if guest.result is None:
             if end.ending is RunOutcome.STOPPED:
                 err.print("offbeat: this machine has left the run; run the same command to join again")
+            elif all(worker.refusal for worker in end.workers):
+                return USAGE
             if summary := copies.summary(folder):
                 err.print(
                     f"offbeat: {shown(summary)}. If the host is gone for good, continue from that:\n  "

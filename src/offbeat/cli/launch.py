@@ -340,9 +340,9 @@ class LaunchCommand(Command):
             check_shards(folder, max(self.shards, self.ranks))
             if self.resume and not self.script:
                 server, worker, variables = self._as_begun(folder, argv)._commands(argv)
+            variables[hash_seed.VARIABLE] = hash_seed.settle_seed(folder, self.resume)
         if self.script and self.method is not None:
             variables |= typed_variables(self.method, argv, self.script)
-        variables[hash_seed.VARIABLE] = hash_seed.settle_seed(folder, self.resume)
         if self.trainer:
             variables[start_seed.VARIABLE] = str(start_seed.settle(folder))
         if self.out is None and folder != default:

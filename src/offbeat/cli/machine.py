@@ -16,13 +16,13 @@ from pathlib import Path
 
 from .. import __version__
 from .._base.cpus import cpus
+from .._base.hash_seed import users_seed
 from .._base.log import printable
 from ..runtime.protocol.accounts.seats import MAX_WORKERS, NAME, Program, options_of
 from ..runtime.protocol.wire.frames import Guest
 from ..runtime.worker.gpus import AND, usable_gpus
 from ..watch.status import RunStatus
 from .program import installed
-from .settings_files import settings_of
 
 
 def introduce(name: str | None, workers: int, script: Sequence[str], own: Sequence[str] = ()) -> Guest:
@@ -38,9 +38,7 @@ def introduce(name: str | None, workers: int, script: Sequence[str], own: Sequen
     options = options_of([printable(word) for word in script[1 + (script[0] == "-m") :]])
     # the file of an installed command has the paths of its machine
     text = hashlib.sha256(title.encode()).hexdigest() if installed(script[0]) else _digest([file])
-    return Guest(
-        name, workers, Program(version, printable(title), text, options), list(own), settings=settings_of(script)
-    )
+    return Guest(name, workers, Program(version, printable(title), text, options), list(own), hash_seed=users_seed())
 
 
 def _digest(files: Sequence[Path]) -> str:

@@ -160,7 +160,7 @@ class Serve(Command):
         reception.hash_seed = hash_seed.settle_seed(folder, is_resumed)
         reception.start_seed = start_seed.settle(folder)
         if is_resumed:
-            reception.resume()
+            reception.resume(is_restarted=not self.again)
         return server, replace(invited, port=server.port)
 
     @property

@@ -158,8 +158,6 @@ class GuestLauncher(Process):
         self.first, self.name = self._news.first, self._news.name
         """The number of its first worker, and its name in the run."""
         self.request.name, self.request.first = self.name, self.first
-        self.warning = self._news.warning
-        """The host's, about the settings of this machine; empty if it has none."""
         self.hash_seed = self._news.hash_seed
         """The ``PYTHONHASHSEED`` of the run."""
         self.start_seed = self._news.start_seed

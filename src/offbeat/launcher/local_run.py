@@ -284,7 +284,7 @@ class LocalRun:
         servers = ",".join(self._addresses[server] for server in self._servers)
         environment |= {"OFFBEAT_SERVER": servers, "OFFBEAT_WORKER": number, "OFFBEAT_GRACE": f"{self.grace:g}"}
         local = str(int(number) - self.first_worker)
-        environment["OFFBEAT_LOCAL_WORKER"] = local
+        environment |= {"OFFBEAT_LOCAL_WORKER": local, "OFFBEAT_INVITED": "1" if self.invited else "0"}
         environment["OFFBEAT_WORKER_FOLDER"] = str((self.folder / "workers" / local).resolve())
         environment |= self.each_worker[int(number) - self.first_worker] if self.each_worker else {}
         environment.setdefault("PYTHONUNBUFFERED", "1")  # so that the log has each line as soon as it is printed

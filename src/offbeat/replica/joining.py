@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import multiprocessing
 import os
+import sys
 import weakref
 from dataclasses import replace
 from typing import NamedTuple
@@ -26,6 +27,7 @@ from ..runtime.worker.frozen import FrozenState
 from ..runtime.worker.ranks import RankGroup
 from .emulation import watch_emulation
 from .exit import ExitGuard, failed, interrupted, was_done
+from .local_files import local_files
 from .models import ONE_MODEL
 from .optim.advice import caveat, dropped_setting, in_force, outlook
 from .optim.lockstep import OptimizerLockstep
@@ -60,6 +62,8 @@ def introduce(module: nn.Module, binding: OptimizerBinding, wish: MethodWish, re
     hello["may_repeat"] = is_meant("data")
     if wish.default is not None:
         hello["default"] = repr(wish.default)
+    if rendezvous.is_invited:
+        hello["files"] = local_files(overlays.inputs(), sys.argv)
     show_by_default()
     if hello["warning"] and not rendezvous.servers:  # else the host shows it, once for all workers of a machine
         WORKER.warning(hello["warning"])

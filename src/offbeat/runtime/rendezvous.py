@@ -90,6 +90,10 @@ class Rendezvous:
     output_folder: str = ""
     """The folder in which a Trainer or Lightning is to write all its files; empty: where the program says.
     ``offbeat compare`` sets it."""
+    is_invited: bool = False
+    """Whether the run has an invitation, so that its host compares the worker's modules and settings."""
+    may_differ: tuple[str, ...] = ()
+    """The names of what the user allows to differ from the main worker's, such as ``optimizer``."""
 
     @property
     def has_run(self) -> bool:
@@ -130,8 +134,8 @@ class Rendezvous:
         """Read ``OFFBEAT_SERVER``, ``OFFBEAT_TOKEN``, ``OFFBEAT_WORKER``, ``OFFBEAT_METHOD``, ``OFFBEAT_PATIENCE``,
         ``OFFBEAT_HOST``, ``OFFBEAT_BACKEND``, ``OFFBEAT_MEMORY``, ``OFFBEAT_IMPORT``, ``OFFBEAT_COPY_TO``,
         ``OFFBEAT_WORKER_FOLDER``, ``OFFBEAT_USE_ALL``, ``OFFBEAT_SHARE_STEPS``, ``OFFBEAT_AHEAD``,
-        ``OFFBEAT_LOCAL_DATA``, ``OFFBEAT_DATA_MAY_DIFFER``, ``OFFBEAT_TYPED``, ``OFFBEAT_SIMULATION`` and
-        ``OFFBEAT_OUTPUT_FOLDER``.
+        ``OFFBEAT_LOCAL_DATA``, ``OFFBEAT_DATA_MAY_DIFFER``, ``OFFBEAT_TYPED``, ``OFFBEAT_INVITED``,
+        ``OFFBEAT_MAY_DIFFER``, ``OFFBEAT_SIMULATION`` and ``OFFBEAT_OUTPUT_FOLDER``.
 
         ``OFFBEAT_SERVER=file:PATH`` names the file with address and token of ``offbeat server --address-file PATH``.
         This method waits until the file exists. The address is read again each time the server is dialled.
@@ -176,6 +180,8 @@ class Rendezvous:
             local_data=environment.get("OFFBEAT_LOCAL_DATA", "") not in ("", "0"),
             data_may_differ=environment.get("OFFBEAT_DATA_MAY_DIFFER", "") not in ("", "0"),
             typed=tuple(environment.get("OFFBEAT_TYPED", "").split()),
+            is_invited=environment.get("OFFBEAT_INVITED", "") == "1",
+            may_differ=tuple(environment.get("OFFBEAT_MAY_DIFFER", "").replace(",", " ").split()),
             simulation=environment.get("OFFBEAT_SIMULATION", ""),
             output_folder=environment.get("OFFBEAT_OUTPUT_FOLDER", ""),
         )

@@ -1,5 +1,8 @@
 """The main worker's script decides how long a run is, and the method learns that in steps."""
 
+from contextlib import nullcontext
+from functools import partial
+
 import pytest
 
 import offbeat as ob
@@ -9,17 +12,25 @@ from tests.replica.data.test_attendance import pair
 from tests.replica.test_counters import DATA, join, step
 
 
+def serve(clock, may_differ):
+    run = clock.serve(RunConfig(ob.AddedMoves(), workers=2))
+    run.rendezvous = partial(run.rendezvous, may_differ=may_differ)
+    return run
+
+
 @pytest.mark.parametrize(
     ("main", "guest"),
     [((9, 40), (9, 42)), ((9, 40), (9, 17)), ((9, 40), (9, None)), ((2, None), (3, None)), ((2, None), (1, None))],
     ids=str,
 )
-def test_a_guest_with_other_epochs_or_max_steps_does_not_change_the_run(clock, main, guest):
-    run = clock.serve(RunConfig(ob.AddedMoves(), workers=2))
+@pytest.mark.parametrize("may_differ", [(), ("length",)], ids=["refused", "allowed"])
+def test_a_guest_with_other_epochs_or_max_steps_does_not_change_the_run(clock, main, guest, may_differ):
+    run = serve(clock, may_differ)
 
     def script(worker):
         epochs, max_steps = guest if worker else main
-        with join(run, worker, max_steps=max_steps) as replica:
+        refusal = pytest.raises(ValueError, match="--may-differ length") if worker and not may_differ else nullcontext()
+        with refusal, join(run, worker, max_steps=max_steps) as replica:
             clock.sleep(0.0 if worker else 0.05)
             for _ in replica.epochs(epochs):
                 for _ in replica.shard(DATA):
@@ -33,7 +44,7 @@ def test_a_guest_with_other_epochs_or_max_steps_does_not_change_the_run(clock, m
 
 def test_a_guest_that_waits_for_its_own_last_step_is_told_why_that_does_not_come(clock, monkeypatch):
     monkeypatch.setattr(run_length, "MAX_EMPTY", 3)
-    run = clock.serve(RunConfig(ob.AddedMoves(), workers=2))
+    run = serve(clock, ("length",))
 
     def script(worker):
         with join(run, worker, max_steps=10 + worker) as replica:

@@ -2,6 +2,7 @@
 
 import math
 from dataclasses import replace
+from functools import partial
 from itertools import islice
 
 import pytest
@@ -18,9 +19,9 @@ DATA = list(range(10))
 
 
 class Script:
-    def __init__(self, run, worker, schedule=None, is_given=True, steps_done=0, **settings):
+    def __init__(self, run, worker, schedule=None, is_given=True, steps_done=0, kind=torch.optim.AdamW, **settings):
         model = nn.ParameterDict({"w": torch.zeros(3)})
-        self.optimizer = torch.optim.AdamW(model.parameters(), **{"lr": 0.1} | settings)
+        self.optimizer = kind(model.parameters(), **{"lr": 0.1} | settings)
         self.scheduler = schedule and schedule(self.optimizer)
         self.optimizer.step()
         for _ in range(steps_done):
@@ -36,9 +37,9 @@ class Script:
         self.replica.model["w"].sum().backward()
         self.replica.step()
 
-    def one_step(self, first_epoch=0):
+    def one_step(self, first_epoch=0, end=9):
         """Take the first step of the run's present epoch, and stay in the loop."""
-        self.epochs = self.replica.epochs(first_epoch, 9)
+        self.epochs = self.replica.epochs(first_epoch, end)
         next(self.epochs)
         self.loop = iter(self.replica.shard(DATA))
         next(self.loop)
@@ -75,7 +76,7 @@ def test_a_worker_that_is_there_before_the_main_one_takes_them_soon(clock):
 def test_equal_settings_are_not_mentioned(clock):
     run = clock.serve(CONFIG)
     for worker in range(2):
-        Script(run, worker, lambda optimizer: StepLR(optimizer, 2)).train(2 + worker)
+        Script(run, worker, lambda optimizer: StepLR(optimizer, 2)).train(3, only=2)
     assert not run.notices()
 
 
@@ -94,6 +95,25 @@ def test_a_worker_with_another_schedule_is_refused(clock):
         guest.one_step()
     guest.replica.leave(done=False)
     said(run, "worker 1: it is refused, because its learning rate schedule differs")
+    main.replica.leave()
+
+
+@pytest.mark.parametrize(
+    ("name", "other", "text"),
+    [
+        ("optimizer", {"kind": torch.optim.Adam}, "its optimizer is Adam with 1 groups, and that of worker 0 is AdamW"),
+        ("length", {"schedule": lambda optimizer: StepLR(optimizer, 3)}, "its schedule has step_size = 3, and that of"),
+    ],
+)
+def test_a_worker_with_another_optimizer_or_length_is_refused_unless_that_may_differ(clock, name, other, text):
+    run, usual = clock.serve(CONFIG), {"schedule": lambda optimizer: StepLR(optimizer, 2)}
+    main, guest = Script(run, 0, **usual).one_step(), Script(run, 1, **usual | other)
+    with pytest.raises(ValueError, match=f"{text}.*--may-differ {name}"):
+        guest.one_step()
+    guest.replica.leave(done=False)
+    said(run, f"worker 1: it is refused, because {text}")
+    run.rendezvous = partial(run.rendezvous, may_differ=(name,))
+    assert Script(run, 1, **usual | other).one_step().replica.global_step > 0
     main.replica.leave()
 
 
@@ -121,7 +141,7 @@ def test_a_scheduler_past_its_end_is_refused_if_the_script_may_have_miscounted(c
     def train():
         for epoch in script.replica.epochs(epochs):
             if epoch == 1 and not takes_all:
-                other = Script(run, 1).one_step()
+                other = Script(run, 1).one_step(end=epochs)
                 for _ in islice(other.loop, 4):
                     other.step()
                 other.loop.close()

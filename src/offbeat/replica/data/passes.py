@@ -104,6 +104,7 @@ class Passes:
         self.model = model
         self.alone = alone
         self.skips = skips
+        self.may_differ = rendezvous.may_differ
         self.is_main = worker.terms.worker == 0
         self.notes = RunNotes(self.request, self.is_main)
         self.origins = RunOrigins(worker, ranks, self.request, self.warn_host)
@@ -111,7 +112,9 @@ class Passes:
         self.cursor = Cursor(max_steps)
         self.fillers = Fillers(self.cursor)
         self.attendance = Attendance(worker, self.cursor, self.request)
-        self.length = RunLength(self.notes, self.is_main, self.run_epoch, self.warn_host, self.refuse_partial)
+        self.length = RunLength(
+            self.notes, self.is_main, self.run_epoch, self.warn_host, self.refuse_partial, self.refuse_difference
+        )
         self.clones: Clones = weakref.WeakKeyDictionary()
         self.own_classes = KnownClasses()
         """Those that a job may carry to this worker."""
@@ -520,6 +523,16 @@ class Passes:
     def report_refusal(self, reason: str) -> None:
         """Tell the host's terminal why this worker, which ``reason`` calls "it", is about to raise an error."""
         self.worker.report.warnings.append(f"it is refused, because {reason}")
+
+    def refuse_difference(self, name: str, text: str) -> None:
+        """Raise ``ValueError`` for the way in which ``text`` says that this worker differs from the main one, unless the
+        user has allowed that by its ``name``."""
+        if name not in self.may_differ:
+            self.report_refusal(text)
+            raise ValueError(
+                f"worker {self.worker.terms.worker}: {text}. Give all machines the same settings, or join with "
+                f"--may-differ {name} (OFFBEAT_MAY_DIFFER={name}) if it is meant to differ"
+            )
 
     def warn_once(self, kind: str, text: str) -> None:
         """Log ``text``, unless a warning of this ``kind`` was logged before."""

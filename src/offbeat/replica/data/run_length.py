@@ -22,8 +22,8 @@ ENDLESS = (
 
 
 class RunLength:
-    """``await_start`` returns when the main worker has begun. ``warn`` is `Passes.warn_host`, and ``refuse`` is
-    `Passes.refuse_partial`."""
+    """``await_start`` returns when the main worker has begun. ``warn`` is `Passes.warn_host`, ``refuse`` is
+    `Passes.refuse_partial`, and ``refuse_difference`` is `Passes.refuse_difference`."""
 
     def __init__(
         self,
@@ -32,12 +32,14 @@ class RunLength:
         await_start: Callable[[], object],
         warn: Callable[[str, str], None],
         refuse: Callable[[Kind, str], None],
+        refuse_difference: Callable[[str, str], None],
     ) -> None:
         self._refuse = refuse
         self._notes = notes
         self._is_main = is_main
         self._await_start = await_start
         self._warn = warn
+        self._refuse_difference = refuse_difference
         self._stops: dict[int | None, int | None] = {}  # the script's first limit, and what stands for it
         self._has_epochs = False
         self._empty = 0  # see `MAX_EMPTY`
@@ -59,7 +61,7 @@ class RunLength:
         if main is None or main == own:
             return own
         stop = main if own is None or may_grow else min(own, main)
-        self._warn("length", _differs("max_steps", own, main, stop, has_schedule=not may_grow))
+        self._report("max_steps", own, main, stop, has_schedule=not may_grow)
         return stop
 
     def epochs(self, own: range) -> range:
@@ -77,8 +79,15 @@ class RunLength:
         stop = min(own.stop, main.stop)
         if stop <= max(own.start, main.start):  # they are different phases
             return own
-        self._warn("epochs", _differs("number of epochs", own.stop, main.stop, stop, has_schedule=True))
+        self._report("number of epochs", own.stop, main.stop, stop, has_schedule=True)
         return range(own.start, stop)
+
+    def _report(self, what: str, own: int | None, main: int, stop: int, has_schedule: bool) -> None:
+        """A schedule that the script has made keeps its length, so the worker would step at other rates."""
+        text = f"its {what} is {own}, and that of worker 0 is {main}"
+        if has_schedule:
+            self._refuse_difference("length", text)
+        self._warn(what, f"{text}, which counts: it ends after {stop}")
 
     def note_pass_after_end(self) -> None:
         """Raise ``ValueError`` if the script keeps waiting for steps that the run will not take. A lone one is warned."""
@@ -93,10 +102,3 @@ class RunLength:
                 )
         self._refuse("counter", ENDLESS)
         self._warn("endless", ENDLESS)
-
-
-def _differs(what: str, own: int | None, main: int, stop: int, has_schedule: bool) -> str:
-    text = f"its {what} is {own}, and that of worker 0 is {main}, which counts: it ends after {stop}"
-    if has_schedule:
-        text += ". A schedule that its script has made keeps its length: give all machines the same settings"
-    return text

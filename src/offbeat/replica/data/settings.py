@@ -19,6 +19,8 @@ from .schedulers import Schedulers
 
 SETTINGS = "weight_decay", "momentum", "betas", "eps", "dampening", "nesterov", "amsgrad", "alpha", "rho", "maximize"
 """The entries of a group that are compared besides its rate. Others may differ by device, or be running values."""
+LENGTHS = "T_max", "T_0", "total_steps", "total_iters", "step_size"
+"""The attributes in which the schedulers of PyTorch have a number of steps."""
 CYCLED = "momentum", "betas"
 """Entries that a scheduler sets if the group has a ``max_momentum``."""
 
@@ -80,6 +82,7 @@ class RunSettings:
             "rates": self._rates(),
             "initial rates": [_number(group.get("initial_lr")) for group in groups],
             "groups": [_numbers_of(group) for group in groups],
+            "lengths": {} if self.passes.may_differ else _lengths_of(self.schedulers.counting),
             "positions": [steps_taken(scheduler) for scheduler in self.schedulers.counting],
         }
 
@@ -93,8 +96,9 @@ class RunSettings:
             return  # a callback has unfrozen parameters since
         if (own["optimizer"], len(own["groups"])) != (run["optimizer"], len(run["groups"])):
             ours, theirs = (f"{each['optimizer']} with {len(each['groups'])} groups" for each in (own, run))
-            self.passes.warn_host("optimizer", f"its optimizer differs from worker 0's: it is {ours}, and not {theirs}")
+            self.passes.refuse_difference("optimizer", f"its optimizer is {ours}, and that of worker 0 is {theirs}")
             return
+        self._compare_lengths(own, run)
         taken = [*self._take_rates(own, run), *self._take_numbers(own, run), *self._take_positions(own, run)]
         if taken:
             text = f"its settings differ from those that worker 0 began with, so it takes these: {', '.join(taken[:6])}"
@@ -108,6 +112,14 @@ class RunSettings:
                 "begin anew. It takes the run's learning rate where it can: to be sure, pass the scheduler, as in "
                 "Replica(model, optimizer=optimizer, scheduler=scheduler)",
             )
+
+    def _compare_lengths(self, own: Settings, run: Settings) -> None:
+        """A guest that may differ in anything has no lengths, since other batches give its schedule other units."""
+        for name, ours in own.get("lengths", {}).items():
+            if (theirs := run.get("lengths", {}).get(name, ours)) != ours:
+                self.passes.refuse_difference(
+                    "length", f"its schedule has {name} = {ours}, and that of worker 0 has {theirs}"
+                )
 
     def _take_rates(self, own: Settings, run: Settings) -> list[str]:
         for ours, theirs in zip(own["initial rates"], run["initial rates"], strict=True):
@@ -164,6 +176,12 @@ class RunSettings:
 
 def _number(value: Any) -> float | None:
     return None if value is None else float(value)
+
+
+def _lengths_of(schedulers: list[Any]) -> dict[str, int]:
+    """The `LENGTHS` of these schedulers, and of those that they consist of."""
+    parts = [part for each in schedulers for part in getattr(each, "_schedulers", [each])]
+    return {name: value for part in parts for name in LENGTHS if isinstance(value := getattr(part, name, None), int)}
 
 
 def _numbers_of(group: Group) -> dict[str, Any]:

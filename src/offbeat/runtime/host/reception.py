@@ -18,11 +18,11 @@ from typing import Any
 import msgspec
 
 from ..._base.files import replace_text
-from ..._base.hash_seed import DEFAULT_SEED
+from ..._base.hash_seed import DEFAULT_SEED, VARIABLE
 from ..._base.json import dumps
 from ..._base.throughput import Names
 from ..io.reactor import Owner, Reactor
-from ..protocol.accounts.seats import Program, ProgramDifference, Seat, Seats, other_settings
+from ..protocol.accounts.seats import LocalFiles, Program, ProgramDifference, Seat, Seats, may_differ, other_files
 from ..protocol.tensors.description import ModelDescription
 from ..protocol.wire import frames as f
 from ..protocol.wire.events import Closed, DeadlinePassed, Event, Link, Opened, PartReceived, Received
@@ -33,6 +33,8 @@ SEATS = "machines.json"
 PROGRAM = "program.json"
 """The file in which it finds the first machine's `Program`, which has only digests. A password could be guessed from
 one, so the file is private."""
+FILES = "program-files.json"
+"""The same for that machine's `LocalFiles`."""
 PART = 1 << 19
 """The most bytes in a `ResultPart`."""
 
@@ -62,21 +64,28 @@ class Reception:
         self.hash_seed = DEFAULT_SEED  # for the guests' workers
         self.start_seed = 0  # likewise
         self.result: f.FinalModel | None = None  # once it is written
-        self.refusals: list[str] = []  # and warnings of guests, for the host's terminal
+        self.refusals: list[str] = []  # for the host's terminal
         self.carried = Counter[int]()  # bytes of each worker's payloads, in both directions
         self._seats, self._first = Seats(), resident  # all programs are compared with that of the first machine
+        self._first_seat: Seat | None = None  # if that is a guest
         self._stored: Program | None = None  # see `resume`
+        self._files: LocalFiles = {}  # the first machine's, once its first worker has come
+        self._workers: dict[int, tuple[Link, LocalFiles]] = {}  # of each worker's last `Hello`
         self._heard: dict[Link, float] = {}  # when each connection last had a sign of life
         self._opened: dict[Link, Opened] = {}  # those without a frame so far
         self._guests: dict[Link, Seat] = {}
         if resident is not None:
             self._seats.take(resident.name, resident.workers, (), ()).is_checked = True
 
-    def resume(self) -> None:
+    def resume(self, is_restarted: bool) -> None:
         """Give the machines of the run in the folder their seats again. Without its file they get new ones.
 
         A host without a machine of its own also takes the run's program, so that the first guest cannot replace it.
+        Any other has the files of its own machine, which may have changed if that ``is_restarted`` too.
         """
+        if self.resident is None or not is_restarted:
+            with contextlib.suppress(OSError, msgspec.DecodeError):
+                self._files = msgspec.json.decode((self.folder / FILES).read_bytes(), type=LocalFiles)
         with contextlib.suppress(OSError, msgspec.DecodeError):
             self._stored = msgspec.json.decode((self.folder / PROGRAM).read_bytes(), type=Program)
         with contextlib.suppress(OSError, msgspec.DecodeError):
@@ -84,7 +93,7 @@ class Reception:
             self._seats.restore(msgspec.json.decode(text, type=dict[str, tuple[int, int]]))
 
     def admit(self, link: Link, frame: f.Frame, length: int) -> None:
-        is_stranger = isinstance(frame, f.Hello) and not self._seats.admits(frame.worker)
+        is_stranger = isinstance(frame, f.Hello) and not self._takes(link, frame)
         if link in self._opened and self.is_open and not (is_stranger or isinstance(frame, f.Guest)):
             del self._heard[link]
             link.owner = self.host
@@ -92,6 +101,32 @@ class Reception:
             self.host.admit(link, frame, length)
         elif length:
             raise f.Corrupt(f"{link.name} sends {type(frame).__name__} with a payload")
+
+    def _takes(self, link: Link, hello: f.Hello) -> bool:
+        """Whether a worker has a seat and the run's files. Those of the first machine's first worker become the run's."""
+        if hello.worker is None or (seat := self._seats.seat_of(hello.worker)) is None:
+            return False
+        self._workers[hello.worker] = link, hello.files
+        if self._is_first(seat) and hello.worker == seat.workers.start and hello.files != self._files:
+            self._files = hello.files
+            with contextlib.suppress(OSError):  # the disk is full
+                replace_text(self.folder / FILES, dumps(self._files), private=True)
+            for worker, (other, files) in list(self._workers.items()):
+                if self._other_files(worker, files):
+                    other.abort()  # it has come first, and is refused when it joins again
+        return not self._other_files(hello.worker, hello.files)
+
+    def _is_first(self, seat: Seat) -> bool:
+        """Whether the files of this machine count. A host without one of its own keeps those with which the run has begun."""
+        if self.resident is not None:
+            return seat.name == self.resident.name
+        return seat is self._first_seat and not (self._files and self.status()["gradients"])
+
+    def _other_files(self, worker: int | None, files: LocalFiles) -> list[ProgramDifference]:
+        if (seat := self._seats.seat_of(worker)) is None or self._is_first(seat):
+            return []
+        where = "the run's start" if self.resident is None else self.resident.name
+        return other_files(files, self._files, "the host" if where == seat.name else where, seat.own)
 
     def handle(self, event: Event) -> None:
         now = time.perf_counter()
@@ -115,14 +150,12 @@ class Reception:
         self._opened.pop(link, None)
         seat = self._guests.get(link)
         if isinstance(frame, f.Guest):
-            is_new = seat is None
             if (seat := seat or self._seat(link, frame)) is not None:
                 seat.seen, seat.round_trip, seat.has_ended = now, frame.round_trip, frame.has_ended
                 status = dumps(self.status() | {"refusals": [], "shortage": ""})  # these are about other machines
-                warning = self._compare_settings(frame, seat) if is_new else ""
                 first = seat.workers.start
                 seeds = self.hash_seed, self.start_seed
-                link.send(f.News(seat.name, first, self.timeout, status, self.result, warning, *seeds))
+                link.send(f.News(seat.name, first, self.timeout, status, self.result, *seeds))
         elif seat is not None and isinstance(frame, f.AskResult) and self.result is not None:
             try:
                 with open(self.folder / MODEL, "rb") as file:
@@ -133,6 +166,8 @@ class Reception:
         elif seat is not None and isinstance(frame, f.Leaving):
             seat.seen = None
             self._close(link)
+        elif isinstance(frame, f.Hello) and (found := self._other_files(frame.worker, frame.files)):
+            self._refuse(link, self.names().full(frame.worker or 0), found, found)
         else:  # after a resume, a worker may be back before its machine is
             why = "this run takes only workers that `offbeat join` has announced" if self.is_open else "the run is over"
             self._close(link, why)
@@ -142,9 +177,7 @@ class Reception:
         status = self.status()
         has_begun = bool(status["gradients"])
         if found := self._differences(guest, has_begun, "here"):
-            what = "; ".join(each.what for each in self._differences(guest, has_begun, "there"))
-            self._tell(f"{guest.name} is refused: {what}")
-            self._close(link, "\n".join(map(str, found)), "refused")
+            self._refuse(link, guest.name, found, self._differences(guest, has_begun, "there"))
             return None
         if self._is_vacant(has_begun):
             self._first = guest
@@ -153,7 +186,9 @@ class Reception:
                 self._close(other)  # it is back before its connection has timed out
         occupied = {seat.name for seat in self._guests.values()} | ({self.resident.name} if self.resident else set())
         seat = self._guests[link] = self._seats.take(guest.name, guest.workers, occupied, status["joins"])
-        seat.is_checked = True
+        seat.is_checked, seat.own = True, guest.own
+        if guest is self._first:
+            self._first_seat = seat
         self.log.info(f"{seat.name} is here, with worker {', '.join(map(str, seat.workers))}")
         with contextlib.suppress(OSError):  # the disk is full
             replace_text(self.folder / SEATS, dumps(self._seats.content()))
@@ -161,22 +196,12 @@ class Reception:
                 replace_text(self.folder / PROGRAM, msgspec.json.encode(guest.program).decode(), private=True)
         return seat
 
-    def _compare_settings(self, guest: f.Guest, seat: Seat) -> str:
-        """Log and return a warning if a guest's files have other settings. It may stay, since paths often differ."""
-        first = self._first or guest
-        names = other_settings(guest.settings, first.settings, guest.own)
-        if not names:
-            return ""
-        text = (
-            f"the configuration at {seat.name} differs from that at {first.name} in {', '.join(names)}: copy the file "
-            f"from {first.name}, or join with --may-differ {','.join(names)} if that is meant"
-        )
-        self._tell(text)
-        return text
-
-    def _tell(self, text: str) -> None:
+    def _refuse(self, link: Link, name: str, found: list[ProgramDifference], there: list[ProgramDifference]) -> None:
+        """Tell a guest what was ``found``, and the host's terminal the same in the words for ``there``."""
+        text = f"{name} is refused: {'; '.join(each.what for each in there)}"
         self.log.warning(text)
         self.refusals = [*self.refusals[-9:], text]
+        self._close(link, "\n".join(map(str, found)), "refused")
 
     def _is_vacant(self, has_begun: bool) -> bool:
         """Whether the next guest's program becomes the run's. One that has come and gone without a step may have been a
@@ -184,7 +209,14 @@ class Reception:
         return self._first is None or not (self.resident or self._guests or has_begun)
 
     def _differences(self, guest: f.Guest, has_begun: bool, here: str) -> list[ProgramDifference]:
-        """`Program.differences` between a guest and the run."""
+        """How a guest's program and its hash seed differ from the run's."""
+        found = self._program_differences(guest, has_begun, here)
+        if guest.hash_seed not in ("", self.hash_seed) and VARIABLE not in guest.own:
+            what = f"{VARIABLE} is {guest.hash_seed} {here} and {self.hash_seed} in the run"
+            found.append(ProgramDifference(what, f"unset it, or {may_differ(VARIABLE)}"))
+        return found
+
+    def _program_differences(self, guest: f.Guest, has_begun: bool, here: str) -> list[ProgramDifference]:
         if self._first is None and self._stored is not None and has_begun:
             stored = self._stored._replace(version=guest.program.version)  # all machines may have been upgraded since
             return [

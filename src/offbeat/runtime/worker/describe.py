@@ -22,6 +22,7 @@ from torch import Tensor, nn
 from ..._base.log import WORKER
 from ...core.problem import Problem
 from ...model.layout import Layout, layout_of, task_layout, unwrapped
+from ..protocol.accounts.seats import LocalFiles
 from ..protocol.tensors.description import ModelDescription
 from .gpus import describe_devices, unused_gpu
 from .recorder import CopyRecorder
@@ -44,6 +45,7 @@ class Introduction(TypedDict, total=False):
     warning: str
     is_adapter: bool
     may_repeat: bool
+    files: LocalFiles
 
 
 def task_hello(problem: Problem) -> Introduction:

@@ -67,7 +67,7 @@ def test_a_resumed_run_keeps_the_seats_that_its_own_workers_leave_free_and_check
     seats.take("host", 2, (), ()).is_checked = True
     seats.restore({"host": (0, 1), "near": (1, 1), "far": (2, 2)})
     assert seats.content() == {"host": (0, 2), "far": (2, 2)}
-    assert [seats.admits(worker) for worker in (1, 2, None)] == [True, False, False]
+    assert [seats.seat_of(worker) is not None for worker in (1, 2, None)] == [True, False, False]
 
 
 def test_a_path_may_be_spelled_as_on_windows() -> None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 from enum import StrEnum
-from typing import Any, Literal, NamedTuple, TypedDict
+from typing import Any, Literal, NamedTuple, NotRequired, TypedDict
 
 
 class Unshared(StrEnum):
@@ -87,6 +87,7 @@ Settings = TypedDict(
         "initial rates": list[float | None],
         "groups": list[dict[str, Any]],
         "positions": list[int],
+        "lengths": NotRequired[dict[str, int]],
     },
 )
 """Of an optimizer and its schedulers, before the first minibatch."""

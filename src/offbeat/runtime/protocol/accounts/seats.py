@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import hashlib
 import re
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Sequence
 from dataclasses import dataclass, field
 from itertools import count
 from typing import NamedTuple
@@ -16,7 +16,14 @@ NAME = r"[\w.-]{1,64}"
 MAX_WORKERS = 1024
 """The most workers of one machine."""
 MAX_SETTINGS = 256
-"""The most settings in a program's files that are compared."""
+"""The most settings of one file that are compared one by one. The others count as one."""
+MAX_FILES = 2000
+"""The most modules and files of settings that are compared."""
+LISTED = 8
+"""The most files that a refusal names."""
+
+LocalFiles = dict[Short, dict[Short, Short]]
+"""By the name of each module or file of settings, the digests of its settings. The empty name stands for its whole text."""
 
 
 class Option(NamedTuple):
@@ -62,21 +69,38 @@ class Program(NamedTuple):
         ours, theirs = ({option.name: option for option in each.options} for each in (self, run))
         allowed = {_digest([flag]) for flag in own if flag}
         for name, (flag, _, _) in {**theirs, **ours}.items():
-            if ours.get(name) != theirs.get(name) and name not in allowed:
+            if ours.get(name) != theirs.get(name) and name not in allowed and not (flag and flag.lstrip("-") in own):
                 if not flag:
                     what = f"other first arguments {here} than"
                 elif name in ours and name in theirs:
                     what = f"another value of {flag} {here} than"
                 else:
                     what = f"{flag} {here} and not" if name in ours else f"no {flag} {here}, but does"
-                cure = f", or join with --may-differ {flag.lstrip('-')} if it is meant to differ" if flag else ""
+                cure = f", or {may_differ(flag.lstrip('-'))}" if flag else ""
                 found.append(ProgramDifference(f"the script gets {what} at {where}", f"pass the same{cure}"))
         return found
 
 
-def other_settings(ours: Mapping[str, str], theirs: Mapping[str, str], own: Collection[str]) -> list[str]:
-    """The names in which two `Guest.settings` differ, except those that are a guest's ``own``."""
-    return [name for name in sorted({*ours, *theirs}) if ours.get(name) != theirs.get(name) and name not in own]
+def other_files(ours: LocalFiles, theirs: LocalFiles, where: str, own: Collection[str]) -> list[ProgramDifference]:
+    """How a guest's files differ from those at the machine ``where``, apart from the files and settings that are its ``own``.
+
+    A file that only one of them uses does not count. Scripts import and read some only at their main worker.
+    """
+    found = []
+    for file in sorted(ours.keys() & theirs.keys() - set(own)):
+        keys = sorted(
+            key for key in ours[file].keys() | theirs[file].keys() if ours[file].get(key) != theirs[file].get(key)
+        )
+        if keys := [key for key in keys if not (key and key in own)]:
+            names = keys if all(keys) and len(keys) <= LISTED and not any("," in key for key in keys) else [file]
+            what = f"{file} differs from that at {where}" + (f" in {', '.join(keys)}" if names is keys else "")
+            found.append(ProgramDifference(what, f"copy it from there, or {may_differ(','.join(names))}"))
+    return found[:LISTED]
+
+
+def may_differ(names: str) -> str:
+    """How a guest is allowed to differ in what has these ``names``."""
+    return f"join with --may-differ {names} if it is meant to differ"
 
 
 def options_of(arguments: Sequence[str]) -> list[Option]:
@@ -109,6 +133,7 @@ class Seat:
     is_checked: bool = False  # whether this host has compared its program, so that its workers may join
     seen: float | None = None  # when it last asked for news; None: it has left, or has not come yet
     round_trip: float = 0.0  # seconds
+    own: Collection[str] = ()  # see `Guest.own`
     has_ended: bool = False  # see `Guest.has_ended`
 
 
@@ -134,9 +159,9 @@ class Seats:
         assert seat is not None
         return seat
 
-    def admits(self, worker: int | None) -> bool:
-        """Whether a worker with this number may join."""
-        return any(seat.is_checked and worker in seat.workers for seat in self.seats.values())
+    def seat_of(self, worker: int | None) -> Seat | None:
+        """The seat by which a worker with this number may join; None if it may not."""
+        return next((seat for seat in self.seats.values() if seat.is_checked and worker in seat.workers), None)
 
     def content(self) -> dict[str, tuple[int, int]]:
         """The first number and the number of workers of each machine."""

@@ -36,7 +36,7 @@ from ....trace import Load
 from ..accounts.jobs import HelperJob, InputProblem, Packed
 from ..accounts.minibatches import Lease, Opening
 from ..accounts.requests import AnyRequest, AnyResponse, Grant, HostRequest, LeaseRequest, Response
-from ..accounts.seats import MAX_SETTINGS, MAX_WORKERS, NAME, Program
+from ..accounts.seats import MAX_WORKERS, NAME, LocalFiles, Program
 from ..accounts.shared_rates import SharedRates
 from ..fields import Count, Endpoint, Members, Short
 from ..tensors.description import ModelDescription, StateAccount, TensorChange
@@ -122,6 +122,8 @@ class Hello(Frame, tag=1):
     """Whether the worker trains adapters of a pretrained model, whose frozen parameters are not a part of the result."""
     may_repeat: bool = False
     """Whether its script means to compute the same gradients as other workers, as with one batch of all data."""
+    files: LocalFiles = {}
+    """In a run with an invitation, the script's own modules and its settings, which must be the first machine's."""
     standing: ScriptStanding = "new"
     """Of the main worker: by this the host decides whether the run goes back to a checkpoint."""
 
@@ -781,15 +783,15 @@ class Guest(Frame, tag=57):
     """How many it starts."""
     program: Program
     own: list[Short] = []
-    """The flags of the script that may differ from the run's, without their dashes."""
+    """What may differ from the run's: flags of the script without their dashes, settings and files."""
     first: Count | None = None
     """The number of its first worker; None: it has none yet."""
     round_trip: Annotated[float, Meta(ge=0, le=1e6)] = 0.0
     """Seconds of a round trip, as it has measured them."""
     has_ended: bool = False
     """Whether its scripts have ended by themselves, without an error."""
-    settings: Annotated[dict[Short, Short], Meta(max_length=MAX_SETTINGS)] = {}
-    """A digest of each setting in the files that its script gets, by name."""
+    hash_seed: Short = ""
+    """The ``PYTHONHASHSEED`` that its user has set; empty: it takes the run's."""
 
 
 class FinalModel(NamedTuple):
@@ -813,8 +815,6 @@ class News(Frame, tag=58):
     """That of the run, as JSON."""
     result: FinalModel | None = None
     """None until the run is over, and its model is written."""
-    warning: str = ""
-    """For the guest's terminal, in the first answer."""
     hash_seed: Annotated[str, Meta(pattern=SEED_PATTERN)] = DEFAULT_SEED
     """The ``PYTHONHASHSEED`` of the run's workers."""
     start_seed: Annotated[int, Meta(ge=0, lt=1 << 32)] = 0
