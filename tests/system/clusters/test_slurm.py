@@ -23,7 +23,6 @@ from tests.system.clusters.slurm import PROGRAMS, Slurm
 
 pytestmark = pytest.mark.skipif(bool(missing(*PROGRAMS)), reason=missing(*PROGRAMS) or "nothing is missing")
 
-TOKEN = "a secret of the whole cluster's user"
 TRAIN = """
 import os, sys, time, torch
 from gate import Gate
@@ -60,7 +59,6 @@ def slurm(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Slurm]:
 def _working_directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Jobs run in the test's folder, which all nodes share."""
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setenv("OFFBEAT_TOKEN", TOKEN)
     monkeypatch.setenv("OMP_NUM_THREADS", "1")
 
 
@@ -251,7 +249,7 @@ print(sum(repr(a.figures) == repr(b.figures) for a, b in pairs), "cells are equa
 @pytest.mark.skipif(importlib.util.find_spec("submitit") is None, reason="submitit is not installed")
 def test_a_comparison_in_a_job_array_equals_a_local_one(slurm: Slurm) -> None:
     Path("grid.py").write_text(GRID)
-    assert "8 cells are equal" in slurm.run("env", "-u", "OFFBEAT_TOKEN", sys.executable, "grid.py")
+    assert "8 cells are equal" in slurm.run(sys.executable, "grid.py")
 
 
 def test_a_run_continues_after_a_node_has_crashed(slurm: Slurm) -> None:
