@@ -197,11 +197,26 @@ def test_lines_about_minibatches_are_all_kept_and_others_once(run, order):
     assert text("log.txt").splitlines() == ["header", *minibatches, "epoch", *minibatches]
 
 
-def test_all_append_to_a_file_outside_of_the_working_folder(run):
+def test_a_workers_own_log_of_its_minibatches_begins_anew_in_the_next_run(run, tmp_path):
+    for each in run, Run(tmp_path, "the next"):
+        for mode in "waa":
+            each.overlays[1].has_own_data = mode == "a"
+            with each(1), open("log-1.txt", mode) as file:
+                file.write(mode)
+        assert text("log-1.txt") == "waa"
+
+
+@pytest.mark.parametrize(("name", "content"), [("../notes", "1021"), ("../log.csv", "0"), ("../out/notes", "0")])
+def test_all_append_to_a_file_elsewhere_unless_it_is_a_table_or_an_argument_names_its_place(
+    run, tmp_path, monkeypatch, name, content
+):
+    os.mkdir("../out")
+    monkeypatch.setattr(sys, "orig_argv", ["python", "train.py", "--out=../out", "--root", str(tmp_path)])
+    run = Run(tmp_path)
     for worker in 1, 0, 2, 1:
-        with run(worker), open("../notes", "a") as file:
+        with run(worker), open(name, "a") as file:
             file.write(str(worker))
-    assert text("../notes") == "1021"
+    assert text(name) == content
 
 
 @pytest.mark.parametrize("name", ["a run", "another run"])

@@ -17,6 +17,7 @@ import hashlib
 import json
 import os
 import shutil
+import sys
 import tempfile
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -96,13 +97,15 @@ class Loans:
 class _WorkerOverlay(Overlay):
     def __init__(self, folder: Path, loans: Loans) -> None:
         super().__init__(folder)
-        self._loans, self._home = loans, os.path.join(os.path.realpath(os.getcwd()), "")
+        self._loans, home = loans, Path.cwd().resolve()
+        named = (Path(os.path.realpath(word.rpartition("=")[2])) for word in sys.orig_argv[1:] if len(word) < 1000)
+        self._results = [home, *(place for place in named if not home.is_relative_to(place))]
         self.has_own_data = False
         """Whether the script works on a minibatch that no other worker has. What it appends then, nobody else does."""
 
     @contextlib.contextmanager
     def writing(self, path: str, mode: str) -> Iterator[str]:
-        if mode == "a" and self.has_own_data:
+        if mode == "a" and self.has_own_data and not self._is_alone_in(path):
             self._versions.pop(path, None)
             self._loans.end(path)  # so that the main worker does not take the file away with everybody's lines
             yield path
@@ -110,9 +113,15 @@ class _WorkerOverlay(Overlay):
         with super().writing(path, mode) as target:
             yield target
 
+    def _is_alone_in(self, path: str) -> bool:
+        """Whether no other worker has written to the real file, which may be a log of this worker alone."""
+        if path in self._versions or not os.path.lexists(path):
+            return path not in self._versions
+        return (loan := self._loans.read(path)) is not None and loan.worker == self._loans.worker
+
     def _is_common_log(self, path: str, mode: str) -> bool:
-        """Whether all workers append to the real file. Outside of the working folder, other programs may do so too."""
-        return mode == "a" and not path.startswith(self._home)
+        """Whether all workers append to the real file. They do unless it is a table, or lies where the user expects results."""
+        return mode == "a" and not path.endswith(TABLES) and not any(map(Path(path).is_relative_to, self._results))
 
 
 class MainOverlay(_WorkerOverlay):
