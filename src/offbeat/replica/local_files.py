@@ -48,7 +48,7 @@ def _settings_files(opened: Collection[str], arguments: Sequence[str], script: P
     """By name, those that an argument names, and those in the script's or the working folder that are not a part of data."""
     read, homes = {Path(path).resolve() for path in opened if path.lower().endswith((*PARSERS, *TEXTS))}, [Path.cwd()]
     homes += [] if _is_installed(script) else [script.parent]
-    files = {}
+    files: dict[str, Path] = {}
     for file in sorted(read - {script}):
         home = next((home for home in homes if file.is_relative_to(home)), None)
         if home is not None and not _is_installed(file) and (file.parent in homes or not _has_data(file.parent)):
