@@ -338,6 +338,42 @@ def test_lightning_refuses_what_it_cannot_add_up(pcs, kind, due):
         pcs.train(lambda rendezvous, paced: fitted(kind(paced(Net())), rendezvous), share_steps="never")
 
 
+@STEPS
+def test_the_result_of_lightning_has_the_average_of_the_weights(pcs, steps):
+    def program(rendezvous, paced):
+        averaging = L.pytorch.callbacks.StochasticWeightAveraging(0.01, 2, 1)
+        fitted(module := Asking(paced(Net()), lambda **_: None), rendezvous, callbacks=[averaging], max_epochs=4)
+        return module.state_dict(), averaging._average_model.state_dict()
+
+    _, (main, average), _ = pcs.train(program, share_steps=steps)
+    torch.testing.assert_close(main, average)
+    pcs.run.join()
+    torch.testing.assert_close(dict(torch.load(pcs.run.folder / "model.pt")), dict(main))
+
+
+@STEPS
+def test_accelerate_sums_the_losses_and_records_of_an_epoch(pcs, steps):
+    def program(rendezvous, paced):
+        accelerator = Accelerator(cpu=True, gradient_accumulation_steps=4, rendezvous=rendezvous)
+        parts = (model := paced(Net())), torch.optim.AdamW(model.parameters(), 1e-9), DataLoader(examples(48), 2)
+        model, optimizer, loader = accelerator.prepare(*parts)
+        accelerator.max_steps, sums = 12, []
+        for _ in accelerator.epochs(2):
+            for batch in loader:
+                with accelerator.accumulate(model):
+                    accelerator.record(examples=len(batch["x"]))
+                    accelerator.backward(model(**batch)["loss"])
+                    optimizer.step()
+                    optimizer.zero_grad()
+            sums += accelerator.reduce("examples"), accelerator.reduce("loss") / len(loader)
+        accelerator.end_training()
+        return [float(each) for each in sums]
+
+    alone, main, _ = pcs.train(program, share_steps=steps)
+    assert main == pytest.approx(alone, rel=1e-5)
+    assert alone[::2] == [48, 48]
+
+
 def test_lightning_warms_up_logs_and_saves_by_the_runs_steps(pcs, tmp_path):
     def program(rendezvous, paced):
         seen, folder = set(), tmp_path / ("alone" if rendezvous is None else str(rendezvous.worker))

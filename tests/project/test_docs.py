@@ -386,7 +386,8 @@ def test_the_page_of_variables_has_those_of_the_source() -> None:
     page = DOCS / "guide" / "environment.md"
     assert variables([page]) == variables((ROOT / "src").rglob("*.py"))
     defaults = table("guide/environment.md", "Variables", "default")
-    assert variables({*PAGES} - {page}) - {"OFFBEAT_DEVICE"} <= {*defaults}  # only tests read that one
+    pages = {*PAGES} - {page, ROOT / "CHANGELOG.md"}  # that names the removed ones too
+    assert variables(pages) - {"OFFBEAT_DEVICE"} <= {*defaults}  # only tests read that one
     assert defaults["OFFBEAT_PATIENCE"] == (f"{rendezvous.Rendezvous().patience:g}",)
     assert defaults["OFFBEAT_GRACE"] == (f"{shutdown.GRACE:g}",)
 

@@ -192,7 +192,7 @@ def test_a_load_is_given_up_if_the_others_train_on(clock):
 
     run, result = launch(clock, ob.AddedMoves(), work, 2)
     assert 0.75 not in values(result)
-    assert any("other workers have trained on" in notice.text for notice in run.trace().notices)
+    assert any("other workers have trained on" in text for text in run.trace().shortfalls)
 
 
 @pytest.mark.parametrize("through_data", [False, True], ids=["in place", "through data"])

@@ -139,11 +139,13 @@ def test_a_port_saves_the_checkpoints_of_its_plain_script_although_the_main_work
     log = processes.folder / "run" / "logs" / "server-0.log"
     wait_until(lambda: "worker 1 has joined" in log.read_text(), "the guest", LIMIT)
     os.kill(main, signal.SIGKILL)
-    assert [processes.wait(each, LIMIT) for each in (host, guest)] == [0, 0], processes.output(host)
+    statuses = [processes.wait(each, LIMIT) for each in (host, guest)]
     saved = sorted(int(path.stem.partition("-")[2]) for path in folder.glob("checkpoint-*"))
+    assert statuses == ([0, 0] if saved == steps else [3, 3]), processes.output(host)
     spans = re.findall(r"it has missed steps? (\d+)(?: to (\d+))?", processes.output(host))
     missed = {step for step in steps for first, last in spans if int(first) <= step <= int(last or first)}
     assert sorted({*saved, *missed}) == steps  # no file gets the number of a step that is long past
     assert (saved[0], saved[-1]) == (steps[0], steps[-1])
     trace = ob.Trace.read(processes.folder / "run" / "trace.jsonl")
-    assert (len(trace), {event.worker for event in trace}, trace.shortfalls) == (port.steps, {0, 1}, [])
+    assert (len(trace), {event.worker for event in trace}) == (port.steps, {0, 1})
+    assert all("it has missed step" in text for text in trace.shortfalls)

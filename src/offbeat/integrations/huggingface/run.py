@@ -382,7 +382,7 @@ class TrainerRun(LibraryWorker):
             path = (max if args.greater_is_better else min)(found, key=found.__getitem__)
             state.best_model_checkpoint, (state.best_metric, state.best_global_step) = str(path), found[path]
             text += f"{path}, of step {state.best_global_step}, with the metric {state.best_metric:.6g}"
-        self.harness.warn_once("lost best", f"worker 0: {text}{'' if found else 'the last model'}")
+        self.harness.report_lack(text if found else f"{text}the last model")
 
     def shipped(self) -> contextlib.AbstractContextManager[None]:
         """A context in which the model has the parameters of the run's current model."""

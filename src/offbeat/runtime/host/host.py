@@ -758,11 +758,21 @@ class Host(Actor[ServerMachine | CoordinatorMachine]):
         reporter.succeeded()
         return True
 
+    def _lacks_of_adapter(self) -> list[str]:
+        """The tensors that belong in the file of an adapter, and that the host does not have."""
+        description, state = self.machine.admission.description, self.machine.model_state
+        if description.library != "peft" or self.config.shard[0]:
+            return []
+        keys, lacking = state.keys, state.lacking
+        return [name for name, key in dict(description.names).items() if keys.get(key) in lacking]
+
     def _judge(self) -> None:
         """Record what is wrong with a run that has ended: checks that do not hold, and the watchdog's verdict."""
         machine, pilot = self.machine, self.machine.records.pilot
         shortfalls = [] if self.config.shard[0] else machine.records.checks.shortfalls()
         findings = [("failed" if each.is_failure else "incomplete", each.text) for each in shortfalls]
+        if lacking := self._lacks_of_adapter():
+            findings.append(("incomplete", f"the adapter's file lacks {', '.join(lacking[:3])[:600]}"))
         if skipped := machine.records.checks.skipped:
             findings.append(("warning", skipped))
         if pilot is not None and (verdict := pilot.verdict(self.seconds)) is not None:

@@ -666,7 +666,10 @@ class HostMachine(ABC, Generic[S]):
                     f"the weights that {self.dispatcher.name_of(values.worker)} has set after its last step are not in "
                     "the result, because other workers have trained on: call replica.stop() to end the run for all"
                 )
-                self.records.announce(Notice(self.seconds, self.gradients, "warning", text))
+                if values.worker == MAIN:
+                    self.records.checks.findings.append(text)
+                else:
+                    self.records.announce(Notice(self.seconds, self.gradients, "warning", text))
 
     def _on_loop_end(self, session: S) -> None:
         """Record that a worker's training loop has ended.

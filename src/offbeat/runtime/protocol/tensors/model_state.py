@@ -96,10 +96,15 @@ class ModelState:
         return sum(self.entries[k].bytes for k in numbers)
 
     @property
+    def lacking(self) -> set[str]:
+        """The names of the entries that `state_dict` leaves out."""
+        return ({entry.name for entry in self.entries} & set(self.keys.values())) - self._written().keys()
+
+    @property
     def omission(self) -> str:
         """A warning that names what `state_dict` leaves out, and how to load it; empty if it is complete."""
         account = self.account or StateAccount()
-        lacking = set(self.keys.values()) - self._written().keys()
+        lacking = self.lacking
         missing = [k for k, entry in enumerate(account.entries) if entry.name in lacking]
         if not missing:
             return ""
