@@ -6,6 +6,7 @@ from torch import nn
 
 from .checkpoints import CheckpointManager
 from .data.passes import Passes
+from .per_worker import is_meant, with_way_out
 
 
 class SharedScript:
@@ -51,3 +52,7 @@ class SharedScript:
     @property
     def expects_edit(self) -> bool:
         return self._passes.model.expects_edit
+
+    def report_wrong_value(self, text: str) -> None:
+        if not is_meant("metric"):
+            self._passes.tell(with_way_out("metric", text), is_lacking=True)

@@ -133,12 +133,13 @@ def test_last_messages_are_replayed(method: ob.Method, serve: Serve) -> None:
 
 
 def test_the_end_waits_for_a_missing_worker_only_for_a_time_out(serve: Serve) -> None:
-    """The partition of worker 1 in a stream is left."""
     run = serve(run_config(METHODS["server"], timeout=1.5))
     replica = join(run.rendezvous(0))
-    for k in replica.shard(iter(range(EXAMPLES))):
+    for k in replica.shard(range(EXAMPLES)):
         (weights(replica)[k] - 1).square().backward()
         replica.step()
+        if k + 1 == EXAMPLES // 2:  # the rest is left for worker 1
+            break
     replica.finish()
     assert int(weights(replica).count_nonzero()) == EXAMPLES // 2
     assert any("worker 0 continues without workers 1" in line for line in run.log_lines)

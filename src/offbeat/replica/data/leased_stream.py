@@ -16,7 +16,7 @@ from typing import Any
 from torch import Tensor
 from torch.utils._pytree import tree_leaves
 
-from ...runtime.protocol.accounts.minibatches import PassKey
+from ...runtime.protocol.accounts.minibatches import Lease, PassKey
 from ...runtime.protocol.accounts.samples import Sample
 from .indexed_pass import IndexedPass
 from .leased_pass import LeasedPass
@@ -43,6 +43,10 @@ class NumberedStream(DataSource):
         self.name, self.length, self.owners, self.data = source.name, None, [], range(0)
         self.total: int | None = None
         """The number of items, once the end was read."""
+        self.carries_rest = not (plan.short_step or passes.worker.terms.has_several)
+        """Whether the micro-batches after the last whole step go into the next pass's first one: see `REST`."""
+        self.rest: int | None = None
+        """If so, the number of their item, once it was read. It is no step."""
         self._fetched: dict[int, Any] = {}  # for this worker
         self._restart()
         self._digest = passes.ranks.broadcast(digest(self._passed[0][0] if self.reach(1) else None))
@@ -60,6 +64,8 @@ class NumberedStream(DataSource):
             if (item := next(self._items, END)) is END:
                 self.total = self.read
                 return False
+            if self.carries_rest and len(item) < (self.source.accumulate or 0):
+                self.rest = self.read
             while self._passed and (len(self._passed) >= KEPT_ITEMS or self._bytes > KEPT_BYTES):
                 self._bytes -= self._passed.pop(next(iter(self._passed)))[1]
             size = sum(leaf.nbytes for leaf in tree_leaves(item) if isinstance(leaf, Tensor))
@@ -119,6 +125,14 @@ class IndexedStream(IndexedPass):
         finally:
             self.stream.draws.follow()
 
+    @property
+    def end(self) -> int:
+        end, rest = super().end, self.stream.rest
+        return end - (rest is not None and self.first + rest < end)
+
+    def is_cut(self) -> bool:
+        return super().end < self.first + self._length()
+
     def _own_length(self) -> int:
         stream, limit = self.stream, self.opening.limit
         if stream.total is None and not (
@@ -139,6 +153,12 @@ class LeasedStream(LeasedPass):
     def items(self, until: Callable[[], bool] = lambda: False) -> Generator[Any]:
         with closing(super().items(until)) as items:
             for item in items:
-                if not self.plan.short_step and len(item) < (size := self.indexed.stream.source.accumulate or 0):
+                stream = self.indexed.stream
+                if not (self.plan.short_step or stream.carries_rest) and len(item) < (
+                    size := stream.source.accumulate or 0
+                ):
                     self.passes.warn_host("rest", REST.format(len(item), size))
                 yield item
+
+    def _position(self, place: Lease) -> int:
+        return super()._position(place) - (place.minibatch == self.indexed.stream.rest)

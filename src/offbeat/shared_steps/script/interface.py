@@ -54,6 +54,9 @@ class Script(Protocol):
     def warn(self, kind: str, text: str) -> None:
         """Show a warning on both terminals, once for each ``kind``. The ``text`` calls this worker "it"."""
 
+    def report_wrong_value(self, text: str) -> None:
+        """Let the run end as incomplete, because the script may have logged a wrong value."""
+
     def refuse(self, text: str) -> NoReturn:
         """End the run at all workers, and raise `RunRefused`. The ``text`` says what to change."""
 

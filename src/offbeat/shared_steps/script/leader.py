@@ -118,7 +118,7 @@ class LeaderLoop:
                     self._end_micro_batch()
                     last = action.micro_batch
             if self._state.needs_last and last != len(own.micro_batches) - 1:
-                script.warn("overwritten state", self._state.missed_last())
+                script.report_wrong_value(self._state.missed_last())
 
             # The script clips the gradient, and its optimizer steps.
             while True:
