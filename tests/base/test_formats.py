@@ -151,7 +151,7 @@ FIELDS = {
         "versions cells",
         "cell": "label workers seed figures failure message trace",
     },
-    "offbeat script comparison 1": {
+    "offbeat script comparison 2": {
         "score": "source name is_higher_better",
         "cell": "key folder curve seconds lone_step failure message warnings",
         "key": "label workers gain seed",

@@ -15,7 +15,9 @@ EARLIER_TRACES = "offbeat trace 1", "offbeat trace 2", "offbeat trace 3"
 """They are read as they are. All lack the kinds of notices, and the first two the plans of rounds. The first also lacks
 traffic and workers' last messages."""
 COMPARISON = "offbeat comparison 1"
-SCRIPT_COMPARISON = "offbeat script comparison 1"
+SCRIPT_COMPARISON = "offbeat script comparison 2"
+EARLIER_SCRIPT_COMPARISONS = ("offbeat script comparison 1",)
+"""It is read as it is. It has the values of the script's arguments, and no default adaptation."""
 SNAPSHOT = "offbeat snapshot 11"
 CHECKPOINT = "offbeat checkpoint 2"
 """The main worker's state at one step of a run with shared steps."""

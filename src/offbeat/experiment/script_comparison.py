@@ -204,7 +204,8 @@ class ScriptComparison:
         path = folder / FILE
         with explaining_damage(path):
             header: Any = json.loads(path.read_text("utf-8")) if path.is_file() else {"format": ""}
-            if not formats.check(header.pop("format"), formats.SCRIPT_COMPARISON, str(path)):
+            is_earlier = (found := header.pop("format")) in formats.EARLIER_SCRIPT_COMPARISONS
+            if not (is_earlier or formats.check(found, formats.SCRIPT_COMPARISON, str(path))):
                 return None
             score, cells = header.pop("score"), [_cell(**entry) for entry in header.pop("cells")]
             comparison = cls(header, score and Score(**score), cells)
