@@ -572,7 +572,7 @@ def test_flags_without_effect_on_a_script_are_refused(
 def test_launch_passes_a_flag_on_to_its_server(flag: str) -> None:
     Path("train.py").touch()
     launch: Any = cli.flags.parse(cli.launch.LaunchCommand, "launch", [flag, "train.py"])
-    server, _, _ = launch._commands(None)
+    server, _, _ = launch._commands([flag, "train.py"])
     assert getattr(cli.flags.parse(cli.run.Serve, "server", server[4:]), flag[2:])
 
 

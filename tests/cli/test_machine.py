@@ -12,10 +12,8 @@ from offbeat.cli import machine
 from offbeat.cli.flags import parse
 from offbeat.cli.join import JoinCommand
 from offbeat.cli.launch import LaunchCommand
-from offbeat.runtime.protocol.config import RunConfig
 from offbeat.watch.status import RunStatus
 from tests.support.fake_gpus import pretend_cuda
-from tests.support.virtual_runs import Clock
 
 
 @pytest.fixture(autouse=True)
@@ -126,11 +124,4 @@ def test_a_guest_gives_a_worker_several_gpus_and_keeps_them_in_a_takeover(monkey
     pretend_cuda(monkeypatch, 2)
     command = replace(parse(JoinCommand, "join", ["--workers", "1", "--gpus", "2", "train.py"]), script=("train.py",))
     assert machine.worker_variables(command.workers, command.gpus)[0]["CUDA_VISIBLE_DEVICES"] == "0,1"
-    assert "--workers 1 --gpus 2 train.py" in command._takeover(Path("runs/join"), {})
-
-
-@pytest.mark.parametrize("is_exact", [False, True])
-def test_the_command_for_a_takeover_keeps_a_run_exact(clock: Clock, is_exact: bool) -> None:
-    status = clock.serve(RunConfig(None, is_exact=is_exact)).server.status()
-    command = replace(parse(JoinCommand, "join", ["train.py"]), script=("train.py",))
-    assert ("--exact train.py" in command._takeover(Path("runs/join"), status)) == is_exact
+    assert "--workers 1 --gpus 2 train.py" in command._takeover(Path("runs/join"))

@@ -571,6 +571,15 @@ def test_a_takeover_continues_where_the_guest_has_said(clock, monkeypatch, is_ol
     assert bool(list(heir.folder.glob("model-of-step-*.pt"))) == is_old
 
 
+def test_a_takeover_keeps_the_flags_of_the_run(clock, monkeypatch):
+    monkeypatch.setattr(copy_writer, "COPY_INTERVAL", 1.0)
+    run = Restarts(clock, is_exact=True, gain=0.5)
+    run.events = {40: lambda: shutil.copytree(clock.folder / "guest 1", clock.folder / "heir")}
+    run.train(Script())
+    heir = clock.serve(replace(run.config, is_exact=None, gain=None), "heir", resume=True, port=2, restarted=True)
+    assert (heir.machine.config.is_exact, heir.machine.config.gain) == (True, 0.5)
+
+
 def test_a_guest_with_a_full_disk_goes_on_helping(clock, monkeypatch):
     def full(path):
         if "guest" in str(path):

@@ -189,6 +189,10 @@ class ClockedMethod(ServerMethod):
         """The state of a worker that has stood by. Its next message is empty, and gets a reply at once."""
 
     @abstractmethod
+    def most_workers(self, total: float, position: float) -> int:
+        """How many workers a run of ``total`` steps can use at a ``position``. An unknown total is 0."""
+
+    @abstractmethod
     def standby(self, s: Any, own: Any) -> Standby | None:
         """Why a worker is to stand by now; None if it is not."""
 

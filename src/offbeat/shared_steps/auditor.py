@@ -75,7 +75,7 @@ class AuditFindings(NamedTuple):
     is_random: bool = False  # whether micro-batches draw random numbers, which differ from worker to worker
 
 
-class Finding(NamedTuple):
+class SharingFinding(NamedTuple):
     """The conclusion that a helper would change the result, or with ``worker`` None that any helper would."""
 
     worker: int | None
@@ -157,7 +157,7 @@ class Auditor:
     as in the simulator, there are none.
 
     The main worker's `Dealer` owns it. No gradient of a helper counts before it has passed an audit, or after a difference.
-    Further audits then find the cause. A `Finding` stops that helper, or all if the script is the cause. It may have
+    Further audits then find the cause. A `SharingFinding` stops that helper, or all if the script is the cause. It may have
     affected the steps since their last `WITNESSES` audits, which the run must then repeat.
 
     If the run ``is_exact``, audits are stricter. It has taken ``earlier`` steps. The auditor has no clock and no I/O.
@@ -176,7 +176,7 @@ class Auditor:
         An audit that passes ends a stretch."""
         self.figures = Counter[str]()
         """The audits that have passed and failed, since the dealer has cleared this."""
-        self._found: list[Finding] = []
+        self._found: list[SharingFinding] = []
         self._steps = earlier  # of the run, before the present one
         self._names = names
         self._is_exact = is_exact
@@ -336,13 +336,13 @@ class Auditor:
     def rule_out_script(self, fact: str, advice: str) -> None:
         """Stop all helpers for good, because of a ``fact`` about the script, unless that has happened."""
         if not self.is_script_ruled_out:
-            self._found.append(Finding(None, f"{fact}, so worker 0 goes on alone. {advice}"))
+            self._found.append(SharingFinding(None, f"{fact}, so worker 0 goes on alone. {advice}"))
         self.is_script_ruled_out = True
         for record in self.records.values():
             record.owed, record.doubt = math.inf, 0.0
 
     def _rule_out_helper(self, worker: int, fact: str, advice: str) -> None:
-        self._found.append(Finding(worker, f"{fact}, so that worker no longer helps. {advice}"))
+        self._found.append(SharingFinding(worker, f"{fact}, so that worker no longer helps. {advice}"))
         self.owed_at_start[worker] = PROOFS
         self.records[worker].owed, self.records[worker].doubt = math.inf, 0.0
 
@@ -352,7 +352,7 @@ class Auditor:
             if record.doubt > GROSS and worker in self.unchecked:
                 self._rule_out_helper(worker, ONCE[0].format(worker), ONCE[1])
 
-    def take_findings(self) -> list[Finding]:
+    def take_findings(self) -> list[SharingFinding]:
         """The findings since the last call. Call it between two steps, when `note_help` knows of all that they affect."""
         found, self._found = self._found, []
         return [each._replace(sound_steps=self.sound_steps(each.worker)) for each in found]

@@ -20,7 +20,6 @@ from ..core.server import NotFinite
 from ..core.tree import leaves
 from ..core.units import Minibatches
 from ..kernels.vector import is_large
-from ..methods.added_moves.fleet import most_workers
 from ..runtime.protocol.accounts.minibatches import MAIN
 from ..runtime.protocol.accounts.requests import AskStandby, LeaseRequest
 from ..runtime.protocol.config import RunConfig
@@ -120,7 +119,8 @@ class ClockedServerMachine(ServerMachine):
         server = self.started
         spares = {worker for worker, own in server.own.items() if self.method.standby(server.state, own)}
         new = sorted(worker for worker in server.own.keys() - spares - {MAIN} if self._is_unplanned(worker))
-        room = most_workers(self.leases.foreseen or 0, self.leases.used) - (len(server.own) - len(spares) - len(new))
+        most = self.method.most_workers(self.leases.foreseen or 0, self.leases.used)
+        room = most - (len(server.own) - len(spares) - len(new))
         self.leases.roster.let_stand_by(spares.union(new[max(0, room) :]))
 
     def _is_unplanned(self, worker: int) -> bool:

@@ -263,6 +263,9 @@ class AddedMoves(ClockedMethod):
 
     # what the server tells about itself
 
+    def most_workers(self, total: float, position: float) -> int:
+        return most_workers(total, position)
+
     def standby(self, s: ClockedServerState, own: Member) -> Standby | None:
         timetable = s.timetable
         if not timetable.stands_by(own.place):

@@ -67,5 +67,5 @@ class FindingsKeeper:
 
 
 def _fact(text: str) -> str:
-    """The beginning of a `Finding.text`."""
+    """The beginning of a `SharingFinding.text`."""
     return text.partition(", so ")[0]

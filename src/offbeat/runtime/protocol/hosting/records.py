@@ -33,7 +33,7 @@ IN_A_ROW = 5
 """Consecutive steps at which two workers must be equal before they count as duplicates."""
 SAME_GRADIENTS = (
     "it computes the same gradients as worker {}, so the model would see only a part of its data. Add replica.id to the "
-    "seed of the script's own generator and to any seed that it sets after it has joined, or shard a DataLoader. If all "
+    "seed of the script's own generator and to any seed that it sets after it has joined, or use a DataLoader. If all "
     'workers are meant to have the same data, call offbeat.per_worker("data") at its top'
 )
 KEPT = 1000
