@@ -243,11 +243,9 @@ class ScriptComparer:
         if best is not None and math.isfinite(best.score):
             flags = ["--method", best.label, "--workers", str(best.workers)]
             flags = ["--import", *self.header["imports"], *flags] if self.header["imports"] else flags
-            flags += ["--gain", f"{best.gain:g}"] * (best.gain != 1) + {
-                True: ["--adapt"],
-                False: ["--no-adapt"],
-                None: [],
-            }[self.header["adapts"]]
+            adapts = self.header["adapts"]
+            flags += ["--gain", f"{best.gain:g}"] if best.gain != 1 else ["--no-adapt"] * (adapts is False)
+            flags += ["--adapt"] * bool(adapts)
             flags += ["--trainer"] * self.header["is_trainer"]
             verdict = comparison.payoff(best).verdict
             command = command_line(["launch", *flags, *self.program.words], self.program.words, out)
