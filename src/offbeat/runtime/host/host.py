@@ -109,17 +109,15 @@ class Host(Actor[ServerMachine | CoordinatorMachine]):
         log: logging.Logger,
         host: str = "127.0.0.1",
         port: int = 0,
-        tls: bool = False,
         weights: Weights | None = None,
         system: System = SYSTEM,
     ) -> None:
-        """``tls``: encrypt connections from other machines. Workers then dial ``tls://HOST:PORT``. The first worker
-        sends only those parts of its model that ``weights`` lack.
+        """The first worker sends only those parts of its model that ``weights`` lack.
 
         Raises ``ValueError`` if other machines can reach ``host`` and ``token`` is too short.
         """
         require_secret(host, token)
-        super().__init__(system.network(token, config.timeout, local=config.transport != "tcp", encrypted=tls), log)
+        super().__init__(system.network(token, config.timeout, local=config.transport != "tcp"), log)
         self.config, self.folder, self.parse, self.weights = config, folder, parse, weights
         self.system, self.now = system, system.now
         self.board = NoticeBoard(log)

@@ -187,11 +187,9 @@ class ProcessNetwork(Reactor):
     that off.
     """
 
-    def __init__(
-        self, token: str, timeout: float, urgent: bool = False, local: bool = True, encrypted: bool = False
-    ) -> None:
+    def __init__(self, token: str, timeout: float, urgent: bool = False, local: bool = True) -> None:
         self.token, self.timeout, self.local = token or users_token(), timeout, local
-        self.encrypted = encrypted or encryption.is_wanted()
+        self.encrypted = encryption.is_wanted()
         super().__init__(urgent)
         self.relay = Relay(self)
         self._backend_threads: list[threading.Thread] = []
