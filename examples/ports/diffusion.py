@@ -62,7 +62,7 @@ for epoch in replica.epochs(math.ceil(args.max_train_steps / len(loader))):
         total, count = total + loss.item(), count + 1
         for global_step in replica.every(args.checkpointing_steps):
             torch.save(ema.module.state_dict(), args.folder / f"checkpoint-{global_step}.pt")
-    print(f"epoch {epoch}: loss {replica.reduce(total / max(1, count), 'mean'):.4f}")
+    print(f"epoch {epoch}: loss {replica.reduce(total / max(1, count), 'mean', wait=60):.4f}")  # an estimate will do
 
 torch.manual_seed(0)
 with torch.no_grad():
