@@ -25,7 +25,7 @@ EARLIER_CHECKPOINTS = ("offbeat checkpoint 1",)
 """It is read as it is. Its outline is that of snapshot 8, and it has no packed lists."""
 WORKER = "offbeat worker 1"
 """The files in which a worker keeps its optimizer's state and its moving average."""
-PROTOCOL = "offbeat protocol 12"
+PROTOCOL = "offbeat protocol 13"
 
 
 class OtherVersion(ValueError):
