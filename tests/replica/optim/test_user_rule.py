@@ -227,7 +227,7 @@ def test_slowmo_uses_the_learning_rates_of_the_users_scheduler(clock: Clock) -> 
         own = copy.deepcopy(model)
         training = ScheduledTraining(own)
         replica = ob.Replica(
-            own, run.server.config.method, optimizer=training.optimizer, rendezvous=run.rendezvous(worker)
+            own, run.server.config.method, optimizer=training.optimizer, rendezvous=run.rendezvous(worker), adapt=False
         )
         for minibatches in data[worker]:
             training.step(minibatches, replica.step)
