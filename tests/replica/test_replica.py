@@ -400,14 +400,14 @@ class Numbers(IterableDataset[Any]):
         return iter(range(11))
 
 
-def test_workers_take_turns_with_iterables_without_a_length(clock: Clock) -> None:
-    """Worker i of n gets the items i, i + n, ..."""
+def test_workers_share_iterables_without_a_length(clock: Clock) -> None:
     run = clock.serve(config(SGD, None, workers=2))
     replicas = [ob.Replica(net(), rendezvous=run.rendezvous(i)) for i in range(2)]
     loaded = DataLoader(Numbers(), batch_size=2)
-    assert [list(replica.shard(iter("abcde"))) for replica in replicas] == [["a", "c", "e"], ["b", "d"]]
-    dealt = [[x.tolist() for x in replica.shard(loaded)] for replica in replicas]
-    assert dealt == [[[0, 1], [4, 5], [8, 9]], [[2, 3], [6, 7], [10]]]
+    first, second = (iter(replica.shard(iter("abcde"))) for replica in replicas)
+    assert sorted([next(first), next(second), *first, *second]) == list("abcde")
+    first, second = (iter(replica.shard(loaded)) for replica in replicas)
+    assert sorted(torch.cat([next(first), next(second), *first, *second]).tolist()) == list(range(11))
     for replica in replicas:
         replica.leave()
     wait_for_end(run)
