@@ -17,6 +17,7 @@ DATA = list(range(20))
 
 
 def join(run=None, worker=0, method=METHODS["automatic"], **options):
+    ob.per_worker("data")  # all gradients are equal
     model = nn.ParameterDict({"w": torch.zeros(3)})
     optimizer = torch.optim.SGD(model.parameters(), 0.1)
     return ob.Replica(model, method, optimizer=optimizer, rendezvous=run and run.rendezvous(worker), **options)

@@ -75,14 +75,13 @@ def test_the_table_has_five_papers():
 
 @pytest.mark.parametrize("optimizer", OPTIMIZERS)
 @pytest.mark.parametrize("name", NAMES)
-def test_a_method_trains_a_script_through_a_restart(clock, caplog, name, optimizer):
+def test_a_method_trains_a_script_through_a_restart(clock, name, optimizer):
     job = Job(clock, method_of(name), OPTIMIZERS[optimizer], LINEAR)
     assert job.run.succeeded
     assert not job.run.trace().verdict
     assert len(job.steps) == 3
     assert min(job.steps) > 10
     assert float((job.run.x() - 1).square().mean()) < 0.05  # it begins at 1
-    assert f"workers of {name} are likely to end behind the script alone" in caplog.text
 
 
 LOCKSTEP = {

@@ -206,10 +206,10 @@ class Adjustment:
         """The steps over which the rate of an adaptive optimizer rises, in an incarnation that begins now."""
         passes, worker = self.passes, self.passes.worker
         restored, self._restored = self._restored, None
-        is_stale = restored is not None and passes.position > restored + STALE
+        is_stale = restored is not None and passes.cursor.position > restored + STALE
         if (passes.alone and not worker.is_simulated) or (not is_stale and any(self.optimizer.state.values())):
             return 0
-        if (age := max(worker.terms.step, passes.position // max(1, worker.size))) < MIN_AGE:
+        if (age := max(worker.terms.step, passes.cursor.position // max(1, worker.size))) < MIN_AGE:
             return 0
         state, length = "an old state" if is_stale else "no state yet", min(age, MAX_STEPS)
         worker.log.info(f"{type(self.optimizer).__name__} has {state}: it warms up for {length} steps")

@@ -191,7 +191,7 @@ class CheckpointManager:
         states = {name: part.get() for name, part in self._parts.items()} | {"schedule": self._schedule.state()}
         if self.scaler is not None:
             states["scaler"] = self.scaler.state_dict()
-        position = self._passes.position
+        position = self._passes.cursor.position
         if not is_between:  # the present step has begun, and is not in the state
             position -= 1
         return ScriptMoment(position, states, self._objects.states(), is_between)
@@ -265,7 +265,7 @@ class CheckpointManager:
         if is_at_start and self.scaler is not None and checkpoint.has("scaler"):
             self.scaler.load_state_dict(checkpoint.state("scaler"))
         own = checkpoint.state("own")
-        if not is_exact and not (is_at_start and fits and checkpoint.position == passes.position - 1):
+        if not is_exact and not (is_at_start and fits and checkpoint.position == passes.cursor.position - 1):
             passes.note_lapse("the run has gone on without worker 0")
             return
         if not is_exact:  # the run was complete, and has got more steps. The script has set its schedule for those.
@@ -323,7 +323,7 @@ class CheckpointManager:
 
     def _go_on_without(self) -> None:
         """At the first shared step of a restarted process that has no checkpoint, say what it lacks."""
-        passes, step = self._passes, self._passes.position - 1
+        passes, step = self._passes, self._passes.cursor.position - 1
         binding = passes.model.binding
         if self.loaded_step == step:
             return

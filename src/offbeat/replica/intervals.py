@@ -48,8 +48,8 @@ class Intervals:
             return []
         if passes.is_at_end and passes.cursor.is_before_step:
             # a minibatch that was handed back may follow the last one
-            step = max(passes.position - 1, passes.cursor.reached)
-        self._is_early = step < passes.position
+            step = max(passes.cursor.position - 1, passes.cursor.reached)
+        self._is_early = step < passes.cursor.position
         now = step, passes.guard.steps  # the run's step stands still at a minibatch that is out of order
         if self._answers.get(interval, (None,))[0] != now:  # else two places in the script ask at the same step
             self._answers[interval] = now, self._advance(interval, step)

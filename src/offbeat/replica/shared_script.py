@@ -35,7 +35,7 @@ class SharedScript:
 
     @property
     def position(self) -> int:
-        return self._passes.position
+        return self._passes.cursor.position
 
     @property
     def is_at_end(self) -> bool:

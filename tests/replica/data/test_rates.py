@@ -152,7 +152,7 @@ def test_a_schedule_by_hand_is_not_disturbed_and_costs_no_requests(clock: Clock)
     a.replica.passes.request = lambda asked: (sent.append(asked), request(asked))[1]  # type: ignore[method-assign]
 
     def decay(script: Script) -> None:
-        script.set(0.9 ** (script.replica.global_step + 1))
+        script.set(0.9**script.replica.passes.position)
 
     train_by_turns(a.train(3, before_step=decay), b.train(3, before_step=decay))
     leave_run(run, a.replica, b.replica)

@@ -72,7 +72,7 @@ def with_accelerate(net, rendezvous, steps, make, decays, folder, clip=None, **o
     accelerator, optimizer = Accelerator(cpu=True, rendezvous=rendezvous, **options), make(net.parameters())
     parts = net, optimizer, DataLoader(range(steps)), decay(optimizer, decays * steps)
     model, optimizer, loader, scheduler = accelerator.prepare(*parts)
-    net.replica = lambda: accelerator.replica
+    net.replica, accelerator.max_steps = lambda: accelerator.replica, steps
     for _ in accelerator.epochs(1):
         for _ in loader:
             accelerator.backward(model()["loss"])
@@ -161,6 +161,7 @@ def optimizer_for(method):
     return None
 
 
+STEADY = {"decays": False, "adapts": False}
 EVERY = methods_for(1)
 PAPERS = "auto", "dana-ga", "gem", "slowmo", "pull-gossip", "easgd", "all-reduce"
 
@@ -193,9 +194,10 @@ def test_so_it_is_with_a_large_model(runs, small_blocks, name):
 @pytest.mark.parametrize("way", WAYS)
 @pytest.mark.parametrize("name", ["all-reduce", "slowmo(period=4)"])
 def test_synchronous_workers_are_launched_ones_with_the_same_minibatches(runs, way, name):
-    """A library's workers lease their last minibatches ahead, so they need not take equally many of those."""
+    """A library's workers lease their last minibatches ahead, so they need not take equally many of those. Which worker
+    gets which step differs too, so the rates follow no schedule."""
     steps, after = (36, None) if way == "loop" else (60, 12)
-    torch.testing.assert_close(*runs(way, method_of(name), 3, steps, decays=False, after=after), rtol=0, atol=2e-6)
+    torch.testing.assert_close(*runs(way, method_of(name), 3, steps, **STEADY, after=after), rtol=0, atol=2e-6)
 
 
 @pytest.mark.parametrize(
@@ -209,11 +211,11 @@ def test_synchronous_workers_are_launched_ones_with_the_same_minibatches(runs, w
     ],
 )
 def test_each_has_its_own_optimizer_state(runs, name, make):
-    torch.testing.assert_close(*runs("loop", method_of(name), 3, 36, make, decays=False), rtol=0, atol=2e-6)
+    torch.testing.assert_close(*runs("loop", method_of(name), 3, 36, make, **STEADY), rtol=0, atol=2e-6)
 
 
 def test_all_reduce_steps_with_the_mean_of_its_workers_rates(tmp_path):
-    loop(net := Net(), Simulated(tmp_path, "all-reduce", 3).rendezvous, 36, ADAMW, True, None)
+    loop(net := Net(), Simulated(tmp_path, "all-reduce", 3).rendezvous, 36, ADAMW, True, None, adapt=False)
     optimizer = ADAMW((plain := Net()).parameters())
     for step in range(12):
         optimizer.param_groups[0]["lr"], inputs = 0.02 * (1 - (3 * step + 1) / 37), TABLE[:3, step].flatten(0, 1)
@@ -258,7 +260,7 @@ def test_all_reduce_clips_the_mean_as_one_machine_with_the_larger_batch_does(run
         assert nn.utils.clip_grad_norm_(plain.parameters(), 0.1) > 0.1
         optimizer.step()
         optimizer.zero_grad()
-    for weights in runs(way, ob.AllReduce(), 3, 60, SGD, decays=False, after=12, clip=0.1):
+    for weights in runs(way, ob.AllReduce(), 3, 60, SGD, **STEADY, after=12, clip=0.1):
         torch.testing.assert_close(weights, vector(plain), rtol=0, atol=2e-6)
 
 
@@ -293,12 +295,13 @@ def test_adapting_is_a_change_of_the_optimizers_settings(tmp_path, monkeypatch, 
     monkeypatch.setattr("offbeat.core.adaptation.RAMP", 5)
     results = train(ADAMW, {"adapts": True}), train(ADAMW, {}, adapt=True)
     ramp_by_hand(monkeypatch, gain)
-    torch.testing.assert_close(results, (train(SHORTENED, {}),) * 2, rtol=0, atol=2e-5)
+    torch.testing.assert_close(results, (train(SHORTENED, {}, adapt=False),) * 2, rtol=0, atol=2e-5)
 
 
-def test_so_it_is_in_a_launched_run(runs, tmp_path, monkeypatch):
+@pytest.mark.parametrize("adapts", [True, None])
+def test_so_it_is_in_a_launched_run(runs, tmp_path, monkeypatch, adapts):
     monkeypatch.setattr("offbeat.core.adaptation.RAMP", 5)
-    results = runs("loop", ob.AllReduce(), 4, 48, decays=False, adapts=True)
+    results = runs("loop", ob.AllReduce(), 4, 48, decays=False, adapts=adapts)
     ramp_by_hand(monkeypatch, 3)
-    loop(net := Net(), Simulated(tmp_path, "all-reduce", 4).rendezvous, 48, SHORTENED, False, None)
+    loop(net := Net(), Simulated(tmp_path, "all-reduce", 4).rendezvous, 48, SHORTENED, False, None, adapt=False)
     torch.testing.assert_close(results, (vector(net),) * 2, rtol=0, atol=2e-5)

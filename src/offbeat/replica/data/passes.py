@@ -245,7 +245,11 @@ class Passes:
 
     @property
     def position(self) -> int:
-        """The position of this worker's last minibatch among those of all passes in the run, from 1 on."""
+        """The position of this worker's last minibatch among those of all passes in the run, from 1 on.
+
+        It is for scripts: one that asks may compute its learning rate from it. offbeat reads the `cursor`.
+        """
+        self.note_step_read()
         return self.cursor.position
 
     @property
@@ -267,7 +271,7 @@ class Passes:
     @property
     def has_missed_steps(self) -> bool:
         """Whether this is the main worker, and a count of its own minibatches would be below the run's."""
-        return self.is_main and not self.is_leading and self.minibatches < self.position - 1 - self.cursor.origin
+        return self.is_main and not self.is_leading and self.minibatches < self.cursor.position - 1 - self.cursor.origin
 
     @property
     def is_at_limit(self) -> bool:

@@ -103,8 +103,11 @@ class RunRates:
         run, is_changed, self._is_changed = worker.shared_rates, self._is_changed, False
         self._watch_count(is_within and (is_told or (is_changed and not self._scheduled)))
         if is_changed and (run is None or run.number <= passes.number):
-            self._offer(passes.position if is_within else 0)
-        elif run is None or (run.number, run.position) > (max(self._minibatch_in, passes.number), passes.position):
+            self._offer(passes.cursor.position if is_within else 0)
+        elif run is None or (run.number, run.position) > (
+            max(self._minibatch_in, passes.number),
+            passes.cursor.position,
+        ):
             return
         elif is_changed:  # the script goes through passes that the run has left behind
             self._take(run)
@@ -117,10 +120,10 @@ class RunRates:
     def _watch_count(self, is_set: bool) -> None:
         """Refuse rates that follow the script's own count. ``is_set``: it has set one since its last step."""
         # the position never goes back, so it says nothing about a minibatch that lies before one of an earlier step
-        is_in_order = self.passes.position > self.passes.cursor.stepped
+        is_in_order = self.passes.cursor.position > self.passes.cursor.stepped
         if not (is_set and is_in_order and self._seen and self.passes.running):
             self._own_count.forget()
-        elif self._own_count.is_shown_by(self.passes.position, self._seen[0], self.passes.knows_step):
+        elif self._own_count.is_shown_by(self.passes.cursor.position, self._seen[0], self.passes.knows_step):
             self.passes.refuse_partial("rate", OWN_COUNT)
 
     def _begin(self) -> None:

@@ -297,7 +297,7 @@ class StepsDue:
             self.per_step[max(since_last, 1)] += 1
             size = max(self.per_step, key=lambda n: (self.per_step[n], n))
             unit = size
-            due = (passes.position - self._origin) // size
+            due = (passes.cursor.position - self._origin) // size
         elif passes.completed and self.per_step:  # the next call within a pass counts its last minibatches
             unit = self.unit
             due = 0
@@ -320,7 +320,7 @@ class StepsDue:
         self()
         due = steps_taken(self.scheduler) + 1
         if isinstance(self.unit, int):
-            self._origin = self.passes.position - due * self.unit
+            self._origin = self.passes.cursor.position - due * self.unit
         return due
 
     def is_past_end(self, minibatches: int) -> bool:

@@ -267,8 +267,8 @@ class Shard(Generic[T]):
         share.whole = max(0, current.end - max(current.first + skip, plan.start))
         if key.has_positions:
             goes_on = is_training and not (plan.is_whole_run or current.end == plan.stop)
-            is_cut_short = passes.position < current.end and passes.stopped()  # nobody takes the remaining steps
-            end = passes.position if is_cut_short else current.end
+            is_cut_short = passes.cursor.position < current.end and passes.stopped()  # nobody takes the remaining steps
+            end = passes.cursor.position if is_cut_short else current.end
             passes.cursor.end_pass(end, key.following if goes_on else None)
         if state is not None:
             state.end()
