@@ -95,7 +95,7 @@ def test_a_run_that_is_stopped_twice_has_the_bits_of_a_plain_loop(clock, tmp_pat
     (last := Script(kind, dtype)).join(run, tmp_path / "own").train()
     assert last.optimizer.param_groups[0] is last.group
     torch.testing.assert_close(results(run), Script(kind, dtype).alone(), rtol=0, atol=0)
-    assert [file.name for file in (tmp_path / "own").iterdir()] == ["average.pt"]
+    assert {file.name for file in (tmp_path / "own").iterdir()} == {"average.pt", "optimizer.pt"}  # for more epochs
 
 
 def test_a_worker_that_is_stopped_while_it_waits_for_a_lost_host_saves_its_files(clock, tmp_path, each_size):
@@ -152,6 +152,9 @@ def test_files_that_do_not_fit_are_not_used(clock, tmp_path, change, caplog):
     clock.wait_until(lambda: not run.machine.sessions, "its end")
     if change == "another run":
         run = clock.serve(RunConfig(METHOD, beat=0.05), folder="other")
+    elif change == "another optimizer":  # only a new launch may change it
+        run.stop()
+        run = clock.serve(RunConfig(METHOD, beat=0.05), resume=True, restarted=True)
     for file in (tmp_path / "own").iterdir() if change == "damaged" else ():
         file.write_bytes(file.read_bytes()[:100])
     again = Script(torch.optim.RMSprop if change == "another optimizer" else torch.optim.AdamW)

@@ -83,7 +83,7 @@ def follow(clock, launch: Launch, advice: str, **changes: Any) -> tuple[Seen, Se
         (Launch((4, 4), (2, 2), (0.25, 0.05)), "launch on the machine of worker 1", {"pace": (0.05, 0.25)}),
         (Launch((4, 4), (3, 3)), "halve the batch size and double the", {"batch": (2, 2), "accumulate": (6, 6)}),
         (Launch(latency=0.05), "use machines that are closer to each other", {"latency": 0.0002}),
-        (Launch(latency=0.05, steps=96), "use a larger batch", {"batch": (16, 16), "steps": 12}),
+        (Launch(latency=0.05, steps=96), "use a larger batch", {"batch": (24, 24), "steps": 8}),
     ],
     ids=["a faster main worker", "smaller micro-batches", "less latency", "a larger batch"],
 )

@@ -4,6 +4,7 @@ import math
 import re
 import statistics
 from collections import Counter
+from functools import partial
 
 import pytest
 import torch
@@ -185,17 +186,6 @@ def test_the_terminal_promises_nothing_before_the_gap_is_known(clock):
     assert f"in {100 * len(fleet.figures('early')) / STEPS:.0f} % of the steps" in meaning
 
 
-def test_the_terminal_tells_of_the_lag_beside_another_caveat(clock, monkeypatch):
-    def counting(self, examples, forward=Net.forward):
-        self.calls = getattr(self, "calls", 0) + 1
-        return forward(self, examples)
-
-    monkeypatch.setattr(Net, "forward", counting)
-    fleet = Fleet(clock, ahead=None)
-    fleet.train()
-    assert any(AHEAD in line and "The result may differ" in line for line in fleet.run.notices())
-
-
 def test_it_is_faster_than_lockstep(clock):
     seconds = []
     for ahead in "never", None:
@@ -248,14 +238,12 @@ def shortened(clock, bits=8):
 def test_a_helper_that_goes_wrong_while_it_works_ahead_is_found_by_its_next_audit(clock, bits, error):
     fleet = shortened(clock, bits)
     fleet.error = lambda worker, step: error * (worker == 1 and step > 15)
-    fleet.train(uses=None)
+    guests = [clock.start(fleet.script, worker) for worker in (1, 2)]
+    for end in partial(fleet.script, 0), *(guest.result for guest in guests):  # these workers keep no checkpoints
+        with pytest.raises(ob.RunRefused, match="the gradient of worker 1 differs from its own"):
+            end()
     assert "worker 2 differs" not in fleet.terminal
-    steps = list(enumerate(fleet.run.trace(), 1))
-    helped = [step for step, event in steps if event.extra.get("share_1", 0) > 0]
-    assert max(helped) < min(step for step, event in steps if event.extra.get("differences", 0) > 0)
-    assert "the gradient of worker 1 differs from its own" in fleet.terminal
-    assert f"That may have affected {len(helped)} earlier steps" in fleet.terminal
-    assert steps[-1][1].extra["share_2"] > 0
+    assert int(re.search(r"The steps after step (\d+) may be affected", fleet.terminal)[1]) <= 15
 
 
 def test_no_early_job_is_lost_while_a_helper_lingers_after_the_one_before(clock, monkeypatch):

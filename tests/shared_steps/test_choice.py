@@ -133,14 +133,14 @@ def test_random_numbers_and_rounding_are_told_when_they_are_found_and_stay_in_th
 @pytest.mark.parametrize("mbit", [0.05, 200])
 @pytest.mark.parametrize("is_ahead", [False, True])
 @pytest.mark.parametrize("is_forced", [False, True])
-@pytest.mark.parametrize("advancing", ["", "model.calls"])
-def test_a_notice_has_at_most_three_sentences_and_keeps_its_caveats(mbit, is_ahead, is_forced, advancing):
+@pytest.mark.parametrize("lapse", ["", "a restart has lost the state of the optimizer"])
+def test_a_notice_has_at_most_three_sentences_and_keeps_its_caveats(mbit, is_ahead, is_forced, lapse):
     judge, evidence = ModeSelector(is_forced), measured(mbit=mbit).evidence(SHORTEST)
-    evidence = evidence._replace(prospect=evidence.prospect._replace(is_ahead=is_ahead), advancing=advancing, gap=0.02)
+    evidence = evidence._replace(prospect=evidence.prospect._replace(is_ahead=is_ahead), lapse=lapse, gap=0.02)
     told = [choice.text for step in range(1, 40) if (choice := judge.judge(evidence, step, 2 * step, 1e9))]
     assert max(map(sentences, told)) <= 3
     if mbit == 200:
-        assert (advancing in told[0], "one step ahead" in told[0]) == (True, is_ahead)
+        assert (lapse in told[0], "one step ahead" in told[0]) == (True, is_ahead)
 
 
 def test_no_speed_up_is_promised_if_there_is_next_to_none():
@@ -167,12 +167,10 @@ def test_only_a_clearly_faster_helper_is_a_reason_to_launch_elsewhere(pace, is_n
     assert any("launch on" in limit.cure for limit in limits(prospect)) == is_named
 
 
-def test_the_promise_waits_for_the_watch_and_says_what_was_checked():
+def test_the_promise_says_what_was_checked():
     judge, checked = ModeSelector(True), measured().evidence(SHORTEST)._replace(audits=AuditFindings(passed=12))
-    phases = [checked._replace(advancing=None)] * 3 + [checked] * 3
-    told = [choice.text for step, each in enumerate(phases, 1) if (choice := judge.judge(each, step, step, 1000))]
-    assert ["as it would alone" in text for text in told] == [False, True]
-    assert "(12 audits found no difference)" in told[1]
+    told = [choice.text for step in range(1, 7) if (choice := judge.judge(checked, step, step, 1000))]
+    assert ["as it would alone" in text and "(12 audits found no difference)" in text for text in told] == [True]
 
 
 def test_turns_that_a_gap_prevents_name_it_and_no_flag():
