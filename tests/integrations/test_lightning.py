@@ -564,6 +564,8 @@ def test_a_takeover_names_the_best_checkpoint_and_takes_no_other_file_for_it(clo
     assert trainer.checkpoint_callback.best_model_path == str(out / "epoch=2-step=75.ckpt")
     assert (out / "epoch=0-step=25.ckpt").read_bytes() == other
     assert any("epoch=0-step=25.ckpt on " in text and "is not on this machine" in text for text in run.notices())
+    run.join()
+    assert ["epoch=0-step=25.ckpt on " in text for text in run.trace().shortfalls] == [True]
 
 
 def test_a_note_cannot_make_a_trainer_write_or_delete_in_another_folder(clock: Clock, tmp_path: Path) -> None:

@@ -12,6 +12,7 @@ import os
 import pickle
 import socket
 import zipfile
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
@@ -31,6 +32,7 @@ class CallbackStates:
         self.step: int | None = None
         """The last step whose end they have seen, if that is known."""
         self._unmarked = set[str]()  # files of the run without its identity: from ``ckpt_path``, or an earlier release
+        self._lost: list[tuple[Any, float, str]] = []  # of each best checkpoint elsewhere: callback, score and sentence
 
     def dump(self) -> str:
         """The states of the callbacks."""
@@ -68,9 +70,18 @@ class CallbackStates:
                         f"the best checkpoint so far{score} was saved as {best[:500]} on {own.get('machine', 'the host')}, "
                         "and is not on this machine: best_model_path names only those that are"
                     )
+                    if state["best_model_score"] is not None:
+                        self._lost.append((callback, float(state["best_model_score"]), lost[-1]))
                 state = (self._here(state, callback) if saves else state) | {"dirpath": callback.dirpath}
             callback.load_state_dict(state)
         return lost
+
+    def unbeaten(self) -> Iterator[str]:
+        """The sentences of `load` for the checkpoints that are still better than all on this machine."""
+        for callback, score, text in self._lost:
+            best = callback.best_model_score
+            if best is None or (score > float(best) if callback.mode == "max" else score < float(best)):
+                yield text
 
     def has(self, path: str) -> bool:
         """Whether this machine has a checkpoint of the run at ``path``."""

@@ -289,6 +289,8 @@ class _FitLoop(FitLoopBase):
         if fit.is_training and fit.replica.main and trainer.should_stop:
             fit.replica.stop()
         result = fit.finish()
+        for text in fit.states.unbeaten():
+            fit.harness.report_lack(f"no later checkpoint is as good: {text}")
         super().on_run_end()
         states = result.share_note(CALLBACKS, fit.states.dump()) or ""
         if not fit.replica.main:
