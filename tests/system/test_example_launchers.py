@@ -229,11 +229,12 @@ from offbeat.runtime.rendezvous import Rendezvous
 place = Rendezvous.read()
 for name in ("RANK", "LOCAL_RANK", "WORLD_SIZE"):
     os.environ.pop(name, None)
+ob.per_worker("process")
 accelerator = Accelerator(cpu=True)
 model = accelerator.prepare(torch.nn.Linear(3, 2))
 replica = ob.Replica(model, ob.methods.SGP(), rendezvous=place)
 for _ in range(5):
-    accelerator.backward(model(torch.ones(4, 3)).square().mean())
+    accelerator.backward(model(torch.randn(4, 3)).square().mean())
     replica.step()
 print(f"worker {replica.id} of {accelerator.num_processes}\\n", end="", flush=True)
 """
@@ -241,7 +242,7 @@ print(f"worker {replica.id} of {accelerator.num_processes}\\n", end="", flush=Tr
 
 @needs("accelerate")
 def test_accelerate_under_torchrun(start: Start, finish: Finish, tmp_path: Path) -> None:
-    """The script follows "Fabric" in docs/recipes/lightning.md."""
+    """The script uses the library's own class, and says that it means to."""
     script = tmp_path / "train.py"
     script.write_text(ACCELERATE)
     text = finish(torchrun(start, str(script)))

@@ -55,7 +55,7 @@ OPERATIONS = Patch(
     "accelerate.utils",
     ("gather", "gather_object", "reduce", "broadcast", "broadcast_object_list"),
     ACCELERATE,
-    "a broadcast works, and a gather says whose data it covers",
+    "a broadcast works, and a gather of one worker's data is refused",
 )
 MAIN_FIRST = Patch(
     "transformers:TrainingArguments",
