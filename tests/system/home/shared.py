@@ -246,6 +246,9 @@ def play(schedule: Schedule, log=None) -> list[str]:
             return [f"the run has not ended after {played.world.now:.0f} s: {home.lines[-2:]}"]
         if not (path := home.launcher.pc.folder / "run/model.pt").exists():
             return [f"there is no model: {home.launcher.supervisor.why}", *oracle.errors(home)]
+        is_spoiled = any(event[1] in ("refusal", "bad card") for event in schedule.events)
+        if is_spoiled and any("so they are undone" in text for text in home.terminal):
+            home.setbacks.intervals = torch.inf  # a finding goes back by audits, and not by seconds
         is_exact = not any(NONE_COPIED in text for text in home.terminal)
         found = [*oracle.errors(home), *_differences(schedule, home.diary, torch.load(path), is_exact)]
         found += [line for line in home.lines if line.startswith("refused") and "number" not in line][:1]
