@@ -6,7 +6,9 @@ scratch on a LAN, each on two and on four PCs. Neither job accumulates.
 
 from __future__ import annotations
 
+import os
 from collections.abc import Sequence
+from unittest import mock
 
 from . import race
 from .support.measure import Row
@@ -23,7 +25,8 @@ COLUMNS = {
 
 
 def run() -> list[Row]:
-    return race.measure_all(RACES)
+    with mock.patch.dict(os.environ, OFFBEAT_USE_ALL="1"):  # runs this short would use only two PCs
+        return race.measure_all(RACES)
 
 
 def summary(record: Record) -> list[Sequence[str]]:

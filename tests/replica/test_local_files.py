@@ -109,7 +109,7 @@ def test_modules_count_unless_they_are_installed_and_also_before_they_are_import
         return local_files([], [str(tmp_path / "train.py")])
 
     host = digests()
-    assert {name for name in host if "own_" in name} == set(list(sources)[1:5])
+    assert {name for name in host if name.startswith(("own_", "target"))} == set(list(sources)[1:5])
     (tmp_path / "own_early.py").write_bytes(b"WEIGHT = 1\r\n")
     assert digests() == host
     (tmp_path / "own_late/weights.py").write_text("# older")

@@ -1,6 +1,5 @@
 """Shared steps on a few PCs, on the virtual clock, against the same script alone: see `tests.system.home.shared`."""
 
-import re
 from dataclasses import replace
 
 import pytest
@@ -63,10 +62,10 @@ def test_drawn_schedules_with_helpers_that_work_ahead_count_each_example_once(se
 
 
 def test_a_takeover_from_a_copy_whose_checkpoint_is_newer_than_its_snapshot():
-    """Before that, the main worker fails, so that a sum covers more minibatches than its pass has."""
+    """Before that, the main worker fails, so that steps are repeated. Their records count once."""
     lines = []
     events = (48, "error", 0), (107, "restart", 2), (109, "takeover", 1)
     assert not play(replace(drawn_ahead(137), events=events), lines.append)
     assert [line for line in lines if "and repeats all later steps. The trace begins here" in line]
-    assert [line for line in lines if "is an estimate, because some minibatches were computed again" in line]
-    assert all(int(part) < int(whole) for part, whole in re.findall(r"from (\d+) of (\d+) minib", "\n".join(lines)))
+    assert [line for line in lines if "goes back to the checkpoint" in line]
+    assert not [line for line in lines if "estimate" in line]

@@ -224,7 +224,7 @@ def test_master_weights_follow_their_workers(tmp_path):
 
 def test_a_worker_that_returns_begins_without_a_state_and_warms_up(tmp_path):
     events = ob.Crash(1, at=20.5), ob.Join(1, at=22.0)
-    script, rates = Script(Simulated(tmp_path, "pull-gossip", ob.Cluster(2, ob.Fixed(), events))), []
+    script, rates = Script(Simulated(tmp_path, "pull-gossip", ob.Cluster(2, ob.Fixed(), events), adapts=False)), []
     group = script.optimizer.param_groups[0]
 
     def look():
