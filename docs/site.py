@@ -69,14 +69,14 @@ def on_page_markdown(markdown: str, page: Any, **_: Any) -> str:
     markdown = re.sub(r"\[(\w+)\]\((?:\.\./)+src/offbeat/methods/[\w/]+\.py\)", rf"[\1]({up}methods/\1.md)", markdown)
     markdown = re.sub(rf"\]\((?:\.\./)+({EXAMPLE})\)", rf"]({up}\1.md)", markdown)
     markdown = re.sub(r"\]\((?:\.\./)+README\.md", f"]({up}index.md", markdown)
-    return re.sub(r"\]\((?:\.\./)+([A-Z]+)\.md\)", lambda found: f"]({up}{found[1].lower()}.md)", markdown)
+    return re.sub(r"\]\((?:\.\./)+([A-Z]+)\.md", lambda found: f"]({up}{found[1].lower()}.md", markdown)
 
 
 def relinked(text: str) -> str:
     """The text of a file in the root folder, with links that work on the site."""
     text = re.sub(r"\]\(docs/", "](", text)
     text = re.sub(rf"\]\(({EXAMPLE})\)", r"](\1.md)", text)
-    return re.sub(r"\]\(([A-Z]+)\.md\)", lambda found: f"]({found[1].lower()}.md)", text)
+    return re.sub(r"\]\(([A-Z]+)\.md", lambda found: f"]({found[1].lower()}.md", text)
 
 
 def example(path: Path) -> str:
