@@ -480,7 +480,8 @@ def test_without_a_method_moves_are_added(serve: Serve, tmp_path: Path) -> None:
 
     def help_out() -> None:
         assert begun.wait(60), "worker 0 has not begun"
-        other = ob.Replica(helper, optimizer=torch.optim.SGD(helper.parameters(), 0.01), rendezvous=run.rendezvous(1))
+        place = run.rendezvous(1, may_differ=("optimizer",))
+        other = ob.Replica(helper, optimizer=torch.optim.SGD(helper.parameters(), 0.01), rendezvous=place)
         let_overtake(run)
         for epoch in range(4):
             for ((x,),) in Steps(Harness(other), loader(), epoch, 1, PassPlan()):

@@ -100,8 +100,10 @@ class TrainerRun(LibraryWorker):
 
     @contextlib.contextmanager
     def computing(self) -> Iterator[None]:
-        """The context of a micro-batch. What TRL gathers in it goes into its metrics, which a `TrainerStep` completes."""
+        """The context of a micro-batch. What TRL gathers in it goes into its metrics, which a `TrainerStep` and
+        `TrainerSums` complete."""
         is_trl = hasattr(self.trainer, "_metrics")  # unsloth copies its trainers into other modules
+        is_trl = is_trl or any(kind.__module__.startswith("trl.") for kind in type(self.trainer).__mro__)
         if is_trl and self.shared_step is None and self.harness.others.steps:
             self.lacks_tokens = True
             if self.harness.replica.main:
@@ -112,7 +114,7 @@ class TrainerRun(LibraryWorker):
                 yield
         finally:
             self.is_computing = False
-        if is_trl and self.lacks_tokens and isinstance(self.trainer._metrics, dict):
+        if is_trl and self.lacks_tokens and isinstance(getattr(self.trainer, "_metrics", None), dict):
             self.trainer._metrics.get("train", {}).pop("num_tokens", None)
 
     def compute(self, compute: Callable[[Any], Tensor], inputs: Any) -> Tensor:
