@@ -532,7 +532,7 @@ def test_without_a_method_moves_are_added_and_the_schedule_runs_once(serve: Serv
 
     def help_out() -> None:
         assert begun.wait(60), "worker 0 has not begun"
-        place = run.rendezvous(1, may_differ=("optimizer",))
+        place = run.rendezvous(1, may_differ=("optimizer", "length"))
         other = ob.Replica(model, optimizer=torch.optim.AdamW(model.parameters(), 0.01), rendezvous=place)
         let_overtake(run)
         for epoch in range(8):
