@@ -7,7 +7,6 @@ print(run.summary())
 """
 
 import atexit
-import sys
 from importlib import import_module
 from importlib.util import find_spec
 from pathlib import Path
@@ -15,11 +14,9 @@ from typing import TYPE_CHECKING, Any
 
 from ._base.last_words import leave_last_words
 from .core.lazy import homes
-from .core.old_names import OldModules
 
 __version__ = "0.12.0"
 
-sys.meta_path.append(OldModules())
 atexit.register(leave_last_words)
 
 if TYPE_CHECKING:

@@ -7,9 +7,6 @@ one is already taken there, it is in the object ``extra`` of that line. The line
 
 The header of a script's run may have ``optimizer``, the script's optimizer as text, if that decides the steps. If it
 takes them itself, ``replaced_rule`` is the part of ``method`` that has no effect.
-
-The first release wrote ``deeds`` for ``operations``, and ``lanes`` and ``abreast`` in the header for ``batched`` and
-``threaded``. They are read under the present names.
 """
 
 from __future__ import annotations
@@ -31,7 +28,7 @@ from torch import Tensor
 from ._base import formats
 from ._base.json import dumps, numbers
 from ._base.throughput import MARKS, Throughput
-from .core.old_names import OldNames
+from .storage.migrations import traces as migrations
 
 
 class Event(NamedTuple):
@@ -186,9 +183,7 @@ Note = Incident | Evaluation | Operations | Decision | Load | Traffic | Notice
 _COLUMNS = {name: k for k, name in enumerate(Event._fields[:-1])}
 _ROW = struct.Struct(f"{len(_COLUMNS)}d")
 _INTEGERS = ("worker", "step", "lag")  # a double holds integers up to 2**53 exactly
-_EARLIER = {"deeds": "operations", "lanes": "batched", "abreast": "threaded"}
 _NOTICES = {kind.__name__.lower(): kind for kind in (Notice, Rollback, Undo)}
-_EARLIER_CHOICES = {"the run goes back": "rollback", "the run returns": "undo"}
 _RESERVED = (
     *Event._fields,
     "incident",
@@ -231,7 +226,7 @@ def count(entry: Event | Note, throughput: Throughput) -> None:
         throughput.add_load(entry.worker, entry.wall, entry.queued)
 
 
-class Trace(Sequence[Event], OldNames):
+class Trace(Sequence[Event]):
     """A sequence of events. ``trace.column("loss")`` is one quantity of all events as a tensor.
 
     Args:
@@ -428,19 +423,25 @@ class Trace(Sequence[Event], OldNames):
         `Trace.cut` and a ``UserWarning`` report it. Blank lines are skipped. Raises ``ValueError`` for any other line
         that is not one of a trace, and `OtherVersion` for another version of the format.
         """
-        trace, has_header = cls(), False
+        trace, format = cls(), 0  # 0: the header is yet to come
         with open(path, "rb") as file:
             for number, line in enumerate(file, start=1):
                 if not (text := line.decode("utf-8-sig", "surrogateescape").strip()):
                     continue
                 try:
-                    trace._add_line(json.loads(text), first=not has_header)
-                    has_header = True
+                    if not isinstance(fields := json.loads(text), dict):
+                        raise TypeError("it is not an object")
+                    if format:
+                        trace._add_line(migrations.upgraded(fields, format))
+                    else:
+                        format = migrations.format_of(fields)
+                        trace.header = migrations.upgraded(fields, format)
+                        del trace.header["format"]
                 except formats.OtherVersion as error:
                     raise formats.OtherVersion(f"{path}: {error}") from None
                 except (ValueError, KeyError, TypeError, AttributeError, struct.error) as error:
                     nul, unfinished = b"\0" in line, not line.endswith(b"\n")
-                    if has_header and isinstance(error, json.JSONDecodeError) and (nul or unfinished):
+                    if format and isinstance(error, json.JSONDecodeError) and (nul or unfinished):
                         trace.cut = (
                             f"{path}: line {number} {'has NUL bytes' if nul else 'is cut'}, as after a power cut, on a "
                             f"full disk, or while a run writes it; the {len(trace)} gradients before it are read, this "
@@ -456,18 +457,9 @@ class Trace(Sequence[Event], OldNames):
             raise ValueError(f"{path} is empty: it is not an {formats.TRACE!r} file")
         return trace
 
-    def _add_line(self, line: Any, first: bool) -> None:
-        """Append the entry of a parsed line, of which the ``first`` is the header."""
-        if not isinstance(line, dict):
-            raise TypeError("it is not an object")
-        if first:
-            versions = line.get("versions")
-            writer = str(versions.get("offbeat", "")) if isinstance(versions, dict) else ""
-            format = line.pop("format", None)
-            if format not in formats.EARLIER_TRACES and not formats.check(format, formats.TRACE, "it", writer):
-                raise ValueError(f"the header does not name the format {formats.TRACE!r}")
-            self.header = _renamed(line)
-        elif "incident" in line:
+    def _add_line(self, line: dict[str, Any]) -> None:
+        """Append the entry of a parsed line."""
+        if "incident" in line:
             self.note(Incident(**line["incident"]))
         elif "evaluation" in line:
             fields = line["evaluation"]
@@ -475,32 +467,18 @@ class Trace(Sequence[Event], OldNames):
         elif "load" in line:
             self.note(Load(**numbers(line["load"])))  # type: ignore[arg-type]
         elif "notice" in line and "step" not in line:
-            self.note(_notice(**line["notice"]))
+            fields = dict(line["notice"])
+            self.note(_NOTICES[fields.pop("kind")](**fields))
         elif "decision" in line and "step" not in line:
             self.note(Decision(**line["decision"]))
         elif "traffic" in line and "operations" in line:
             self.note(Traffic(**line["traffic"]))
         elif "operations" in line:
             self.note(Operations(**line["operations"]))
-        elif "deeds" in line and "step" not in line:  # else it is a method's own figure
-            self.note(Operations(**_renamed(line["deeds"])))
         else:
             extra = line.pop("extra", {}) | {name: line.pop(name) for name in list(line) if name not in _COLUMNS}
             values: dict[str, Any] = numbers(line) | {name: line[name] for name in _INTEGERS}  # which must not be null
             self.add(Event(**values, extra=numbers(extra)))
-
-
-def _notice(seconds: float, gradients: int, what: str, text: str, kind: str | None = None) -> Notice:
-    """The notice with these fields of a line. Up to format 3, only the text shows its ``kind``."""
-    if kind is None:
-        kinds = (name for words, name in _EARLIER_CHOICES.items() if what == "choice" and words in text)
-        kind = next(kinds, "notice")
-    return _NOTICES[kind](seconds, gradients, what, text)
-
-
-def _renamed(fields: dict[str, Any]) -> dict[str, Any]:
-    """``fields`` with the present names for those of the first release."""
-    return {_EARLIER.get(name, name): value for name, value in fields.items()}
 
 
 def file_in(folder: Path) -> Path:

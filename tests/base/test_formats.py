@@ -220,7 +220,7 @@ def test_the_kind_of_a_notice_does_not_depend_on_its_text(tmp_path: Path) -> Non
     assert (found, [type(notice) for notice in found]) == (notices, [Notice, Undo, Rollback])
 
 
-@pytest.mark.parametrize("format", formats.EARLIER_TRACES)
+@pytest.mark.parametrize("format", [f"offbeat trace {number}" for number in (1, 2, 3)])
 def test_an_earlier_trace_has_its_rollbacks(format: str, tmp_path: Path) -> None:
     said = [
         ("choice", "the loss has risen\nthe run goes back to its last good model, with 0.25 times the learning rate"),

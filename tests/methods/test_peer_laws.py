@@ -22,7 +22,6 @@ from torch import Tensor
 
 import offbeat as ob
 from offbeat.core.loops import Ask, Begin, Gradient, Inbox, Node, Recv, Reduce, Send, loop
-from offbeat.core.old_names import with_earlier_defaults
 from offbeat.core.periodic import OuterMethod
 from offbeat.core.seeds import derive
 from offbeat.core.topology import (
@@ -64,6 +63,7 @@ from offbeat.methods import (
     SyncPushGossip,
 )
 from offbeat.simulator.simulation import Simulation
+from offbeat.storage.migrations.methods import with_earlier_defaults
 from tests.support.bowl import differ, same
 
 pytestmark = pytest.mark.sweep

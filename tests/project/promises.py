@@ -1,13 +1,9 @@
-"""What a release has promised: its public names, the results of its programs, and the runs that it has stored.
+"""The runs that each release has stored, which every later release must open.
 
 Each release has a folder in ``tests/releases``, which `tests/project/test_promises.py` checks against today's code:
 
-    programs/NAME.py    written by hand: a program for that release
     train.py            written by hand: the script of its runs
-    imports.txt         written by hand: what its manual and its examples import from other modules than ``offbeat``
     stored.toml         written by hand: the commands whose results are stored
-    names.txt           recorded: public names, arguments and flags
-    programs/NAME.txt   recorded: what the program printed
     stored/NAME/        recorded: the folder that a command left
     resumed/NAME.pt     recorded: the model after the release itself had resumed that run
 
@@ -18,11 +14,6 @@ The recorded files are made once, by the release's own code, and never change:
 
 from __future__ import annotations
 
-import contextlib
-import inspect
-import io
-import pkgutil
-import re
 import shutil
 import signal
 import subprocess
@@ -30,14 +21,8 @@ import sys
 import tempfile
 import time
 import tomllib
-from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
-from operator import attrgetter
 from pathlib import Path
-from typing import Any
-
-import offbeat as ob
-from offbeat import cli
 
 RELEASES = sorted(path.parent for path in (Path(__file__).parents[1] / "releases").glob("*/stored.toml"))
 KEPT = ("*.json", "*.jsonl", "*.pt", "snapshots/*", "traces/*", "workers/0/checkpoints/*", "cells/*/*.json*")
@@ -89,56 +74,6 @@ def stored_by(release: Path) -> list[Stored]:
     return [Stored(release, name, **entry) for name, entry in entries.items()]
 
 
-def public_names(more: Iterable[str], inherited: bool = True) -> set[str]:
-    """All that a program may name: objects, their members, arguments by name and by position, commands and flags.
-
-    The objects are those that ``ob``, ``ob.methods`` and ``ob.tasks`` list, the presets, and ``more``. Without
-    ``inherited``, a method or a task has no lines for the members of its public bases, which keeps the record short.
-    """
-    modules = {"ob": ob.__all__, "ob.methods": ob.methods.__all__, "ob.tasks": ob.tasks.__all__}
-    listed = [f"{prefix}.{name}" for prefix, names in modules.items() for name in names]
-    names = set[str]()
-    for name in (*listed, *(f"ob.presets.{preset.__name__}" for preset in ob.presets.PRESETS.values()), *more):
-        value = attrgetter(name[3:])(ob) if name.startswith("ob.") else pkgutil.resolve_name(name)
-        names.update(_with_arguments(name, value))
-        for member in _members(value, inherited):
-            names.update(_with_arguments(f"{name}.{member}", getattr(value, member, None)))
-    for command in cli.COMMANDS:
-        with contextlib.redirect_stdout(io.StringIO()) as text, contextlib.suppress(SystemExit):
-            cli.main([command, "--help"])
-        flags = re.findall(r"(?m)(?:^. |[A-Z], |--no-[\w-]+, )(--[a-z][\w.-]*)", text.getvalue())
-        names.update([f"offbeat {command}", *(f"offbeat {command} {flag}" for flag in flags)])
-    return names
-
-
-def _members(value: Any, inherited: bool) -> set[str]:
-    """The public members that a class has from offbeat."""
-    bases = getattr(value, "__mro__", ())
-    listed = set() if inherited else {ob.tasks.Recipe, *(getattr(ob, name) for name in ob.__all__)}
-    covered = {owner for base in bases[1:] if base in listed and value not in listed for owner in base.__mro__}
-    owners = [owner for owner in bases if owner.__module__.startswith("offbeat") and owner not in covered]
-    return {
-        member
-        for owner in owners
-        for member in (*vars(owner), *inspect.get_annotations(owner))
-        if not member.startswith("_")
-    }
-
-
-def _with_arguments(name: str, value: Any) -> Iterator[str]:
-    """``name``, and each way to give an argument to ``value``."""
-    yield name
-    try:
-        parameters = [p for p in inspect.signature(value).parameters.values() if p.name != "self"]
-    except (TypeError, ValueError):
-        return
-    for position, p in enumerate(parameters):
-        if p.kind in (p.POSITIONAL_OR_KEYWORD, p.KEYWORD_ONLY):
-            yield f"{name}({p.name}=)"
-        if p.kind in (p.POSITIONAL_OR_KEYWORD, p.POSITIONAL_ONLY):
-            yield f"{name}({position}: {p.name})"
-
-
 def _stop_halfway(command: list[str], folder: Path) -> None:
     with subprocess.Popen(command, cwd=folder) as process:
         while not (folder / "halfway").exists():
@@ -150,10 +85,6 @@ def _stop_halfway(command: list[str], folder: Path) -> None:
 
 def record(release: Path) -> None:
     """Write the recorded files of a release, with the offbeat that this process has imported."""
-    names = public_names((release / "imports.txt").read_text("utf-8").split(), inherited=False)
-    (release / "names.txt").write_text("".join(f"{name}\n" for name in sorted(names)), "utf-8")
-    for program in sorted(release.glob("programs/*.py")):
-        program.with_suffix(".txt").write_bytes(subprocess.check_output([sys.executable, program]))
     for stored in stored_by(release):
         with tempfile.TemporaryDirectory() as scratch:
             shutil.copy(release / "train.py", scratch)

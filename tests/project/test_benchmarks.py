@@ -498,9 +498,3 @@ def test_machines_free_the_names_of_their_links_for_the_next_run(monkeypatch: py
 def test_the_index_has_each_benchmark() -> None:
     lines = (ROOT / "benchmarks/README.md").read_text("utf-8").splitlines()
     assert sorted(line.split("`")[1] for line in lines if line.startswith("| `")) == sorted(benchmarks())
-
-
-def test_a_supporting_module_keeps_its_earlier_name() -> None:
-    from benchmarks.jobs import JOBS as EARLIER
-
-    assert list(EARLIER) == list(JOBS)

@@ -38,7 +38,7 @@ def test_each_argument_is_described(name: str) -> None:
     function = vars(value).get("__new__", value.__init__) if inspect.isclass(value) else value
     if dataclasses.is_dataclass(value):
         arguments = {field.name for field in dataclasses.fields(value)}
-    else:  # without the old names that a decorator adds
+    else:
         arguments = {*getattr(value, "_fields", ())} or {*inspect.signature(inspect.unwrap(function)).parameters}
     owners = [owner for owner in getattr(value, "__mro__", [value]) if owner.__module__.startswith("offbeat.")]
     described = {param.arg_name for owner in owners for param in docstring_parser.parse_from_object(owner).params}

@@ -1,14 +1,11 @@
-"""Programs for earlier releases give the results that they gave, and what these releases stored opens. `promises.py`
-describes the folders."""
+"""What earlier releases have stored opens, and goes on as it did there. `promises.py` describes the folders."""
 
 from __future__ import annotations
 
 import importlib.util
 import json
 import re
-import runpy
 import shutil
-import warnings
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -19,24 +16,21 @@ from torch import Tensor
 
 import offbeat as ob
 from offbeat import cli
-from offbeat.core.old_names import present_flags
 from offbeat.experiment import Comparison, rerun
 from offbeat.experiment.script_comparison import ScriptComparison
 from offbeat.names import read
 from tests import ROOT
-from tests.project.promises import RELEASES, Stored, public_names, stored_by
+from tests.project.promises import RELEASES, Stored, stored_by
 from tests.support.cases import matrix_except
 from tests.support.runs import Processes
 
 STORED = [stored for release in RELEASES for stored in stored_by(release)]
-PROGRAMS = [program for release in RELEASES for program in sorted(release.glob("programs/*.py"))]
 LAUNCHED = [stored for stored in STORED if stored.command[0] == "launch"]
 OF_SCRIPTS = [stored for stored in LAUNCHED if "--task" not in stored.command and not stored.is_stopped]
 STOPPED = [stored for stored in LAUNCHED if stored.is_stopped and "--share-steps" in stored.command]
 STOPPED_PEERS = [stored for stored in LAUNCHED if stored.is_stopped and "slowmo" in stored.command]
 OF_TASKS = [stored for stored in LAUNCHED if "--task" in stored.command]
-OF_INSTANCES = {"ob.Replica.param_groups"}
-"""Members that a class has no longer, because its instances have them. A program of the release uses each."""
+RULE_IS_GONE = [stored for stored in OF_TASKS if str(stored) == "f8fe510-task-automatic"]
 
 
 def quick(runs: list[Stored], *names: str) -> list[Any]:
@@ -69,21 +63,6 @@ def joined(model: dict[str, Tensor]) -> Tensor:
     return torch.cat([t.reshape(-1).double() for t in model.values()])
 
 
-@pytest.mark.parametrize("release", RELEASES, ids=lambda path: path.name)
-def test_no_name_argument_or_flag_is_gone_without_an_upgrade_step(release: Path) -> None:
-    promised = set((release / "names.txt").read_text("utf-8").splitlines())
-    assert {"ob.Replica(0: model)", "ob.methods.DiLoCo(period=)", "offbeat launch --workers"} <= promised
-    objects = [name for name in promised if re.fullmatch(r"ob\.tasks\.\w+", name)]
-    with warnings.catch_warnings(record=True):
-        warnings.simplefilter("ignore", DeprecationWarning)
-        present = public_names([*(release / "imports.txt").read_text("utf-8").split(), *objects]) | OF_INSTANCES
-        flags = {name.split()[-1] for name in present if " --" in name}
-        gone = [name for name in promised - present if " ".join(present_flags(name.split(), flags)) not in present]
-    upgrade_steps = "".join(re.findall(r"(?s)### To upgrade\n(.*?)\n##", (ROOT / "CHANGELOG.md").read_text("utf-8")))
-    removed = set(re.findall(r"[\w-]+", " ".join(re.findall(r"`([^`]+)`", upgrade_steps))))
-    assert sorted(name for name in gone if re.findall(r"[\w-]+", name)[-1] not in removed) == []
-
-
 def public_imports() -> set[str]:
     """The names in the table of docs/compatibility.md, each with its module."""
     rows = re.findall(r"(?m)^\| `(offbeat[\w.]+)` \| ([^|]*) \|$", (ROOT / "docs/compatibility.md").read_text("utf-8"))
@@ -95,7 +74,6 @@ def test_all_that_the_manual_and_the_examples_import_is_public() -> None:
     text = "\n".join(path.read_text("utf-8") for path in files)
     statements = re.findall(r"from (offbeat\.[\w.]+) import (\w+(?:, \w+)*)", text)
     imported = {f"{module}.{name}" for module, names in statements for name in names.split(", ")}
-    imported |= {name for release in RELEASES for name in (release / "imports.txt").read_text("utf-8").split()}
     listed = {f"{module.__name__}.{name}" for module in (ob.methods, ob.tasks) for name in module.__all__}
     assert "offbeat.integrations.huggingface.distribute" in imported
     assert sorted(imported - listed - public_imports()) == []
@@ -106,26 +84,6 @@ def test_all_that_the_manual_calls_public_exists() -> None:
     for module, _, name in (name.rpartition(".") for name in public_imports()):
         source = Path(importlib.util.find_spec(module).origin).read_text("utf-8")
         assert re.search(rf"(?m)^((class|def) {name}\b|{name}\b.* = |from .* import .*\b{name}\b)", source), name
-
-
-CORRECTED = {"decoupled-diloco 6.903": "decoupled-diloco 6.941"}
-"""Lines that a correction has changed; docs/compatibility.md names each. Here steps of an overlap were dropped."""
-
-
-@pytest.mark.parametrize("program", PROGRAMS, ids=lambda path: f"{path.parts[-3]}-{path.stem}")
-def test_a_program_prints_what_it_printed(program: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    with warnings.catch_warnings(record=True) as caught:
-        warnings.simplefilter("always", DeprecationWarning)
-        runpy.run_path(str(program), run_name="__main__")
-    assert {warning.filename for warning in caught} == ({str(program)} if "d8dfdd4" in program.parts else set())
-    printed = program.with_suffix(".txt").read_text("utf-8").splitlines()
-    assert capsys.readouterr().out.splitlines() == [CORRECTED.get(line, line) for line in printed]
-
-
-def test_the_earlier_default_of_decoupled_diloco_gives_the_earlier_result(capsys: pytest.CaptureFixture[str]) -> None:
-    (program,) = (path for path in PROGRAMS if path.parts[-3::2] == ("754b600", "settings.py"))
-    exec(program.read_text("utf-8").replace("DecoupledDiLoCo(", "DecoupledDiLoCo(alpha=0.0, "), {})
-    assert capsys.readouterr().out == program.with_suffix(".txt").read_text("utf-8")
 
 
 @pytest.mark.parametrize("stored", quick(OF_SCRIPTS), ids=str)
@@ -206,11 +164,18 @@ def test_the_run_of_a_task_is_resumed_and_replayed(stored: Stored, processes: Pr
     run = resume(processes, stored, stored.then)
     trace = ob.Trace.read(run / "trace.jsonl")
     assert len(trace) == stored.gradients
-    if isinstance(read(trace.header["method"]), ob.ServerMethod):
+    if isinstance(read(trace.header["method"]), ob.ServerMethod) and stored not in RULE_IS_GONE:
         torch.testing.assert_close(rerun(trace).x, joined(load(run / "model.pt")), rtol=1e-9, atol=0)
 
 
-@pytest.mark.parametrize("stored", OF_TASKS, ids=str)
+@pytest.mark.parametrize("stored", RULE_IS_GONE, ids=str)
+def test_the_replay_of_a_run_whose_rule_is_gone_names_its_release(stored: Stored, processes: Processes) -> None:
+    process = processes.offbeat("replay", str(stored.folder))
+    assert processes.wait(process) == 2
+    assert "replay it with offbeat 0.5.0" in processes.output(process)
+
+
+@pytest.mark.parametrize("stored", [s for s in OF_TASKS if s not in RULE_IS_GONE], ids=str)
 def test_the_stored_run_of_a_task_is_replayed(stored: Stored) -> None:
     replayed = rerun(ob.Trace.read(stored.folder / "trace.jsonl")).x
     torch.testing.assert_close(replayed, joined(load(stored.folder / "model.pt")), rtol=1e-9, atol=0)

@@ -1,21 +1,11 @@
-"""A replay plans the rounds of a run with the planner that has planned them."""
-
-from pathlib import Path
+"""A trace has what the planner of its run has known."""
 
 import pytest
 
 import offbeat as ob
 from offbeat.core.clocked import Costs
-from offbeat.simulator.replay import replay
 
 pytestmark = [pytest.mark.quick, pytest.mark.sweep]
-
-
-def test_an_automatic_run_of_release_0_4_replays_to_its_model():
-    """Three workers ran over TCP. The run has tried other codecs, with and without overlap."""
-    trace = ob.Trace.read(Path(__file__).with_name("earlier_automatic.jsonl"))
-    x = replay(trace, ob.Automatic(ob.SGD(0.02, momentum=0.5)), ob.tasks.Quadratic(d=400)).x
-    assert [float(x[0]), float(x.norm())] == pytest.approx([2.0366398824992515, 15.323432394593812], rel=1e-9)
 
 
 def test_a_new_trace_has_the_costs_of_each_message():

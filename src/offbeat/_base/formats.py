@@ -11,9 +11,6 @@ import re
 from .. import __version__
 
 TRACE = "offbeat trace 4"
-EARLIER_TRACES = "offbeat trace 1", "offbeat trace 2", "offbeat trace 3"
-"""They are read as they are. All lack the kinds of notices, and the first two the plans of rounds. The first also lacks
-traffic and workers' last messages."""
 COMPARISON = "offbeat comparison 1"
 SCRIPT_COMPARISON = "offbeat script comparison 2"
 EARLIER_SCRIPT_COMPARISONS = ("offbeat script comparison 1",)
@@ -35,6 +32,18 @@ class OtherVersion(ValueError):
 def number(format: str) -> int:
     """The version number of a format."""
     return int(format.rpartition(" ")[2])
+
+
+def readable(found: object, present: str, what: str, writer: str = "") -> int | None:
+    """The number of the format ``found``, if it is ``present`` or an earlier version of it. None if it has another name.
+
+    Raises `OtherVersion` for any other version, as `check` does.
+    """
+    name = present.rpartition(" ")[0]
+    known = {f"{name} {k}": k for k in range(1, number(present) + 1)}
+    if str(found) not in known:
+        check(found, present, what, writer)
+    return known.get(str(found))
 
 
 def check(found: object, known: str, what: str, writer: str = "") -> bool:

@@ -18,7 +18,6 @@ from typing import Annotated, Any, NamedTuple, cast, get_args, get_origin, get_t
 import docstring_parser
 
 from ..core.method import Method
-from ..core.old_names import present_flags
 from ..core.rates import rate_of
 from ..core.schedule import Rate
 from ..core.values import unknown
@@ -91,7 +90,6 @@ SPELLINGS = {
 def parse(command: Any, name: str, argv: Sequence[str]) -> Command:
     """The ``command`` (a subclass of `Command`, called ``name``) with the settings of ``argv``."""
     argv, script = _script(command, argv) if "script" in {f.name for f in fields(command)} else (argv, ())
-    argv = present_flags(argv, {f"--{f.name}" for f in fields(command)})
     if script and script[0] != "-m":  # --import finds the modules beside a script, as the script itself does
         sys.path.append(str(Path(script[0]).resolve().parent))
     with usage_errors():

@@ -61,11 +61,6 @@ class Costs(NamedTuple):
     earlier: Steps = NO_STEPS  # in the script's checkpoint from which the run has begun; not in a trace
     was_held: bool = False  # whether the worker has had to wait for minibatches in between; not in a trace
 
-    @property
-    def minibatches(self) -> float:
-        """`total`, as earlier releases have named it."""
-        return self.total
-
     def figures(self) -> dict[str, float]:
         """The costs as figures for the message's event in a trace."""
         return {f"cost_{name}": float(value) for name, value in zip(TRACED_COSTS, self.cleaned(), strict=False)}

@@ -6,15 +6,10 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import partial, singledispatch
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
-
-from .old_names import old_class
-
-if not TYPE_CHECKING:  # which would accept any name
-    __getattr__ = partial(old_class, __name__)
 
 CHUNK = 1 << 18
 """The number of elements that `encoded` and `decoded` handle at once. Each such chunk is encoded separately."""

@@ -14,7 +14,6 @@ from typing import Any, NamedTuple, Self
 import torch
 from torch import Tensor
 
-from .old_names import OldNames
 from .schedule import Rate, rate, require_rate, scaled
 from .values import require, require_nonnegative
 
@@ -52,7 +51,7 @@ class Tempo(NamedTuple):
 
 
 @dataclass(frozen=True)
-class Rule(OldNames, ABC):
+class Rule(ABC):
     """A descent rule: an optimizer as pure functions. `init` creates its state, and `step` applies one gradient.
 
     A state is a NamedTuple of tensors. It has the 0-dim fields ``step``, the number of steps taken, and ``rates``, the

@@ -12,19 +12,15 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable
 from dataclasses import KW_ONLY, dataclass
 from functools import partial
-from typing import TYPE_CHECKING, Any, ClassVar, NamedTuple
+from typing import Any, ClassVar, NamedTuple
 
 from torch import Tensor
 
 from .descent import count
 from .groups import Grouped, has_momentum
 from .method import Combining, GradientServer, Message
-from .old_names import OldNames, old_class
 from .schedule import Rate, rate, require_rate
 from .values import require, require_nonnegative
-
-if not TYPE_CHECKING:  # which would accept any name
-    __getattr__ = partial(old_class, __name__)
 
 Number = float | Tensor
 """A float, or a 0-dim tensor."""
@@ -57,7 +53,7 @@ class Stale(NamedTuple):
 
 
 @dataclass(frozen=True)
-class Correction(OldNames, ABC):
+class Correction(ABC):
     """How a stale gradient is corrected before the server applies it.
 
     A correction may keep one state for all workers together (``memory``) and one for each worker (``mine``). Its

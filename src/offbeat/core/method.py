@@ -22,7 +22,6 @@ from torch import Tensor
 from .descent import SGD, Rule
 from .fragments import Contiguous, Fragmentation, Fragments, tensors_of
 from .groups import Grouped
-from .old_names import OldNames
 from .problem import UNNAMED, Shapes
 from .tree import unused
 from .values import replaced, require_kind
@@ -44,7 +43,7 @@ value that it gets in a subclass that overrides one of them without declaring th
 
 
 @dataclass(frozen=True)
-class Method(OldNames, ABC):
+class Method(ABC):
     """The base class of all methods. Every method has the worker's handlers `init`, `params` and `local`."""
 
     name: ClassVar[str]

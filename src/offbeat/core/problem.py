@@ -10,8 +10,6 @@ from typing import Any, NamedTuple, Protocol, Self, TypeGuard, runtime_checkable
 import torch
 from torch import Tensor
 
-from .old_names import connect_batched
-
 Shapes = Mapping[str, Sequence[int]]
 """The shapes of a model's tensors by name, in the order in which the tensors lie in the flat vector."""
 UNNAMED: Shapes = MappingProxyType({})
@@ -129,6 +127,5 @@ class Batched(Problem, Protocol):
 
 
 def is_batched(problem: Problem) -> TypeGuard[Batched]:
-    """Whether ``problem`` has the functions of `Batched`, by their present names or by the old ones."""
-    connect_batched(problem)
+    """Whether ``problem`` has the functions of `Batched`."""
     return isinstance(problem, Batched)

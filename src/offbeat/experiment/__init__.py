@@ -5,18 +5,11 @@ comparison = compare(grid, jobs=2)
 comparison.write("runs/first")
 """
 
-from functools import partial
-from typing import TYPE_CHECKING
-
-from ..core.old_names import old_class
 from .comparison import Cell, Comparison, ComparisonRow, Key
 from .grid import Grid, warmed
 from .processes import CellFailed, compare, run_grids
 from .reruns import rerun
 from .tuning import tune
-
-if not TYPE_CHECKING:  # which would accept any name
-    __getattr__ = partial(old_class, __name__)
 
 __all__ = [
     "Cell",

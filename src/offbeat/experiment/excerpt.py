@@ -8,6 +8,7 @@ from collections.abc import Callable
 from pathlib import Path
 
 from .._base.throughput import Throughput
+from ..storage.migrations import traces as migrations
 from ..trace import Evaluation, Trace
 from ..watch.curve import GradientSums
 from ..watch.overview import Overview, OverviewReader, is_long
@@ -19,10 +20,12 @@ class Excerpt(Trace):
     def __init__(self, overview: Overview) -> None:
         super().__init__()
         self.overview, view = overview, overview.view
-        self._add_line(dict(view.header), first=True)
+        format = migrations.format_of(header := dict(view.header))
+        self.header = migrations.upgraded(header, format)
+        del self.header["format"]
         last = [dict(overview.last)] if overview.last else []
         for entry in *(json.loads(text) for _, text in overview.sample), *last, *overview.incidents, *overview.notices:
-            self._add_line(dict(entry), first=False)
+            self._add_line(migrations.upgraded(dict(entry), format))
         for evaluation in view.evaluations:
             self.note(Evaluation(*evaluation))
 

@@ -11,7 +11,6 @@ from typing import Any, cast
 
 from ..core.descent import Rule
 from ..core.method import Method
-from ..core.old_names import OldNames
 from ..core.problem import Point, Problem, is_batched
 from ..core.rates import local_rule
 from ..core.schedule import Rate, Warmup
@@ -79,7 +78,7 @@ def _set_to(name: str, value: Any) -> Callable[[Any], Any]:
 
 
 @dataclass(frozen=True)
-class Grid(OldNames):
+class Grid:
     """Every method with every number of workers and every seed: one cell each, all with the same number of gradients.
 
     ``lr``, ``momentum`` and ``weight_decay`` apply to each method that has such a field, also in its rule or its inner

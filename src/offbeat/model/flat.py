@@ -6,11 +6,10 @@ import torch
 from torch import Tensor, nn
 from torch.nn.parameter import is_lazy
 
-from ..core.old_names import OldFlat
 from .layout import trainable
 
 
-class Flat(OldFlat):
+class Flat:
     """One vector, ``data``, of which a module's trainable parameters are views: writing to it changes the module.
 
     It is ``Tensor[d]`` of the parameters' dtype and device. The order is that of ``module.parameters()``, each

@@ -12,7 +12,6 @@ from typing import NamedTuple
 from torch import nn
 
 from .._base.log import WORKER, show_by_default
-from .._base.switches import is_on
 from ..auto.choice import Automatic
 from ..core.clocked import ClockedMethod
 from ..core.method import Method
@@ -209,9 +208,3 @@ def choose_method(
         )
     method = launched if method is None else method
     return MethodWish(default if method is None and (not rendezvous.servers or ranks > 1) else method, default)
-
-
-def warn_of_early_copy() -> None:
-    """Warn that ``OFFBEAT_EARLY_COPY`` has no effect, if it is set. Raises ``ValueError`` unless it is 0 or 1."""
-    if is_on("OFFBEAT_EARLY_COPY"):
-        WORKER.warning("OFFBEAT_EARLY_COPY has no effect: gradients leave the device in chunks, while they are sent")

@@ -18,7 +18,6 @@ from torch.optim.swa_utils import AveragedModel
 
 from .._base.log import WORKER
 from ..core.method import Method, ServerMethod
-from ..core.old_names import OldAttribute, old_arguments
 from ..errors import LinkLost
 from ..launcher.hosting import worker_folder
 from ..model.block_parameters import parameters_of
@@ -55,7 +54,6 @@ from .joining import (
     refuse_import,
     refuse_second,
     register,
-    warn_of_early_copy,
 )
 from .kept import KeptObjects
 from .model_sync import ModelSync
@@ -160,9 +158,6 @@ class Replica(Optimizer):
     grad_scale: Tensor | None
     found_inf: Tensor
 
-    team, rule = OldAttribute("ranks"), OldAttribute("the optimizer itself", lambda self: self._binding.rule)
-
-    @old_arguments(place="rendezvous")
     def __init__(
         self,
         model: Model,
@@ -199,7 +194,6 @@ class Replica(Optimizer):
             self.flat = flat = parameters_of(module, wish.may_be_clocked, keep_gradients)
         self.ranks = ranks = _ranks_of(group, flat)
         refuse_second(rendezvous)
-        warn_of_early_copy()
         own = CombinedOptimizer(optimizer) if isinstance(optimizer, Sequence) else optimizer
         monitor = StepMonitor(flat.tensors, id(self))
         self._binding = binding = OptimizerBinding(own, flat, monitor, wish.is_automatic, adapt)

@@ -9,14 +9,13 @@ from __future__ import annotations
 import math
 from bisect import bisect_right
 from collections.abc import Iterator, Sequence
-from functools import partial, reduce
+from functools import reduce
 from itertools import accumulate
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
 import torch
 from torch import Tensor
 
-from ..core.old_names import old_class
 from ..kernels.home import Loan, views
 from ..kernels.vector import Vector, dense
 
@@ -130,7 +129,3 @@ def _cuts(shape: Sequence[int], dtype: torch.dtype) -> Iterator[tuple[int, TileS
             yield row * columns, TileShape(min(rows, shape[0] - row), columns, dtype)
     else:
         yield from ((start, TileShape(1, min(TILE, size - start), dtype)) for start in range(0, size, TILE))
-
-
-if not TYPE_CHECKING:  # which would accept any name
-    __getattr__ = partial(old_class, __name__)

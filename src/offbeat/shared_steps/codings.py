@@ -2,10 +2,8 @@
 
 from __future__ import annotations
 
-from functools import partial
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
-from ..core.old_names import old_class
 from .buckets import BucketLayout
 from .codecs import Bits
 from .pieces import Packer
@@ -71,7 +69,3 @@ class PackerPair(NamedTuple):
             return found[:1]
         fitting = [coding for coding in found if coding.gradient <= bits]
         return fitting[:1] or found[-1:]
-
-
-if not TYPE_CHECKING:  # which would accept any name
-    __getattr__ = partial(old_class, __name__)

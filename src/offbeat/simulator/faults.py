@@ -8,7 +8,6 @@ from dataclasses import KW_ONLY, dataclass
 from typing import Any
 
 from ..core.loops import SERVER
-from ..core.old_names import OldNames
 from ..core.seeds import derive
 from ..core.values import refuse, require
 from .network import span
@@ -62,7 +61,7 @@ def _draw(*parts: int) -> float:
 
 
 @dataclass(frozen=True)
-class _Window(Fault, OldNames):
+class _Window(Fault):
     _: KW_ONLY
     start: float = 0.0
     """Beginning of the fault in virtual seconds, at least 0."""

@@ -44,18 +44,16 @@ from ..core.rates import Dial, M, dial_of, with_rate
 from ..core.server import NotFinite, ParameterServer
 from ..core.tree import leaves, rebuild
 from ..methods.added_moves import AddedMoves
-from ..methods.added_moves.releases.replays import replayed as with_plans
+from ..methods.added_moves.replayed import with_plans
+from ..storage.migrations.traces import repeated_only_by
 from ..trace import Event, Incident, Operations, Trace
-from .earlier_gossip import as_recorded
 from .run import Run
 
 
 class _ReplayedWorker:
     """A worker of a server: its loop and its last request."""
 
-    def __init__(self, method: ServerMethod, worker: int, state: Any, step: int, seed: int, has_trials: bool) -> None:
-        """``has_trials``: see `_has_trials`."""
-        self.has_trials = has_trials
+    def __init__(self, method: ServerMethod, worker: int, state: Any, step: int, seed: int) -> None:
         method, self.dial = _with_dial(method)
         self.method = method
         self.node = Node(worker, method, state, step, seed=seed)
@@ -97,7 +95,7 @@ class _ReplayedWorker:
 
     def last_message(self) -> Message:
         """The next message of a worker that leaves or stands by. The trace says how many it has sent."""
-        if isinstance(self.method, ClockedMethod) and not self.has_trials:
+        if isinstance(self.method, ClockedMethod):
             self._use_reply()
         self.last_messages = self.last_messages or last_messages(self.method, self.node, free=False)
         return next(self.last_messages)
@@ -123,10 +121,15 @@ def replay(trace: Trace, method: Method, problem: Problem, watch: Callable[[Even
 
     ``problem`` must be that of the workers, with gradients that are a function of (x, worker, step). The final
     parameters are those of the recorded run to rounding, on any machine. Raises ``ValueError`` if the trace has only a
-    shard of the model, or does not fit the method or the problem.
+    shard of the model, does not fit the method or the problem, or is of a release in which the method had another rule.
     """
     if isinstance(method, Automatic):
         method = _added(trace, method)
+    if release := repeated_only_by(trace.header, method.name):
+        raise ValueError(
+            f"cannot replay this trace: offbeat {release} wrote it, and {method.name} has another rule now; "
+            f"replay it with offbeat {release}"
+        )
     if trace.header.get("shard", [0, 1])[1] != 1:
         raise ValueError(
             "cannot replay this trace: its server had one shard of the model, and each shard took its own order; "
@@ -135,10 +138,9 @@ def replay(trace: Trace, method: Method, problem: Problem, watch: Callable[[Even
     if trace.header.get("dtype") not in ("torch.bfloat16", "torch.float16"):  # else the run had such a state
         problem = widened(problem)
     if not isinstance(method, ServerMethod):
-        return _PeerReplay(trace, as_recorded(trace, method), problem, watch).run()
-    has_trials = _has_trials(trace)
+        return _PeerReplay(trace, method, problem, watch).run()
     if isinstance(method, AddedMoves):
-        method = with_plans(method, {each.round: each.plan for each in trace.decisions}, has_trials)
+        method = with_plans(method, {each.round: each.plan for each in trace.decisions})
     server = ParameterServer.start(method, problem.x0(), shapes=shapes_of(problem))
     method = server.method
     workers: dict[int, _ReplayedWorker] = {}
@@ -196,7 +198,7 @@ def replay(trace: Trace, method: Method, problem: Problem, watch: Callable[[Even
             if entry.what == "joined":
                 state, is_near = method.init(server.join(entry.worker, None, is_near, invites)), False
                 step, seed = steps.get(entry.worker, 0), int(trace.header.get("seed", 0))
-                workers[entry.worker] = _ReplayedWorker(method, entry.worker, state, step, seed, has_trials)
+                workers[entry.worker] = _ReplayedWorker(method, entry.worker, state, step, seed)
             elif entry.what in ("left", "crashed"):
                 del workers[entry.worker]
                 deliver(server.leave(entry.worker))
@@ -209,11 +211,6 @@ def _added(trace: Trace, method: Automatic) -> Method:
     if trace.header.get("messages") != "server" or trace.rollbacks:
         raise ValueError("cannot replay an automatic run that has changed its method: record one with a --method")
     return method.adding()
-
-
-def _has_trials(trace: Trace) -> bool:
-    """Whether ``trace`` is of an automatic run of release 0.4.0, whose planner named no bottleneck."""
-    return "worth" in trace.columns and "bottleneck" not in trace.columns
 
 
 def _with_dial(method: M) -> tuple[M, Dial]:

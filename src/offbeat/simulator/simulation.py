@@ -42,7 +42,6 @@ from ..core.loops import (
     messages,
 )
 from ..core.method import Local, Message, Method, ServerMethod
-from ..core.old_names import old_arguments
 from ..core.periodic import round_clock
 from ..core.problem import Point, Problem, is_batched, shapes_of, widened
 from ..core.rounds import StepTimes
@@ -73,7 +72,6 @@ from .transport import Transport
 from .workers import Computed, SimulatedWorker
 
 
-@old_arguments(lanes="batched", abreast="threaded")
 def simulate(
     method: Method,
     problem: Problem,

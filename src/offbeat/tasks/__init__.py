@@ -3,10 +3,8 @@
 from __future__ import annotations
 
 import inspect
-from functools import partial
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
-from ..core.old_names import old_class
 from ..core.problem import Problem
 from ..model.flat import Flat
 from .cifar import Cifar10, Cifar100
@@ -20,9 +18,6 @@ from .recipe import Recipe
 from .supervised import Supervised, accuracy
 from .time_only import TimeOnly
 from .translation import Multi30k, Wmt16EnDe
-
-if not TYPE_CHECKING:  # which would accept any name
-    __getattr__ = partial(old_class, __name__)
 
 TASKS: dict[str, type[Problem]] = {
     "cifar10": Cifar10,

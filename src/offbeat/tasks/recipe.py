@@ -11,7 +11,6 @@ from typing import Any, Self, cast
 import torch
 from torch import Tensor, nn
 
-from ..core.old_names import OldNames
 from ..core.problem import Point, Shapes
 from ..core.values import refuse
 from .data import Where
@@ -19,7 +18,7 @@ from .gradients.recorded_graph import Pair
 from .supervised import Supervised
 
 
-class Recipe(OldNames, ABC):
+class Recipe(ABC):
     """A problem given by a few plain values. On first use, once per process, `build` makes a `Supervised` of them.
 
     Subclasses are frozen dataclasses: cheap to print, compare and pickle.

@@ -3,18 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from functools import partial
-from typing import TYPE_CHECKING
 
 import torch
 from torch import Tensor, nn
 from torch.nn import functional as F
 
-from ..core.old_names import old_class
 from .winograd import WinogradConv
-
-if not TYPE_CHECKING:  # which would accept any name
-    __getattr__ = partial(old_class, __name__)  # pickled models name their blocks
 
 Numbers = tuple[float, float, float]
 

@@ -14,7 +14,6 @@ from torch import Generator, Tensor, nn
 from torch.autograd.graph import saved_tensors_hooks
 from torch.utils.data import Dataset, IterableDataset, default_collate
 
-from ..core.old_names import OldNames
 from ..core.problem import Point, Shapes
 from ..core.seeds import derive
 from ..core.values import refuse, require
@@ -38,7 +37,7 @@ _LOCK = threading.RLock()
 
 
 @dataclass(frozen=True, eq=False)
-class Supervised(OldNames):
+class Supervised:
     """A problem made of any ``torch.nn.Module``, a loss and a data set.
 
     Everything is a pure function of the seed, the worker and its step. Initial weights depend on ``seed``. In each

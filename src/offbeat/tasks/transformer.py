@@ -8,17 +8,10 @@ branch.
 from __future__ import annotations
 
 import math
-from functools import partial
-from typing import TYPE_CHECKING
 
 import torch
 from torch import Tensor, nn
 from torch.nn import functional as F
-
-from ..core.old_names import old_class
-
-if not TYPE_CHECKING:  # which would accept any name
-    __getattr__ = partial(old_class, __name__)  # pickled models name their blocks
 
 PAD, BOS, EOS, UNK = range(4)
 """Tokens with a special meaning in `Translator`: padding, start, end, and a word that is not in the vocabulary."""

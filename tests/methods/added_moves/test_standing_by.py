@@ -199,7 +199,7 @@ def test_a_run_in_which_a_worker_has_stood_by_and_returned_is_replayed(serve, mo
 
     together(run, lambda: work(0), lambda: work(1))
     assert '"back"' in (run.folder / "trace.jsonl").read_text()
-    monkeypatch.setattr("offbeat.methods.added_moves.releases.v0_5._Planner", None)  # the trace has all plans
+    monkeypatch.setattr(Fleet, "chosen", lambda fleet: [])  # the trace has all plans
     torch.testing.assert_close(replay(run.trace(), method, problem).x, run.server.x(), rtol=0, atol=1e-9)
 
 

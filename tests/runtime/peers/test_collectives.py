@@ -28,7 +28,7 @@ from offbeat.runtime.protocol.wire.events import GroupSum
 from offbeat.runtime.rendezvous import Rendezvous
 from offbeat.runtime.worker.entry import enter
 from offbeat.runtime.worker.ranks import collective_device
-from tests.replica.test_devices import DEVICE, DEVICE_NAME, has_device, net
+from tests.replica.test_devices import DEVICE, DEVICE_NAME, has_device
 from tests.support import fake_device
 from tests.support.bowl import same
 from tests.support.cases import matrix_except
@@ -237,15 +237,3 @@ def test_averages_copy_no_vector_to_the_host(start_run: Callable[..., Run], sums
     assert torch.equal(x, expected)
     assert len(sums) == 2 * steps
     assert DEVICE_NAME or copies < 1 < 2 <= by_messages
-
-
-@has_device
-def test_the_setting_for_early_copies_is_accepted_and_said_to_have_no_effect(
-    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
-) -> None:
-    monkeypatch.setenv("OFFBEAT_EARLY_COPY", "1")
-    ob.Replica(net(DEVICE), ob.DanaZero()).leave()
-    assert caplog.text.count("OFFBEAT_EARLY_COPY has no effect") == 1
-    monkeypatch.setenv("OFFBEAT_EARLY_COPY", "yes")
-    with pytest.raises(ValueError, match="OFFBEAT_EARLY_COPY = 'yes': must be 0 or 1"):
-        ob.Replica(net(DEVICE), ob.DanaZero())

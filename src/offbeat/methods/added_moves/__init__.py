@@ -14,7 +14,7 @@
     server.py      the state of the server
     leaving.py     how a worker flushes what compression has held back
     method.py      the class that engines call
-    releases/      how runs of earlier releases are resumed and replayed
+    replayed.py    the same class for a replay, with the plans of a trace
 """
 
 from .method import AddedMoves

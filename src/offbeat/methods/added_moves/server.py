@@ -8,13 +8,11 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import replace
-from functools import partial
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
 
 from torch import Tensor
 
 from ...core.compression import Malformed
-from ...core.old_names import old_class
 from ...core.sketch import no_sketch
 from ...core.tree import unused
 from ...core.units import Steps
@@ -348,7 +346,3 @@ class ClockedServerState(NamedTuple):
             descent=updated(self.descent), situation=situation, timetable=timetable
         )
         return hub
-
-
-if not TYPE_CHECKING:  # which would accept any name
-    __getattr__ = partial(old_class, __name__)

@@ -4,14 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import partial
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
 
 from ...core.clocked import Action, Ahead
 from ...core.descent import Rule, count
-from ...core.old_names import old_class
 from ...core.tree import unused
 from .codecs import DENSE, decode, encode, no_bytes
 from .leaving import refinements_after
@@ -181,7 +180,3 @@ def _unpacked(base: Tensor, mark: Tensor, sent: Packed, reply: Update) -> Update
     if reply.orders.is_own or len(reply.x):
         return reply
     return UnpackedUpdate(reply, reply.model(base) - sent.taken_from(mark))
-
-
-if not TYPE_CHECKING:  # which would accept any name
-    __getattr__ = partial(old_class, __name__)

@@ -14,11 +14,9 @@ from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
-from typing import TYPE_CHECKING
 
 from torch import Tensor
 
-from ...core.old_names import old_class
 from ...errors import LinkLost
 from ...kernels.devices import Fence
 from ...runtime.protocol.accounts.jobs import HelperJob
@@ -375,7 +373,3 @@ class HelperEngine(MirrorEngine):
         if self._last_version < math.inf:
             self._last_version = math.inf
             self._coder.later(self._advance)
-
-
-if not TYPE_CHECKING:  # which would accept any name
-    __getattr__ = partial(old_class, __name__)

@@ -17,10 +17,10 @@ from ....core.descent import Rule
 from ....core.fragments import Contiguous, Fragments, tensors_of
 from ....core.groups import form_difference, grouped
 from ....core.method import Method, ServerMethod
-from ....core.old_names import with_earlier_defaults
 from ....core.rates import local_rule
 from ....core.server_optimizer import served_with
 from ....model.layout import Layout, ParameterEntry
+from ....storage.migrations.methods import with_earlier_defaults
 from ..config import RunConfig
 from ..tensors.description import SAME_DTYPE, SAME_RANGE, ModelDescription, difference
 from ..wire.frames import Hello

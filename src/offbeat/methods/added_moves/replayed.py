@@ -1,0 +1,39 @@
+"""`AddedMoves` for the replay of a real run: it follows the plans in the trace, and makes none of its own."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass, field, fields
+from typing import Any
+
+from torch import Tensor
+
+from .method import AddedMoves
+from .server import ClockedServerState
+from .timetable import RoundPlan, Situation, Timetable
+
+
+@dataclass(frozen=True)
+class _ReplayedTimetable(Timetable):
+    recorded: Mapping[int, RoundPlan] = field(default_factory=dict)  # by version
+
+    def decide(self, situation: Situation) -> RoundPlan:
+        """A round that no reply has announced, such as the one after the last worker has left, is in no trace."""
+        return self.recorded.get(self.version + 1) or super().decide(situation)
+
+
+@dataclass(frozen=True)
+class _Replayed(AddedMoves):
+    """Follows these `RoundPlan.figures`, by version."""
+
+    plans: Mapping[int, Mapping[str, Any]] = field(default_factory=dict, repr=False)
+
+    def init_server(self, x: Tensor) -> ClockedServerState:
+        s = super().init_server(x)
+        recorded = {version: RoundPlan.of(figures) for version, figures in self.plans.items()}
+        return s._replace(timetable=_ReplayedTimetable(**vars(s.timetable), recorded=recorded))
+
+
+def with_plans(method: AddedMoves, plans: Mapping[int, Mapping[str, Any]]) -> AddedMoves:
+    """``method`` for a trace with these ``plans``."""
+    return _Replayed(**{each.name: getattr(method, each.name) for each in fields(AddedMoves)}, plans=plans)
