@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import math
 import os
-import pickle
 import random
 import re
 from collections.abc import Sequence
@@ -96,9 +95,9 @@ def test_rows_are_means_over_seeds(comparison: Comparison) -> None:
     losses = torch.tensor([cell.figures["loss"] for cell in row.cells])
     assert row.mean["loss"] == pytest.approx(float(losses.mean()))
     assert row.spread["loss"] == pytest.approx(float(losses.std()))  # the standard deviation of a sample
-    assert row.mean["speedup"] == pytest.approx(3, rel=0.05)
+    assert row.mean["throughput"] == pytest.approx(3, rel=0.05)
     one = next(row for row in comparison.rows() if (row.label, row.workers) == ("asgd", 1))
-    assert one.mean["speedup"] == 1
+    assert one.mean["throughput"] == 1
 
 
 def test_without_runs_of_one_worker_the_speed_up_is_relative_to_one_that_never_waits(
@@ -106,7 +105,9 @@ def test_without_runs_of_one_worker_the_speed_up_is_relative_to_one_that_never_w
 ) -> None:
     cells = [cell for cell in comparison.cells if cell.key.workers == 3]
     header = {**comparison.header, "workers": [3]}
-    assert Comparison(header, cells).rows()[0].mean["speedup"] == pytest.approx(comparison.rows()[1].mean["speedup"])
+    assert Comparison(header, cells).rows()[0].mean["throughput"] == pytest.approx(
+        comparison.rows()[1].mean["throughput"]
+    )
 
 
 def test_one_seed_has_no_spread() -> None:
@@ -207,7 +208,6 @@ def test_tuning_does_not_take_a_constant_output_for_learning_after_a_bad_start()
 
 
 ADAM = ob.ServerOptimizer(ob.DanaZero(), ob.AdamW())
-LONG = f"server-optimizer(method={ADAM.method!r}, rule={ADAM.rule!r})"
 
 
 def test_labels_are_short_and_differ() -> None:
@@ -221,15 +221,6 @@ def test_labels_are_short_and_differ() -> None:
         "gem",
     ]
     assert [len(label) for label in labels[4:]] == [60, 60]
-
-
-def test_the_long_labels_of_earlier_releases_find_their_methods_and_continue_their_comparisons() -> None:
-    grid = Grid((ADAM,), Quadratic(), workers=(2,), seeds=(0, 1), gradients=4)
-    (method,) = grid.lineup.values()
-    assert LONG in grid.lineup
-    assert grid.lineup[LONG] == grid.lineup.get(LONG) == pickle.loads(pickle.dumps(grid)).lineup[LONG] == method
-    rest = ob.compare(grid, jobs=1, done=[Key(LONG, 2, 0)])
-    assert ([cell.key for cell in rest.cells], rest.header["methods"]) == ([Key(LONG, 2, 1)], {LONG: repr(method)})
 
 
 def test_each_label_has_its_own_files(tmp_path: Path) -> None:

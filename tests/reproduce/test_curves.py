@@ -90,7 +90,7 @@ def test_a_study_at_paper_scale_first_says_how_long_its_missing_runs_take(tmp_pa
         assert expected in capsys.readouterr().err.splitlines()[0]
 
 
-@pytest.mark.parametrize("name", ["scaling", *(name for name, study in STUDIES.items() if study.data)])
+@pytest.mark.parametrize("name", [name for name, study in STUDIES.items() if study.data])
 def test_missing_data_get_one_message_that_names_the_download(tmp_path, monkeypatch, capsys, name):
     monkeypatch.setenv("OFFBEAT_DATA", str(tmp_path))
     study = STUDIES.get(name, STUDIES["jin"])

@@ -133,7 +133,7 @@ def invented_outcome(key: Key, failed: bool) -> Outcome:
 @pytest.mark.parametrize("failed", [(), (1,), (0, 1, 2)], ids=["none failed", "one seed failed", "all failed"])
 @pytest.mark.parametrize("study", STUDIES.values(), ids=lambda study: study.name)
 def test_a_study_has_a_table_and_a_picture_even_if_runs_failed(study: Study, failed: tuple[int, ...]) -> None:
-    if study.name in ("contention", "goodput") and failed:
+    if study.name == "contention" and failed:
         pytest.skip("time alone cannot diverge")
     results = study.complete(
         "laptop", (0, 1, 2), lambda grids: {k: invented_outcome(k, k.seed in failed) for g in grids for k in g.keys}
@@ -167,21 +167,6 @@ def test_the_rates_under_contention_equal_the_calculated_ones(tmp_path: Path, mo
     for row in rows:
         assert row.published is not None
         assert row.mean == pytest.approx(row.published.value, rel=1e-3), row
-
-
-def test_synchronous_methods_wait_for_a_slow_worker(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    from offbeat.reproduce import straggler
-
-    monkeypatch.setattr(straggler, "METHODS", ("all-reduce", "asgd"))
-    study = STUDIES["straggler"]
-    grids = [replace(grid, gradients=64, evaluations=4) for grid in study.grids("laptop", (0,))]
-    monkeypatch.setattr(type(study), "grids", lambda *_: grids)
-    results = reproduce(study.grids("laptop", (0,)), Results(tmp_path), 1)
-    slowdowns = {row.label: row.values for row in study.rows(results)}
-    assert (
-        slowdowns["all-reduce: a gradient, times longer"][0] > 2 > 1.5 > slowdowns["asgd: a gradient, times longer"][0]
-    )
-    assert slowdowns["asgd: to 95 %, times longer"] == []  # the run is too short
 
 
 def test_the_study_of_the_automatic_mode_measures_as_simulate_does(
@@ -270,14 +255,13 @@ def test_dana_learns_but_momentum_at_the_server_fails() -> None:
     """The order that the paper claims, with 16 workers and a short run."""
     if not MnistMLP.data().present:
         pytest.skip("MNIST's files were not found: set OFFBEAT_DATA")
-    from offbeat.reproduce.ablation import at_rate
+    from offbeat.core.rates import with_rate
     from offbeat.reproduce.dana import METHODS
 
     torch.set_num_threads(1)
+    lr = 0.1 * (ob.Warmup(31, start=1 / 16) * ob.MultiStep((500, 750)))
     accuracy = {
-        name: ob.simulate(at_rate(METHODS[name], 0.1, 1000, 16), MnistMLP(), ob.Cluster(16), gradients=1000).figures[
-            "accuracy"
-        ]
+        name: ob.simulate(with_rate(METHODS[name], lr), MnistMLP(), ob.Cluster(16), gradients=1000).figures["accuracy"]
         for name in ("NAG-ASGD", "DANA-Zero")
     }
     assert accuracy["NAG-ASGD"] < 0.5

@@ -32,7 +32,6 @@ from .display import err, out, progress, shown, stored_command, table
 from .on_ray import executor
 
 ALL = "all"
-OLD_NAMES = {"scaling": "jin"}
 LONG = 60
 """Minutes from which a study first measures how long it will take."""
 
@@ -72,7 +71,7 @@ class Reproduce(Command):
         if self.name is None:
             _list_studies()
             return 0
-        if self.name not in (*STUDIES, *OLD_NAMES, ALL):
+        if self.name not in (*STUDIES, ALL):
             raise UsageError(unknown("study", self.name, [*STUDIES, ALL]))
         with usage_errors():
             results = Results(writable(self.out) / "results")
@@ -135,7 +134,7 @@ class Reproduce(Command):
         """Complete a study. Print its table and verdicts, and write them and the picture."""
         began = clocks()
         code = versions() | checkout()
-        study = STUDIES[OLD_NAMES.get(name, name)].at(self.scale)
+        study = STUDIES[name].at(self.scale)
         seeds = range(study.first_seed, study.first_seed + (self.seeds or study.seeds))
         with usage_errors():
             outcomes = study.complete(self.scale, seeds, partial(self._run_stage, study, results))

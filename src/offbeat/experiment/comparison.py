@@ -119,16 +119,13 @@ class Comparison:
 
         ``throughput`` is the number of gradients per second, relative to the cell of the same method with one worker. If
         the grid has no such cell, it is relative to a single worker that never waits. It says nothing about the loss.
-        ``speedup`` is its name in earlier releases.
         """
         done = {cell.key: cell for cell in self.cells}
         rows = []
         for label, workers in product(self.header["methods"], self.header["workers"]):
             cells = [done[key] for s in self.header["seeds"] if (key := Key(label, workers, s)) in done]
             figures = [
-                cell.figures | dict.fromkeys(("throughput", "speedup"), self._throughput(cell, done))
-                for cell in cells
-                if not cell.failure
+                cell.figures | {"throughput": self._throughput(cell, done)} for cell in cells if not cell.failure
             ]
             columns = {
                 name: torch.tensor([f[name] for f in figures], dtype=torch.float64)

@@ -32,22 +32,6 @@ LONGEST_LABEL = 60
 """Characters in a label that a grid makes for a method object."""
 
 
-class Lineup(dict[str, Method]):
-    """Methods by label. One whose label is shortened is also found by the long one, which releases up to 0.11 have used."""
-
-    def __init__(self) -> None:
-        self.shortened: dict[str, str] = {}
-
-    def __missing__(self, label: str) -> Method:
-        return self[self.shortened[label]]
-
-    def __contains__(self, label: object) -> bool:
-        return super().__contains__(label) or label in self.shortened
-
-    def get(self, label: str, default: Any = None, /) -> Any:
-        return self[label] if label in self else default  # noqa: SIM401
-
-
 def warmed(method: Method, warmup: float, gradients: int, workers: int) -> Method:
     """``method`` with an ``lr`` that rises linearly over the first ``warmup`` (0 to 1) of the run's steps."""
     rise = Warmup(max(1, round(warmup * method.horizon(gradients, workers))))
@@ -146,20 +130,20 @@ class Grid:
         _ = self.lineup  # raises an error for an invalid entry
 
     @cached_property
-    def lineup(self) -> Lineup:
+    def lineup(self) -> dict[str, Method]:
         """The methods with all settings except the warm-up, by label: the name and the settings of the entry.
 
         The label of a method object has at most 60 characters, and a number if another method has the same one.
         """
         entries = [(entry, *self._labelled(entry)) for entry in self.methods]
-        methods, taken = Lineup(), {label: method for entry, label, method in entries if not isinstance(entry, Method)}
+        methods: dict[str, Method] = {}
+        taken = {label: method for entry, label, method in entries if not isinstance(entry, Method)}
         for entry, label, method in entries:
             if isinstance(entry, Method):
-                long, short = label, label if len(label) <= LONGEST_LABEL else _short_label(entry)
+                short = label if len(label) <= LONGEST_LABEL else _short_label(entry)
                 numbered = (f"{short} #{number}" if number > 1 else short for number in count(1))
                 label = next(each for each in numbered if taken.setdefault(each, method) == method)
-                methods.shortened |= {} if long == short else {long: label}
-            if label in list(methods):
+            if label in methods:
                 refuse(self, "methods", label, "it is listed twice: leave one out")
             methods[label] = method
         return methods
@@ -242,15 +226,6 @@ class Grid:
             "provenance": example["provenance"],
             "versions": example["versions"],
         }
-
-
-def as_stored(grid: Grid, done: Collection[Key]) -> Grid:
-    """``grid`` with the long labels of an earlier release, if the cells that are ``done`` have such labels."""
-    long = {label: old for old, label in grid.lineup.shortened.items()}
-    if not any(key.label in grid.lineup.shortened for key in done):
-        return grid
-    methods = tuple((long.get(label, label), method) for label, method in grid.lineup.items())
-    return replace(grid, methods=methods, lr=None, momentum=None, weight_decay=None)
 
 
 def _short_label(method: Method) -> str:

@@ -25,7 +25,7 @@ from ..simulator.run import Run
 from ..simulator.simulation import Simulation, run_all
 from ..trace import Event
 from .comparison import Cell, Comparison, Key
-from .grid import Grid, as_stored
+from .grid import Grid
 from .threads import torch_threads
 
 REPORT_EVERY = 1.0
@@ -88,7 +88,6 @@ def compare(
         >>> [(cell.key.label, cell.key.workers) for cell in ob.compare(grid, jobs=1).cells]
         [('asgd', 2), ('asgd', 4), ('dana-zero', 2), ('dana-zero', 4)]
     """
-    grid = as_stored(grid, done)
     header, cells = grid.header(), dict[Key, Cell]()
 
     def keep(_: int, cell: Cell) -> None:

@@ -5,24 +5,18 @@ results yet. The study makes a table and a picture of all results. The five pape
 also tunes its methods and computes verdicts. Two `CurveStudy` show all five: on CIFAR-10, and as an illustration.
 """
 
-from .ablation import Ablation
 from .auto import AutoStudy
 from .cifar import CifarStudy, DanaOnCifar, JinOnCifar
 from .contention import Contention
 from .dana import Dana
-from .decoupled import Decoupled
-from .defaults import DefaultsStudy
 from .gap_aware import GapAwareStudy
 from .gem import Gem
 from .gem_figures import GemFigures
-from .goodput import Goodput
 from .illustration import Illustration
 from .jin import JinStudy
-from .outer_rate import OuterRate
 from .results import Results, reproduce
 from .slowmo import SlowMoStudy
 from .sparse import Sparse
-from .straggler import StragglerStudy
 from .study import Finding, Outcome, Published, Scale, Study, texts
 
 STUDIES: dict[str, Study] = {
@@ -39,14 +33,8 @@ STUDIES: dict[str, Study] = {
         JinOnCifar(),
         GemFigures(),
         Contention(),
-        StragglerStudy(),
-        Goodput(),
-        Decoupled(),
-        OuterRate(),
         Sparse(),
-        Ablation(),
         AutoStudy(),
-        DefaultsStudy(),
     )
 }
 """The studies by their name on the command line."""

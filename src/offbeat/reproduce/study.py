@@ -248,22 +248,12 @@ def as_they_are(
     )
 
 
-def enough(scale: Scale, seeds: Sequence[int], decisive: bool) -> Sequence[int]:
-    """The seeds of a cell. At laptop scale only ``decisive`` cells have more than the first."""
-    return seeds if decisive or scale == "paper" else seeds[:1]
-
-
 def over_seeds(
     results: Mapping[Key, Outcome], figure: str, published: dict[tuple[str, int], Published] | None = None
 ) -> list[Finding]:
     """A row for each method and number of workers, in the order of the results."""
     cells = dict.fromkeys((key.label, key.workers) for key in results)
     return [finding(*cell, figure, each(results, *cell, figure), (published or {}).get(cell)) for cell in cells]
-
-
-def percent(rows: Iterable[Finding]) -> list[Finding]:
-    """``rows`` with their shares in percent, for a picture."""
-    return [row._replace(values=[100 * value for value in row.values]) for row in rows]
 
 
 def by_workers(axes: Any, rows: Sequence[Finding], worst: float, **settings: Any) -> None:

@@ -28,7 +28,7 @@ class Chips(Speed):
     The interruptions of all chips are one Poisson process, so simulating a million chips costs no more than one. The
     defaults of the three times are assumptions, because we found none in the abstract of Douillard et al. (Decoupled
     DiLoCo, arXiv:2604.21428) or in notes on it. They are fitted to the figures that those notes report for a single
-    worker: see the study ``goodput``.
+    worker.
 
     Examples:
         >>> times = ob.Chips(chips=1000, seconds=2.0).stream(seed=0, worker=1)

@@ -325,7 +325,7 @@ def test_commands_run_on_ray_with_a_method_of_ones_own(cluster: Any, tmp_path: P
     assert len(ob.Trace.read(tmp_path / "run/trace.jsonl")) == 90
     offbeat("compare --on ray --import own --methods own --gradients 50 --workers 2 --out grid")
     assert (tmp_path / "grid/comparison.json").exists()
-    assert "1.2 M chips" in offbeat("reproduce goodput --on ray --seeds 1")
+    assert "published" in offbeat("reproduce contention --on ray --seeds 1")
 
 
 def test_the_example_for_ray_tune_runs(cluster: Any, tmp_path: Path) -> None:
