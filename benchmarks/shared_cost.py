@@ -216,7 +216,8 @@ class Settings:
     def train(self, size: int, keep: Path | None) -> Run:
         """Run the script on a given number of machines."""
         script = [str(SCRIPT), str(self.steps), str(self.seconds if size > 1 else LONE_SLEEP)]
-        flags = "--share-steps", "always", "--method", f"added-moves(bits={self.bits:g})", "--every", str(self.every)
+        method = f"added-moves(bits={self.bits:g})"
+        flags = "--share-steps", "always", "--method", method, "--snapshot-every", str(self.every)
         meter, patience = Meter(), 300 + self.steps * (20 + ACCUMULATION * self.seconds)
         with fleet(size, "1gbit", patience, keep) as machines, meter.watching(machines):
             return Run(machines.with_offbeat(script, flags) if size > 1 else machines.plainly(script), meter)

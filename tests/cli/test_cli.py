@@ -63,13 +63,13 @@ def refused(capsys: pytest.CaptureFixture[str], *argv: str) -> str:
 
 
 def output(capsys: pytest.CaptureFixture[str], *argv: str) -> str:
-    """Run a command that must succeed. Returns its output, with single spaces."""
+    """Run a command that must succeed. Returns its output, with single spaces and without the help's frames."""
     try:
         status = cli.main(argv)
     except SystemExit as end:  # the help
         status = end.code  # type: ignore[assignment]
     assert status == 0
-    return " ".join(capsys.readouterr().out.split())
+    return " ".join(capsys.readouterr().out.replace("│", " ").split())
 
 
 # methods, and help
@@ -144,7 +144,7 @@ def test_help_of_simulate_names_every_method_and_task_and_the_flags_of_the_defau
         assert cls.name in text
     for part in (*ob.tasks.TASKS, "--workers", "--momentum", "--hidden", "--speed", "--seed"):
         assert part in text
-    assert "(default: auto for a script, dana-zero for a task)" in text
+    assert "[default: auto for a script, dana-zero for a task]" in text
     assert "--task.seed" not in text  # one seed for all
 
 
@@ -153,7 +153,7 @@ def test_help_of_simulate_has_the_flags_of_the_chosen_method(capsys: pytest.Capt
     text = output(capsys, "simulate", "--method", method, "--help", "--task", "quadratic")
     for field in fields(ob.methods.find(method)):
         flag = field.name.replace("_", "-")
-        assert re.search(rf" --(method\.)?{flag},? ", text)  # a comma precedes the opposite of a switch
+        assert re.search(rf" --(method\.)?{flag} ", text)
     assert "--condition" in text
 
 
@@ -163,35 +163,6 @@ def test_help_of_compare_has_the_flags_of_a_grid(capsys: pytest.CaptureFixture[s
         assert part.strip("`") in text
 
 
-@pytest.mark.parametrize(
-    ("command", "new", "old", "value"),
-    [
-        ("launch", "--snapshot-every", "--every", "5"),
-        ("launch", "--memory-limit", "--memory", "2"),
-        ("launch", "--show-worker", "--show", "all"),
-        ("server", "--snapshot-every", "--every", "5"),
-        ("server", "--memory-limit", "--memory", "2"),
-        ("server", "--keep-serving", "--stay", ""),
-        ("server", "--reopen", "--again", ""),
-        ("server", "--address-file", "--where", "file"),
-        ("server", "--idle-timeout", "--linger", "5"),
-        ("worker", "--task", "--problem", "Digits()"),
-        ("replay run", "--task", "--problem", "Digits()"),
-        ("join", "--may-differ", "--own", "lr"),
-        ("join", "--show-worker", "--show", "all"),
-        ("simulate", "--workers", "--learners", "3"),
-    ],
-)
-def test_both_spellings_of_a_flag_mean_the_same_and_the_help_shows_both(
-    capsys: pytest.CaptureFixture[str], command: str, new: str, old: str, value: str
-) -> None:
-    name, *arguments = command.split()
-    parsed = partial(cli.flags.parse, cli.COMMANDS[name].load(), name)
-    by_new, by_old = (parsed([*arguments, flag, *value.split()]) for flag in (new, old))
-    assert by_new == by_old != parsed(arguments)
-    assert re.search(rf" {old}( \S+)?,( --no-\S+,)? {new}\b", output(capsys, name, "--help"))
-
-
 def test_help_of_launch_begins_with_the_default_route_and_ends_with_a_method_and_a_task(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
@@ -199,7 +170,7 @@ def test_help_of_launch_begins_with_the_default_route_and_ends_with_a_method_and
     parts = (
         "the workers divide each step's micro-batches",
         "--workers INT",
-        "--invite,",
+        "--invite --no-invite",
         "Only with --method",
         "--momentum ",
         "--batch ",
@@ -213,9 +184,9 @@ def test_help_lists_flags_under_their_headings(capsys: pytest.CaptureFixture[str
     text, groups = output(capsys, command, "--help"), cli.COMMANDS[command].load().GROUPS
     assert groups
     for heading, names in groups.items():
-        box = re.split(r" options [─-]{3}", text.partition(f" {heading} options ")[2])[0]
+        box = re.split(r" options [─-]+", text.partition(f" {heading} options ")[2])[0]
         flags = names.replace("imports", "import").replace("_", "-").split()
-        assert [flag for flag in flags if not re.search(rf" --{flag}[ ,]", box)] == []
+        assert [flag for flag in flags if not re.search(rf" --{flag} ", box)] == []
 
 
 def test_flags_take_underscores_none_and_several_words() -> None:
@@ -225,6 +196,12 @@ def test_flags_take_underscores_none_and_several_words() -> None:
     parsed: Any = cli.flags.parse(cli.simulate.Simulate, "simulate", ["--speedup", *line.split()])
     assert parsed.settings == ob.methods.AsyncAdam(betas=(0.5, 0.6), weight_decay=0.1)
     assert (parsed.cluster.network.download, parsed.track, parsed.speedup) == (None, ("csv", "wandb"), False)
+
+
+def test_a_second_flag_replaces_a_value_and_adds_to_a_list() -> None:
+    line = "--seed 1 --track csv --seed 2 --track wandb"
+    parsed: Any = cli.flags.parse(cli.simulate.Simulate, "simulate", line.split())
+    assert (parsed.seed, parsed.track) == (2, ("csv", "wandb"))
 
 
 def test_a_folder_may_follow_a_flag_that_takes_several_words() -> None:
@@ -559,7 +536,7 @@ def test_a_missing_script_or_module_is_refused(capsys: pytest.CaptureFixture[str
         ("--on ray --timeout 9 train.py", "--timeout 9.0: is not supported with --on ray"),
         ("--relay --transport shared train.py", "--transport 'shared': --relay needs tcp or auto"),
         ("--on ray --transport tcp train.py", "--transport 'tcp': is not supported with --on ray"),
-        ("--on ray --show all train.py", "--show-worker 'all': is not supported with --on ray"),
+        ("--on ray --show-worker all train.py", "--show-worker 'all': is not supported with --on ray"),
     ],
 )
 def test_flags_without_effect_on_a_script_are_refused(
@@ -630,14 +607,15 @@ def test_simulate_and_replay_import_methods_of_the_user(
         ("simulate --task digts", "unknown task 'digts': did you mean digits"),
         ("simulate --workers 0", "Cluster.workers = 0: must be a whole number, at least 1"),
         ("simulate --workers two", "--workers two: must be a whole number"),
+        ("simulate --workers 2.5", "--workers 2.5: must be a whole number"),
         ("simulate --batched all", "--batched all: must be a whole number or auto"),
         ("simulate --network.duplex both", "--network.duplex both: must be full or half"),
         ("simulate --network.latency -1e-3", "latency = -0.001: must be"),
-        ("simulate --latency 1", "Perhaps you meant: --network.latency FLOAT"),
-        ("simulate --out --speedup", "argument --out: expected one argument. offbeat simulate --help lists"),
-        ("server --shard 1", "--shard: expected 2 arguments"),
-        ("report a b", "unexpected argument 'b'"),
-        ("report", "PATH is missing"),
+        ("simulate --latency 1", "Did you mean --network.latency?"),
+        ("simulate --out --speedup", "--out requires an argument. offbeat simulate --help lists"),
+        ("server --shard 1", "--shard requires 2 positional arguments"),
+        ("report a b", "Unexpected argument 'b'"),
+        ("report", "FOLDER requires an argument"),
         ("simulate --gradients 0", "gradients = 0: must be"),
         ("simulate --lr -1", "DanaZero.lr = -1: must be a finite number above 0"),
         ("simulate --momentum 1", "DanaZero.momentum = 1.0: must be in [0, 1)"),
@@ -649,7 +627,7 @@ def test_simulate_and_replay_import_methods_of_the_user(
         ("simulate --speed Gamma(mean=0)", "Gamma.mean = 0: must be finite and above 0"),
         ("simulate --events Join(1,3.0)", "worker 1 is in the run already"),
         ("simulate --batch 0", "Digits.batch = 0: choose 1 to 1437"),
-        ("simulate --wrkers 3", "Perhaps you meant: --learners, --workers INT"),
+        ("simulate --wrkers 3", "Did you mean --workers?"),
         ("simulate --method d-psgd --workers 1 --topology Ring", "cannot read 'Ring'"),
         ("simulate --task mnist", "MNIST: train-images-idx3-ubyte is missing"),
         ("compare --task mnist", "MNIST: train-images-idx3-ubyte is missing"),

@@ -18,7 +18,7 @@ def test_the_printed_command_joins_the_run_and_no_output_has_the_token(processes
     flags = "--method", "asgd", "--gradients", "5", "--out", "run"
     server = processes.offbeat("server", *flags, OFFBEAT_TOKEN=TOKEN)
     line = wait_until(lambda: re.search(r"OFFBEAT_TOKEN=TOKEN offbeat (.*) SCRIPT\n", processes.output(server)), "it")
-    worker = processes.offbeat(*shlex.split(line[1]), "--problem", "Quadratic()", OFFBEAT_TOKEN=TOKEN)
+    worker = processes.offbeat(*shlex.split(line[1]), "--task", "Quadratic()", OFFBEAT_TOKEN=TOKEN)
     assert (processes.wait(worker), processes.wait(server)) == (0, 0)
     assert not [path for path in processes.folder.rglob("*") if path.is_file() and TOKEN.encode() in path.read_bytes()]
 
@@ -26,7 +26,7 @@ def test_the_printed_command_joins_the_run_and_no_output_has_the_token(processes
 def test_a_server_without_a_token_admits_only_its_user(processes: Processes) -> None:
     server = processes.offbeat("server", "--method", "asgd", "--gradients", "5")
     line = wait_until(lambda: re.search(r"\n  offbeat (.*) SCRIPT\n", processes.output(server)), "the command")
-    words = *shlex.split(line[1]), "--problem", "Quadratic()"
+    words = *shlex.split(line[1]), "--task", "Quadratic()"
     home = str(processes.folder / "another user")
     stranger = processes.offbeat(*words, XDG_STATE_HOME=home, LOCALAPPDATA=home)
     assert (processes.wait(stranger), "refuses the token" in processes.output(stranger)) == (2, True)

@@ -95,7 +95,7 @@ def test_a_guest_trains_and_gets_the_model_and_no_output_has_the_invitation(
     home: Home, method: tuple[str, ...]
 ) -> None:
     host = home.host("launch", *method, "train.py", "--large")
-    guest = home.guest("laptop", "--workers", "2", "--show", "1", "train.py", "--large")
+    guest = home.guest("laptop", "--workers", "2", "--show-worker", "1", "train.py", "--large")
     home.gate.allow(5, [0])  # peers let a newcomer in between two rounds
     home.shows(host, "laptop has joined")
     wait_until(lambda: (home.folder / "run/logs/server-0.log").read_text().count(" has joined") == 3, "three workers")
@@ -305,7 +305,7 @@ def test_a_guest_without_a_host_says_what_it_has_tried(home: Home) -> None:
         ("launch --invite --advertise 127.0.0.1:80 train.py", "give addresses or names without a port"),
         ("launch --invite --advertise 127.0.0.1 --port 70000 train.py", "--port 70000: must be from 1"),
         ("launch --invite --advertise 127.0.0.1 --name a/b train.py", "--name 'a/b': use up to 64 letters"),
-        ("server --invite --where file", "leave out --address-file"),
+        ("server --invite --address-file file", "leave out --address-file"),
         ("join train.py", "no invitation: run this command at a terminal, which asks for it, or set OFFBEAT_INV"),
         ("join", "no script"),
         (f"join train.py ob1{'a' * 44}", "the command has the invitation"),

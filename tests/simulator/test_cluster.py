@@ -155,7 +155,7 @@ def test_a_preset_can_have_arguments_on_the_command_line(tmp_path: Path) -> None
     assert main([*line.split(), str(tmp_path)]) == 0
     header = ob.Trace.read(tmp_path / "trace.jsonl").header
     assert "workers=4, speed=Chips(chips=600000, seconds=10.0" in header["cluster"]
-    flags = line.replace("chips(chips=2400000,workers=4)", "chips --chips 2400000 --learners 4")
+    flags = line.replace("chips(chips=2400000,workers=4)", "chips --chips 2400000 --workers 4")
     assert main([*flags.split(), str(tmp_path / "flags")]) == 0
     assert ob.Trace.read(tmp_path / "flags/trace.jsonl").header["cluster"] == repr(ob.presets.chips(4, chips=2_400_000))
     assert main(["simulate", "--chips", "100"]) == 2

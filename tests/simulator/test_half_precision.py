@@ -59,7 +59,7 @@ def test_small_steps_add_up_in_a_real_run_and_its_replay(
     problem = HalfSlope()
     run = serve(RunConfig(DANA, 100), parse=lambda text: problem if text == repr(problem) else read(text))
     (processes.folder / "half.py").write_text(MODULE)
-    words = "worker", "--server", run.address, "--problem", repr(problem), "--import", "half"
+    words = "worker", "--server", run.address, "--task", repr(problem), "--import", "half"
     worker = processes.offbeat(*words, OFFBEAT_TOKEN=TOKEN)
     assert processes.wait(worker) == 0, processes.output(worker)
     run.join()

@@ -172,7 +172,16 @@ def cause_failures(plan: Plan, home: Path, run: subprocess.Popen[str], mark: str
 
 def launch(plan: Plan, home: Path, *words: str) -> subprocess.Popen[str]:
     """Run ``offbeat launch`` with this file as the script, in the folder ``home``."""
-    argv = ["--workers", str(plan.workers), "--method", "dana-zero(lr=0.02)", "--timeout", str(TIMEOUT), "--every", "1"]
+    argv = [
+        "--workers",
+        str(plan.workers),
+        "--method",
+        "dana-zero(lr=0.02)",
+        "--timeout",
+        str(TIMEOUT),
+        "--snapshot-every",
+        "1",
+    ]
     argv += ["--restarts", "1000", *words, str(Path(__file__).resolve()), str(plan.passes), str(home / "calm")]
     environment = {n: v for n, v in os.environ.items() if not n.startswith("OFFBEAT_")}
     with open(home / "output", "a") as output:

@@ -93,7 +93,7 @@ def test_a_killed_server_resumes_from_its_snapshot(processes: Processes, transpo
     """It restarts at the same address, and workers reconnect. Its log has the number of lost gradients: those after the
     snapshot. The trace still replays.
     """
-    run = Run(processes, "--every", "0.2", "--transport", transport, gradients=200, workers=3)
+    run = Run(processes, "--snapshot-every", "0.2", "--transport", transport, gradients=200, workers=3)
     run.advance(10)
     run.wait_for_gradients(30)
     run.wait_for_snapshot()
@@ -230,7 +230,7 @@ def test_each_minibatch_is_delivered_once_although_scripts_and_server_are_killed
 ) -> None:
     """They are killed in the middle of passes over the data."""
     (processes.folder / "epochs.py").write_text(EPOCHS)
-    argv = ["launch", "--workers", "3", "--every", "0.3", "--out", "run", "epochs.py", str(ahead)]
+    argv = ["launch", "--workers", "3", "--snapshot-every", "0.3", "--out", "run", "epochs.py", str(ahead)]
     gate, process = Gate(str(processes.folder)), processes.offbeat(*argv)
     for kills, victim in enumerate((("epochs", "0"), ("epochs", "2"), ("server", None), ("epochs", "1")), 1):
         goal = gate.passed() + 6
@@ -312,7 +312,7 @@ def test_a_run_continues_after_sigterm_to_its_server(processes: Processes) -> No
     argv = ["server", "--method", "dana-zero(lr=0.02)", "--status", "--out", "run"]
     server = processes.offbeat(*argv, **token)
     address = json.loads(wait_until(lambda: processes.output(server).partition("\n")[0], "its address"))["address"]
-    speed = ["--problem", "Quadratic()", "--speed", "Fixed(0.02)"]
+    speed = ["--task", "Quadratic()", "--speed", "Fixed(0.02)"]
     worker = processes.offbeat("worker", "--server", address, *speed, **token)
     path = processes.folder / "run/trace.jsonl"
     wait_until(lambda: gradient_counts(path).total() > 20, "some gradients")

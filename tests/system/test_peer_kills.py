@@ -72,7 +72,7 @@ FEW = ["gossip in rounds", "pushes", "pairs", "gossip and averages"]
 @pytest.mark.parametrize("kind", FEW)
 def test_a_killed_coordinator_resumes_from_its_snapshot(kind: str, processes: Processes) -> None:
     """It has the same address. The peers join again, and the run uses all of its minibatches."""
-    run = launch(processes, kind, "--every", "0.2", gradients=400)
+    run = launch(processes, kind, "--snapshot-every", "0.2", gradients=400)
     run.advance(20)
     run.wait_for_snapshot()
     run.advance(50, until=20)

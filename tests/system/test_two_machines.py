@@ -103,7 +103,7 @@ class DistributedRun(Run):
     def start_workers(self) -> None:
         """Start the workers once the host has printed its address."""
         first_line = wait_until(lambda: self.processes.output(self.process).partition("\n")[0], "the server's address")
-        words = ("worker", "--server", json.loads(first_line)["address"], "--problem", repr(PROBLEM))
+        words = ("worker", "--server", json.loads(first_line)["address"], "--task", repr(PROBLEM))
         for number, host in enumerate((self.hosts.near, self.hosts.far, self.hosts.far)):
             options = ("--speed", repr(self.gate), "--number", str(number))
             self.started.append(self.processes.offbeat(*words, *options, OFFBEAT_NETNS=host, OFFBEAT_TOKEN=TOKEN))

@@ -155,14 +155,14 @@ def _serve_for_launcher() -> int:
 def _run(argv: Sequence[str]) -> int:
     with _importing():
         from ..experiment import CellFailed
-        from .flags import SPELLINGS, parse
+        from .flags import parse
 
         command = COMMANDS[argv[0]].load()
     try:
         return parse(command, argv[0], argv[1:]).run(argv)
     except UsageError as refused:  # `require` names the field of the command, but the user knows only the flag
         if found := re.match(rf"{COMMANDS[argv[0]].name}\.(\w+) = ", str(refused)):
-            raise UsageError(f"{SPELLINGS.get(found[1], f'--{found[1]}')} {found.string[found.end() :]}") from refused
+            raise UsageError(f"--{found[1].replace('_', '-')} {found.string[found.end() :]}") from refused
         raise
     except CellFailed as failed:
         err.print(f"offbeat: {shown(failed)}")

@@ -9,15 +9,16 @@ from datetime import timedelta
 from pathlib import Path
 from typing import Annotated, Any
 
+from cyclopts import Parameter
+
 from .._base.json import numbers
 from .._base.log import Lines, lines_to
 from ..tracking import find
 from ..watch.status import STALE, RunStatus
 from ..watch.watcher import Watcher, check
 from ..watch.web import directions, listen, page_token
-from .arguments import Positional, arg
 from .board import board
-from .command import Command, usage_errors
+from .command import Command, Positional, usage_errors
 from .display import err, show_throughput, shown
 from .flags import Trackers
 
@@ -28,7 +29,7 @@ class Attach(Command):
 
     folder: Positional[Path]
     """The folder of the run: the --out of `offbeat launch` or `offbeat server`."""
-    page: Annotated[str | None, arg(metavar="[HOST:]PORT", default_help="(default: none)")] = None
+    page: Annotated[str | None, Parameter(metavar="[HOST:]PORT")] = None
     """Serve a live page and metrics on this port until Ctrl-C (0 picks a free port). Other machines need the secret in
     the file page-token of the run's folder."""
     track: Trackers = ()

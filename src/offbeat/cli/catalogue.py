@@ -7,6 +7,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Annotated
 
+from cyclopts import Parameter
 from rich.markup import escape
 
 from ..core.gossip import GossipMethod
@@ -17,17 +18,16 @@ from ..methods import all_methods, find
 from ..reproduce.papers import PAPERS
 from ..tasks import Where, catalogue, data
 from ..tasks.download import SOURCES, DownloadFailed, download
-from .arguments import Positional, arg
-from .command import FAILED, Command, UsageError, usage_errors
+from .command import FAILED, Command, Positional, UsageError, usage_errors
 from .display import err, out, shown, table, transfer_progress
-from .flags import NONE, described
+from .parser import described
 
 
 @dataclass(frozen=True)
 class Methods(Command):
     """List all methods, or describe one in full."""
 
-    name: Annotated[Positional[str | None], arg(metavar="METHOD")] = None
+    name: Annotated[Positional[str | None], Parameter(name="METHOD")] = None
     """The method to describe."""
 
     def run(self, argv: Sequence[str]) -> int:
@@ -54,9 +54,9 @@ class Methods(Command):
 class Tasks(Command):
     """List the built-in tasks and whether their data was found, or download a data set."""
 
-    download: Annotated[tuple[str, ...], NONE, arg(metavar="NAME [NAME ...]")] = ()
+    download: Annotated[tuple[str, ...], Parameter(metavar="NAME...")] = ()
     """Fetch these data sets into $OFFBEAT_DATA, or else your cache folder: mnist, cifar10, cifar100, tinyshakespeare."""
-    mirror: Annotated[str | None, arg(metavar="URL", default_help="(default: a public address)")] = None
+    mirror: Annotated[str | None, Parameter(metavar="URL", show_default="a public address")] = None
     """Download from this folder of a web server, which has the publisher's files."""
 
     def __post_init__(self) -> None:

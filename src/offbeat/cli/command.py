@@ -7,10 +7,15 @@ from abc import ABC, abstractmethod
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
-from typing import Any, ClassVar
+from typing import Annotated, Any, ClassVar, TypeVar
 
 PARTLY, USAGE, FAILED, INTERRUPTED = 1, 2, 3, 130
 """Exit statuses: the run is complete, but a worker has failed; bad input; the run has failed; Ctrl-C."""
+
+T = TypeVar("T")
+POSITIONAL = "positional"
+Positional = Annotated[T, POSITIONAL]
+"""A field of a command that is given by its place, without a flag."""
 
 
 class UsageError(Exception):

@@ -13,6 +13,8 @@ from functools import partial
 from pathlib import Path
 from typing import Annotated, ClassVar, Self
 
+from cyclopts import Parameter
+
 from .._base import hash_seed, start_seed
 from .._base.log import STAMPED, Lines, lines_to
 from .._base.redaction import INVITATION
@@ -20,7 +22,6 @@ from ..core.values import require, require_count
 from ..errors import LinkLost
 from ..runtime.shutdown import grace
 from ..watch.status import RunStatus
-from .arguments import arg
 from .board import board
 from .command import FAILED, INTERRUPTED, PARTLY, USAGE, Command, usage_errors, writable
 from .display import command_line, err, line_printer, shown, tell
@@ -44,16 +45,16 @@ class JoinCommand(Command):
         f"Without a terminal, give it in {VARIABLE}."
     )
 
-    workers: Annotated[int, arg(default_help="(default: one per GPU, or 1)")] = 1
+    workers: Annotated[int, Parameter(show_default="one per GPU, or 1")] = 1
     """Number of workers on this machine. GPUs are assigned to them round-robin."""
-    gpus: Annotated[float, arg(default_help="(default: one, shared if there are more workers)")] = 0.0
+    gpus: Annotated[float, Parameter(show_default="one, shared if there are more workers")] = 0.0
     """GPUs per worker, which then sees only its own. Use a fraction to let workers share a GPU."""
     trainer: bool = False
     """Run an unchanged program that uses a Hugging Face Trainer. It may also be an installed command, as in
     --trainer trl sft --config sft.yaml."""
-    name: Annotated[str | None, arg(metavar="NAME", default_help="(default: its host name)")] = None
+    name: Annotated[str | None, Parameter(metavar="NAME", show_default="its host name")] = None
     """The name of this machine in the run."""
-    own: Annotated[str, arg(metavar="NAME,NAME", default_help="(default: none)")] = ""
+    may_differ: Annotated[str, Parameter(metavar="NAME,NAME")] = ""
     """What may differ from the first machine's, as a refusal names it: flags of the script without their dashes, as in
     batch,data-dir, settings in its files, files such as losses.py, and optimizer, length or PYTHONHASHSEED."""
     model: bool = True
@@ -64,14 +65,14 @@ class JoinCommand(Command):
     """With whole steps (local SGD): train even if this machine is expected to slow the run down, instead of standing by
     idle. It has no effect on shared steps, where a slow machine gets only the micro-batches that save time."""
     patience: Annotated[
-        float | None, arg(metavar="SECONDS", default_help="(default: no limit at a terminal, else 3600)")
+        float | None, Parameter(metavar="SECONDS", show_default="no limit at a terminal, else 3600")
     ] = None
     """How long to wait for a host that has stopped or cannot be reached."""
     restarts: int = 10
     """Maximum restarts per hour for each worker."""
-    show: Annotated[str, arg(metavar="WORKER")] = "0"
+    show_worker: Annotated[str, Parameter(metavar="WORKER")] = "0"
     """Whose output to print: a worker's number on this machine, "all" or "none"."""
-    out: Annotated[Path | None, arg(metavar="FOLDER", default_help="(default: runs/join, runs/join-2, ...)")] = None
+    out: Annotated[Path | None, Parameter(metavar="FOLDER", show_default="runs/join, runs/join-2, ...")] = None
     """The folder for the logs, the copy of the run and the model. It must not contain another run."""
     script: tuple[str, ...] = ()
 
@@ -81,8 +82,13 @@ class JoinCommand(Command):
             require(self, "gpus", 0 <= self.gpus < math.inf, "must be 0 or more")
             require_count(self, "restarts", least=0)
             require(self, "patience", self.patience is None or self.patience > 0, "must be above 0 seconds")
-            one = self.show.isdecimal() and int(self.show) < self.workers
-            require(self, "show", one or self.show in ("all", "none"), 'must be a worker\'s number, "all" or "none"')
+            one = self.show_worker.isdecimal() and int(self.show_worker) < self.workers
+            require(
+                self,
+                "show_worker",
+                one or self.show_worker in ("all", "none"),
+                'must be a worker\'s number, "all" or "none"',
+            )
 
     @classmethod
     def defaults(cls, argv: Sequence[str]) -> Self:
@@ -124,7 +130,7 @@ class JoinCommand(Command):
                 raise ValueError("no script: give the one that the host trains, as in offbeat join train.py")
             _refuse_invitation_in(self.script)
             require_safe_loader()
-            own = [flag.strip().lstrip("-") for flag in self.own.split(",")]
+            own = [flag.strip().lstrip("-") for flag in self.may_differ.split(",")]
             command, variables = worker_command(self.script, self.trainer), {"OFFBEAT_PATIENCE": "inf"}
             variables["OFFBEAT_MAY_DIFFER"] = ",".join(own)
             variables |= {"OFFBEAT_USE_ALL": "1"} if self.use_all else {}
@@ -156,7 +162,7 @@ class JoinCommand(Command):
                     + self._takeover(folder)
                 )
             tell(f"this machine is {guest.name} in the run at {guest.address}")
-            with unblocked_output(), board(self.show, guest.first) as show_status:
+            with unblocked_output(), board(self.show_worker, guest.first) as show_status:
                 end = LocalRun(
                     folder,
                     (),
@@ -166,7 +172,7 @@ class JoinCommand(Command):
                     environment=script_variables(variables, self.trainer),
                     grace=seconds,
                     on_status=show_status,
-                    on_line=line_printer(self.show, guest.first),
+                    on_line=line_printer(self.show_worker, guest.first),
                     on_bars=show_status.show_bars,
                     terminal=show_status.terminal,
                     each_worker=each_worker,

@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Annotated, Any, ClassVar, Literal, Self
 
 import msgspec
+from cyclopts import Parameter
 
 from .._base import hash_seed, start_seed
 from .._base.log import LAUNCH, STAMPED, Lines, lines_to
@@ -33,7 +34,6 @@ from ..trace import file_in
 from ..watch.background import prepare_watcher
 from ..watch.overview import kept_up
 from ..watch.status import RunStatus
-from .arguments import arg
 from .board import board
 from .command import FAILED, INTERRUPTED, PARTLY, USAGE, Command, usage_errors, writable
 from .display import command_line, err, line_printer, shown, stored_command
@@ -49,7 +49,6 @@ from .ending import (
     write_results,
 )
 from .flags import (
-    NONE,
     Adapt,
     Gain,
     ModuleNames,
@@ -84,25 +83,25 @@ class LaunchCommand(Command):
     )
     GROUPS: ClassVar = {
         "invitation": "invite port advertise name",
-        "saving and recovery": "resume data_may_differ every restarts timeout",
-        "monitoring": "show page track",
-        "cluster": "on shards ranks transport relay memory",
+        "saving and recovery": "resume data_may_differ snapshot_every restarts timeout",
+        "monitoring": "show_worker page track",
+        "cluster": "on shards ranks transport relay memory_limit",
         "training": "method adapt gain gradients warmup seed imports",
         "built-in task": "task evaluations speed faults",
     }
 
-    settings: Annotated[Any, arg(name="method")]
+    settings: Annotated[Any, Parameter(name="method")]
     """Only with --method, or for a task. Without a name, these are the settings of dana-zero."""
-    data: Annotated[Any, arg(name="task")]
+    data: Annotated[Any, Parameter(name="task")]
     """Only for a built-in task. Without a name, these are the settings of digits."""
-    method: Annotated[str | None, arg(metavar="NAME", default_help="(default: the automatic mode)")] = None
+    method: Annotated[str | None, Parameter(metavar="NAME", show_default="the automatic mode")] = None
     """The training method: a name from `offbeat methods`, or an expression such as "SlowMo(SGP(), period=8)". Without
     this flag, a script that names a method keeps it, and a task uses dana-zero."""
     task: TaskName = "digits"
     on: Literal["here", "ray"] = "here"
     """Where to run the script: on this machine, or on the Ray cluster that it belongs to. With Ray, every node needs
     access to the --out folder."""
-    workers: Annotated[int, arg(default_help="(default: 2; with --invite, one per GPU, or 1)")] = 2
+    workers: Annotated[int, Parameter(show_default="2; with --invite, one per GPU, or 1")] = 2
     """Number of workers to start."""
     trainer: bool = False
     """Run an unchanged program that uses a Hugging Face Trainer. It may also be an installed command, as in
@@ -112,7 +111,7 @@ class LaunchCommand(Command):
     (local SGD), which gives another model. With auto, they share unless whole steps are clearly faster."""
     ahead: Annotated[
         Wish | None,
-        arg(metavar="{auto,always,never}", default_help="(default: auto; never with --share-steps always or --exact)"),
+        Parameter(show_default="auto; never with --share-steps always or --exact"),
     ] = None
     """Whether the other workers begin the next shared step at predicted weights, instead of waiting. Their gradients are
     then one step stale, which is faster with many PCs or slow links and changes the model a little. With auto, they do
@@ -128,18 +127,16 @@ class LaunchCommand(Command):
     invite: bool = False
     """Let other machines join the run: print an invitation for `offbeat join`, and give each local worker its own GPU.
     Connections are encrypted. The invitation stays valid when the run is resumed."""
-    port: Annotated[int, arg(default_help="(default: the first free port from 7460)")] = 0
+    port: Annotated[int, Parameter(show_default="the first free port from 7460")] = 0
     """With --invite: the port that other machines connect to."""
-    advertise: Annotated[str | None, arg(metavar="ADDRESS", default_help="(default: this machine's)")] = None
+    advertise: Annotated[str | None, Parameter(metavar="ADDRESS", show_default="this machine's")] = None
     """With --invite: the address or host name that other machines connect to, such as your router's. Separate several
     with commas."""
-    name: Annotated[str | None, arg(metavar="NAME", default_help="(default: its host name)")] = None
+    name: Annotated[str | None, Parameter(metavar="NAME", show_default="its host name")] = None
     """With --invite: the name of this machine in the run."""
-    gpus: Annotated[float, arg(default_help="(default: the script chooses; none with --on ray)")] = 0.0
+    gpus: Annotated[float, Parameter(show_default="the script chooses; none with --on ray")] = 0.0
     """GPUs per worker, which then sees only its own. Use a fraction to let workers share a GPU."""
-    gradients: Annotated[
-        int | None, arg(metavar="INT", default_help="(default: until the script's loop ends; 4000 for a task)")
-    ] = None
+    gradients: Annotated[int | None, Parameter(show_default="until the script's loop ends; 4000 for a task")] = None
     """Length of the run: the total number of minibatch gradients of all workers."""
     warmup: float = 0.0
     """Fraction of the run, from 0 to 1, over which the learning rate warms up. With a script, this requires --method
@@ -150,7 +147,7 @@ class LaunchCommand(Command):
     """Random seed for a task's initial weights and the order of the data; 0 leaves a script's order to its own seed."""
     speed: Speed | None = None
     """Minimum seconds per gradient, such as "Fixed(0.02)". Workers sleep for the rest, to imitate a cluster."""
-    faults: Annotated[tuple[Fault, ...], NONE] = ()
+    faults: tuple[Fault, ...] = ()
     """Slow some workers down, each given as "Straggler(worker, factor)"."""
     transport: Literal["auto", "shared", "tcp"] = "auto"
     """How processes connect. On one Linux machine, auto and shared use Unix sockets."""
@@ -163,27 +160,27 @@ class LaunchCommand(Command):
     restarts: int = 10
     """Maximum restarts per hour for each process. If a worker fails more often, the run continues without it. A run
     with shared steps cannot do without worker 0: it stops, and --resume continues it."""
-    timeout: Annotated[float, arg(metavar="SECONDS")] = 30.0
+    timeout: Annotated[float, Parameter(metavar="SECONDS")] = 30.0
     """Consider a process dead if it has not responded for this long."""
-    every: Annotated[float | None, arg(metavar="SECONDS", default_help="(default: 30, or longer)")] = None
+    snapshot_every: Annotated[float | None, Parameter(metavar="SECONDS", show_default="30, or longer")] = None
     """Time between snapshots, and between checkpoints of shared steps. By default, it grows to ten minutes as the run
     ages, and further if writing them takes more than 5 % of the time."""
-    memory: Annotated[float | None, arg(metavar="GB", default_help="(default: the machine's or container's)")] = None
+    memory_limit: Annotated[float | None, Parameter(metavar="GB", show_default="the machine's or container's")] = None
     """Main memory that each server may use. A run that needs more is refused."""
     evaluations: int = 20
     """Number of times to evaluate the task's model, evenly spaced over the run."""
-    page: Annotated[str | None, arg(metavar="[HOST:]PORT", default_help="(default: none)")] = None
+    page: Annotated[str | None, Parameter(metavar="[HOST:]PORT")] = None
     """Serve a live page and metrics on this port (0 picks a free port). Other machines need the secret in the file
     page-token of the run's folder."""
     track: Trackers = ()
     """Log metrics to these trackers: csv, tensorboard, wandb, mlflow, or your own MODULE:CLASS."""
-    show: Annotated[str, arg(metavar="WORKER")] = "0"
+    show_worker: Annotated[str, Parameter(metavar="WORKER")] = "0"
     """Whose output to print: a worker's number, "all" or "none". The logs have the output of all workers."""
     resume: bool = False
     """Resume the run that is saved in --out, if there is one. All workers are restarted. The run keeps the flags that change
     its result, unless you give them again."""
     imports: ModuleNames = ()
-    out: Annotated[Path | None, arg(metavar="FOLDER", default_help="(default: runs/launch, runs/launch-2, ...)")] = None
+    out: Annotated[Path | None, Parameter(metavar="FOLDER", show_default="runs/launch, runs/launch-2, ...")] = None
     """The folder for the logs, trace, snapshots, model and report. It may contain a run only with --resume."""
     script: tuple[str, ...] = ()
 
@@ -200,11 +197,16 @@ class LaunchCommand(Command):
             require_count(self, "gradients")
         require(self, "warmup", 0 <= self.warmup <= 1, "must be in [0, 1]")
         require(self, "gain", 0 < self.gain < float("inf"), "must be a finite number above 0")
-        require(self, "memory", self.memory is None or self.memory > 0, "must be above 0 GB")
-        for name in ("timeout",) if self.every is None else ("timeout", "every"):
+        require(self, "memory_limit", self.memory_limit is None or self.memory_limit > 0, "must be above 0 GB")
+        for name in ("timeout",) if self.snapshot_every is None else ("timeout", "snapshot_every"):
             require(self, name, 0 < getattr(self, name) < float("inf"), "must be finite and above 0 seconds")
-        one = self.show.isdecimal() and int(self.show) < self.workers
-        require(self, "show", one or self.show in ("all", "none"), 'must be a worker\'s number, "all" or "none"')
+        one = self.show_worker.isdecimal() and int(self.show_worker) < self.workers
+        require(
+            self,
+            "show_worker",
+            one or self.show_worker in ("all", "none"),
+            'must be a worker\'s number, "all" or "none"',
+        )
         if self.exact:
             cure = "does not go with --exact: leave out one of the two"
             require(self, "share_steps", self.share_steps != "never", cure)
@@ -266,8 +268,8 @@ class LaunchCommand(Command):
                 "timeout",
                 "transport",
                 "relay",
-                "show",
-                "memory",
+                "show_worker",
+                "memory_limit",
                 "share_steps",
                 "ahead",
                 "exact",
@@ -293,8 +295,8 @@ class LaunchCommand(Command):
                 last.update(status)
                 show_status(status)
 
-            settings = {name: getattr(self, name) for name in ("every", "restarts", "gradients", "resume", "imports")}
-            settings["worker"] = {"num_gpus": self.gpus}
+            settings = {name: getattr(self, name) for name in ("restarts", "gradients", "resume", "imports")}
+            settings |= {"every": self.snapshot_every, "worker": {"num_gpus": self.gpus}}
             try:
                 failed = train(script, self.workers, method, out=folder, watch=on_status, **settings)
             except RuntimeError as error:
@@ -358,7 +360,7 @@ class LaunchCommand(Command):
             unblocked_output(),
             watcher(folder) as forward_log,
             kept_up(lambda: file_in(folder).parent),
-            board(self.show) as show_status,
+            board(self.show_worker) as show_status,
         ):
             crowded = CrowdedGpu(self.workers)
 
@@ -382,7 +384,7 @@ class LaunchCommand(Command):
                 grace=seconds,
                 resume=self.resume,
                 on_status=on_status,
-                on_line=line_printer(self.show),
+                on_line=line_printer(self.show_worker),
                 on_bars=show_status.show_bars,
                 terminal=show_status.terminal,
                 each_worker=each_worker,
@@ -495,8 +497,8 @@ class LaunchCommand(Command):
         gradients = self.gradients if self.gradients or self.script else 4000
         flags = ["--workers", str(self.workers), "--seed", str(self.seed), "--transport", self.transport]
         flags += ["--timeout", str(self.timeout), "--evaluations", str(self.evaluations)]
-        flags += [] if self.every is None else ["--snapshot-every", str(self.every)]
-        flags += [] if self.memory is None else ["--memory-limit", str(self.memory)]
+        flags += [] if self.snapshot_every is None else ["--snapshot-every", str(self.snapshot_every)]
+        flags += [] if self.memory_limit is None else ["--memory-limit", str(self.memory_limit)]
         flags += ["--relay"] if self.relay else []
         flags += self._result_flags(argv)
         flags += self._invitation_flags() if self.invite else []

@@ -9,8 +9,7 @@ from pathlib import Path
 from typing import ClassVar
 
 from ..launcher.pausing import PauseRequest
-from .arguments import Positional
-from .command import Command, usage_errors
+from .command import Command, Positional, usage_errors
 from .display import err
 
 PATIENCE = 10.0

@@ -8,6 +8,8 @@ from dataclasses import asdict, dataclass, fields
 from pathlib import Path
 from typing import Annotated
 
+from cyclopts import Parameter
+
 from .._base.json import dumps
 from ..auto.choice import Automatic
 from ..core.method import Method
@@ -27,15 +29,14 @@ from ..shared_steps.lag import CLEAR_GAIN, gain_ahead
 from ..simulator.presets import PRESETS
 from ..simulator.speedup import lengths
 from ..trace import Trace
-from .arguments import Positional, arg
-from .command import Command, usage_errors, writable
+from .command import Command, Positional, usage_errors, writable
 from .display import counting, err, out, progress, shown, stored_command, table
 from .flags import ModuleNames, preset_of
 
-RecordPath = Annotated[Positional[Path], arg(metavar="RUN")]
+RecordPath = Annotated[Positional[Path], Parameter(name="RUN")]
 PlacePreset = Annotated[
     str | None,
-    arg(
+    Parameter(
         metavar="NAME",
         help="Predict for this predefined cluster, using the recorded gradient times and one machine per worker: "
         f"{', '.join(PRESETS)}.",
@@ -53,12 +54,12 @@ class Predict(Command):
     """The numbers of workers to predict for."""
     methods: Annotated[
         tuple[str, ...],
-        arg(metavar="METHOD [METHOD ...]", default_help="(default: the recorded one, and one of each kind)"),
+        Parameter(metavar="METHOD...", show_default="the recorded one, and one of each kind"),
     ] = ()
     """The methods to predict for: names, optionally with settings, as in "local-sgd(period=4)"."""
     preset: PlacePreset = None
     imports: ModuleNames = ()
-    out: Annotated[Path | None, arg(metavar="FOLDER", default_help="(default: the run's folder)")] = None
+    out: Annotated[Path | None, Parameter(metavar="FOLDER", show_default="the run's folder")] = None
     """The folder for predict.png and predict.json."""
 
     def __post_init__(self) -> None:
@@ -106,7 +107,7 @@ class Advise(Command):
 
     record: RecordPath
     """The folder or trace file of a recorded run. One minute with at least two workers is enough."""
-    workers: Annotated[int | None, arg(metavar="INT", default_help="(default: as in the recorded run)")] = None
+    workers: Annotated[int | None, Parameter(show_default="as in the recorded run")] = None
     """Number of workers to rank the methods for. The gain is shown for 2, 4, 8, ... machines, up to this number."""
     micro_batches: int | None = None
     """The micro-batches of a step, for the estimate of shared steps. By default, as in the record."""

@@ -13,6 +13,8 @@ from functools import partial
 from pathlib import Path
 from typing import Annotated, Literal
 
+from cyclopts import Parameter
+
 from .._base.cpus import cpus
 from .._base.json import dumps
 from .._base.provenance import checkout, versions
@@ -26,8 +28,7 @@ from ..reproduce.results import machine_of
 from ..reproduce.verdicts import verdict_table
 from ..tasks import catalogue
 from ..tasks.recipe import OnDevice, Recipe
-from .arguments import Positional, arg
-from .command import FAILED, Command, UsageError, usage_errors, writable
+from .command import FAILED, Command, Positional, UsageError, usage_errors, writable
 from .display import err, out, progress, shown, stored_command, table
 from .on_ray import executor
 
@@ -45,15 +46,15 @@ def clocks() -> dict[str, float]:
 class Reproduce(Command):
     """Test a paper's claims in the simulator, or illustrate all five papers. Without a name, list the studies."""
 
-    name: Annotated[Positional[str | None], arg(metavar="STUDY")] = None
+    name: Annotated[Positional[str | None], Parameter(name="STUDY")] = None
     """The name of a study, or "all"."""
     scale: Scale = "laptop"
     """laptop uses small models that train on two cores. paper uses a full network and a long run, as far as we know
     the paper's, and is meant for --device cuda."""
-    seeds: Annotated[int | None, arg(metavar="INT", default_help="(default: 3 for verdicts, else 1)")] = None
+    seeds: Annotated[int | None, Parameter(show_default="3 for verdicts, else 1")] = None
     """Number of runs per configuration, with seeds 0, 1, ..., or 100, 101, ... for verdicts. A later call adds only
     the missing runs."""
-    jobs: Annotated[int | None, arg(metavar="INT", default_help="(default: one per available CPU)")] = None
+    jobs: Annotated[int | None, Parameter(show_default="one per available CPU")] = None
     """Number of simulations to run in parallel. It does not affect the results."""
     device: str = "cpu"
     """The device for models and data, such as cuda. On a GPU, --jobs defaults to 1."""

@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Annotated, Any, ClassVar, Literal
 
 import msgspec
 import torch
+from cyclopts import Parameter
 
 from .._base import hash_seed, start_seed
 from .._base.awake import kept_awake
@@ -34,12 +35,11 @@ from ..simulator.faults import Fault
 from ..simulator.speed import Speed
 from ..watch import status
 from ..watch.background import prepare_watcher
-from .arguments import arg
 from .board import board
 from .command import FAILED, Command, UsageError, usage_errors, writable
 from .display import err, shown
 from .ending import show_outcome
-from .flags import NONE, Adapt, ModuleNames, Trackers, task_of, typed
+from .flags import Adapt, ModuleNames, Trackers, task_of, typed
 from .invitation import PORTS, Invitation, invitation
 from .unblocked import drain, unblocked_output
 from .whereabouts import Whereabouts
@@ -55,85 +55,85 @@ class Serve(Command):
     """Host a run for workers on this and other machines. They need its address (HOST:PORT) and OFFBEAT_TOKEN."""
 
     GROUPS: ClassVar = {
-        "connection": "invite host port advertise where relay transport",
-        "saving and recovery": "resume again every timeout linger stay",
+        "connection": "invite host port advertise address_file relay transport",
+        "saving and recovery": "resume reopen snapshot_every timeout idle_timeout keep_serving",
         "monitoring": "page track status evaluations",
         "training": "method exact adapt gain gradients seed imports",
-        "large model": "weights shard device memory",
+        "large model": "weights shard device memory_limit",
     }
 
-    method: Annotated[str | None, arg(metavar="METHOD", default_help="(default: the first worker's)")] = None
+    method: Annotated[str | None, Parameter(metavar="METHOD", show_default="the first worker's")] = None
     """The training method: a name from `offbeat methods`, optionally with settings, as in "dana-zero(lr=0.02)"."""
     invite: bool = False
     """Print an invitation that other machines pass to `offbeat join`. It contains this machine's addresses, the port
     and a random secret, and stays valid when the run is resumed. Implies --relay."""
     host: Annotated[
         str | None,
-        arg(metavar="ADDRESS", default_help="(default: 127.0.0.1, or 0.0.0.0 with --address-file or --invite)"),
+        Parameter(metavar="ADDRESS", show_default="127.0.0.1, or 0.0.0.0 with --address-file or --invite"),
     ] = None
     """The address to listen on. Connections from other machines are encrypted. Those that do not share your home folder
     need the run's secret: set OFFBEAT_TOKEN, or use --address-file or --invite."""
     port: int = 0
     """The port to listen on. 0 picks a free port; with --invite, the first free port from 7460."""
-    where: Annotated[Path | None, arg(metavar="FILE", default_help="(default: none)")] = None
+    address_file: Annotated[Path | None, Parameter(metavar="FILE")] = None
     """Write the run's address and secret to this file on a shared file system. Workers join with
     OFFBEAT_SERVER=file:FILE, even after the server has moved. A secret is generated if OFFBEAT_TOKEN is not set."""
-    advertise: Annotated[str | None, arg(metavar="ADDRESS", default_help="(default: this machine's)")] = None
+    advertise: Annotated[str | None, Parameter(metavar="ADDRESS", show_default="this machine's")] = None
     """The address that workers connect to, if it differs from the one that the server listens on. With --invite,
     separate several with commas."""
     relay: bool = False
     """Send all traffic between workers through this process, so that workers need no open port. By default, only
     workers that cannot connect to each other use the relay."""
-    weights: Annotated[Path | None, arg(metavar="PATH", default_help="(default: none)")] = None
+    weights: Annotated[Path | None, Parameter(metavar="PATH")] = None
     """The pretrained model that the script loads: a file, or a folder with safetensors files. The first worker then
     uploads only the weights that differ from it."""
     workers: int = 1
     """Number of workers that must finish their training loops before the run ends. More workers may join and leave."""
-    gradients: Annotated[int | None, arg(metavar="INT", default_help="(default: until the loops end)")] = None
+    gradients: Annotated[int | None, Parameter(show_default="until the loops end")] = None
     """Length of the run: the total number of minibatch gradients of all workers."""
     seed: int = 0
     """Random seed for the order of the data; 0 leaves a script's order to its own seed."""
     transport: Literal["auto", "shared", "tcp"] = "auto"
     """How processes connect. auto uses Unix sockets within a machine, and TCP between machines. shared admits only
     workers of this machine."""
-    shard: Annotated[tuple[int, int], arg(metavar="INDEX COUNT")] = (0, 1)
+    shard: Annotated[tuple[int, int], Parameter(metavar="INDEX COUNT")] = (0, 1)
     """Which part of the model this server holds, counted from 0, and the number of parts."""
     device: str = "cpu"
     """The device on which the server keeps and updates the model, such as cuda."""
-    timeout: Annotated[float, arg(metavar="SECONDS")] = 30.0
+    timeout: Annotated[float, Parameter(metavar="SECONDS")] = 30.0
     """Consider a worker dead if it has not responded for this long."""
-    every: Annotated[float | None, arg(metavar="SECONDS", default_help="(default: 30, or longer)")] = None
+    snapshot_every: Annotated[float | None, Parameter(metavar="SECONDS", show_default="30, or longer")] = None
     """Time between snapshots, and between checkpoints of shared steps. By default, it grows to ten minutes as the run
     ages, and further if writing them takes more than 5 % of the time."""
-    memory: Annotated[float | None, arg(metavar="GB", default_help="(default: the machine's or container's)")] = None
+    memory_limit: Annotated[float | None, Parameter(metavar="GB", show_default="the machine's or container's")] = None
     """Main memory that this server may use. A run that needs more is refused."""
-    linger: Annotated[float, arg(metavar="SECONDS")] = 60.0
+    idle_timeout: Annotated[float, Parameter(metavar="SECONDS")] = 60.0
     """End the run after this long without any worker, if one has finished its loop and no minibatch is left."""
     evaluations: int = 20
     """Number of times to evaluate the model of a built-in task, evenly spaced over the run."""
     resume: bool = False
     """Resume the run that is saved in --out, if there is one. All workers must be restarted."""
-    again: bool = False
+    reopen: bool = False
     """Resume after only the server has stopped. Workers that are still training reconnect by themselves."""
     exact: bool = False
     """Train the model of worker 0 alone: share every step, synchronously and without quantization."""
     gain: float = 1.0
     """A factor for the learning rate of the workers' scripts."""
     adapt: Adapt = False
-    stay: bool = False
+    keep_serving: bool = False
     """When the run is over, keep running until SIGTERM. Use this in a Kubernetes StatefulSet, which restarts a server
     that exits."""
-    page: Annotated[str | None, arg(metavar="[HOST:]PORT", default_help="(default: none)")] = None
+    page: Annotated[str | None, Parameter(metavar="[HOST:]PORT")] = None
     """Serve a live page and metrics on this port (0 picks a free port). Other machines need the secret in the file
     page-token of the run's folder."""
     track: Trackers = ()
     """Log metrics to these trackers: csv, tensorboard, wandb, mlflow, or your own MODULE:CLASS."""
     status: bool = False
     """Print the status to standard output as JSON lines, instead of showing a table."""
-    resident: Annotated[str | None, arg(metavar="JSON", default_help="(default: none)")] = None
+    resident: Annotated[str | None, Parameter(metavar="JSON")] = None
     """Internal. `offbeat launch --invite` uses it to pass this machine's name, workers and script."""
     imports: ModuleNames = ()
-    out: Annotated[Path | None, arg(metavar="FOLDER", default_help="(default: runs/server, runs/server-2, ...)")] = None
+    out: Annotated[Path | None, Parameter(metavar="FOLDER", show_default="runs/server, runs/server-2, ...")] = None
     """The folder for the trace, snapshots and model. It may contain a run only with --resume or --reopen."""
 
     def _open_with_invitation(
@@ -144,7 +144,7 @@ class Serve(Command):
         from ..runtime.io.network import any_host
         from ..runtime.protocol.wire.frames import Guest
 
-        is_resumed = self.resume or self.again
+        is_resumed = self.resume or self.reopen
         invited = Invitation.new(self.advertise or self._named_host, self.port, folder if is_resumed else None)
         host = self.host or (invited.hosts[0] if all(map(is_loopback, invited.hosts)) else any_host())
         ports = [invited.port] if invited.port else [*PORTS, 0]
@@ -156,11 +156,11 @@ class Serve(Command):
                 if port == ports[-1]:
                     raise
         reception = server.invite(None if self.resident is None else msgspec.json.decode(self.resident, type=Guest))
-        reception.stays = self.stay
+        reception.stays = self.keep_serving
         reception.hash_seed = hash_seed.settle_seed(folder, is_resumed)
         reception.start_seed = start_seed.settle(folder)
         if is_resumed:
-            reception.resume(is_restarted=not self.again)
+            reception.resume(is_restarted=not self.reopen)
         return server, replace(invited, port=server.port)
 
     @property
@@ -194,7 +194,7 @@ class Serve(Command):
         if "OMP_NUM_THREADS" not in os.environ:
             torch.set_num_threads(1)
         with usage_errors():
-            if self.invite and (self.where is not None or self.shard != (0, 1)):
+            if self.invite and (self.address_file is not None or self.shard != (0, 1)):
                 raise ValueError("--invite needs one server and no address file: leave out --address-file and --shard")
             load(self.imports)
             method = None if self.method is None else method_of(self.method)
@@ -206,11 +206,11 @@ class Serve(Command):
                 self.transport,
                 self.timeout,
                 min(1.0, self.timeout / 4),
-                self.every,
+                self.snapshot_every,
                 self.shard,
                 self.device,
-                self.linger,
-                self.memory,
+                self.idle_timeout,
+                self.memory_limit,
                 self.relay or self.invite,
                 self.invite,
                 has_launcher=self.status and VARIABLE in os.environ,
@@ -220,8 +220,8 @@ class Serve(Command):
             )
             weights = None if self.weights is None else Weights(self.weights)
             default, stopped = Path("runs/server"), stop_status()
-            folder, lock = claim(self.out, default, "server", writable, self.resume or self.again)
-            address_file = None if self.where is None else AddressFile(self.where)
+            folder, lock = claim(self.out, default, "server", writable, self.resume or self.reopen)
+            address_file = None if self.address_file is None else AddressFile(self.address_file)
             token = read_token() or ("" if address_file is None else address_file.token or secrets.token_hex(32))
             host = self.host or ("127.0.0.1" if address_file is None else any_host())
             watcher = prepare_watcher(self.page, self.track)
@@ -229,8 +229,8 @@ class Serve(Command):
                 server, invited = self._open_with_invitation(config, folder, weights)
             else:
                 server, invited = Host(config, token, folder, _read, SERVER, host, self.port, weights=weights), None
-            if self.resume or self.again:
-                _resume(server, folder, self.again)
+            if self.resume or self.reopen:
+                _resume(server, folder, self.reopen)
             if invited is not None:
                 invited.store(folder)
         for number in (signal.SIGTERM, signal.SIGINT):
@@ -264,9 +264,11 @@ class Serve(Command):
             else:
                 err.print(
                     "offbeat: workers may join with OFFBEAT_SERVER="
-                    f"{address if address_file is None else f'{FILE}{self.where}'}"
+                    f"{address if address_file is None else f'{FILE}{self.address_file}'}"
                 )
-                err.print(f"offbeat: {invitation(address, bool(token), self.where)}", markup=False, soft_wrap=True)
+                err.print(
+                    f"offbeat: {invitation(address, bool(token), self.address_file)}", markup=False, soft_wrap=True
+                )
             if method is None:  # the automatic mode always uses vectors, and no worker is ready yet
                 load_dispatch()
             gc.freeze()  # a full collection would search all of torch for 0.1 s, while all threads wait
@@ -277,7 +279,7 @@ class Serve(Command):
             live.close()  # the table erases the last lines of the terminal, so nothing may be printed below it
             if not self.status:
                 show_outcome(status.RunStatus(server.status()))
-            if self.stay and complete and not server.stop_requested:
+            if self.keep_serving and complete and not server.stop_requested:
                 SERVER.info(
                     f"the run is over, and its files are in {folder}; this process keeps running until it is stopped"
                 )
@@ -296,27 +298,25 @@ class Serve(Command):
 class Work(Command):
     """Run one worker: offbeat worker --server HOST:PORT SCRIPT [ARGUMENTS], or -m MODULE, or --task TASK."""
 
-    server: Annotated[str, arg(metavar="HOST:PORT", default_help="(default: $OFFBEAT_SERVER)")] = ""
+    server: Annotated[str, Parameter(metavar="HOST:PORT", show_default="$OFFBEAT_SERVER")] = ""
     """The address of the server. With several shards, give all their addresses, separated by commas."""
-    problem: Annotated[str | None, NONE, arg(metavar="TASK")] = None
+    task: Annotated[str | None, Parameter(metavar="TASK")] = None
     """A built-in task to train: a name from `offbeat tasks`, or an expression such as
     "Digits(batch=16)"."""
     imports: ModuleNames = ()
-    number: Annotated[int | None, arg(metavar="INT", default_help="(default: $OFFBEAT_WORKER, or a free number)")] = (
-        None
-    )
+    number: Annotated[int | None, Parameter(show_default="$OFFBEAT_WORKER, or a free number")] = None
     """The number of this worker in the run."""
     restarts: int = 0
     """Maximum restarts of the script per hour. For launchers that restart nothing, such as srun and mpirun."""
     speed: Speed | None = None
     """With --task: minimum seconds per gradient, such as "Fixed(0.02)"."""
-    faults: Annotated[tuple[Fault, ...], NONE] = ()
+    faults: tuple[Fault, ...] = ()
     """With --task: faults that slow this worker down, such as "Straggler(worker=0)"."""
     script: tuple[str, ...] = ()
 
     @lines_to(Lines(STAMPED))
     def run(self, argv: Sequence[str]) -> int:
-        if self.script and (self.problem is not None or self.speed is not None or self.faults):
+        if self.script and (self.task is not None or self.speed is not None or self.faults):
             raise UsageError(
                 "--task, --speed and --faults are for tasks, and have no effect on a script: leave them out"
             )
@@ -332,7 +332,7 @@ class Work(Command):
             return abs(keep([sys.executable, *self.script], self.restarts))
         if self.script:
             os.execv(sys.executable, [sys.executable, *self.script])
-        if self.problem is None:
+        if self.task is None:
             raise UsageError("nothing to do: give a script, or a task such as --task digits")
         from ..errors import LinkLost
         from ..replica.exit import ExitGuard
@@ -344,7 +344,7 @@ class Work(Command):
         with usage_errors():
             guard = ExitGuard(WORKER)
             load(self.imports)
-            problem, place = widened(task_of(self.problem)), Rendezvous.read()
+            problem, place = widened(task_of(self.task)), Rendezvous.read()
             method = launched_method(place.method)
             try:
                 worker = enter(place, problem.x0(), method, task_hello(problem), read, WORKER, guard.terminating)

@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import Annotated, Any, ClassVar, Literal, Self
 
 import torch
+from cyclopts import Parameter
 
 from .. import tracking
 from .._base.json import dumps
@@ -37,8 +38,7 @@ from ..simulator.simulation import Simulation, against_alone, losses_alone
 from ..simulator.speedup import Alone, fastest_step, lengths, recipe_of
 from ..trace import Trace
 from ..watch.watcher import Watcher
-from .arguments import Positional, arg
-from .command import FAILED, INTERRUPTED, Command, usage_errors, writable
+from .command import FAILED, INTERRUPTED, Command, Positional, usage_errors, writable
 from .display import (
     counting,
     err,
@@ -77,9 +77,9 @@ SCRIPT_METHODS = "auto", "dana-zero", "gem", "slowmo", "pull-gossip", "all-reduc
 """What a script is compared with by default: whole steps, and the five papers."""
 MemoryLimit = Annotated[
     float | None,
-    arg(
+    Parameter(
         metavar="GB",
-        default_help="(default: the machine's or container's)",
+        show_default="the machine's or container's",
         help="Main memory that the script and its workers may use. A simulation that needs more is refused.",
     ),
 ]
@@ -113,18 +113,18 @@ class Simulate(Command):
         "simulation speed": "batched threaded",
     }
 
-    settings: Annotated[Any, arg(name="method")]
+    settings: Annotated[Any, Parameter(name="method")]
     """Settings of the method chosen with --method."""
     cluster: Cluster
     """The simulated cluster."""
-    data: Annotated[Any, arg(name="task")]
+    data: Annotated[Any, Parameter(name="task")]
     """Settings of the task chosen with --task."""
-    method: Annotated[MethodName, arg(default_help="(default: auto for a script, dana-zero for a task)")] = "dana-zero"
+    method: Annotated[MethodName, Parameter(show_default="auto for a script, dana-zero for a task")] = "dana-zero"
     task: TaskName = "digits"
     preset: PresetName = None
-    chips: Annotated[int | None, arg(metavar="INT", default_help="(default: the preset's)")] = None
+    chips: Annotated[int | None, Parameter(show_default="the preset's")] = None
     """With --preset chips: the number of accelerators, which are divided equally among the workers."""
-    gradients: Annotated[int, arg(default_help="(default: until the script's loop ends; 4000 for a task)")] = 4000
+    gradients: Annotated[int, Parameter(show_default="until the script's loop ends; 4000 for a task")] = 4000
     """Length of the run: the total number of minibatch gradients of all workers."""
     evaluations: int = 20
     """Number of times to evaluate the model, evenly spaced over the run."""
@@ -149,7 +149,7 @@ class Simulate(Command):
     track: Trackers = ()
     """At the end, log metrics to these trackers: csv, tensorboard, wandb, mlflow, or your own MODULE:CLASS."""
     imports: ModuleNames = ()
-    out: Annotated[Path | None, arg(metavar="FOLDER", default_help="(default: runs/METHOD-TASK-WORKERSw)")] = None
+    out: Annotated[Path | None, Parameter(metavar="FOLDER", show_default="runs/METHOD-TASK-WORKERSw")] = None
     """The folder for the trace, summary and report."""
     script: tuple[str, ...] = ()
 
@@ -351,18 +351,18 @@ class Compare(Command):
 
     grid: Grid
     """The methods, numbers of workers and seeds to compare, and the settings that they share."""
-    data: Annotated[Any, arg(name="task")]
+    data: Annotated[Any, Parameter(name="task")]
     """Settings of the task chosen with --task."""
     task: TaskName = "digits"
     preset: PresetName = None
-    jobs: Annotated[int | None, arg(metavar="INT", default_help="(default: one per CPU; 1 for a script)")] = None
+    jobs: Annotated[int | None, Parameter(show_default="one per CPU; 1 for a script")] = None
     """Number of simulations to run in parallel. It does not affect the results of a task."""
     on: Literal["here", "ray"] = "here"
     """Where to run the simulations: on this machine, or on the Ray cluster that it belongs to."""
     batched: Count = 1
     """Compute this many gradients in one call, across all seeds. Results are reproducible bit for bit with the same
     number. auto finds the fastest number for each number of workers, and prints it."""
-    out: Annotated[Path | None, arg(metavar="FOLDER", default_help="(default: runs/compare-TASK)")] = None
+    out: Annotated[Path | None, Parameter(metavar="FOLDER", show_default="runs/compare-TASK")] = None
     """The folder for the results, traces and report."""
     resume: bool = False
     """Continue an interrupted comparison of the same grid: keep its finished runs, and do only the remaining ones."""
@@ -370,7 +370,7 @@ class Compare(Command):
     trainer: bool = False
     """Run an unchanged program that uses a Hugging Face Trainer, as offbeat launch does."""
     score: Annotated[
-        str | None, arg(metavar="PATTERN", default_help="(default: the last evaluation, or else the training loss)")
+        str | None, Parameter(metavar="PATTERN", show_default="the last evaluation, or else the training loss")
     ] = None
     """Take the score from the last line of the script's output that matches this regular expression: the number in its
     first group, or else the one that follows, as in --score "val loss"."""
@@ -476,7 +476,7 @@ class Replay(Command):
 
     trace: Positional[Path]
     """The trace file, or the folder of a run."""
-    problem: Annotated[str | None, arg(metavar="TASK", default_help="(default: the recorded task)")] = None
+    task: Annotated[str | None, Parameter(metavar="TASK", show_default="the recorded task")] = None
     """For a run of your own script: a task that computes the same gradients, such as digits or "Digits(batch=16)"."""
     imports: ModuleNames = ()
 
@@ -485,7 +485,7 @@ class Replay(Command):
             load(self.imports)
             path = self.trace / "trace.jsonl" if self.trace.is_dir() else self.trace
             trace = Trace.read(path)
-            problem = None if self.problem is None else task_of(self.problem)
+            problem = None if self.task is None else task_of(self.task)
             with progress(max(1, len(trace))) as show_progress:
                 run = rerun(trace, problem, watching(show_progress))
         lines = entries(run.summary(), run.trace)

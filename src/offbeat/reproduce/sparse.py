@@ -14,11 +14,11 @@ from typing import TYPE_CHECKING, ClassVar
 from ..core.descent import AdamW
 from ..core.method import Local, Method
 from ..core.problem import Problem
+from ..core.schedule import Cosine, Warmup
 from ..experiment import Grid, Key
 from ..methods import AsyncLocalSGD, DiLoCo, HeLoCo, LookAhead, SparseBins, SparseLoCo
 from ..simulator.faults import Crashes, Straggler
 from ..tasks import TinyShakespeare, WikiText103
-from .decoupled import inner
 from .study import Finding, Outcome, Scale, Study, as_they_are, each, finding, over_seeds, ratio
 
 if TYPE_CHECKING:
@@ -35,6 +35,12 @@ KEPT = 128, 64, 32, 16
 DENSE, BY_THE_CLOCK = "DiLoCo", "SparseLoCo by the clock"
 SLOW, CRASHES = ", one slow", ", crashes"
 BYTES = "wire_megabytes"
+
+
+def inner(scale: Scale, steps: int) -> AdamW:
+    """The inner rule of a learner that takes ``steps`` steps."""
+    rate = 0.004 if scale == "laptop" else 0.001
+    return AdamW(rate * Warmup(max(1, steps // 20)) * Cosine(steps, floor=0.1))
 
 
 def sparse(keep: int) -> str:

@@ -47,7 +47,7 @@ def test_the_flag_of_the_server_gives_it_the_weights(processes: Processes) -> No
     file = write_tensors(processes.folder, "model", net().state_dict())
     server = processes.offbeat("server", "--method", "asgd", "--gradients", "1", "--weights", str(file))
     address = wait_until(lambda: re.search(r"--server (\S+) SCRIPT", processes.output(server)), "its address")[1]
-    worker = processes.offbeat("worker", "--server", address, "--problem", f"Quadratic(d={2 * blocks.LARGE})")
+    worker = processes.offbeat("worker", "--server", address, "--task", f"Quadratic(d={2 * blocks.LARGE})")
     assert (processes.wait(worker), processes.wait(server)) == (0, 0)
     assert "blocks of worker 0's model are in --weights" in processes.output(server)
 

@@ -39,7 +39,7 @@ def test_workers_that_accept_no_connection_train_together(
             assert machines.run(name, sys.executable, "-c", PROBE, machines.address("first")) == "TimeoutError\n"
         options = ["--host", machines.address("host"), "--port", "5000", *["--relay"] * relay, "--out", "run"]
         options += ["--method", "LocalSGD(period=2)", "--workers", "2", "--gradients", "12", "--evaluations", "1"]
-        joining = ["worker", "--server", f"{machines.address('host')}:5000", "--problem", repr(problem)]
+        joining = ["worker", "--server", f"{machines.address('host')}:5000", "--task", repr(problem)]
         processes = [machines.start("host", *offbeat, "server", *options)]
         processes += [machines.start(name, *offbeat, *joining) for name in HOMES]
         outputs = [process.communicate(timeout=240)[0] for process in processes]

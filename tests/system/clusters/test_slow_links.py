@@ -41,7 +41,18 @@ def test_slow_connections_and_workers_do_not_delay_the_others(tmp_path: Path, mo
     machines = Machines(tmp_path, "server", "slow", "fast", "lost", "other")
     try:
         machines.limit("20mbit")
-        options = ["--host", "0.0.0.0", "--where", "where", "--workers", "4", "--linger", "5", "--out", "run"]
+        options = [
+            "--host",
+            "0.0.0.0",
+            "--address-file",
+            "where",
+            "--workers",
+            "4",
+            "--idle-timeout",
+            "5",
+            "--out",
+            "run",
+        ]
         server = machines.start("server", *offbeat, "server", *options, "--advertise", machines.address("server"))
 
         def start_worker(name: str) -> subprocess.Popen[str]:

@@ -211,7 +211,7 @@ def test_tasks_of_a_job_array_find_a_server_that_has_moved(slurm: Slurm) -> None
     offbeat = python("-m", "offbeat")
     server = slurm.submit(
         write_job(
-            f"exec {offbeat} server --where {os.getcwd()}/where --workers 3 --again --linger 5 --every 1 --out run"
+            f"exec {offbeat} server --address-file {os.getcwd()}/where --workers 3 --reopen --idle-timeout 5 --snapshot-every 1 --out run"
         ),
         "--requeue",
     )

@@ -82,7 +82,9 @@ def kill(name: str, worker: str = r"\d") -> None:
 def test_a_run_survives_workers_and_agents_if_each_worker_has_an_agent(start: Start) -> None:
     """A killed worker is started again alone. The run does not wait for a worker whose agent was killed too."""
     offbeat = [sys.executable, "-m", "offbeat"]
-    server = start("server", *offbeat, "server", "--where", "where", "--workers", "3", "--linger", "3", "--out", "run")
+    server = start(
+        "server", *offbeat, "server", "--address-file", "where", "--workers", "3", "--idle-timeout", "3", "--out", "run"
+    )
     os.environ["OFFBEAT_SERVER"] = "file:where"
     try:
         options = ["--standalone", "--nproc-per-node", "1", "--max-restarts", "5", "train.py"]
@@ -117,7 +119,7 @@ def test_a_run_resumes_after_its_only_agent_has_restarted_all_workers(start: Sta
 
 def test_offbeat_worker_restarts_a_killed_script(start: Start) -> None:
     offbeat = [sys.executable, "-m", "offbeat"]
-    server = start("server", *offbeat, "server", "--where", "where", "--workers", "1", "--out", "run")
+    server = start("server", *offbeat, "server", "--address-file", "where", "--workers", "1", "--out", "run")
     worker = start("worker", *offbeat, "worker", "--server", "file:where", "--restarts", "3", "train.py")
     wait_for_steps("run", 50)
     kill("worker")

@@ -33,7 +33,16 @@ class AccountedRun(Run):
         self.gate, self.rng, self.absent = Gate(str(processes.folder)), Random(plan.seed), list(plan.late)
         shutil.copy(Path(__file__).with_name("script.py"), processes.folder)
         method = f"added-moves(bits={plan.bits}, seconds={plan.seconds}, overlap={plan.overlap})"
-        self.argv = ["--workers", str(plan.workers), "--method", method, "--out", "run", "--every", str(plan.every)]
+        self.argv = [
+            "--workers",
+            str(plan.workers),
+            "--method",
+            method,
+            "--out",
+            "run",
+            "--snapshot-every",
+            str(plan.every),
+        ]
         self.argv += ["script.py", json.dumps(asdict(plan))]
         self.process = processes.offbeat("launch", *self.argv)
 

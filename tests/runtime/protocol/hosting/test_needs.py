@@ -99,7 +99,9 @@ def test_a_resumed_host_says_what_it_needs_or_refuses(serve: Callable[..., Serve
 
 @pytest.mark.further
 def test_a_launch_ends_with_the_refusal_and_restarts_no_worker(processes: Processes, tmp_path: Path) -> None:
-    launch = processes.offbeat("launch", "--task", "quadratic", "--workers", "2", "--memory", "0.1", "--out", "run")
+    launch = processes.offbeat(
+        "launch", "--task", "quadratic", "--workers", "2", "--memory-limit", "0.1", "--out", "run"
+    )
     assert processes.wait(launch) == 3
     output = " ".join(processes.output(launch).split())
     assert "server 0 refuses the run: this host needs" in output

@@ -1,0 +1,185 @@
+"""Reads the flags of a command with cyclopts. A command is a dataclass: its fields are flags, and their docstrings help.
+
+The parts of a command (a method, a task, a cluster, a grid) are dataclasses too, whose classes may depend on flags such
+as ``--method``. Their fields are flags without a prefix, unless two have the same name. So cyclopts gets one flat
+signature, which is made for each command line.
+"""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import MISSING, fields, is_dataclass
+from pathlib import Path
+from typing import Annotated, Any, get_args, get_origin, get_type_hints
+
+import docstring_parser
+from cyclopts import App, CycloptsError, Group, MissingArgumentError, Parameter, UnusedCliTokensError
+from rich.console import Console
+
+from ..core.method import Method
+from ..core.rates import rate_of
+from ..core.schedule import Rate
+from ..names import constructor
+from .command import POSITIONAL, UsageError, usage_errors
+from .values import entries_of, is_one_word, metavar, value_of_words
+
+HIDDEN = {"task": "seed", "grid": "task"}
+"""The field of a part that is no flag, because the command has its own flag for it."""
+
+Getter = Callable[[Mapping[str, Any]], Any]
+"""Makes the value of a field from the words that cyclopts has found for all flags."""
+
+
+def read_flags(command: Any, name: str, default: Any, argv: Sequence[str]) -> dict[str, Any]:
+    """The values of the fields of a ``command``, which is called ``name``. Raises `UsageError`.
+
+    What ``argv`` leaves out is taken from ``default``: see `Command.defaults`. With ``--help``, it prints that and exits.
+    """
+    wants_help = "--help" in argv or "-h" in argv
+    flags = _Flags(command, default, wants_help)
+    about = f"{command.__doc__}\n\n{command.DETAILS}".strip()
+    app = App(f"offbeat {name}", about, help_flags=(), version_flags=(), help_format="plaintext")
+    app.default(flags.function())
+    if wants_help:
+        with (console := Console()).capture() as captured:  # rich would end the process if the reader has ended
+            app.help_print([], console=console)
+        print(captured.get(), end="")
+        raise SystemExit(0)
+    try:
+        words = _words(app, argv)
+    except CycloptsError as error:
+        unused = error.unused_tokens if isinstance(error, UnusedCliTokensError) else None
+        fact = f"Unexpected argument {unused[0]!r}." if unused else error
+        raise UsageError(f"{fact} offbeat {name} --help lists the options") from None
+    with usage_errors():
+        return {field: get(words) for field, get in flags.getters.items()}
+
+
+def _words(app: App, argv: Sequence[str]) -> Mapping[str, Any]:
+    """The words of each flag in ``argv``, by the name of its parameter."""
+    try:
+        return app.parse_args(argv, exit_on_error=False, print_error=False)[1].arguments
+    except MissingArgumentError as error:
+        is_positional = error.argument is not None and error.argument.index is not None
+        if not is_positional or len(argv) < 3 or any(word.startswith("-") for word in argv[-2:]):
+            raise
+    return _words(app, [argv[-1], *argv[:-1]])  # a list has taken it, as in: offbeat replay --import mine FOLDER
+
+
+class _Flags:
+    """The flags of a ``command`` with these ``default`` values. Docstrings are read only if somebody ``wants_help``."""
+
+    def __init__(self, command: Any, default: Any, wants_help: bool) -> None:
+        self.getters: dict[str, Getter] = {}
+        """One for each field of the command, except its script."""
+        self._parameters: list[inspect.Parameter] = []
+        self._wants_help = wants_help
+        arguments, options = Group.create_ordered("arguments"), Group.create_ordered("options")
+        groups = {}
+        for heading, names in command.GROUPS.items():
+            groups |= dict.fromkeys(names.split(), Group.create_ordered(f"{heading} options"))
+        hints, helps = get_type_hints(command, include_extras=True), self._helps(command)
+        values = {f.name: getattr(default, f.name, f.default) for f in fields(command) if f.name != "script"}
+        of_parts = {f.name for value in values.values() if is_dataclass(value) for f in fields(value)}
+        yielded = of_parts.intersection(command.YIELDING)
+        self._taken = values.keys() - yielded
+        for name, value in values.items():
+            hint, *extras = get_args(hints[name]) if get_origin(hints[name]) is Annotated else [hints[name]]
+            is_positional = POSITIONAL in extras
+            group = arguments if is_positional else groups.get(name, options)
+            plain = Parameter(name=name.upper() if is_positional else _flag(name), help=helps.get(name), group=group)
+            settings = Parameter.combine(plain, *(extra for extra in extras if isinstance(extra, Parameter)))
+            if is_dataclass(value) and not is_one_word(hint):
+                self.getters[name] = self._part(_name(settings).lstrip("-"), value, helps.get(name), is_nested=False)
+            elif name not in yielded:
+                self.getters[name] = self._add(hint, value, settings, is_positional)
+
+    def function(self) -> Callable[..., None]:
+        """A function whose signature has all flags, since that is what cyclopts reads."""
+
+        def flags() -> None:
+            pass
+
+        ordered = sorted(self._parameters, key=lambda parameter: parameter.kind)
+        flags.__signature__ = inspect.Signature(ordered)  # type: ignore[attr-defined]
+        return flags
+
+    def _part(self, prefix: str, default: Any, about: str | None, is_nested: bool) -> Getter:
+        """Add the flags of a part. They have its ``prefix`` if it ``is_nested`` in another, or their names are taken."""
+        cls, group = type(default), Group.create_ordered(f"{prefix} options", about or "")
+        hints, helps, make, getters = get_type_hints(cls), self._helps(cls), cls, {}
+        if isinstance(default, Method) and "lr" not in hints and (lr := rate_of(default)) is not None:
+            about = "Learning rate of the method's rule or inner method, a number or a schedule."
+            settings = Parameter(name="--lr", help=about, group=group, show_default=repr(lr))
+            make, getters["lr"] = constructor(cls), self._add(Rate, None, settings)
+        for f in fields(cls):
+            name = f"{prefix}.{f.name}" if is_nested or f.name in self._taken else f.name
+            if not is_nested:
+                self._taken.add(f.name)
+            if f.name == HIDDEN.get(prefix) or not f.init:
+                continue
+            hint, value, about = hints[f.name], getattr(default, f.name), helps.get(f.name)
+            if is_dataclass(value) and not is_one_word(hint):
+                getters[f.name] = self._part(name, value, about, is_nested=True)
+            else:
+                getters[f.name] = self._add(hint, value, Parameter(name=_flag(name), help=about, group=group))
+        return lambda words: make(**{name: get(words) for name, get in getters.items()})
+
+    def _add(self, hint: Any, default: Any, settings: Parameter, is_positional: bool = False) -> Getter:
+        """Add one flag. cyclopts sees only how many words it takes: its own conversion would round 2.5 to a count."""
+        key, entries = f"flag_{len(self._parameters)}", entries_of(hint)
+        shape: Any = bool if hint is bool else str
+        if entries:
+            shape = tuple.__class_getitem__(tuple(entry if entry is Ellipsis else str for entry in entries))
+        usual = Parameter(
+            metavar=metavar(hint),
+            show_default=default is not MISSING and _default_text(default),
+            consume_multiple=Ellipsis in entries,
+            negative_iterable=(),
+            allow_repeating=True,
+        )
+        parameter = inspect.Parameter(
+            key,
+            inspect.Parameter.POSITIONAL_ONLY if is_positional else inspect.Parameter.KEYWORD_ONLY,
+            default=inspect.Parameter.empty if default is MISSING else None,
+            annotation=Annotated[shape, Parameter.combine(usual, settings)],
+        )
+        self._parameters.append(parameter)
+
+        def get(found: Mapping[str, Any]) -> Any:
+            if (given := found.get(key)) is None or hint is bool:
+                return default if given is None else given
+            words = given if entries else [given]
+            try:
+                return value_of_words(hint, words)
+            except (ValueError, TypeError) as error:
+                raise UsageError(f"{_name(settings)} {' '.join(words)}: {error}") from error
+
+        return get
+
+    def _helps(self, cls: type[Any]) -> dict[str, str]:
+        return {name: text for name, _, text in described(cls)} if self._wants_help else {}
+
+
+def _flag(name: str) -> str:
+    return f"--{name.replace('_', '-')}"
+
+
+def _name(settings: Parameter) -> str:
+    return next(iter(settings.name or ()))
+
+
+def _default_text(default: Any) -> str:
+    values = default if isinstance(default, tuple | list) else [default]
+    return " ".join(str(value) if isinstance(value, str | Path) else repr(value) for value in values) or "none"
+
+
+def described(cls: type[Any]) -> list[tuple[str, str, str]]:
+    """Name, default and docstring of each field of a dataclass."""
+    texts: dict[str, str] = {}
+    for base in reversed(cls.__mro__):
+        if "__dataclass_fields__" in vars(base):
+            params = docstring_parser.parse_from_object(base).params
+            texts |= {p.arg_name: " ".join(p.description.replace("``", "").split()) for p in params if p.description}
+    return [(f.name, repr(f.default), texts.get(f.name, "")) for f in fields(cls)]
