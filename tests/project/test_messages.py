@@ -19,12 +19,11 @@ pytestmark = pytest.mark.quick
 SOURCE = Path(offbeat.__file__).parent
 METHOD = re.compile(r"(?<![-\w])shard(?![-\w])")
 ONLY_FOR_OWN_LOOPS = {
-    "replica/guesses/script_epoch.py": {"_unclear": "libraries name their epochs"},
+    "replica/guesses/own_checkpoint.py": {"UNNAMED_EPOCH": "libraries name their epochs"},
     "replica/data/leased_pass.py": {"_lease": "libraries have one pass at a time"},
     "replica/data/loader_state.py": {"of": "libraries have a plan", "begin": "libraries have a plan"},
     "replica/data/passes.py": {
         "ACCUMULATES": "libraries' passes are not watched",
-        "next_key": "libraries name their epochs",
     },
     "replica/data/reduction.py": {"_last_share": "only a call of replica.reduce gets there"},
     "replica/data/shard.py": {"__init__": "they check the arguments of shard"},

@@ -13,14 +13,12 @@ from torch import nn
 from torch.utils.data import DataLoader, IterableDataset
 
 import offbeat as ob
-from offbeat.replica.guesses.script_epoch import ScriptEpochs
 from offbeat.runtime.protocol.accounts.dispatcher import Dispatcher
 from offbeat.runtime.protocol.accounts.leases import Leases
 from offbeat.runtime.protocol.accounts.minibatches import Lease, Opening
 from offbeat.runtime.protocol.accounts.notes import MAX_NOTE
 from offbeat.runtime.protocol.accounts.requests import AskPlace, LeaseRequest, ReadNote, WriteNote
 from offbeat.runtime.protocol.config import RunConfig
-from offbeat.runtime.worker.run_notes import RunNotes
 from tests.support.loaders import (
     DATASET_SIZE,
     flatten,
@@ -104,15 +102,15 @@ def test_a_resumed_run_refuses_another_order() -> None:
 
 
 @pytest.mark.parametrize(("passes", "start"), [(1, 3), (1, 0), (2, 3), (2, 2)])
-def test_a_script_goes_on_from_its_own_epoch(passes: int, start: int, clock: Clock) -> None:
+def test_a_script_goes_on_from_the_epoch_that_it_names(passes: int, start: int, clock: Clock) -> None:
     """It ends in the fourth of five epochs, and begins again at ``start``."""
     run = clock.serve(run_config(workers=1))
     (replica,) = make_replicas(run, 1)
 
     def train(replica: ob.Replica, start: int) -> Iterator[list[int]]:
-        for epoch in range(start, 5):  # noqa: B007
+        for epoch in range(start, 5):
             for _ in range(passes):
-                yield from train_on(replica, replica.shard(loader()))
+                yield from train_on(replica, replica.shard(loader(), epoch=epoch))
 
     seen = flatten(islice(train(replica, 0), 3 * passes * 12 + 4))
     replica = restarted(run, replica)
@@ -121,48 +119,49 @@ def test_a_script_goes_on_from_its_own_epoch(passes: int, start: int, clock: Clo
     assert sorted(seen) == sorted(5 * passes * ALL)
 
 
-def resumed_at(*processes: list[int], notes: dict[str, str] | None = None) -> list[int]:
-    """The numbers of the passes of the last of some ``processes``. Each is the script's variable at each of its passes."""
-    run = Dispatcher(Leases())
-    run.notes.texts.update(notes or {})
-    run_notes = RunNotes(lambda request: run.answer(0, request), is_main=True)
-    for values in processes:
-        epochs, numbers = ScriptEpochs(), [-1]
-        for value in values:
-            numbers.append(epochs.number(value, numbers[-1] + 1, run_notes))
-    return numbers[1:]
+@pytest.mark.parametrize("loads", ["nothing", "weights", "weights after the replica", "the optimizer"])
+def test_a_script_that_resumes_itself_without_naming_its_epoch_is_refused_before_it_trains(loads, clock):
+    """Each start loads a pretrained model. Only one epoch of five is over, so the script would end like a complete one."""
+    run = clock.serve(run_config(ob.methods.LocalSGD(period=2), workers=1))
+
+    def start(loads="nothing"):
+        model = nn.Linear(1, 1)
+        model.load_state_dict(nn.Linear(1, 1).state_dict())
+        optimizer = torch.optim.Adam(model.parameters())
+        if loads == "weights":
+            model.load_state_dict(saved[0])
+        if loads == "the optimizer":
+            optimizer.load_state_dict(saved[1])
+        replica = ob.Replica(model, optimizer=optimizer, rendezvous=run.rendezvous(0))
+        if loads == "weights after the replica":
+            model.load_state_dict(saved[0])
+        return replica
+
+    replica = start()
+    seen = flatten(train_on(replica, replica.shard(loader())))
+    saved = copy.deepcopy((replica.model.state_dict(), replica.state_dict()))
+    seen += flatten(islice(train_on(replica, replica.shard(loader())), 4))
+    replica.leave(done=False)
+    replica = start(loads)
+    if loads == "nothing":
+        seen += [k for _ in range(5) for k in flatten(train_on(replica, replica.shard(loader())))]
+        assert sorted(seen) == sorted(5 * ALL)
+    else:
+        with pytest.raises(ob.RunRefused, match=r"checkpoint of its own.*replica.epochs\(start, stop\)"):
+            next(iter(replica.shard(loader())))
+    replica.leave(done=loads == "nothing")
 
 
-@pytest.mark.parametrize(
-    ("processes", "expected"),
-    [
-        (([10, 10, 10, 10], [20, 20, 20]), [0, 1, 2]),
-        (([10, 10, 10, 10], [5, 5]), [0, 1]),
-        (([0], [1, 2]), [1, 2]),
-        (([0], [1, 1, 1]), [1, 2, 3]),
-        (([0, 0], [1, 1, 2]), [2, 3, 4]),
-        (([0], [1], [2], [3]), [3]),
-        (([1, 2, 3], [1], [3, 4]), [2, 3]),
-    ],
-    ids=["more epochs", "fewer epochs", "early", "a start", "two passes", "one epoch each", "from 1"],
-)
-def test_a_variable_numbers_the_passes_only_if_it_counts_epochs(processes: Any, expected: list[int]) -> None:
-    assert resumed_at(*processes) == expected
-
-
-@pytest.mark.parametrize("processes", [([0, 0, 0], [2]), ([0, 0], [1, 1, 1, 1]), ([0], [1, 1, 1], [3])])
-def test_a_variable_that_only_says_where_to_begin_is_refused(processes: Any) -> None:
-    with pytest.raises(ValueError, match=r"unclear at which pass .*: replica.shard\(loader, epoch=epoch\)"):
-        resumed_at(*processes)
-
-
-def test_the_note_of_an_earlier_release_is_trusted() -> None:
-    assert resumed_at([3, 3, 4], notes={"epochs of the script": "[0, 0, 2]"}) == [6, 7, 8]
+def test_a_shard_can_be_copied():
+    replica = standalone_replica()
+    shard = copy.copy(replica.shard(loader()))
+    assert (shard.batch_size, sorted(flatten(train_on(replica, shard)))) == (2, ALL)
+    replica.leave()
 
 
 @pytest.mark.parametrize("start", [0, 3])
 def test_a_run_fails_if_its_scripts_end_before_the_pass_that_it_had_come_to(start: int, clock: Clock) -> None:
-    """No variable tells the epoch. A script that begins at 0 again comes to that pass."""
+    """It loads no checkpoint. A script that begins at 0 again comes to that pass."""
     run = clock.serve(run_config(workers=1))
     (replica,) = make_replicas(run, 1)
 

@@ -17,8 +17,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 from torch.nn.utils.rnn import pack_sequence
 
+from offbeat.runtime.worker.fingerprints import differing_fields, step_fingerprints
 from offbeat.shared_steps.script import packing
-from offbeat.shared_steps.script.checksums import checksums_of, differing_fields
 from offbeat.shared_steps.script.packing import CannotTravel, Destination, KnownClasses, UnknownClass, pack, unpack
 
 pytestmark = pytest.mark.quick
@@ -90,11 +90,11 @@ def assert_same(made, original):
 
 
 @pytest.mark.parametrize("value", VALUES.values(), ids=VALUES)
-def test_values_keep_their_types_and_checksums(value):
+def test_values_keep_their_types_and_fingerprints(value):
     calls.clear()
     made = unpack(pack([value]), KNOWN)
     assert_same(made, [value])
-    assert not differing_fields(checksums_of([value]), checksums_of(made))
+    assert not differing_fields(step_fingerprints([value]), step_fingerprints(made))
     assert not calls
 
 
@@ -298,8 +298,8 @@ def test_valid_nodes_with_any_contents_make_only_what_the_reader_knows_and_run_n
     ids=["another decoder", "another dtype", "flipped", "one other image", "other labels"],
 )
 @pytest.mark.parametrize("wrap", [tuple, Plain], ids=["a tuple", "any object"])
-def test_checksums_show_other_contents_but_no_rounding(change, fields, wrap):
+def test_fingerprints_show_other_contents_but_no_rounding(change, fields, wrap):
     torch.manual_seed(0)
     batch = torch.randn(16, 3, 32, 32), torch.arange(16)
-    found = differing_fields(checksums_of([wrap(batch)]), checksums_of([wrap(change(*batch))]))
+    found = differing_fields(step_fingerprints([wrap(batch)]), step_fingerprints([wrap(change(*batch))]))
     assert found == (fields if wrap is tuple else [0] * len(fields))

@@ -459,7 +459,7 @@ class ModelSync:
             if isinstance(self.flat, BlockParameters):  # the state has only borrowed the new parameters
                 self.load(keep_gradients=True)
 
-    def await_start(self) -> None:
+    def _await_start(self) -> None:
         """Wait until the main worker has begun, unless that is this one, or this one has."""
         if self.worker.terms.worker and not self.stepped:
             with self.guard.driving():
@@ -470,7 +470,7 @@ class ModelSync:
         taken in it."""
         if self.stepped or self._is_latecomer or not self.flat.touched():
             return
-        self.await_start()
+        self._await_start()
         with self.guard.driving():
             held, x = self.flat.held, self.flat.read()
             if not self.worker.offer_initial(x):

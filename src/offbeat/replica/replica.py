@@ -45,6 +45,7 @@ from .departure import Departure
 from .edits import ParameterGuard, StepMonitor
 from .exit import ExitGuard
 from .guesses.bystanders import MetricWatch, refuse_plain_fabric
+from .guesses.own_checkpoint import loaded_into
 from .guesses.skips import Skips
 from .intervals import Intervals
 from .joining import (
@@ -185,6 +186,7 @@ class Replica(Optimizer):
         wish = choose_method(method, default, optimizer is not None, rendezvous, 1 if group is None else group.size())
 
         # the script's model and optimizer
+        loaded = loaded_into(module.parameters(), optimizer)
         cast_quantized_biases(module)
         if rendezvous.simulation:
             from .simulated.parameters import copied_parameters  # a real worker has no use for it
@@ -221,7 +223,7 @@ class Replica(Optimizer):
 
         # the parts that follow the run
         skips = Skips(worker, callable_modules(module), flat.tensors, binding.monitor)
-        self.passes = passes = Passes(worker, ranks, guard, self._sync, skips, is_alone, max_steps, rendezvous)
+        self.passes = passes = Passes(worker, ranks, guard, self._sync, skips, is_alone, max_steps, rendezvous, loaded)
         folder = worker_folder(rendezvous)
         self._files = WorkerFiles(folder, worker, binding) if folder and ranks.size == 1 else None
         holder = weakref.ref(self)  # a replica leaves its run when the script drops it

@@ -3,9 +3,12 @@
 from __future__ import annotations
 
 import contextlib
+import itertools
 import os
 import random
 from collections.abc import Callable
+from dataclasses import dataclass
+from functools import partial
 from typing import Any
 
 import pytest
@@ -16,7 +19,7 @@ from torch.utils.data import DataLoader, Dataset, TensorDataset
 import offbeat as ob
 from offbeat.replica.data import comparison
 from offbeat.replica.data.samples import sample_of
-from offbeat.runtime.protocol.accounts.samples import differences, may_differ
+from offbeat.runtime.protocol.accounts.samples import certainly_differ, differences, may_differ
 from tests.support.loaders import leave_run, make_replicas, run_config, train_step
 from tests.support.virtual_runs import Clock
 
@@ -104,8 +107,8 @@ def test_no_random_generator_changes() -> None:
 
 def test_a_loader_with_processes_is_not_read_in_this_one() -> None:
     data = Files(lambda k: torch.tensor(os.getpid()))
-    assert os.getpid() in sample_of(data, DataLoader(data))[0].numbers
-    assert os.getpid() not in sample_of(data, DataLoader(data, num_workers=1))[0].numbers
+    assert sample_of(data, DataLoader(data), None) == sample_of(data, None, None)
+    assert differences(sample_of(data, DataLoader(data, num_workers=1)), sample_of(data)) == [True]
 
 
 def test_data_that_cannot_be_read_by_number_have_no_sample() -> None:
@@ -127,19 +130,51 @@ def test_a_worker_with_other_data_is_refused(accumulate: int | None, is_late: bo
     leave_run(run, a, b)
 
 
-@pytest.mark.parametrize("doubt", ["a part agrees", "another epoch"])
-def test_a_worker_whose_data_may_differ_on_purpose_is_warned(
-    doubt: str, clock: Clock, caplog: Any, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_a_worker_whose_data_may_have_changed_with_the_epoch_is_warned(clock, caplog, monkeypatch):
     monkeypatch.setattr(comparison, "VERDICT", 0.0)  # the other worker does not answer
     run = clock.serve(run_config())
     replicas = make_replicas(run)
     for k, replica in enumerate(replicas):
-        data = Files(int, k) if doubt == "another epoch" else Files(lambda n, k=k: (n, IMAGES[n] + k))
-        for _ in replica.shard(DataLoader(data, 50), epoch=k * (doubt == "another epoch")):
+        for _ in replica.shard(DataLoader(Files(int, k), 50), epoch=k):
             train_step(replica, torch.ones(1))
     assert caplog.text.count(DIFFER) == 1
     leave_run(run, *replicas)
+
+
+@pytest.mark.parametrize("is_meant", [False, True])
+def test_other_images_with_the_same_labels_are_refused_unless_they_are_meant(is_meant, clock):
+    run = clock.serve(run_config())
+    (a,) = make_replicas(run, 1)
+    b = ob.Replica(torch.nn.Linear(1, 1), rendezvous=run.rendezvous(1, may_differ=("examples",) * is_meant))
+    ours, theirs = (DataLoader(Files(lambda n, k=k: (n, IMAGES[n] + k)), 50) for k in range(2))
+    loop = iter(a.shard(ours, epoch=0))
+    next(loop)
+    train_step(a, torch.ones(1))
+    with contextlib.nullcontext() if is_meant else pytest.raises(ValueError, match=f"{DIFFER}.*MAY_DIFFER=examples"):
+        next(iter(b.shard(theirs, epoch=0)))
+    leave_run(run, a, b)
+
+
+@dataclass
+class Example:
+    tokens: Tensor
+
+
+@pytest.mark.parametrize("has_digests", [False, True])
+@pytest.mark.parametrize(
+    "read",
+    [
+        lambda k, other: f"{'dogs' if other else 'cats'} {k}</s>",
+        lambda k, other: Example(torch.tensor([k, other])),
+        lambda k, other: (*[str(k)] * 20, other),
+    ],
+    ids=["a text with a slash", "a dataclass", "a late field"],
+)
+def test_other_examples_show_however_slowly_they_load(read, has_digests):
+    now = partial(next, itertools.count(0.0, 100.0)) if has_digests else None
+    ours, theirs = (sample_of(Files(partial(read, other=other)), now=now) for other in (0, 1))
+    assert certainly_differ(ours, theirs)
+    assert not may_differ(ours, sample_of(Files(partial(read, other=0))))
 
 
 @pytest.mark.parametrize("changes", [False, True], ids=["constant", "changed in place"])

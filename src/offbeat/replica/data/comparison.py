@@ -64,6 +64,7 @@ class DataComparison:
         self._is_main = worker.terms.worker == MAIN
         self._after_restart: Literal["warn", "stop", "accept"] = "accept" if rendezvous.data_may_differ else "stop"
         self._copy_to = rendezvous.copy_to
+        self._may_differ = "examples" in rendezvous.may_differ and not self._is_main
         self._has_told = False
         self._sampled: dict[int, Sampled] = {}  # by `id`
         self._digested: dict[int | None, float] = {}  # by the length of a pass: see `_has_digests`
@@ -97,8 +98,8 @@ class DataComparison:
         """Send a sample of the data, and wait for a while if the run has doubts about it."""
         worker, began = self._worker, self._worker.now()
         has_digests = self._has_digests(source, began)
-        is_numbers = isinstance(source.data, range)
-        sample = [] if is_numbers else self._ranks.broadcast(source.sample(worker.now if has_digests else None))
+        is_exempt = isinstance(source.data, range) or self._may_differ
+        sample = [] if is_exempt else self._ranks.broadcast(source.sample(worker.now if has_digests else None))
         is_repeatable = any(column.part == EXACT for column in sample)
         again = began + (worker.now() - began) / SAMPLING
         self._remember(source.data, again if is_repeatable else None)

@@ -22,8 +22,8 @@ import torch
 from torch import Tensor, nn
 
 from ...runtime.protocol.accounts.jobs import HelperJob, InputProblem
+from ...runtime.worker.fingerprints import differing_fields, step_fingerprints
 from ...runtime.worker.lease_book import Share
-from ...shared_steps.script.checksums import checksums_of, differing_fields
 from ...shared_steps.script.interface import JobDeclined
 from ...shared_steps.script.micro_batches import leaves_of
 from ...shared_steps.script.packing import DTYPES, CannotTravel, Destination, UnknownClass, half_of, unpack
@@ -37,7 +37,7 @@ class HelpedPass:
     """Has the micro-batches for a helper's jobs in an ``indexed`` pass, and counts those in ``share``: see `JobData`.
 
     They are always the main worker's, apart from random numbers: a job carries them to the ``model``'s device, or they come
-    from this worker's loader and match its checksums. ``needs_step``: the script's loop is its own.
+    from this worker's loader and match its fingerprints. ``needs_step``: the script's loop is its own.
     """
 
     def __init__(self, indexed: IndexedPass, share: Share, model: nn.Module, needs_step: bool) -> None:
@@ -167,11 +167,11 @@ class HelpedPass:
         if job.is_seeded:
             own = reload(step.indices, job.seed) or own
             whole = (reload(joined, job.seed) or whole) if joined else own
-        fields = differing_fields(job.checksums, checksums_of(whole)) if job.number else []
+        fields = differing_fields(job.fingerprints, step_fingerprints(whole)) if job.number else []
         if fields:
             may_be_random = not (job.is_seeded or job.has_other_data)
             seeded = reload(joined or step.indices, job.seed) if may_be_random else None
-            raise JobDeclined(InputProblem(fields, checksums_of(seeded or [])))
+            raise JobDeclined(InputProblem(fields, step_fingerprints(seeded or [])))
         return own
 
 
@@ -224,7 +224,7 @@ class OwnLoader:
         if has_waited:
             self._load()
         while (step := self._ready) is not None:
-            if self._is_slow and job.checksums and step.number == number + 1:  # it is ready for the next job
+            if self._is_slow and job.fingerprints and step.number == number + 1:  # it is ready for the next job
                 raise JobDeclined
             self._ready = None
             if step.number == number:

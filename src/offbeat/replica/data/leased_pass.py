@@ -287,12 +287,17 @@ class LeasedPass:
         self._exhausted = worker.book.voidings
         is_after_end = self.opening.limit == 0
         if not (self.indexed.is_served or is_after_end or passes.stopped()):
+            self._note_missed()
             passes.warn_once(
                 "nothing",
                 f"pass {self.opening.number} has nothing left for this worker, so the body of its loop does "
                 f"not run{passes.hint_to_catch_up}",
             )
         return None
+
+    def _note_missed(self) -> None:
+        if not self.plan.is_whole_run:  # `Replica.steps` is told where to begin
+            self.passes.note_missed_pass(self.opening.key)
 
     def _indices(self, lease: Lease) -> list[Any] | None:
         """The indices of a minibatch. None beyond the end of the pass, and for a pass whose order differs here."""
@@ -302,6 +307,7 @@ class LeasedPass:
                 self._own_only = True
                 return None
             if not (self.indexed.is_served or self.passes.has_plain_epochs):  # an integration says so in its own words
+                self._note_missed()
                 self.passes.warn_once(
                     "late",
                     f"pass {self.opening.number} was over before this worker began it, so its loop gets one "

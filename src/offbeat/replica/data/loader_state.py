@@ -45,12 +45,12 @@ class LoaderState:
     def __call__(self) -> dict[str, Any]:
         return self.loader.next_iter_state or {PLACE: [self.number, self.done, self.origin() if self.done else ""]}
 
-    def begin(self, passes: Passes, epoch: int | None, label: int | None) -> PassKey:
+    def begin(self, passes: Passes, epoch: int | None) -> PassKey:
         """Begin a pass of ``epoch``, where a loaded state says. Returns its `Passes.next_key`."""
         loader = self.loader
         state, loader.next_iter_state, loader._initial_iter_for_state_dict = loader.next_iter_state, None, False
         number, self.done, *origin = (None, 0) if state is None else state.get(PLACE) or (None, _yielded(state))
-        key = _, self.number = passes.next_key(epoch, label, number or 0)
+        key = _, self.number = passes.next_key(epoch, number or 0)
         self.origin = partial(passes.origins.text, key)
         if self.done and number == self.number:
             passes.origins.load(key, "".join(origin))

@@ -11,10 +11,13 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from typing import Any, NamedTuple, NoReturn
 
+import torch
+
 from ...errors import LinkLost, RunRefused
 from ...runtime.protocol.accounts.done import Done
 from ...runtime.protocol.accounts.minibatches import COUNTED, Lease, Opening, PassKey
-from ...runtime.protocol.accounts.note_table import MAIN_EPOCH
+from ...runtime.protocol.accounts.note_table import LOADED, MAIN_EPOCH
+from ...runtime.protocol.accounts.note_values import Loaded
 from ...runtime.protocol.accounts.requests import (
     A,
     AddPart,
@@ -31,7 +34,7 @@ from ...runtime.worker.ranks import RankGroup
 from ...runtime.worker.run_notes import RunNotes
 from ...shared_steps.script.packing import KnownClasses
 from ..exit import ExitGuard
-from ..guesses.script_epoch import ScriptEpochs, script_epoch
+from ..guesses.own_checkpoint import UNNAMED_EPOCH
 from ..guesses.skips import Skips
 from ..model_sync import ModelSync
 from ..per_worker import Kind, is_meant, with_way_out
@@ -96,8 +99,9 @@ class Passes:
         alone: bool,
         max_steps: int | None,
         rendezvous: Rendezvous,
+        loaded: Loaded,
     ) -> None:
-        """``alone``: the run has no host, and ends with this process."""
+        """``alone``: the run has no host, and ends with this process. ``loaded`` is from before the replica was made."""
         self.worker = worker
         self.ranks = ranks
         self.guard = guard
@@ -160,7 +164,8 @@ class Passes:
         self._keeps_objects = False  # see `expect_objects`
         self._resumed: Done | None = None  # see `resume`
         self._is_outrun = False  # whether the run has left the pass of that checkpoint far behind
-        self._script_epochs = ScriptEpochs()
+        self._loaded: Loaded | None = loaded  # until the first pass
+        self._has_own_checkpoint = False  # see `_compare_loaded`
         self._entered_with = 0  # the `minibatches` before the last pass
         self._counted = 0  # passes that have begun outside of any epoch
         self._current: int | None = None  # the epoch of the loop over `epochs`
@@ -407,26 +412,15 @@ class Passes:
         run = self.request(AskEpoch())
         return run.stopped or run.complete
 
-    def label(self, given: int | None) -> int | None:
-        """The `script_epoch` of a pass that has neither a ``given`` epoch nor one of `epochs`."""
-        return script_epoch() if given is None and self._current is None and not self.alone else None
-
-    def next_key(self, given: int | None, label: int | None, least: int = 0) -> PassKey:
+    def next_key(self, given: int | None, least: int = 0) -> PassKey:
         """The series and number of a pass that begins now: in the ``given`` epoch, or else in that of the loop over
-        `epochs`. Outside of epochs its `label` counts, and its number is at ``least`` this one."""
+        `epochs`. Outside of epochs, its number is at ``least`` this one."""
         index = self._current if given is None else given
         if index is None:
+            if least == 0 and self._resumed is None:
+                self._compare_loaded()
+            self._loaded = None
             number = max(self._counted, least)
-            if label is not None:
-                self.model.await_start()
-                counted = number
-                number = self._script_epochs.number(label, number, self.notes)
-                if number != counted and not self._script_epochs.is_trusted:
-                    self.warn_host(
-                        "guess",
-                        f"it resumes at pass {number}, as guessed from a variable of its script. To be sure, name the "
-                        "epoch: replica.epochs(start, stop), or replica.shard(loader, epoch=epoch)",
-                    )
             self._counted = number + 1
             return PassKey(COUNTED, number)
         if index != self._epoch:
@@ -434,6 +428,20 @@ class Passes:
             self._in_epoch = 0
         self._in_epoch += 1
         return PassKey(self._in_epoch - 1, index)
+
+    def _compare_loaded(self) -> None:
+        """Before its first pass, find out whether the main worker's script has loaded more than when the run began."""
+        if self._loaded is None or not (self.is_main and self.has_host):
+            return
+        loaded = self._loaded._replace(writes=self._loaded.writes + bool(self.model.flat.touched()))
+        first = self.notes.agree(LOADED, loaded) or loaded
+        self._has_own_checkpoint = loaded.writes > first.writes or loaded.optimizer_steps > first.optimizer_steps
+
+    def note_missed_pass(self, key: PassKey) -> None:
+        """Record that a pass was over when the script came to it. Raises `RunRefused` if the script has meant a later one."""
+        is_first = key.is_counted and not self.minibatches and torch.is_grad_enabled()
+        if is_first and self._has_own_checkpoint and self.cursor.max_steps is None:
+            self.refuse(UNNAMED_EPOCH)
 
     def repeat_epoch(self) -> None:
         """Let the next pass of the present epoch be its first one again. The last one has had no step."""

@@ -75,20 +75,20 @@ class Shard(Generic[T]):
         self._state = LoaderState.of(data, passes) if is_copied else None
 
     def __iter__(self) -> Iterator[T]:
-        iterator = self._numbered(self._passes.label(self._epoch))
+        iterator = self._numbered()
         if not self._passes.running:
             self._passes.fillers.note_iterator(iterator)
         return iterator
 
-    def _numbered(self, label: int | None) -> Generator[T]:
+    def _numbered(self) -> Generator[T]:
         """A pass gets its number when it is first read, so an iterator that is never read uses up none."""
         passes = self._passes
         skip = self._skip
         self._skip = 0
         if self._state is None:
-            key = passes.next_key(self._epoch, label)
+            key = passes.next_key(self._epoch)
         else:
-            key = self._state.begin(passes, self._epoch, label)
+            key = self._state.begin(passes, self._epoch)
             skip = skip or math.ceil(self._state.done / (self._accumulate or 1))
         begun = passes.minibatches
         yield from self._pass(key, skip)
@@ -131,7 +131,9 @@ class Shard(Generic[T]):
         return math.ceil(len(self._data) / (self._accumulate or 1))  # type: ignore[arg-type]
 
     def __getattr__(self, name: str) -> Any:
-        return getattr(self.__dict__["_data"], name)
+        if name.startswith("__") or "_data" not in vars(self):  # `copy` looks for its hooks on an empty object
+            raise AttributeError(name)
+        return getattr(self._data, name)
 
     def _training_plan(self) -> PassPlan:
         """The plan of a pass for training, within the steps that the script has set for the run."""

@@ -208,7 +208,9 @@ class JobBroker:
             if helper is not None and helper.is_introduced:  # else a `HelperLeft` is on its way
                 self._drop_offers(worker, helper.offered[:-1])
                 self._serial += 1
-                helper.offered.append(job._replace(packed=b"" if job.checksums else frame.packed, serial=self._serial))
+                helper.offered.append(
+                    job._replace(packed=b"" if job.fingerprints else frame.packed, serial=self._serial)
+                )
                 helper.offered_at = self._now()
 
     def extend(self, frame: f.ExtendJob) -> None:

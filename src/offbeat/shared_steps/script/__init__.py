@@ -12,7 +12,6 @@ has sent its part. `Replica.step` then does nothing at a helper.
     early.py          its jobs for the step after the present one
     inputs.py         how its micro-batches reach a helper
     packing.py        their bytes
-    checksums.py      their checksums, for a helper that loads its own
     helper.py         the loop of a helper
     job.py            its account of one job
     rehearsals.py     its steps without a job

@@ -1,7 +1,7 @@
 """`JobInputs`: how the main worker's micro-batches reach its helpers.
 
 A job *carries* all micro-batches of its step, as the main worker's loader has made them, so that a script can count
-their tokens. Otherwise the helper loads them itself, and the job has their checksums. A helper whose micro-batches
+their tokens. Otherwise the helper loads them itself, and the job has their fingerprints. A helper whose micro-batches
 differ gives the job back.
 
 Random masks or crops differ too. So both workers then load that step again with one seed. If they agree, the fields
@@ -16,11 +16,11 @@ from typing import Any
 import torch
 
 from ...core.seeds import derive
-from ...runtime.protocol.accounts.jobs import MOST_PACKED, HelperJob, InputProblem, StepChecksums
+from ...runtime.protocol.accounts.jobs import MOST_PACKED, HelperJob, InputProblem, StepFingerprints
+from ...runtime.worker.fingerprints import differing_fields, step_fingerprints
 from ..backoff import Backoff
 from ..dealer import Dealer
 from ..times import RunningMedian
-from .checksums import checksums_of, differing_fields
 from .interface import Reload, Script
 from .packing import CannotTravel, KnownClasses, TooLarge, pack, unpack
 
@@ -40,7 +40,7 @@ class LoadedStep:
     reload: Reload
     is_seeded: bool = False  # whether they were loaded with that seed
     packed: bytes = b""
-    checksums: StepChecksums | None = None
+    fingerprints: StepFingerprints | None = None
 
 
 class JobInputs:
@@ -66,7 +66,7 @@ class JobInputs:
 
     @property
     def packed(self) -> bytes:
-        """The micro-batches of the present step, for the jobs that have no checksums."""
+        """The micro-batches of the present step, for the jobs that have no fingerprints."""
         return self._steps[self._dealer.step].packed
 
     def begin(self, micro_batches: list[Any], reload: Reload) -> None:
@@ -90,7 +90,7 @@ class JobInputs:
             step.packed = self.pack(micro_batches)
             self._can_travel = bool(step.packed)
         if not (step.packed and all(map(self._would_carry, helpers))):
-            step.checksums = checksums_of(micro_batches)
+            step.fingerprints = step_fingerprints(micro_batches)
 
     def seed_at(self, position: int) -> int:
         """That of the step at this ``position`` in the run."""
@@ -139,13 +139,13 @@ class JobInputs:
             self._served.add(worker)
             return job
         self._served.discard(worker)
-        if step.checksums is None:  # the helper has joined during the step
-            step.checksums = checksums_of(unpack(step.packed, self._classes))
+        if step.fingerprints is None:  # the helper has joined during the step
+            step.fingerprints = step_fingerprints(unpack(step.packed, self._classes))
         unchecked = set() if step.is_seeded or helper.has_other_data else self._random
         if unchecked:  # an audit has become due only now, and is made up for
             job = job._replace(audit=None)
-        checksums = [[None if k in unchecked else each for k, each in enumerate(row)] for row in step.checksums]
-        return job._replace(checksums=checksums, is_seeded=step.is_seeded)
+        fingerprints = [[None if k in unchecked else each for k, each in enumerate(row)] for row in step.fingerprints]
+        return job._replace(fingerprints=fingerprints, is_seeded=step.is_seeded)
 
     def examine(self, worker: int, number: int, problem: InputProblem) -> None:
         """Find out why a helper has given back its job of the step with this ``number``."""
@@ -157,7 +157,7 @@ class JobInputs:
             self._warn_of_loading(f"at worker {worker}, its micro-batches have {problem.unreadable}")
             return
         seeded = step.reload(step.seed) if problem.seeded and not helper.has_other_data else None
-        if seeded is not None and not differing_fields(checksums_of(seeded), problem.seeded):
+        if seeded is not None and not differing_fields(step_fingerprints(seeded), problem.seeded):
             self._random.update(problem.fields)
             return
         helper.has_other_data = True

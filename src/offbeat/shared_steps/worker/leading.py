@@ -181,9 +181,9 @@ class LeaderEngine(MirrorEngine):
         self._coder.later(partial(self._expect, number))
 
     def give_out(self, jobs: Mapping[int, HelperJob], packed: bytes) -> None:
-        """Send ``jobs`` of one step, by helper. Those without checksums carry its ``packed`` micro-batches."""
+        """Send ``jobs`` of one step, by helper. Those without fingerprints carry its ``packed`` micro-batches."""
         self._host.jobs_given += len(jobs)
-        self._host.send(f.Jobs(dict(jobs), b"" if all(job.checksums for job in jobs.values()) else packed))
+        self._host.send(f.Jobs(dict(jobs), b"" if all(job.fingerprints for job in jobs.values()) else packed))
 
     def take_dealing(self, frame: f.JobClaim | f.ExtendJob) -> None:
         if isinstance(frame, f.JobClaim) and self._unanswered.acquire(blocking=False):

@@ -26,9 +26,8 @@ STORED = {
     "minibatch of {} examples": ["8"],
     "first step of {} examples": ["16"],
     "jobs carry their micro-batches": ["true", "false"],
-    "projected data of steps": ["[7, [[1.0, -0.5]]]"],
-    "epochs of the script": ["[1, -2, 2]"],
-    "doubt about the epochs of the script": ["[3, 4]", "null"],
+    "fingerprints of drawn data": ["[[7, null, [1.0, -0.5, 0.0, 0.0, 0.0, 0.0], 0.001]]"],
+    "loaded by the first process": ["[1, 0]"],
     "settings at the start": [
         '{"pass": 0, "optimizer": "SGD", "rates": [0.1], "initial rates": [null], "groups": [{}], "positions": [0]}'
     ],

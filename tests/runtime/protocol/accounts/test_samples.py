@@ -2,12 +2,12 @@
 
 import pytest
 
-from offbeat.runtime.protocol.accounts.samples import Column, Samples
+from offbeat.runtime.protocol.accounts.samples import ROUNDED, Column, Samples
 
 pytestmark = pytest.mark.quick
 
 INDICES = Column(0, 0.0, [1.0, 2.0])
-RIGHT, OTHER = ([INDICES, Column(1, 0.0, numbers)] for numbers in ([3.0, 4.0], [5.0, 6.0]))
+RIGHT, OTHER = ([INDICES, Column(ROUNDED, 0.0, digests)] for digests in ([3.0, 4.0], [3.0, 6.0]))
 
 
 def test_a_guest_with_other_data_that_is_first_in_a_later_pass_gets_nobody_else_blamed():

@@ -15,7 +15,10 @@ from .minibatches import Lease
 MOST_PACKED = 1 << 24
 """The most bytes of the micro-batches that a job carries."""
 MOST_FIELDS = 32
-"""A micro-batch with more entries has one checksum for all."""
+"""The most entries of a micro-batch that are compared separately."""
+SUMS = 6
+"""How many sums of floats a `Fingerprint` has."""
+Digest = Annotated[int, Meta(ge=0, lt=1 << 52)]
 Packed = Annotated[bytes, Meta(max_length=MOST_PACKED)]
 """The micro-batches of a step: see `shared_steps.script.packing`."""
 
@@ -29,15 +32,23 @@ class Role(Enum):
     HELPS = 3  # it computes jobs, and the method's server has no state for it
 
 
-class Checksum(NamedTuple):
-    """Of one field of a micro-batch: see `shared_steps.script.checksums`."""
+class Fingerprint(NamedTuple):
+    """Stands for some data when two machines compare theirs: see `runtime.worker.fingerprints`."""
 
-    digest: Annotated[int, Meta(ge=0, lt=1 << 32)]  # of what must be equal
-    sums: Annotated[list[float], Meta(max_length=16)]  # of what machines may round differently
+    digest: Digest  # of what must be equal
+    files: Digest | None  # of the files that the data name; None if there are none, or this machine lacks one
+    sums: Annotated[list[float], Meta(min_length=SUMS, max_length=SUMS)]  # of what machines may round differently
     tolerance: float  # by which each sum may differ
 
+    def matches(self, other: Fingerprint) -> bool:
+        """Whether both are of the same data, up to rounding."""
+        tolerance = max(self.tolerance, other.tolerance)
+        has_same_files = self.files == other.files or None in (self.files, other.files)
+        are_close = all(abs(a - b) <= tolerance for a, b in zip(self.sums, other.sums, strict=True))
+        return self.digest == other.digest and has_same_files and are_close
 
-StepChecksums = list[list[Checksum | None]]
+
+StepFingerprints = list[list[Fingerprint | None]]
 """By micro-batch and field. None: the field is random."""
 
 
@@ -45,7 +56,7 @@ class InputProblem(NamedTuple):
     """Why a helper cannot use the micro-batches of its job."""
 
     fields: list[Annotated[int, Meta(ge=0, lt=MOST_FIELDS)]] = []  # noqa: RUF012  # in which its own ones differ
-    seeded: StepChecksums = []  # noqa: RUF012  # of its own ones after loading them with `HelperJob.seed`, if it has
+    seeded: StepFingerprints = []  # noqa: RUF012  # of its own ones after loading them with `HelperJob.seed`, if it has
     unreadable: Annotated[str, Meta(max_length=400)] = ""  # what the packed ones have that it cannot make
 
 
@@ -69,7 +80,7 @@ class HelperJob(NamedTuple):
     half: Literal["float16", "bfloat16"] | None = (
         None  # the 16-bit dtype of its model, if a helper may put its own for that
     )
-    checksums: StepChecksums = []  # noqa: RUF012  # of the main worker's micro-batches, if the helper is to load its own
+    fingerprints: StepFingerprints = []  # noqa: RUF012  # of the main worker's micro-batches, if the helper is to load its own
     is_seeded: bool = False  # whether both load them with the seed
     has_other_data: bool = False  # whether the main worker has found that out about the helper
     is_early: bool = False  # whether it is for the step after that of its version, and is computed at an estimate

@@ -8,6 +8,7 @@ from __future__ import annotations
 from typing import Any
 
 from . import note_values as v
+from .jobs import Fingerprint
 from .notes import Lifetime, Note, Spelling, Writer
 
 # the run
@@ -45,10 +46,10 @@ STEP_SIZE = Note("first step of {} examples", int, Writer.MAIN)
 """Likewise, those in a step that has the weight 1."""
 SENDS_DATA = Note("jobs carry their micro-batches", bool, Writer.MAIN)
 """False after ``--local-data``, and in a run that a release without such jobs has begun."""
-DRAWN_DATA = Note("projected data of steps", v.DataSummary, Writer.ANY)
+DRAWN_DATA = Note("fingerprints of drawn data", list[Fingerprint], Writer.ANY)
 """See `Replica.steps`."""
-SCRIPT_EPOCHS = Note("epochs of the script", v.EpochLine, Writer.ANY)
-SCRIPT_DOUBT: Note[v.Doubt | None] = Note("doubt about the epochs of the script", v.Doubt | None, Writer.ANY)
+LOADED = Note("loaded by the first process", v.Loaded, Writer.MAIN)
+"""See `guesses.own_checkpoint`."""
 
 # optimizers and schedulers
 

@@ -53,24 +53,11 @@ class EpochEdits(NamedTuple):
     digests: dict[str, str]  # of the new values, by their object and their key in its state
 
 
-class EpochLine(NamedTuple):
-    """The first pass of the script's epoch e has the number ``origin + e * stride``."""
+class Loaded(NamedTuple):
+    """Signs of what a script has loaded before its first pass. Each is higher if it has loaded a checkpoint too."""
 
-    first: int  # the epoch with which the run has begun
-    origin: int = 0
-    stride: int = 1
-
-
-class Doubt(NamedTuple):
-    """About a variable that may not be the script's epoch."""
-
-    value: int  # its last one
-    number: int  # of the last pass with it
-
-
-class DataSummary(NamedTuple):
-    digest: int  # of what must be equal
-    projections: list[list[float]]  # of what may be rounded differently
+    writes: int  # the fewest that any parameter has had
+    optimizer_steps: int
 
 
 class PassRates(NamedTuple):

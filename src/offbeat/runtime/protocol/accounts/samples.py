@@ -1,8 +1,8 @@
 """Compares the content of the workers' data sets by a sample, since equal indices need not be equal examples.
 
-A worker reads the same few examples twice, and sums up each of their parts, such as image and label, in numbers. What
-differs between its two readings is random, as by augmentation, and sets the tolerance of the comparison. If examples are
-quick to read, the sample also has digests of many more, which show a single corrected row.
+A worker reads the same few examples twice, and takes a fingerprint of each of their parts, such as image and label. What
+differs between its two readings is random, as by augmentation, and sets the tolerance of the comparison. The sample also
+has digests of these examples after seeding, and of as many more as can be read in a second. They show a single corrected row.
 
 Data may change from pass to pass. So if a newcomer's differ from those of an earlier pass, the host asks the other workers
 for a sample of their present data. They count as other data if those have not changed, or differ in the same pass.
@@ -21,7 +21,7 @@ from .minibatches import MAIN, PassKey
 EXACT, ROUNDED = -1, -2
 """The `Column.part` of the digests: of what must be equal, and of floats and pixels."""
 SINGLES = 16
-"""The first digests are of one example each, and the others of several."""
+"""How many examples have fingerprints. Each has a digest of its own too, and further digests are of several examples."""
 LAST_BITS = 1e-12, 1e-6
 """The relative differences in a sample's numbers that come from the last bits of float32, and not from those of the sums."""
 OTHER_AFTER_RESTART = (
@@ -208,8 +208,8 @@ class Samples:
         return (
             f"the data of pass {new.number} differ: the same indices give other examples at this worker than {where}, so "
             "some are used twice and others never. All workers need the same data in the same order: copy the data files "
-            "again, sort the names of files, and set a seed before data are drawn or split. A chat template with the date "
-            "changes them too"
+            "again, sort the names of files, set a seed before data are drawn or split, and fix any date in a chat template. "
+            "If they are meant to differ, set OFFBEAT_MAY_DIFFER=examples"
         )
 
 
@@ -221,9 +221,8 @@ def _are_constant(samples: Sequence[Seen]) -> bool:
 
 
 def certainly_differ(ours: Sample, theirs: Sample) -> bool:
-    """Whether a digest of what must be equal differs, or all parts do."""
-    differing = differences(ours, theirs)
-    return any(_unequal_digests(ours, theirs, EXACT)) or (bool(differing) and all(differing))
+    """Whether a digest of what must be equal differs, or any part by more than rounding and augmentation explain."""
+    return any(_unequal_digests(ours, theirs, EXACT)) or any(differences(ours, theirs))
 
 
 def may_differ(ours: Sample, theirs: Sample) -> bool:
@@ -233,7 +232,7 @@ def may_differ(ours: Sample, theirs: Sample) -> bool:
     singles = rounded[:SINGLES]
     rounds_alike = singles.count(True) <= singles.count(False) and not _differ_in_last_bits(ours, theirs)
     has_other_floats = any(rounded) and rounds_alike
-    return has_other_floats or any(_unequal_digests(ours, theirs, EXACT)) or any(differences(ours, theirs))
+    return has_other_floats or certainly_differ(ours, theirs)
 
 
 def _differ_in_last_bits(ours: Sample, theirs: Sample) -> bool:
@@ -254,12 +253,10 @@ def _unequal_digests(ours: Sample, theirs: Sample, part: int) -> list[bool]:
 def differences(ours: Sample, theirs: Sample) -> list[bool]:
     """Whether it differs, for each part that can be compared. A part that is the same in all examples shows nothing."""
     ours, theirs = ([column for column in each if column.part >= 0] for each in (ours, theirs))
-    if [(column.part, len(column.numbers)) for column in ours] != [(c.part, len(c.numbers)) for c in theirs]:
-        return []
     parts: dict[int, bool] = {}
-    for a, b in zip(ours, theirs, strict=True):
+    for a, b in zip(ours, theirs, strict=False):
         tolerance = max(a.tolerance, b.tolerance)
-        if min(a.tolerance, b.tolerance) >= 0 and a.numbers:
+        if min(a.tolerance, b.tolerance) >= 0 and 0 < len(a.numbers) == len(b.numbers):
             count = sum(abs(x - y) > tolerance for x, y in zip(a.numbers, b.numbers, strict=True))
             differs = count >= min(2, len(a.numbers))  # a rare augmentation may hit both readings of one example
             if differs or max(a.numbers) - min(a.numbers) > tolerance:
