@@ -58,7 +58,12 @@ class EpochSums:
         return self._latest.get(worker, key).is_beyond(key)
 
     def note_taker(self, key: PassKey, worker: int) -> None:
-        """Record that a worker was given minibatches of the pass ``key``."""
+        """Record that a worker was given minibatches of the pass ``key``. A part that it has sent before lacks them, and
+        may have others in their place whose steps were lost."""
+        if self._is_beyond(worker, key) or self._latest.get(worker) == key:
+            for (summed, _), parts in self._parts.items():
+                if summed == key and worker in parts:
+                    parts[worker] = parts[worker]._replace(is_doubtful=True)
         self._takers.setdefault(key, set()).add(worker)
         if len(self._takers) > KEPT:
             del self._takers[next(iter(self._takers))]
