@@ -11,24 +11,26 @@ takes them itself, ``replaced_rule`` is the part of ``method`` that has no effec
 
 from __future__ import annotations
 
+import codecs
 import json
 import math
 import struct
 import warnings
 from array import array
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from itertools import islice
 from pathlib import Path
-from typing import Any, NamedTuple, overload
+from typing import TYPE_CHECKING, Any, NamedTuple, get_type_hints, overload
 
 import msgspec
-import torch
-from torch import Tensor
 
 from ._base import formats
 from ._base.json import dumps, numbers
 from ._base.throughput import MARKS, Throughput
 from .storage.migrations import traces as migrations
+
+if TYPE_CHECKING:
+    from torch import Tensor
 
 
 class Event(NamedTuple):
@@ -179,11 +181,19 @@ class Undo(Notice):
 
 
 Note = Incident | Evaluation | Operations | Decision | Load | Traffic | Notice
+Entry = Event | Note | dict[str, Any]
+"""What one line of a trace has. The dictionary is its header."""
 
 _COLUMNS = {name: k for k, name in enumerate(Event._fields[:-1])}
 _ROW = struct.Struct(f"{len(_COLUMNS)}d")
 _INTEGERS = ("worker", "step", "lag")  # a double holds integers up to 2**53 exactly
 _NOTICES = {kind.__name__.lower(): kind for kind in (Notice, Rollback, Undo)}
+_NOTES = {kind.__name__.lower(): kind for kind in (Incident, Evaluation, Load, Notice, Decision, Traffic, Operations)}
+_SHAPES = {
+    kind: tuple.__class_getitem__(tuple(float if hint is int else hint for hint in get_type_hints(kind).values()))
+    for kind in _NOTES.values()
+}  # the types that a line may have for the fields of each note
+_DEFAULTS = [(name, Event._field_defaults.get(name, "missing")) for name in _COLUMNS]
 _RESERVED = (
     *Event._fields,
     "incident",
@@ -196,7 +206,7 @@ _RESERVED = (
 )  # names in a line that a method's own metrics cannot have
 
 
-def line(what: Event | Note | dict[str, Any]) -> str:
+def line(what: Entry) -> str:
     """The line of a trace file for an event, a note or the header."""
     if isinstance(what, dict):
         return dumps({"format": formats.TRACE, **what})
@@ -215,7 +225,67 @@ def line(what: Event | Note | dict[str, Any]) -> str:
     return dumps({type(what).__name__.lower(): fields})
 
 
-def count(entry: Event | Note, throughput: Throughput) -> None:
+class Parser:
+    """Makes the entries of one trace from its lines, in their order. It is the inverse of `line`."""
+
+    def __init__(self) -> None:
+        self.damaged: list[int] = []
+        """The numbers of the first two lines that `intact` has left out."""
+        self._lines = 0
+        self._format = formats.number(formats.TRACE)  # the header may name an earlier one
+
+    def entry(self, text: bytes) -> Entry:
+        """The entry of a line. Raises ``ValueError`` if it has none, and `OtherVersion` for an unknown format."""
+        try:
+            fields = msgspec.json.decode(text)
+        except ValueError:  # only the standard library reads a byte order mark, and the escapes of bytes in a path
+            fields = json.loads(text)
+        try:
+            if "step" in fields:
+                return _event(fields)
+            if "format" in fields:
+                self._format = migrations.format_of(fields)
+                return {
+                    name: value for name, value in migrations.upgraded(fields, self._format).items() if name != "format"
+                }
+            return _note(migrations.upgraded(fields, self._format))
+        except (KeyError, TypeError, AttributeError, OverflowError) as error:
+            raise ValueError(repr(error)) from None
+
+    def intact(self, lines: Iterable[bytes]) -> Iterator[Entry]:
+        """The entries of those ``lines`` that are not `damaged`. Raises `OtherVersion` for an unknown format."""
+        for text in lines:
+            self._lines += 1
+            try:
+                yield self.entry(text)
+            except formats.OtherVersion:
+                raise
+            except ValueError:
+                if text.strip() and len(self.damaged) < 2:
+                    self.damaged.append(self._lines)
+
+
+def _event(fields: dict[str, Any]) -> Event:
+    row = [math.nan if (value := fields.pop(name, default)) is None else value for name, default in _DEFAULTS]
+    extra = numbers(fields.pop("extra", {}) | fields) if fields else fields
+    if not isinstance(sum(row[1:4]), int):
+        raise TypeError("worker, step and lag must be whole numbers")
+    sum(row, sum(extra.values(), 0.0))  # raises an error for what is no number
+    return Event._make((*row, extra))
+
+
+def _note(line: dict[str, Any]) -> Note:
+    name = "traffic" if "traffic" in line else next(iter(line), "")
+    kind, fields = _NOTES[name], line[name]
+    if kind is Evaluation:
+        fields["figures"] = numbers(fields["figures"])
+    make: Any = _NOTICES[fields.pop("kind")] if kind is Notice else kind
+    note: Note = make(**numbers(fields) if kind is Load else fields)
+    msgspec.convert(tuple(note), _SHAPES[kind])  # only to check them: it would make floats of integers
+    return note
+
+
+def count(entry: Entry, throughput: Throughput) -> None:
     """Add the next entry of a trace to ``throughput``."""
     if isinstance(entry, Event):
         throughput.add(entry.seconds, entry.worker, entry.compute, entry.waited, entry.extra)
@@ -241,7 +311,7 @@ class Trace(Sequence[Event]):
 
     def __init__(self, header: dict[str, Any] | None = None) -> None:
         self.header: dict[str, Any] = header or {}
-        self.cut = ""  # a message if the end of its file was damaged, and is left out
+        self.cut = ""  # a message if a part of its file was damaged, and is left out
         self._notes: list[tuple[int, Note]] = []  # each with the number of events before it
         self._rows = array("d")  # the fields of all events but ``extra``, one event after the other
         self._extra: dict[str, array[float]] = {}  # a column for each of the method's own metrics
@@ -361,6 +431,8 @@ class Trace(Sequence[Event]):
 
     def column(self, name: str) -> Tensor:
         """One quantity of all events: int64 for worker, step and lag, otherwise float64. [events]"""
+        import torch  # the watcher of a run reads its trace, and does without it
+
         if name not in self.columns:
             raise KeyError(f"the trace has no column {name!r}; it has {', '.join(self.columns)}")
         if name in _COLUMNS:
@@ -423,25 +495,21 @@ class Trace(Sequence[Event]):
         `Trace.cut` and a ``UserWarning`` report it. Blank lines are skipped. Raises ``ValueError`` for any other line
         that is not one of a trace, and `OtherVersion` for another version of the format.
         """
-        trace, format = cls(), 0  # 0: the header is yet to come
+        trace, parser, has_header = cls(), Parser(), False
         with open(path, "rb") as file:
-            for number, line in enumerate(file, start=1):
-                if not (text := line.decode("utf-8-sig", "surrogateescape").strip()):
+            for number, text in enumerate(file, start=1):
+                if not text.removeprefix(codecs.BOM_UTF8).strip():
                     continue
                 try:
-                    if not isinstance(fields := json.loads(text), dict):
-                        raise TypeError("it is not an object")
-                    if format:
-                        trace._add_line(migrations.upgraded(fields, format))
-                    else:
-                        format = migrations.format_of(fields)
-                        trace.header = migrations.upgraded(fields, format)
-                        del trace.header["format"]
+                    if isinstance(entry := parser.entry(text), dict) == has_header:
+                        raise ValueError("the header must be the first line, and no other")
+                    trace._take(entry)
+                    has_header = True
                 except formats.OtherVersion as error:
                     raise formats.OtherVersion(f"{path}: {error}") from None
-                except (ValueError, KeyError, TypeError, AttributeError, struct.error) as error:
-                    nul, unfinished = b"\0" in line, not line.endswith(b"\n")
-                    if format and isinstance(error, json.JSONDecodeError) and (nul or unfinished):
+                except ValueError as error:
+                    nul, unfinished = b"\0" in text, not text.endswith(b"\n")
+                    if has_header and (nul or unfinished):
                         trace.cut = (
                             f"{path}: line {number} {'has NUL bytes' if nul else 'is cut'}, as after a power cut, on a "
                             f"full disk, or while a run writes it; the {len(trace)} gradients before it are read, this "
@@ -457,28 +525,33 @@ class Trace(Sequence[Event]):
             raise ValueError(f"{path} is empty: it is not an {formats.TRACE!r} file")
         return trace
 
-    def _add_line(self, line: dict[str, Any]) -> None:
-        """Append the entry of a parsed line."""
-        if "incident" in line:
-            self.note(Incident(**line["incident"]))
-        elif "evaluation" in line:
-            fields = line["evaluation"]
-            self.note(Evaluation(**fields | {"figures": numbers(fields["figures"])}))
-        elif "load" in line:
-            self.note(Load(**numbers(line["load"])))  # type: ignore[arg-type]
-        elif "notice" in line and "step" not in line:
-            fields = dict(line["notice"])
-            self.note(_NOTICES[fields.pop("kind")](**fields))
-        elif "decision" in line and "step" not in line:
-            self.note(Decision(**line["decision"]))
-        elif "traffic" in line and "operations" in line:
-            self.note(Traffic(**line["traffic"]))
-        elif "operations" in line:
-            self.note(Operations(**line["operations"]))
+    def _take(self, entry: Entry) -> None:
+        if isinstance(entry, Event):
+            self.add(entry)
+        elif isinstance(entry, dict):
+            self.header = entry
         else:
-            extra = line.pop("extra", {}) | {name: line.pop(name) for name in list(line) if name not in _COLUMNS}
-            values: dict[str, Any] = numbers(line) | {name: line[name] for name in _INTEGERS}  # which must not be null
-            self.add(Event(**values, extra=numbers(extra)))
+            self.note(entry)
+
+
+def salvaged(path: Path) -> Trace:
+    """All that can be read of the trace in the file ``path``. `Trace.cut` says what is left out, or why all is.
+
+    It is for summaries and pages, to which a few lines matter little. Raises `OtherVersion` for an unknown format.
+    """
+    trace, parser = Trace(), Parser()
+    try:
+        with open(path, "rb") as file:
+            for entry in parser.intact(file):
+                trace._take(entry)
+    except formats.OtherVersion as error:
+        raise formats.OtherVersion(f"{path}: {error}") from None
+    except OSError as error:
+        trace.cut = f"{path} cannot be read: {error.strerror}"
+    if parser.damaged:
+        first, more = parser.damaged[0], " and further ones" if len(parser.damaged) > 1 else ""
+        trace.cut = f"{path} is damaged or cut in line {first}{more}; the other lines are read"
+    return trace
 
 
 def file_in(folder: Path) -> Path:

@@ -23,8 +23,6 @@ from offbeat._base import formats
 from offbeat._base.formats import OtherVersion, check
 from offbeat.cli.command import UsageError, usage_errors
 from offbeat.experiment import Comparison
-from offbeat.experiment.scores import Score
-from offbeat.experiment.script_comparison import ScriptCell, ScriptComparison, ScriptKey
 from offbeat.names import read
 from offbeat.runtime.host import snapshot
 from offbeat.runtime.host.host import Host
@@ -92,8 +90,8 @@ def test_a_trace_of_another_version_is_refused(run: Path, number: int, capsys: p
 
 
 def test_a_comparison_of_another_version_is_refused(tmp_path: Path) -> None:
-    (tmp_path / "comparison.json").write_text('{"format": "offbeat comparison 2"}')
-    with pytest.raises(OtherVersion, match=r"'offbeat comparison 2', and offbeat .* knows 'offbeat comparison 1'"):
+    (tmp_path / "comparison.json").write_text('{"format": "offbeat comparison 3"}')
+    with pytest.raises(OtherVersion, match=r"'offbeat comparison 3', and offbeat .* knows 'offbeat comparison 2'"):
         Comparison.read(tmp_path)
 
 
@@ -151,10 +149,10 @@ FIELDS = {
         "versions cells",
         "cell": "label workers seed figures failure message trace",
     },
-    "offbeat script comparison 2": {
-        "score": "source name is_higher_better",
-        "cell": "key folder curve seconds lone_step failure message warnings",
-        "key": "label workers gain seed",
+    "offbeat comparison 2": {
+        "": "format kind task methods workers seeds gradients warmup speed network faults alone parameters provenance "
+        "versions cells",
+        "cell": "label workers seed gain figures failure message curve warnings trace",
     },
     "offbeat snapshot 3": {
         "": "method default problem layout parameters whole dtype shard description seed buffers seconds incarnation "
@@ -238,14 +236,6 @@ def test_a_comparison_has_the_fields_of_its_number(tmp_path: Path) -> None:
     ob.compare(ob.Grid(("asgd",), ob.tasks.Quadratic(), (1,), (0,), gradients=2), jobs=1).write(tmp_path)
     content = json.loads((tmp_path / "comparison.json").read_text("utf-8"))
     assert {"": set(content), "cell": set(content["cells"][0])} == fields(formats.COMPARISON)
-
-
-def test_so_has_the_comparison_of_a_script(tmp_path: Path) -> None:
-    cell = ScriptCell(ScriptKey("alone", 1, 1.0, 0), "cells/alone", [(1, 0.5)], 1.0, 1.0)
-    ScriptComparison({}, Score("loss", "training loss"), [cell]).write(tmp_path)
-    content = json.loads((tmp_path / "comparison.json").read_text("utf-8"))
-    found = {"score": set(content["score"]), "cell": set(cell := content["cells"][0]), "key": set(cell["key"])}
-    assert found == fields(content["format"])
 
 
 @pytest.mark.parametrize("host", ["server", "coordinator"])

@@ -31,6 +31,7 @@ from offbeat.core.values import parse
 from offbeat.experiment import Comparison, rerun
 from offbeat.names import load, method_of
 from offbeat.tasks import TASKS
+from offbeat.watch.follow import Follower
 from offbeat.watch.status import RunStatus
 from offbeat.watch.view import View
 from tests.support.cases import matrix_except_every
@@ -239,7 +240,8 @@ def test_simulate_writes_trace_summary_and_page(capsys: pytest.CaptureFixture[st
 
 @pytest.fixture
 def _no_page(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(cli.simulate, "page", lambda result, folder: None)
+    for module in "simulate", "compare":
+        monkeypatch.setattr(f"offbeat.cli.{module}.page", lambda result, folder: None)
 
 
 @pytest.mark.usefixtures("_no_page")
@@ -297,9 +299,9 @@ def test_a_run_that_collapses_is_no_success_in_terminal_summary_or_page(capsys: 
     assert "Likely cause: momentum" in summary["message"]
     assert "Likely cause: momentum" in Path("x/index.html").read_text()
     view = View()
-    for line in Path("x/trace.jsonl").read_text().splitlines():
-        view.take(json.loads(line))
-    assert [notice["what"] for notice in view.notices] == ["alarm", "failed"]
+    for entry in Follower(Path("x")).read():
+        view.take(entry)
+    assert [notice.what for notice in view.notices] == ["alarm", "failed"]
 
 
 def test_without_matplotlib_only_the_page_is_missing(
@@ -330,12 +332,12 @@ def test_dana_learns_at_its_own_rate_and_a_collapse_is_explained(capsys: pytest.
 
 
 @pytest.mark.usefixtures("_no_page")
-def test_a_comparison_with_the_earlier_default_rate_keeps_it(capsys: pytest.CaptureFixture[str]) -> None:
+def test_a_resumed_comparison_keeps_its_rate_and_refuses_another(capsys: pytest.CaptureFixture[str]) -> None:
     argv = ["compare", *QUICK, "--methods", "gem", "--workers", "2", "--seeds", "0", "1", "--jobs", "1", "--out", "x"]
     output(capsys, *argv, "--lr", "0.05")
     whole = Comparison.read("x")
     Comparison(whole.header | {"command": " ".join(["offbeat", *argv])}, whole.cells[:1]).write("x")
-    assert cli.main(argv) == 2
+    assert cli.main(argv) == cli.main([*argv, "--resume", "--lr", "0.02"]) == 2
     output(capsys, *argv, "--resume")
     assert Comparison.read("x").table() == whole.table()
 
@@ -393,7 +395,7 @@ def test_an_interrupted_comparison_keeps_finished_runs(
     assert "x holds a comparison with warmup = " in capsys.readouterr().err
     for done_now in (1, 0):
         assert cli.main([*argv, "--resume", "--out", "x"]) == 0
-        assert capsys.readouterr().err.count("of 3 runs") == done_now
+        assert capsys.readouterr().err.count("of 3 runs;") == done_now
     assert [cell.key.seed for cell in Comparison.read("x").cells] == [0, 1, 2]
 
 

@@ -9,10 +9,11 @@ import torch
 
 import offbeat as ob
 from offbeat.cli import main
+from offbeat.cli.compare import Compare
 from offbeat.cli.flags import parse
-from offbeat.cli.simulate import Compare, Simulate
+from offbeat.cli.simulate import Simulate
 from offbeat.experiment import script_cells
-from offbeat.experiment.script_comparison import ScriptComparison
+from offbeat.experiment.script_comparison import ScriptComparison, curve_of, score_of
 
 LOOP = """
 import sys, torch, offbeat as ob
@@ -116,8 +117,8 @@ def said(capfd):
     ],
 )
 def test_a_script_may_follow_a_list_of_values(monkeypatch, command, flags, script):
-    monkeypatch.setattr("offbeat.cli.simulate.load", lambda modules: None)  # their methods would stay in this process
-    monkeypatch.setattr("offbeat.cli.simulate.method_of", lambda text: ob.GEM())
+    monkeypatch.setattr(f"{command.__module__}.load", lambda modules: None)  # their methods would stay in this process
+    monkeypatch.setattr(f"{command.__module__}.method_of", lambda text: ob.GEM())
     monkeypatch.setattr("offbeat.cli.flags.installed", lambda word: word == "gem")
     for name in "gem", "16":
         Path(name).touch()
@@ -214,14 +215,18 @@ def test_a_comparison_begins_with_the_script_alone_and_goes_on_after_an_interrup
     assert Path("starts.txt").read_text("utf-8") == "xxxx"
     comparison = ScriptComparison.read(folder)
     alone, tuned, plain, faster = comparison.rows()
-    assert [str(row) for row in (alone, tuned, faster)] == ["alone", "alone, gain 4", "all-reduce, 4 workers, gain 4"]
+    assert [str(row.cells[0].key) for row in (alone, tuned, faster)] == [
+        "alone, seed 0",
+        "alone, gain 4, seed 0",
+        "all-reduce, 4 workers, gain 4, seed 0",
+    ]
     for row in comparison.rows():
         printed = re.findall(
-            r"step (\d+): held-out (\S+)", (folder / row.cells[0].folder / "output.txt").read_text("utf-8")
+            r"step (\d+): held-out (\S+)", (folder / row.cells[0].file).with_name("output.txt").read_text("utf-8")
         )
-        assert row.curve == [(int(step), float(value)) for step, value in printed]
+        assert curve_of(row) == [(int(step), float(value)) for step, value in printed]
         assert len(printed) == 6
-    assert tuned.score < faster.score < plain.score
+    assert score_of(tuned) < score_of(faster) < score_of(plain)
     assert comparison.payoff(plain).verdict == "no faster than one machine"
     assert "only an upper bound" in text
     assert "offbeat launch --method all-reduce --workers 4 --gain 4 train.py" in text
@@ -248,10 +253,10 @@ def test_a_librarys_evaluation_is_the_score_and_its_files_go_to_the_cell(capfd, 
     comparison = ScriptComparison.read(Path("result"))
     assert comparison.score.is_higher_better == (name == "fit")
     for cell in comparison.cells:
-        folder = Path("result", cell.folder)
-        assert cell.score == float(re.search(r"last (\S+)", (folder / "output.txt").read_text("utf-8"))[1])
+        folder = Path("result", cell.file).parent
+        assert cell.figures["score"] == float(re.search(r"last (\S+)", (folder / "output.txt").read_text("utf-8"))[1])
         assert len(dict(cell.curve)) == 4
         assert all(list((folder / "files" / part).iterdir()) for part in ("output", "final"))
-        assert json.loads((folder / "summary.json").read_text("utf-8"))["figures"][name] == cell.score
+        assert json.loads((folder / "summary.json").read_text("utf-8"))["figures"][name] == cell.figures["score"]
     assert len(comparison.cells) == 2
     assert not [*Path("output").iterdir(), *Path("final").iterdir(), *Path().glob("*logs")]

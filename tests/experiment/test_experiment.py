@@ -6,6 +6,7 @@ import math
 import os
 import random
 import re
+import time
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -78,6 +79,21 @@ def test_a_damaged_comparison_is_named(comparison: Comparison, tmp_path: Path) -
     text = (tmp_path / "comparison.json").read_text()
     (tmp_path / "comparison.json").write_text(text[: len(text) // 2])
     with pytest.raises(ValueError, match=r"comparison\.json was not written by `offbeat compare`"):
+        Comparison.read(tmp_path)
+
+
+def test_a_comparison_keeps_its_table_without_its_traces(comparison: Comparison, tmp_path: Path) -> None:
+    comparison.write(tmp_path)
+    first, second, *_ = sorted((tmp_path / "traces").iterdir())
+    first.unlink()
+    second.write_bytes(second.read_bytes()[3:])
+    assert Comparison.read(tmp_path).table() == comparison.table()
+
+
+def test_a_comparison_has_no_trace_outside_of_its_folder(comparison: Comparison, tmp_path: Path) -> None:
+    comparison.write(tmp_path)
+    (path := tmp_path / "comparison.json").write_text(path.read_text().replace('"traces/', '"../'))
+    with pytest.raises(ValueError, match="is outside of its folder"):
         Comparison.read(tmp_path)
 
 
@@ -297,7 +313,7 @@ class Deadly(Quadratic):
 
 def test_the_error_for_a_process_that_has_died_names_the_cell() -> None:
     grid = Grid(("asgd",), Deadly(), workers=(2,), seeds=(1,), gradients=50)
-    with pytest.raises(CellFailed, match="asgd, 2 workers, seed 1 was lost: its process died with exit code 9"):
+    with pytest.raises(CellFailed, match="a process has died in the cell asgd, 2 workers, seed 1"):
         compare(grid, jobs=2)
 
 
@@ -310,13 +326,11 @@ def test_processes_end_if_their_parent_is_killed(processes: Processes) -> None:
     wait_until(lambda: not any(map(is_alive, children)), "their end")
 
 
-def test_the_error_for_a_task_that_cannot_be_pickled_suggests_one_process() -> None:
+def test_a_task_with_a_lambda_runs_in_other_processes() -> None:
     data = torch.zeros(8, 2), torch.zeros(8, dtype=torch.long)
     task = ob.Supervised(lambda: nn.Linear(2, 2), nn.functional.cross_entropy, data, data, batch=4)
     grid = Grid(("asgd",), task, workers=(2,), seeds=(0, 1), gradients=8, evaluations=1)
-    with pytest.raises(ValueError, match=r"lambda.*cannot.*jobs=1"):
-        compare(grid, jobs=2)
-    assert len(compare(grid, jobs=1).cells) == 2
+    assert compare(grid, jobs=2).table() == compare(grid, jobs=1).table()
 
 
 def test_by_default_there_are_as_many_processes_as_cpus_that_may_be_used(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -395,3 +409,26 @@ def test_a_long_run_reports_its_progress(monkeypatch: pytest.MonkeyPatch) -> Non
     grid, made = Grid(("asgd",), ob.tasks.Quadratic(), (2,), (0,), 3), []
     spread.run_grids([grid], lambda *_: None, [()], 1, advance=lambda key, gradients: made.append(gradients))
     assert made == [1, 2, 3]
+
+
+@dataclass(frozen=True)
+class Waiting(Quadratic):
+    """Does not end before this file exists."""
+
+    file: str = ""
+
+    def grad(self, x: Tensor, worker: int, step: int) -> tuple[Tensor, Tensor]:
+        if step == 0:
+            time.sleep(spread.REPORT_EVERY)
+        if step == 2:
+            wait_until(Path(self.file).exists, "the report")
+        return super().grad(x, worker, step)
+
+
+@pytest.mark.portable
+def test_so_does_one_in_another_process(tmp_path: Path) -> None:
+    grid, cells = Grid(("asgd",), Waiting(file=str(tmp_path / "seen")), (1,), (0,), 3), []
+    spread.run_grids(
+        [grid], lambda _, cell: cells.append(cell), [()], 2, advance=lambda *_: (tmp_path / "seen").touch()
+    )
+    assert [len(cell.trace) for cell in cells] == [3]

@@ -5,14 +5,9 @@ import re
 
 import pytest
 
+from offbeat.experiment import Cell, Comparison, Key
 from offbeat.experiment.scores import Score, number_in
-from offbeat.experiment.script_comparison import (
-    NO_FASTER,
-    ONE_SCORE,
-    ScriptCell,
-    ScriptComparison,
-    ScriptKey,
-)
+from offbeat.experiment.script_comparison import NO_FASTER, ONE_SCORE, ScriptComparison
 from offbeat.experiment.script_run import ScriptResult
 from offbeat.replica.simulated.folder import SimulationStatus
 from offbeat.trace import Event, Trace
@@ -52,13 +47,14 @@ def test_without_an_evaluation_the_score_is_the_training_loss_at_the_end(tmp_pat
 
 def comparison_of(score, seconds, lone=LONE, sign=1, tuned=None):
     def cell(label, gain, curve, seconds):
-        key = ScriptKey(label, 1 if label == "alone" else 4, gain, 0)
-        return ScriptCell(key, "", [(step, sign * value) for step, value in curve], seconds, 2.0)
+        key, curve = Key(label, 1 if label == "alone" else 4, 0, gain), [(step, sign * value) for step, value in curve]
+        return Cell(key, {"score": curve[-1][1], "seconds": seconds, "lone_step": 2.0}, "", "", Trace(), curve)
 
-    header = {"methods": {"gem": ""}, "workers": [4], "seeds": [0], "gains": [1.0, 2.0] if tuned else [1.0]}
+    header = dict.fromkeys(["gradients", "speed", "network", "faults", "script", "name"])
+    header |= {"methods": {"gem": ""}, "workers": [4], "seeds": [0], "gains": [1.0, 2.0] if tuned else [1.0]}
     cells = [cell("gem", 1.0, [(400, score)], seconds), cell("alone", 1.0, lone, 800.0)]
     cells += [cell("alone", 2.0, tuned, 800.0)] if tuned else []
-    return ScriptComparison(header, Score("evaluation", "it", sign < 0), cells)
+    return ScriptComparison(header | {"score": vars(Score("evaluation", "it", sign < 0))}, cells)
 
 
 @pytest.mark.parametrize("sign", [1, -1], ids=["a loss", "an accuracy"])
@@ -96,6 +92,8 @@ def test_one_score_at_the_end_gives_no_step():
 def test_it_is_read_as_it_was_written(tmp_path):
     (comparison := comparison_of(math.nan, math.nan)).write(tmp_path)
     assert ScriptComparison.read(tmp_path).table() == comparison.table()
+    with pytest.raises(ValueError, match="holds the comparison of a script, not of a task"):
+        Comparison.read(tmp_path)
     (tmp_path / "comparison.json").write_text('{"format": "offbeat script comparison 1"}', "utf-8")
     with pytest.raises(ValueError, match="is damaged"):
         ScriptComparison.read(tmp_path)

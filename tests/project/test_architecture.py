@@ -36,7 +36,7 @@ ALLOWED_IMPORTS: dict[str, tuple[set[str], set[str] | None]] = {
     "trace": ({"_base", "core", "storage"}, {"msgspec", "torch"}),
     "model": ({"core", "kernels", "model"}, {"torch"}),
     "tasks": ({"_base", "core", "model", "tasks"}, ANY_PACKAGE),
-    "watch": ({"_base", "tracking", "watch"}, set()),
+    "watch": ({"_base", "trace", "tracking", "watch"}, set()),
     "integrations": (
         {"_base", "compat", "core", "integrations", "ray", "replica", "runtime"},
         {"accelerate", "lightning", "ray", "torch", "transformers"},

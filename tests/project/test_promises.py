@@ -200,7 +200,7 @@ def test_the_runs_of_a_comparison_are_repeated(stored: Stored) -> None:
 @pytest.mark.parametrize("stored", [s for s in STORED if s.command[0] == "compare" and s.first], ids=str)
 def test_the_comparison_of_a_script_has_its_scores_and_gets_its_page(stored: Stored, tmp_path: Path) -> None:
     run = copy_of(stored, tmp_path)
-    assert [(row.label, round(row.score, 4)) for row in ScriptComparison.read(run).rows()] == [
+    assert [(row.label, round(row.mean["score"], 4)) for row in ScriptComparison.read(run).rows()] == [
         ("alone", 0.5589),
         ("gem", 0.6355),
     ]

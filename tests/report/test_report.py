@@ -16,7 +16,6 @@ from matplotlib.figure import Figure
 
 import offbeat as ob
 from offbeat.experiment import Comparison, Grid, compare
-from offbeat.experiment.comparison import NEEDED
 from offbeat.experiment.summaries import entries
 from offbeat.report import COLOURS, DASHES, Single, comparison_pictures, load, page
 from offbeat.report.drawing import spread_ticks, step_seconds
@@ -290,7 +289,7 @@ def test_a_written_comparison_is_valid_json(comparison: Comparison, tmp_path: Pa
     assert math.isnan(loaded.cells[0].figures["odd"])
 
 
-@pytest.mark.parametrize("name", NEEDED)
+@pytest.mark.parametrize("name", Comparison._NEEDED)
 def test_the_error_for_an_incomplete_header_names_the_missing_part(
     comparison: Comparison, tmp_path: Path, name: str
 ) -> None:
@@ -324,7 +323,7 @@ def test_a_comparison_with_any_figures_has_a_page(
 
 def test_an_interrupted_comparison_has_a_page(comparison: Comparison, tmp_path: Path) -> None:
     text = check_page(page(Comparison(comparison.header, comparison.cells[:1]), tmp_path))
-    assert "15 cells are missing" in text
+    assert "15 runs are missing" in text
 
 
 def test_many_methods_look_different(comparison: Comparison) -> None:

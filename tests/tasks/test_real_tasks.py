@@ -828,12 +828,12 @@ def test_a_translator_learns_and_reports_its_loss_and_bleu(small_data):
 
 
 @allow_unofficial_data
-def test_the_error_without_sacrebleu_names_the_package_to_install(small_data, monkeypatch):
+def test_the_error_without_sacrebleu_names_it(small_data, monkeypatch):
     task = Multi30k(batch=3, min_count=1, longest=6, eval_sentences=2, **NET)
     monkeypatch.setitem(sys.modules, "sacrebleu.metrics.bleu", None)
     x = task.x0()
     task.grad(x, 0, 0)
-    with pytest.raises(ImportError, match="pip install sacrebleu"):
+    with pytest.raises(ModuleNotFoundError, match="sacrebleu"):
         task.evaluate(x)
 
 
@@ -882,9 +882,9 @@ def test_damaged_images_and_folders_are_refused(data_folder):
         ImageNet(batch=2).x0()
 
 
-def test_the_error_without_pillow_names_the_extra_to_install(small_data, monkeypatch):
+def test_the_error_without_pillow_names_it(small_data, monkeypatch):
     monkeypatch.setitem(sys.modules, "PIL", None)
-    with pytest.raises(ImportError, match="pip install pillow"):
+    with pytest.raises(ModuleNotFoundError, match="PIL"):
         ImageNet().x0()
 
 

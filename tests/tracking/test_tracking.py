@@ -20,7 +20,7 @@ import pytest
 
 import offbeat as ob
 from offbeat.cli import main
-from offbeat.trace import Evaluation, Event, Incident, line
+from offbeat.trace import Entry, Evaluation, Event, Incident
 from offbeat.tracking import Tracker, find
 from offbeat.tracking.wandb import WandB
 from offbeat.watch import feed
@@ -28,19 +28,16 @@ from offbeat.watch.feed import Feed, Rows
 from tests.support.runs import wait_until
 
 PARAMETERS = {"method": "DanaZero(lr=0.05)", "workers": 2, "seed": 3}
-ENTRIES: list[dict[str, Any]] = [
-    json.loads(line({"method": PARAMETERS["method"]})),
-    json.loads(line(Incident(0.0, 0, "joined"))),
-]
+ENTRIES: list[Entry] = [{"method": PARAMETERS["method"]}, Incident(0.0, 0, "joined")]
 for k in range(1500):
     loss, gap = math.nan if k % 7 == 3 else 1 / (k + 1), math.nan if k < 5 else 0.1
     entry = Event(k / 10, 0, k, k % 3, gap, math.nan, loss, extra={"lr": 0.5} if k > 100 else {})
-    ENTRIES.append(json.loads(line(entry)))
+    ENTRIES.append(entry)
     if k == 1000:
-        ENTRIES.append(json.loads(line(Evaluation(100.0, 1001, {"accuracy": 0.75}))))
+        ENTRIES.append(Evaluation(100.0, 1001, {"accuracy": 0.75}))
 
 
-EVALUATION_INDEX = next(k for k, entry in enumerate(ENTRIES) if "evaluation" in entry)
+EVALUATION_INDEX = next(k for k, entry in enumerate(ENTRIES) if isinstance(entry, Evaluation))
 
 
 class UserTracker(Tracker):
@@ -77,7 +74,7 @@ def _reset(monkeypatch: pytest.MonkeyPatch) -> None:
         monkeypatch.delenv(name, raising=False)
 
 
-def track(folder: Path, *names: str, entries: Sequence[dict[str, Any]] = ENTRIES) -> None:
+def track(folder: Path, *names: str, entries: Sequence[Entry] = ENTRIES) -> None:
     """Pass the entries of a run, 100 at a time, to the trackers with these names."""
     tracked = Feed({name: find(name) for name in names}, folder, "a run", PARAMETERS)
     for k in range(0, len(entries), 100):
@@ -122,7 +119,7 @@ def test_rows_continue_if_the_trace_is_cut_and_grows_again() -> None:
 
 def test_an_evaluation_is_kept_if_later_gradients_arrived_before_it() -> None:
     """The server trains on while it evaluates, so the evaluation comes after gradients that it does not count."""
-    late = {"evaluation": {"seconds": 10.0, "gradients": 100, "figures": {"accuracy": 0.5}}}
+    late = Evaluation(10.0, 100, {"accuracy": 0.5})
     rows = Rows()
     for _ in range(2):  # the second time after a restart
         found = [row for row in rows.take([*ENTRIES[:200], late]) if "evaluation/accuracy" in row.figures]

@@ -12,12 +12,14 @@ import torch
 
 import offbeat as ob
 from offbeat import cli
+from offbeat._base import formats
 from offbeat.experiment.excerpt import Excerpt, read_bounded
 from offbeat.runtime.host import trace_writer
 from offbeat.simulator.run import Run
 from offbeat.trace import Incident, Notice, line
 from offbeat.watch import overview
-from offbeat.watch.overview import FOLDER, FORMAT, INTERVAL, KEPT, Overview, OverviewReader, stored
+from offbeat.watch.overview import FOLDER, FORMAT, INTERVAL, KEPT, OverviewReader, stored
+from offbeat.watch.view import View
 from offbeat.watch.watcher import Watcher
 from tests.support.runs import wait_until
 
@@ -40,7 +42,7 @@ def lines(first: int, last: int, loss: float = 1.0) -> str:
 @pytest.fixture
 def path(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     monkeypatch.setattr(overview, "LONG", 1000)
-    monkeypatch.setattr(overview, "SAMPLE", 200)
+    monkeypatch.setattr("offbeat.watch.view.SAMPLE", 200)
     (path := tmp_path / "trace.jsonl").write_text(lines(0, STEPS))
     return path
 
@@ -72,6 +74,16 @@ def test_the_report_and_the_live_page_do_not_read_again_what_was_read(path: Path
     assert watcher.view.gradients == STEPS + 10
 
 
+def test_a_stored_overview_keeps_the_kinds_of_notices_and_the_format_of_its_trace(path: Path) -> None:
+    notice = {"seconds": 1.0, "gradients": 9, "what": "choice", "text": "the run goes back"}
+    path.write_text(path.read_text().replace(formats.TRACE, "offbeat trace 3"))
+    for count in 1, 2:
+        with open(path, "a") as file:
+            print(json.dumps({"notice": notice}), file=file)
+        assert len(read_bounded(path).rollbacks) == count
+        assert len(stored(path.parent)[0].notices) == count
+
+
 def test_a_resumed_run_falls_back_on_an_overview_from_before_its_snapshot(path: Path) -> None:
     reader, sizes = OverviewReader(path.parent), []
     for first in range(STEPS, STEPS + 6 * int(INTERVAL), int(INTERVAL)):
@@ -79,15 +91,15 @@ def test_a_resumed_run_falls_back_on_an_overview_from_before_its_snapshot(path: 
             file.write(lines(first, first + int(INTERVAL)))
         reader.read()
         reader.store()
-        sizes.append((path.stat().st_size, reader.overview.view.gradients))
+        sizes.append((path.stat().st_size, reader.view.gradients))
     assert len(list((path.parent / FOLDER).iterdir())) == KEPT
     size, gradients = sizes[-2]
     os.truncate(path, size)
     with open(path, "a") as file:
         file.write(lines(gradients, gradients + 1000, loss=7.0))
-    assert stored(path.parent)[0].view.gradients == gradients
+    assert stored(path.parent)[0].gradients == gradients
     reader.read()
-    assert (reader.overview.view.gradients, reader.overview.view.loss) == (gradients + 1000, pytest.approx(7, abs=0.01))
+    assert (reader.view.gradients, reader.view.loss) == (gradients + 1000, pytest.approx(7, abs=0.01))
 
 
 def test_a_stored_overview_runs_no_code_and_a_damaged_one_is_ignored(path: Path) -> None:
@@ -97,18 +109,17 @@ def test_a_stored_overview_runs_no_code_and_a_damaged_one_is_ignored(path: Path)
 
     (folder := path.parent / FOLDER).mkdir()
     (folder / "1.pickle").write_bytes(pickle.dumps((FORMAT, (0, b""), Code())))
-    (folder / "2.pickle").write_bytes(pickle.dumps((FORMAT, (0, b""), Overview()))[:-9])
+    (folder / "2.pickle").write_bytes(pickle.dumps((FORMAT, (0, b""), View()))[:-9])
     assert read_bounded(path).gradients == STEPS
     assert not (path.parent / "made").exists()
 
 
 def test_an_overview_has_the_attributes_of_its_format(path: Path) -> None:
     """A stored one with others would be read wrongly, so a change of these classes needs a new `FORMAT`."""
-    known = read_bounded(path).overview
-    view, pace = known.view, known.view.throughput.workers[0]
+    view = read_bounded(path).view
+    pace = view.throughput.workers[0]
     worker, sums = view.workers[0], view.curve.at(1.0)
     objects = (
-        known,
         view,
         view.curve,
         view.timeline,
@@ -120,13 +131,13 @@ def test_an_overview_has_the_attributes_of_its_format(path: Path) -> None:
         pace.timed,
     )
     counts = [len(getattr(each, "__dict__", None) or each.__slots__) for each in objects]
-    assert (FORMAT, counts) == ("offbeat overview 5", [7, 11, 2, 4, 15, 10, 3, 8, 9, 3])
+    assert (FORMAT, counts) == ("offbeat overview 6", [15, 2, 4, 15, 10, 3, 8, 9, 3])
 
 
 def test_a_launcher_keeps_up_with_a_long_trace(path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(overview, "PAUSE", 0.01)
     with overview.kept_up(lambda: path.parent):
-        wait_until(lambda: stored(path.parent)[0].view.gradients == STEPS, "a stored overview")
+        wait_until(lambda: stored(path.parent)[0].gradients == STEPS, "a stored overview")
 
 
 @pytest.mark.parametrize("damaged", [0, 5, 450])

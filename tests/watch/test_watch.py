@@ -22,7 +22,7 @@ from prometheus_client.parser import text_string_to_metric_families
 
 import offbeat as ob
 from offbeat._base.encryption import tls_context
-from offbeat.trace import Evaluation, Event, Incident, line
+from offbeat.trace import Entry, Evaluation, Event, Incident, Parser, line
 from offbeat.watch import web
 from offbeat.watch.curve import BINS, Curve, GradientSums
 from offbeat.watch.follow import Follower, Tail
@@ -37,16 +37,20 @@ from tests.support.traces import in_rounds
 TOKEN = "a token that is a secret"
 
 
-def gradient_entry(seconds: float, worker: int = 0, step: int = 0, loss: float = 1.0, **more: Any) -> dict[str, Any]:
+def as_read(entry: Entry) -> Any:
+    return Parser().entry(line(entry).encode())
+
+
+def gradient_entry(seconds: float, worker: int = 0, step: int = 0, loss: float = 1.0, **more: Any) -> Event:
     settings: dict[str, Any] = {"lag": 1, "gap": 0.5, "normalised_gap": math.nan, "sent": 8.0} | more
-    return dict(json.loads(line(Event(seconds, worker, step, loss=loss, **settings))))
+    return as_read(Event(seconds, worker, step, loss=loss, **settings))
 
 
-def incident_entry(seconds: float, worker: int, what: str, lost: int = 0) -> dict[str, Any]:
-    return dict(json.loads(line(Incident(seconds, worker, what, lost))))
+def incident_entry(seconds: float, worker: int, what: str, lost: int = 0) -> Incident:
+    return as_read(Incident(seconds, worker, what, lost))
 
 
-def view_of(*entries: dict[str, Any]) -> View:
+def view_of(*entries: Entry) -> View:
     view = View()
     for entry in entries:
         view.take(entry)
@@ -93,11 +97,11 @@ def test_a_large_file_is_read_completely_in_pieces(tmp_path: Path) -> None:
 
 
 def test_damaged_lines_are_skipped(tmp_path: Path) -> None:
-    good = [json.dumps(gradient_entry(k)).encode() for k in range(3)]
+    good = [line(gradient_entry(k)).encode() for k in range(3)]
     (tmp_path / "trace.jsonl").write_bytes(
         b"\n".join([good[0], b'{"operations": 1}', b"\0\0\0", b"7", good[1], b"{", good[2]]) + b"\n"
     )
-    assert [entry["seconds"] for entry in Follower(tmp_path).read()] == [0, 1, 2]
+    assert [entry.seconds for entry in Follower(tmp_path).read()] == [0, 1, 2]
 
 
 # views and curves
@@ -130,17 +134,17 @@ def test_a_view_agrees_with_the_trace_of_a_simulated_run(tmp_path: Path) -> None
 def test_a_curve_of_any_length_keeps_all_sums_in_few_bins(scale: float) -> None:
     rng, curve, events = random.Random(1), Curve(), []
     for _ in range(5000):
-        events.append((rng.random() * scale, rng.choice([None, rng.random()]), rng.randrange(9)))
+        events.append((rng.random() * scale, rng.choice([math.nan, rng.random()]), rng.randrange(9)))
     for seconds, loss, lag in sorted(events, key=lambda event: event[0]):
-        curve.at(seconds).add(loss, lag, None)
+        curve.at(seconds).add(loss, lag, math.nan)
     bins = curve.until(scale)
     assert len(bins) <= BINS
     assert sum(one.gradients for one in bins) == 5000
-    assert sum(one.loss for one in bins) == pytest.approx(sum(loss for _, loss, _ in events if loss is not None))
+    assert sum(one.loss for one in bins) == pytest.approx(sum(loss for _, loss, _ in events if loss == loss))
     expected = GradientSums()
     for seconds, loss, lag in events:
         if int(seconds / curve.width) == len(bins) // 3:
-            expected.add(loss, lag, None)
+            expected.add(loss, lag, math.nan)
     third = bins[len(bins) // 3]
     assert (third.gradients, third.losses, third.lag, third.max_lag) == (
         expected.gradients,
@@ -168,7 +172,7 @@ def test_the_view_of_a_long_run_has_a_bounded_size() -> None:
         view.take(incident_entry(k, k % 40, "joined"))
         view.take(gradient_entry(k, k % 40, k))
         view.take(incident_entry(k + 0.5, k % 40, "crashed"))
-        view.take(dict(json.loads(line(Evaluation(k, k, {"accuracy": k / 3000})))))
+        view.take(as_read(Evaluation(k, k, {"accuracy": k / 3000})))
     assert len(view.incidents) == INCIDENTS
     assert len(view.evaluations) <= EVALUATIONS
     assert view.evaluations[-1][1] == 2999
@@ -187,7 +191,7 @@ def test_the_data_of_the_page_is_valid_json() -> None:
 
 
 def view_of_trace(trace: ob.Trace) -> View:
-    return view_of(*(json.loads(line(entry)) for entry in (trace.header, *trace.entries())))
+    return view_of(*(as_read(entry) for entry in (trace.header, *trace.entries())))
 
 
 def test_the_page_and_the_metrics_have_the_work_of_the_trace() -> None:
@@ -287,7 +291,7 @@ def test_prometheus_can_read_the_metrics() -> None:
         *(gradient_entry(k / 10, k % 2, k // 2, loss=0.25) for k in range(40)),
         incident_entry(4.0, 1, "crashed"),
         incident_entry(4.1, 1, "joined"),
-        dict(json.loads(line(Evaluation(4.0, 40, {'top-"1"\\': 0.5, "bad": math.nan})))),
+        as_read(Evaluation(4.0, 40, {'top-"1"\\': 0.5, "bad": math.nan})),
     )
     families = {
         family.name: family for family in text_string_to_metric_families(metrics(view, RunStatus({"seconds": 4.1})))
@@ -351,7 +355,7 @@ def test_the_page_follows_a_run_even_if_its_trace_is_cut(watch: Callable[..., Wa
     (tmp_path / "logs").mkdir()
     run = watch()
     assert json.loads(run.get()[1])["phase"] == "starting"
-    lines = [line({"method": "ASGD()"}), line(Incident(0.0, 0, "joined")), json.dumps(gradient_entry(1.0))]
+    lines = [line({"method": "ASGD()"}), line(Incident(0.0, 0, "joined")), line(gradient_entry(1.0))]
     (tmp_path / "trace.jsonl").write_text("\n".join(lines) + "\n")
     write(tmp_path, {"seconds": 1.0, "ending": "", "launched": 2, "over": False, "total": 9, "minibatches": 1})
     (tmp_path / "logs" / "launch.log").write_text("10:00:00 worker 1 was killed\n")
@@ -363,9 +367,9 @@ def test_the_page_follows_a_run_even_if_its_trace_is_cut(watch: Callable[..., Wa
     wait_until(lambda: page_has(gradients=1, method="ASGD()", alive=1, launched=2, total=9), "the first gradient")
     wait_until(lambda: page_has(log=["10:00:00 worker 1 was killed"]), "the message of the launcher")
     with open(tmp_path / "trace.jsonl", "a") as file:
-        file.write(json.dumps(gradient_entry(2.0, 0, 1)) + "\n" + line(Incident(2.5, 0, "crashed", 1)) + "\n")
+        file.write(line(gradient_entry(2.0, 0, 1)) + "\n" + line(Incident(2.5, 0, "crashed", 1)) + "\n")
     wait_until(lambda: page_has(gradients=2, alive=0, crashes=1), "the crash")
-    (tmp_path / "trace.jsonl").write_text("\n".join([*lines[:2], json.dumps(gradient_entry(1.5))]) + "\n")
+    (tmp_path / "trace.jsonl").write_text("\n".join([*lines[:2], line(gradient_entry(1.5))]) + "\n")
     wait_until(lambda: page_has(gradients=1, alive=1, crashes=0), "the restarted trace")
     write(tmp_path, {"seconds": 1.0, "over": True})
     wait_until(lambda: page_has(phase="over", over=True), "the end of the run")
@@ -484,7 +488,7 @@ def test_many_viewers_share_the_same_data(
     watch: Callable[..., WatchThread], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     run = watch()
-    (tmp_path / "trace.jsonl").write_text(line({"method": "ASGD()"}) + "\n" + json.dumps(gradient_entry(1.0)) + "\n")
+    (tmp_path / "trace.jsonl").write_text(line({"method": "ASGD()"}) + "\n" + line(gradient_entry(1.0)) + "\n")
     wait_until(lambda: json.loads(run.get()[1])["gradients"], "the gradient")
     made = list[object]()
     monkeypatch.setattr("offbeat.watch.summary.page_data", lambda *args: made.append(args) or len(made))

@@ -11,10 +11,7 @@ import re
 from .. import __version__
 
 TRACE = "offbeat trace 4"
-COMPARISON = "offbeat comparison 1"
-SCRIPT_COMPARISON = "offbeat script comparison 2"
-EARLIER_SCRIPT_COMPARISONS = ("offbeat script comparison 1",)
-"""It is read as it is. It has the values of the script's arguments, and no default adaptation."""
+COMPARISON = "offbeat comparison 2"
 SNAPSHOT = "offbeat snapshot 11"
 CHECKPOINT = "offbeat checkpoint 2"
 """The main worker's state at one step of a run with shared steps."""

@@ -14,7 +14,7 @@ from typing import NamedTuple
 from .. import __version__
 from ..core.values import unknown
 from ..launcher import head_start
-from .command import FAILED, INTERRUPTED, USAGE, Command, UsageError
+from .command import FAILED, INTERRUPTED, USAGE, Command, UsageError, lack_behind
 from .display import err, out, shown, table
 
 
@@ -42,7 +42,7 @@ COMMANDS = {
         "Train with one method on simulated workers: offbeat simulate [OPTIONS] SCRIPT [ARGUMENTS], or --task TASK.",
     ),
     "compare": CommandEntry(
-        "simulate",
+        "compare",
         "Compare",
         "Compare methods on simulated workers: offbeat compare [OPTIONS] SCRIPT [ARGUMENTS], or --task TASK.",
     ),
@@ -115,10 +115,13 @@ def main(argv: Sequence[str]) -> int:
     except UsageError as refused:
         err.print(f"offbeat: {shown(refused)}")
         return USAGE
-    except OSError as error:
-        if error.errno != errno.EIO:
+    except (OSError, ModuleNotFoundError) as error:
+        if isinstance(error, OSError) and error.errno == errno.EIO:
+            return INTERRUPTED  # the terminal is closed, so no message can be shown
+        if not (lack := lack_behind(error)):
             raise
-        return INTERRUPTED  # the terminal is closed, so no message can be shown
+        err.print(f"offbeat: {shown(lack)}")
+        return FAILED if isinstance(error, OSError) else USAGE
     except KeyboardInterrupt:
         err.print("offbeat: interrupted")
         return INTERRUPTED

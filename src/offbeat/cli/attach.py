@@ -11,6 +11,7 @@ from typing import Annotated, Any
 
 from cyclopts import Parameter
 
+from .._base.formats import OtherVersion
 from .._base.json import numbers
 from .._base.log import Lines, lines_to
 from ..tracking import find
@@ -18,7 +19,7 @@ from ..watch.status import STALE, RunStatus
 from ..watch.watcher import Watcher, check
 from ..watch.web import directions, listen, page_token
 from .board import board
-from .command import Command, Positional, usage_errors
+from .command import Command, Positional, UsageError, usage_errors
 from .display import err, show_throughput, shown
 from .flags import Trackers
 
@@ -53,6 +54,8 @@ class Attach(Command):
                     lambda: listener is not None or not watcher.status.over or watcher.read_new(),
                     lambda status: show_status(_displayed(status)) if status.content and not status.over else None,
                 )
+        except OtherVersion as error:
+            raise UsageError(f"the trace in {self.folder}: {error}") from None
         except KeyboardInterrupt:
             pass  # it ends the page, as the message above announces
         view = watcher.view
@@ -63,7 +66,7 @@ class Attach(Command):
             f"{view.crashes} crashes"
         )
         for notice in view.notices:
-            err.print(f"after {notice['gradients']:,} steps: {shown(notice['text'])}")
+            err.print(f"after {notice.gradients:,} steps: {shown(notice.text)}")
         show_throughput(view.throughput, view.header, err, watcher.status.names)
         return 0
 

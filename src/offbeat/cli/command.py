@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import errno
+import signal
 import tempfile
 from abc import ABC, abstractmethod
 from collections.abc import Iterator, Sequence
@@ -11,6 +13,17 @@ from typing import Annotated, Any, ClassVar, TypeVar
 
 PARTLY, USAGE, FAILED, INTERRUPTED = 1, 2, 3, 130
 """Exit statuses: the run is complete, but a worker has failed; bad input; the run has failed; Ctrl-C."""
+
+OPTIONAL = {
+    "matplotlib": "matplotlib",
+    "PIL": "pillow",
+    "ray": "'ray[default]' fsspec",
+    "requests": "requests truststore",
+    "sacrebleu": "sacrebleu",
+    "sklearn": "scikit-learn",
+    "truststore": "requests truststore",
+}
+"""What pip must install for each optional package that a command imports."""
 
 T = TypeVar("T")
 POSITIONAL = "positional"
@@ -47,13 +60,34 @@ class Command(ABC):
         """Run the command. Returns the exit status."""
 
 
+def lack_behind(error: BaseException) -> str:
+    """What to do about an ``error`` that comes from a missing optional package or a full disk; otherwise empty."""
+    if isinstance(error, ModuleNotFoundError) and (package := str(error.name).partition(".")[0]) in OPTIONAL:
+        return f"{package} is not installed: pip install {OPTIONAL[package]}"
+    if isinstance(error, OSError) and error.errno in (errno.ENOSPC, errno.EDQUOT, errno.EFBIG):
+        return f"the disk is full ({error}): free some space"
+    return ""
+
+
 @contextmanager
 def usage_errors() -> Iterator[None]:
     """Raise errors that bad input causes inside ``with`` as `UsageError`. Others are bugs, and keep their traceback."""
     try:
         yield
     except (ValueError, TypeError, OSError, ImportError) as error:
+        if lack_behind(error):
+            raise
         raise UsageError(str(error)) from error
+
+
+@contextmanager
+def sigterm_as_ctrl_c() -> Iterator[None]:
+    """Inside ``with``, SIGTERM raises ``KeyboardInterrupt``. Batch systems send it when a job's time is over."""
+    before = signal.signal(signal.SIGTERM, signal.default_int_handler)
+    try:
+        yield
+    finally:
+        signal.signal(signal.SIGTERM, before)
 
 
 def writable(path: Path) -> Path:

@@ -24,6 +24,7 @@ from .._base.log import printable
 from .._base.redaction import without_secrets, without_values
 from .._base.throughput import Names, Throughput, optimizer_text, percent, times
 from ..launcher.terminal import COLOUR
+from .command import lack_behind
 from .quoting import for_sh
 from .unblocked import share_a_terminal
 
@@ -46,8 +47,8 @@ class Output(Console):
             os.dup2(nowhere.fileno(), self.file.fileno())
 
 
-out = Output(width=None if sys.stdout.isatty() else 200, highlight=False)
-err = Output(stderr=True, highlight=False, soft_wrap=True)
+out = Output(width=None if sys.stdout.isatty() else 200, highlight=False, emoji=False)
+err = Output(stderr=True, highlight=False, emoji=False, soft_wrap=True)
 
 
 def shown(value: object) -> str:
@@ -65,24 +66,32 @@ def table(titles: Sequence[str], lines: Sequence[Sequence[str]], right: Sequence
     table = Table(box=None, pad_edge=False, header_style="dim", padding=(0, 2, 0, 0))
     for i, title in enumerate(titles):
         aligned = i > 0 if right is None else i in right
-        table.add_column(escape(title), justify="right" if aligned else "left")
+        table.add_column(shown(title), justify="right" if aligned else "left")
     for line in lines:
-        table.add_row(*map(escape, line))
+        table.add_row(*map(shown, line))
     return table
 
 
-def page(result: Any, folder: Path) -> None:
-    """Write the page of ``result`` into ``folder`` and print its path. If a package is missing, print how to get it."""
+@contextmanager
+def dispensable(what: str, again: str) -> Iterator[None]:
+    """Inside of ``with``, a command writes a file that it can do without. If that fails, it says ``what`` is missing and
+    how to make it ``again``, and goes on."""
     try:
+        yield
+    except (OSError, ModuleNotFoundError) as error:
+        err.print(f"no {what}: {shown(lack_behind(error) or error)}, then run {shown(again)}")
+
+
+def page(result: Any, folder: Path) -> None:
+    """Write the page of ``result`` into ``folder`` and print its path, or why there is none."""
+    with dispensable("page", f"offbeat report {shlex.quote(str(folder))}"):
         from .. import report
-    except ImportError as error:
-        err.print(f"no page: {shown(error)}, then run offbeat report {shown(shlex.quote(str(folder)))}")
-        return
-    out.print(f"page: {shown(report.page(result, folder))}", soft_wrap=True)
+
+        out.print(f"page: {shown(report.page(result, folder))}", soft_wrap=True)
 
 
 def read_for_page(path: Path) -> Trace:
-    """The trace in the file ``path``, or an excerpt of a long one. Shows its progress if that takes long."""
+    """The trace in the file ``path``, or an excerpt of a long one. Shows its progress, and what is damaged."""
     from ..experiment.excerpt import read_bounded  # imports torch
 
     due = time.perf_counter() + 5
@@ -93,7 +102,9 @@ def read_for_page(path: Path) -> Trace:
             due = time.perf_counter() + 10
             err.print(f"offbeat: reading the trace, which is needed only once: {percent(share)}")
 
-    return read_bounded(path, show_progress)
+    if (trace := read_bounded(path, show_progress)).cut:
+        err.print(f"offbeat: {shown(trace.cut)}")
+    return trace
 
 
 def show_throughput(

@@ -9,6 +9,7 @@ from pathlib import Path
 
 import torch
 
+from .._base.files import replace_text
 from .._base.json import dumps
 from .._base.throughput import LISTED, percent, times
 from ..experiment.excerpt import Excerpt
@@ -20,7 +21,8 @@ from ..simulator.run import Run
 from ..trace import Rollback, Trace, Undo, file_in
 from ..watch.status import RunStatus
 from .board import work_done
-from .display import err, out, page, read_for_page, shown
+from .command import usage_errors
+from .display import dispensable, err, out, page, read_for_page, shown
 from .flags import value_of
 
 
@@ -94,7 +96,8 @@ def show_model(folder: Path) -> None:
 def read_trace(folder: Path) -> Trace:
     """The trace of a run, or an excerpt of a long one; empty if it has none yet."""
     path = file_in(folder)
-    return read_for_page(path) if path.exists() else Trace()
+    with usage_errors():
+        return read_for_page(path) if path.exists() else Trace()
 
 
 def write_results(trace: Trace, folder: Path, command: str, model: bool, unfinished: str = "") -> None:
@@ -115,11 +118,9 @@ def write_results(trace: Trace, folder: Path, command: str, model: bool, unfinis
         "waiting": trace.throughput().waiting,
         "optimizer": trace.header.get("optimizer", ""),
     }
-    try:
-        (folder / "summary.json").write_text(dumps(summary, indent=1) + "\n", encoding="utf-8")
-        page((trace, summary), folder)
-    except OSError as error:  # the run is complete, and has its model
-        err.print(f"no summary and no page: {shown(error)}; fix this, then run offbeat report {shown(folder)}")
+    with dispensable("summary", "the command again with --resume"):  # the run has its model
+        replace_text(folder / "summary.json", dumps(summary, indent=1) + "\n")
+    page((trace, summary), folder)
 
 
 def show_failures(status: RunStatus, failed: Sequence[ProcessRecord]) -> None:

@@ -13,7 +13,7 @@ from typing import Annotated, Any, cast
 
 from cyclopts import Parameter
 
-from ..core.values import unknown
+from ..core.values import require, unknown
 from ..methods import all_methods
 from ..names import method_of, read
 from ..simulator.cluster import Cluster
@@ -57,6 +57,14 @@ Adapt = Annotated[
         help="With a named method: adapt the learning rate and the momentum of the script's optimizer to the number of "
         "workers in full, or not at all.",
         show_default="as far as that has never done harm",
+    ),
+]
+MemoryLimit = Annotated[
+    float | None,
+    Parameter(
+        metavar="GB",
+        show_default="the machine's or container's",
+        help="Main memory that the script and its workers may use. A simulation that needs more is refused.",
     ),
 ]
 Trackers = Annotated[tuple[str, ...], Parameter(metavar="TRACKER...")]
@@ -161,6 +169,13 @@ def refuse_beside_script(command: Any, argv: Sequence[str], names_method: bool, 
             )
         if not names_method and name in of_method:
             raise ValueError(f"{flag} needs --method NAME: add it, or set the value in the script")
+
+
+def require_script(command: Command, *names: str) -> None:
+    """Raise ``ValueError`` if a ``command`` without a script has set one of these fields."""
+    for name in names:
+        is_default = getattr(command, name) == getattr(type(command), name)
+        require(command, name, is_default, "is only for a script: name one after the flags")
 
 
 def _python(words: Sequence[str]) -> int:

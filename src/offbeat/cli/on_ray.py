@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import importlib.util
 import os
 import runpy
 import sys
@@ -20,8 +19,6 @@ if TYPE_CHECKING:
 
 def connect() -> None:
     """Connect to the cluster that this machine is part of. Raises `UsageError` if there is none."""
-    if importlib.util.find_spec("ray") is None:
-        raise UsageError("--on ray: Ray is not installed: pip install 'ray[default]' fsspec")
     import ray
 
     try:

@@ -76,7 +76,7 @@ class _Flags:
         self._parameters: list[inspect.Parameter] = []
         self._wants_help = wants_help
         arguments, options = Group.create_ordered("arguments"), Group.create_ordered("options")
-        groups = {}
+        groups: dict[str, Group] = {}
         for heading, names in command.GROUPS.items():
             groups |= dict.fromkeys(names.split(), Group.create_ordered(f"{heading} options"))
         hints, helps = get_type_hints(command, include_extras=True), self._helps(command)
@@ -108,7 +108,8 @@ class _Flags:
     def _part(self, prefix: str, default: Any, about: str | None, is_nested: bool) -> Getter:
         """Add the flags of a part. They have its ``prefix`` if it ``is_nested`` in another, or their names are taken."""
         cls, group = type(default), Group.create_ordered(f"{prefix} options", about or "")
-        hints, helps, make, getters = get_type_hints(cls), self._helps(cls), cls, {}
+        hints, helps, getters = get_type_hints(cls), self._helps(cls), {}
+        make: Callable[..., Any] = cls
         if isinstance(default, Method) and "lr" not in hints and (lr := rate_of(default)) is not None:
             about = "Learning rate of the method's rule or inner method, a number or a schedule."
             settings = Parameter(name="--lr", help=about, group=group, show_default=repr(lr))

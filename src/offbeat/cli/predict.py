@@ -10,6 +10,7 @@ from typing import Annotated
 
 from cyclopts import Parameter
 
+from .._base.files import replace_text
 from .._base.json import dumps
 from ..auto.choice import Automatic
 from ..core.method import Method
@@ -30,7 +31,7 @@ from ..simulator.presets import PRESETS
 from ..simulator.speedup import lengths
 from ..trace import Trace
 from .command import Command, Positional, usage_errors, writable
-from .display import counting, err, out, progress, shown, stored_command, table
+from .display import counting, dispensable, err, out, progress, shown, stored_command, table
 from .flags import ModuleNames, preset_of
 
 RecordPath = Annotated[Positional[Path], Parameter(name="RUN")]
@@ -95,9 +96,12 @@ class Predict(Command):
             "model_at_record": asdict(at_record),
             "predictions": [asdict(p) for p in predictions],
         }
-        (folder / "predict.json").write_text(dumps(result, indent=1) + "\n", encoding="utf-8")
+        replace_text(folder / "predict.json", dumps(result, indent=1) + "\n")
         if predictions:
-            _draw(record, predictions, folder)
+            with dispensable("picture", "the command again"):
+                from ..predict.picture import draw
+
+                out.print(f"picture: {shown(draw(record, predictions, folder))}", soft_wrap=True)
         return 0
 
 
@@ -283,15 +287,6 @@ def _table(predictions: Sequence[Prediction]) -> object:
         for p in predictions
     ]
     return table(titles, lines, right=(1, 2, 3, 4, 5, 7))
-
-
-def _draw(record: Fit, predictions: Sequence[Prediction], folder: Path) -> None:
-    try:
-        from ..predict.picture import draw
-    except ImportError as error:
-        err.print(f"no picture: {shown(error)}")
-        return
-    out.print(f"picture: {shown(draw(record, predictions, folder))}", soft_wrap=True)
 
 
 def _ms(seconds: float) -> str:

@@ -6,6 +6,7 @@ import contextlib
 import importlib.metadata
 import importlib.util
 import os
+import shlex
 import shutil
 import sys
 import sysconfig
@@ -72,7 +73,7 @@ def script_variables(variables: Mapping[str, str], is_trainer: bool) -> dict[str
 
 def import_variables(imports: Sequence[str], script: Sequence[str]) -> dict[str, str]:
     """The variables by which all processes of a run find the user's modules, also those beside the ``script``."""
-    variables = {"OFFBEAT_IMPORT": " ".join(imports)} if imports else {}
+    variables = {"OFFBEAT_IMPORT": shlex.join(imports)} if imports else {}
     if imports and script and script[0] != "-m":
         folder = str(Path(script[0]).resolve().parent)
         variables["PYTHONPATH"] = os.pathsep.join(filter(None, (folder, os.environ.get("PYTHONPATH", ""))))

@@ -16,6 +16,7 @@ from typing import Annotated, Literal
 from cyclopts import Parameter
 
 from .._base.cpus import cpus
+from .._base.files import replace_text
 from .._base.json import dumps
 from .._base.provenance import checkout, versions
 from ..core.problem import Problem
@@ -29,7 +30,7 @@ from ..reproduce.verdicts import verdict_table
 from ..tasks import catalogue
 from ..tasks.recipe import OnDevice, Recipe
 from .command import FAILED, Command, Positional, UsageError, usage_errors, writable
-from .display import err, out, progress, shown, stored_command, table
+from .display import dispensable, err, out, progress, shown, stored_command, table
 from .on_ray import executor
 
 ALL = "all"
@@ -176,14 +177,12 @@ class Reproduce(Command):
             "seeds": list(seeds),
             "rows": [row._asdict() for row in rows],
         }
-        stem.with_suffix(".json").write_text(dumps(content, indent=1) + "\n", encoding="utf-8")
-        try:
+        replace_text(stem.with_suffix(".json"), dumps(content, indent=1) + "\n")
+        with dispensable("picture", "the command again"):
             from ..report import png
-        except ImportError as error:
-            err.print(f"no picture: {shown(error)}")
-            return
-        stem.with_suffix(".png").write_bytes(png(lambda: study.draw(outcomes)))
-        out.print(f"picture: {shown(stem.with_suffix('.png'))}", soft_wrap=True)
+
+            stem.with_suffix(".png").write_bytes(png(lambda: study.draw(outcomes)))
+            out.print(f"picture: {shown(stem.with_suffix('.png'))}", soft_wrap=True)
 
 
 def _list_studies() -> None:

@@ -7,6 +7,7 @@ import gc
 import math
 import os
 import secrets
+import shlex
 import signal
 import sys
 import time
@@ -321,7 +322,7 @@ class Work(Command):
                 "--task, --speed and --faults are for tasks, and have no effect on a script: leave them out"
             )
         variables = {"OFFBEAT_SERVER": self.server, "OFFBEAT_WORKER": "" if self.number is None else str(self.number)}
-        variables["OFFBEAT_IMPORT"] = " ".join(self.imports)
+        variables["OFFBEAT_IMPORT"] = shlex.join(self.imports)
         variables[hash_seed.VARIABLE] = hash_seed.choose_seed("")
         os.environ.update({name: value for name, value in variables.items() if value})
         if not os.environ.get("OFFBEAT_SERVER"):

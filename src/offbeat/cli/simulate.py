@@ -2,30 +2,28 @@
 
 from __future__ import annotations
 
-import contextlib
-import json
 import math
 import os
-import shlex
-import signal
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
-from typing import Annotated, Any, ClassVar, Literal, Self
+from typing import Annotated, Any, ClassVar, Self
 
 import torch
 from cyclopts import Parameter
 
 from .. import tracking
+from .._base.files import replace_text
 from .._base.json import dumps
 from .._base.log import Lines, lines_to
 from .._base.redaction import without_values
 from ..auto.choice import Automatic
 from ..core.values import require, require_count
 from ..errors import Failure
-from ..experiment import Cell, Comparison, Grid, compare, rerun, warmed
-from ..experiment.summaries import WATCHDOG, entries, outcome
+from ..experiment import rerun, warmed
+from ..experiment.script_run import SUMMARY
+from ..experiment.summaries import WATCHDOG, entries
 from ..launcher.folder import choose, claim
 from ..names import load, method_of
 from ..replica.simulated.folder import SimulationOrder
@@ -38,7 +36,7 @@ from ..simulator.simulation import Simulation, against_alone, losses_alone
 from ..simulator.speedup import Alone, fastest_step, lengths, recipe_of
 from ..trace import Trace
 from ..watch.watcher import Watcher
-from .command import FAILED, INTERRUPTED, Command, Positional, usage_errors, writable
+from .command import FAILED, INTERRUPTED, Command, Positional, sigterm_as_ctrl_c, usage_errors, writable
 from .display import (
     counting,
     err,
@@ -55,6 +53,7 @@ from .display import (
 from .flags import (
     Adapt,
     Gain,
+    MemoryLimit,
     MethodName,
     ModuleNames,
     PresetName,
@@ -63,36 +62,15 @@ from .flags import (
     given_flags,
     preset_of,
     refuse_beside_script,
+    require_script,
     task_class,
     task_of,
     typed_variables,
     value_of,
     words_after,
 )
-from .on_ray import executor
 from .quoting import for_sh
-from .simulate_script import CURE, ScriptComparer, has_summary, identity_of, program_of, simulate_script
-
-SCRIPT_METHODS = "auto", "dana-zero", "gem", "slowmo", "pull-gossip", "all-reduce"
-"""What a script is compared with by default: whole steps, and the five papers."""
-MemoryLimit = Annotated[
-    float | None,
-    Parameter(
-        metavar="GB",
-        show_default="the machine's or container's",
-        help="Main memory that the script and its workers may use. A simulation that needs more is refused.",
-    ),
-]
-
-
-@contextlib.contextmanager
-def sigterm_as_ctrl_c() -> Iterator[None]:
-    """Inside ``with``, SIGTERM raises ``KeyboardInterrupt``. Batch systems send it when a job's time is over."""
-    before = signal.signal(signal.SIGTERM, signal.default_int_handler)
-    try:
-        yield
-    finally:
-        signal.signal(signal.SIGTERM, before)
+from .simulate_script import CURE, has_entries, identity_of, program_of, simulate_script
 
 
 @dataclass(frozen=True)
@@ -224,13 +202,14 @@ class Simulate(Command):
             name = "auto" if method is None else method.name
             default = Path("runs") / f"{name}-{Path(program.name).stem}-{workers}w"
             folder, lock = claim(
-                self.out, default, "simulate", writable, False, partial(has_summary, about=about), CURE
+                self.out, default, "simulate", writable, False, partial(has_entries, SUMMARY, about), CURE
             )
         with lock:
             result, status = simulate_script(program.with_variables(typed), method, order, folder, about)
             if len(result.trace):
                 name = result.trace.header["method"].partition("(")[0] if method is None else name
-                _show_run(name, workers, result.trace, about | result.summary(), folder, trackers)
+                _show_run(name, workers, result.trace, summary := about | result.summary())
+                _publish(result.trace, summary, folder, trackers)
             elif result.message:
                 err.print(f"offbeat: {shown(result.message)}")
         return status
@@ -240,7 +219,7 @@ class Simulate(Command):
         if self.script:
             return self._run_script(argv)
         with usage_errors():
-            _require_script(self, "trainer", "adapt", "gain", "memory")
+            require_script(self, "trainer", "adapt", "gain", "memory")
         workers = self.cluster.workers
         name = type(self.settings).name
         if "OMP_NUM_THREADS" not in os.environ:
@@ -257,7 +236,8 @@ class Simulate(Command):
                 measure = against_alone(recipe, task, self.gradients, alone)
             trackers = {tracker: tracking.find(tracker) for tracker in self.track}
             default = Path("runs") / f"{name}-{self.task}-{workers}w"
-            folder = writable(choose(self.out, default, same=_same_command(argv), cure=CURE))
+            is_same = partial(has_entries, SUMMARY, {"command": stored_command(argv)})
+            folder = writable(choose(self.out, default, same=is_same, cure=CURE))
         figures: dict[str, float] = {}
         failure, message, status, speedup = "", "", 0, None
         why_slower = ""
@@ -294,180 +274,36 @@ class Simulate(Command):
             out.print(
                 f"gradients were computed with --{way} {simulation.trace.header[way]}, measured to be the fastest"
             )
-        simulation.trace.write(folder / "trace.jsonl")
-        (folder / "summary.json").write_text(dumps(summary, indent=1) + "\n", encoding="utf-8")
         remarks = [f"speed-up over the fastest machine alone, at the same loss: {speedup}"] if speedup else []
-        _show_run(name, workers, simulation.trace, summary, folder, trackers, [*remarks, *filter(None, [why_slower])])
+        _show_run(
+            name, workers, simulation.trace, summary, [*remarks, *filter(None, [why_slower])]
+        )  # the disk may be full
+        simulation.trace.write(folder / "trace.jsonl")
+        replace_text(folder / SUMMARY, dumps(summary, indent=1) + "\n")
+        _publish(simulation.trace, summary, folder, trackers)
         return status
 
 
-def _show_run(
-    name: str,
-    workers: int,
-    trace: Trace,
-    summary: dict[str, Any],
-    folder: Path,
-    trackers: Any,
-    remarks: Sequence[str] = (),
-) -> None:
-    """Show the results of a simulation with the method ``name``, which are in ``folder``, and write its page."""
+def _show_run(name: str, workers: int, trace: Trace, summary: dict[str, Any], remarks: Sequence[str] = ()) -> None:
+    """Show the results of a simulation with the method ``name``."""
     for notice in trace.notices:
         if notice.what != "failed":
             err.print(f"offbeat: after {notice.gradients:,} gradients: {shown(notice.text)}")
-    if trackers:
-        with lines_to(Lines()):
-            Watcher(folder, trackers=trackers).run(lambda: False)
     if summary["figures"]:
         out.print(table([name, f"workers: {workers}"], entries(summary["figures"], trace)))
     show_throughput(trace.throughput(), trace.header)
     for remark in remarks:
         out.print(remark, soft_wrap=True)
+
+
+def _publish(trace: Trace, summary: dict[str, Any], folder: Path, trackers: Any) -> None:
+    """Pass the simulation that is stored in ``folder`` to the ``trackers``, write its page, and say why it has failed."""
+    if trackers:
+        with lines_to(Lines()):
+            Watcher(folder, trackers=trackers).run(lambda: False)
     page((trace, summary), folder)
     if message := summary["message"]:
         err.print(f"offbeat: {shown(message)}\nthe trace up to that point is in {shown(folder / 'trace.jsonl')}")
-
-
-def _require_script(command: Command, *names: str) -> None:
-    """Raise ``ValueError`` if a ``command`` without a script has set one of these fields."""
-    for name in names:
-        is_default = getattr(command, name) == getattr(type(command), name)
-        require(command, name, is_default, "is only for a script: name one after the flags")
-
-
-@dataclass(frozen=True)
-class Compare(Command):
-    """Compare methods on simulated workers: offbeat compare [OPTIONS] SCRIPT [ARGUMENTS], or --task TASK."""
-
-    DETAILS: ClassVar = (
-        "It simulates every combination of method, number of workers and seed, and writes a table and a page. Try "
-        "offbeat compare --methods dana-ga gem slowmo --workers 4 16 train.py.\n\n"
-        "A script is any program that offbeat launch takes. It runs once for each combination, and once alone. Its "
-        f"defaults are --methods {' '.join(SCRIPT_METHODS)} --workers 4 --seeds 0. The same command continues an "
-        "interrupted comparison."
-    )
-    YIELDING: ClassVar = (*Command.YIELDING, "trainer", "memory", "score")
-    IMPORTS_SEVERAL_FILES: ClassVar = True
-    GROUPS: ClassVar = {"script": "trainer score higher_is_better adapt gains memory", "execution": "jobs on batched"}
-
-    grid: Grid
-    """The methods, numbers of workers and seeds to compare, and the settings that they share."""
-    data: Annotated[Any, Parameter(name="task")]
-    """Settings of the task chosen with --task."""
-    task: TaskName = "digits"
-    preset: PresetName = None
-    jobs: Annotated[int | None, Parameter(show_default="one per CPU; 1 for a script")] = None
-    """Number of simulations to run in parallel. It does not affect the results of a task."""
-    on: Literal["here", "ray"] = "here"
-    """Where to run the simulations: on this machine, or on the Ray cluster that it belongs to."""
-    batched: Count = 1
-    """Compute this many gradients in one call, across all seeds. Results are reproducible bit for bit with the same
-    number. auto finds the fastest number for each number of workers, and prints it."""
-    out: Annotated[Path | None, Parameter(metavar="FOLDER", show_default="runs/compare-TASK")] = None
-    """The folder for the results, traces and report."""
-    resume: bool = False
-    """Continue an interrupted comparison of the same grid: keep its finished runs, and do only the remaining ones."""
-    imports: ModuleNames = ()
-    trainer: bool = False
-    """Run an unchanged program that uses a Hugging Face Trainer, as offbeat launch does."""
-    score: Annotated[
-        str | None, Parameter(metavar="PATTERN", show_default="the last evaluation, or else the training loss")
-    ] = None
-    """Take the score from the last line of the script's output that matches this regular expression: the number in its
-    first group, or else the one that follows, as in --score "val loss"."""
-    higher_is_better: bool = False
-    """With --score: the higher number wins, as for an accuracy."""
-    adapt: Adapt = False
-    gains: tuple[float, ...] = (1.0,)
-    """Factors of the script's learning rate to try, with each method and for the script alone. They take the place of the
-    default adaptation."""
-    memory: MemoryLimit = None
-    script: tuple[str, ...] = ()
-
-    def __post_init__(self) -> None:
-        is_valid = len(set(self.gains)) == len(self.gains) > 0 and all(0 < gain < math.inf for gain in self.gains)
-        require(self, "gains", is_valid, "must be different finite numbers above 0")
-        require(self, "memory", self.memory is None or self.memory > 0, "must be above 0 GB")
-        require(self, "jobs", self.jobs is None or self.jobs >= 1, "must be at least 1")
-
-    @classmethod
-    def defaults(cls, argv: Sequence[str]) -> Self:
-        load(words_after(argv, "--import"))
-        preset = preset_of(value_of(argv, "--preset", ""))
-        cluster = preset() if preset else None
-        settings = {n: getattr(cluster, n) for n in ("speed", "network", "faults")} if cluster else {}
-        return cls(grid=Grid(lr=None, **settings), data=task_class(value_of(argv, "--task", cls.task))())
-
-    def _run_script(self, argv: Sequence[str]) -> int:
-        given = given_flags(argv, self.script)
-        with usage_errors():
-            refuse_beside_script(self, argv, True, "task lr momentum weight_decay warmup evaluations batched on")
-            require(self, "higher_is_better", self.score is not None or not self.higher_is_better, "needs --score")
-            defaults: dict[str, Any] = {"methods": SCRIPT_METHODS, "workers": (4,), "seeds": (0,)}
-            grid = replace(self.grid, **{name: value for name, value in defaults.items() if name not in given})
-            program = program_of(self.script, self.trainer, self.imports, self.memory)
-            header = {
-                **identity_of(argv, program, self.imports),
-                "is_trainer": self.trainer,
-                "pattern": self.score,
-                "is_higher_better": self.higher_is_better,
-                "gradients": grid.gradients if "gradients" in given else None,
-                "adapts": self.adapt if {"adapt", "gains"} & given.keys() else None,
-                "gains": list(self.gains),
-                "imports": list(self.imports),
-            }
-            methods = {str(text): method_of(str(text)) for text in grid.methods}
-            comparer = ScriptComparer(program, methods, grid, header, self.jobs or 1)
-        return comparer.run(self.out, self.resume)
-
-    @sigterm_as_ctrl_c()
-    def run(self, argv: Sequence[str]) -> int:
-        if self.script:
-            return self._run_script(argv)
-        with usage_errors():
-            _require_script(self, "trainer", "score", "higher_is_better", "adapt", "gains", "memory")
-            grid = replace(self.grid, task=self.data)
-            default = Path("runs") / f"compare-{self.task}"
-            folder = choose(self.out, default, self.resume, _same_command(argv, methods=grid.settings), CURE)
-            if self.resume and grid.lr is None:
-                grid = _with_stored_rate(grid, folder)
-            header = {"command": stored_command(argv), **grid.header()}
-            writable(folder)
-            comparison = Comparison(header, _finished_cells(folder, header) if self.resume else [])
-            where = None if self.on == "here" else executor()
-        keys, kept = grid.keys, {cell.key for cell in comparison.cells}
-        try:
-            with progress((len(keys) - len(kept)) * grid.gradients) as show_progress:
-
-                def watch(cell: Cell) -> None:
-                    nonlocal comparison
-                    done = {c.key: c for c in (*comparison.cells, cell)}
-                    cells = [done[key] for key in keys if key in done]
-                    larger = Comparison(header, cells)
-                    larger.write(folder, [cell])
-                    comparison = larger  # only now, because an interruption may prevent the write
-                    ended = f"{cell.key}: {outcome(cell.figures, cell.failure)}"
-                    gradients = (len(cells) - len(kept)) * grid.gradients
-                    show_progress(gradients, f", {len(cells)} of {len(keys)} runs; {ended}")
-
-                compare(grid, jobs=self.jobs, batched=self.batched, watch=watch, done=kept, executor=where)
-        finally:
-            cells = comparison.cells
-            if 0 < len(cells) < len(keys):
-                err.print(
-                    f"{len(cells)} of {len(keys)} runs are kept: offbeat report {shown(shlex.quote(str(folder)))} "
-                    "shows them, and --resume adds the others"
-                )
-        titles, *lines = comparison.table()
-        out.print(table(titles, lines))
-        if self.batched == AUTO:
-            for workers in grid.workers:
-                count = max((cell.trace.header["batched"] for cell in cells if cell.key.workers == workers), default=1)
-                out.print(f"gradients of {workers} workers were computed {count} at a time, measured to be the fastest")
-        out.print("The throughput counts gradients per second, whatever the loss. It is no speed-up.", soft_wrap=True)
-        for explanation in comparison.explanations():
-            out.print(shown(explanation), soft_wrap=True)
-        page(comparison, folder)
-        return 0
 
 
 @dataclass(frozen=True)
@@ -510,39 +346,5 @@ class ReportCommand(Command):
             from .. import report
 
             result = report.load(self.folder, read_for_page)
-        page(result, writable(self.folder))
+        out.print(f"page: {shown(report.page(result, writable(self.folder)))}", soft_wrap=True)
         return 0
-
-
-def _finished_cells(folder: Path, header: dict[str, Any]) -> list[Cell]:
-    """The cells in ``folder``. Raises ``ValueError`` if it holds anything else than the comparison of ``header``."""
-    if not (folder / "comparison.json").exists():
-        choose(folder, folder, cure=CURE)
-        return []
-    earlier = Comparison.read(folder)
-    for name, value in json.loads(dumps(header)).items():
-        if name != "command" and earlier.header.get(name) != value:
-            raise ValueError(
-                f"{folder} holds a comparison with {name} = {earlier.header.get(name)}, not {value}: {CURE}"
-            )
-    return list(earlier.cells)
-
-
-def _with_stored_rate(grid: Grid, folder: Path) -> Grid:
-    """``grid`` with one rate for all methods, if the comparison in ``folder`` has that default of releases up to 0.10."""
-    shared = replace(grid, lr=Grid.lr)
-    return shared if _has_entries(folder, methods=shared.settings) else grid
-
-
-def _same_command(argv: Sequence[str], **entries: object) -> Callable[[Path], bool]:
-    """A function that returns whether a folder has the results of this same command, which would be equal again."""
-    return partial(_has_entries, command=stored_command(argv), **entries)
-
-
-def _has_entries(folder: Path, /, **entries: object) -> bool:
-    """Whether the summary or the comparison in ``folder`` has these ``entries``."""
-    for name in ("summary.json", "comparison.json"):
-        with contextlib.suppress(OSError, ValueError, AttributeError):
-            if entries.items() <= json.loads((folder / name).read_text(encoding="utf-8")).items():
-                return True
-    return False

@@ -5,7 +5,8 @@ comparison = compare(grid, jobs=2)
 comparison.write("runs/first")
 """
 
-from .comparison import Cell, Comparison, ComparisonRow, Key
+from .cells import Cell, Key
+from .comparison import Comparison, ComparisonRow
 from .grid import Grid, warmed
 from .processes import CellFailed, compare, run_grids
 from .reruns import rerun

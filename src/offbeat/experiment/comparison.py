@@ -1,41 +1,28 @@
-"""The results of a grid: its cells, their metrics over seeds, and the folder that holds them."""
+"""The results of a comparison: its cells, their metrics over seeds, and whether a stored one can be continued."""
 
 from __future__ import annotations
 
-import hashlib
 import json
 import math
-import re
-from collections import Counter
-from collections.abc import Collection, Iterator, Mapping, Sequence
-from contextlib import contextmanager
-from dataclasses import dataclass
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, replace
 from itertools import product
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any, ClassVar, NamedTuple, Self
 
 import torch
 
-from .._base import formats
-from .._base.files import replace_text
-from .._base.json import dumps, numbers
-from ..trace import Trace
-from .summaries import show
+from .._base.json import dumps
+from ..names import read
+from . import store
+from .cells import Cell, Key
+from .summaries import learns, show
 
-NEEDED = (
-    "task",
-    "methods",
-    "workers",
-    "seeds",
-    "gradients",
-    "warmup",
-    "speed",
-    "network",
-    "faults",
-    "alone",
-    "parameters",
-)
-"""Entries that the header of a comparison must have."""
+NEEDED = ("methods", "workers", "seeds", "gradients", "speed", "network", "faults")
+"""Entries that the header of any comparison must have."""
+VALUES = ("task", "methods", "speed", "network", "faults")
+"""Entries of a header that have the ``repr`` of values. A later release may write more fields for the same value."""
 TITLES = {
     "train_loss": "train loss",
     "validation_loss": "validation loss",
@@ -47,32 +34,6 @@ TITLES = {
 """Column titles of figures, if they differ from the figure's name."""
 
 
-class Key(NamedTuple):
-    """The place of a cell in its grid."""
-
-    label: str
-    workers: int
-    seed: int
-
-    def __str__(self) -> str:
-        return f"{self.label}, {self.workers} worker{'s' if self.workers > 1 else ''}, seed {self.seed}"
-
-
-@dataclass(frozen=True)
-class Cell:
-    """The result of one run of a grid: one method, with one number of workers and one seed."""
-
-    key: Key
-    figures: dict[str, float]
-    """`Run.summary`; empty if the run failed."""
-    failure: str
-    """The name of the `Failure` that ended it; empty if none did."""
-    message: str
-    """The message of the failure."""
-    trace: Trace
-    """All events; of a failed run, those until the failure."""
-
-
 class ComparisonRow(NamedTuple):
     """The cells of one method with one number of workers, over all seeds."""
 
@@ -81,6 +42,7 @@ class ComparisonRow(NamedTuple):
     cells: list[Cell]
     mean: dict[str, float]  # over the seeds that finished; empty if none did
     spread: dict[str, float]  # sample standard deviation over the seeds that finished; empty if fewer than two did
+    gain: float = 1.0  # the factor for a script's learning rate
 
     @property
     def failed(self) -> list[Cell]:
@@ -108,6 +70,29 @@ class Comparison:
     cells: Sequence[Cell]
     """The runs that are done, in the order of the grid."""
 
+    _KIND: ClassVar[str] = "task"
+    _NEEDED: ClassVar[tuple[str, ...]] = (*NEEDED, "task", "warmup", "alone", "parameters")
+    _SHARED: ClassVar[tuple[str, ...]] = ("task", *NEEDED, "warmup", "parameters", "provenance")
+    """The settings in which a comparison must equal one that it continues. Versions may differ: each trace has its own."""
+
+    @property
+    def keys(self) -> list[Key]:
+        """All cells that it is to have, in order."""
+        return [Key(*key) for key in product(*(self.header[name] for name in ("methods", "workers", "seeds")))]
+
+    @property
+    def missing(self) -> list[Key]:
+        """The cells that have yet to run."""
+        done = {cell.key for cell in self.cells}
+        return [key for key in self.keys if key not in done]
+
+    @property
+    def main_figure(self) -> str:
+        """The name of the metric by which its rows are ranked."""
+        if figures := self.figures:
+            return figures[0]
+        return "train_loss" if any(learns(cell.trace) for cell in self.cells) else "gradients_per_second"
+
     @property
     def figures(self) -> list[str]:
         """The names of the task's own metrics, the most important one first."""
@@ -121,12 +106,12 @@ class Comparison:
         the grid has no such cell, it is relative to a single worker that never waits. It says nothing about the loss.
         """
         done = {cell.key: cell for cell in self.cells}
+        places: dict[tuple[str, int, float], list[Cell]] = {}
+        for key in filter(done.__contains__, self.keys):
+            places.setdefault((key.label, key.workers, key.gain), []).append(done[key])
         rows = []
-        for label, workers in product(self.header["methods"], self.header["workers"]):
-            cells = [done[key] for s in self.header["seeds"] if (key := Key(label, workers, s)) in done]
-            figures = [
-                cell.figures | {"throughput": self._throughput(cell, done)} for cell in cells if not cell.failure
-            ]
+        for (label, workers, gain), cells in places.items():
+            figures = [self._figures_of(cell, done) for cell in cells if not cell.failure]
             columns = {
                 name: torch.tensor([f[name] for f in figures], dtype=torch.float64)
                 for name in (figures[0] if figures else ())
@@ -135,13 +120,23 @@ class Comparison:
             mean = {name: float(values.mean()) for name, values in columns.items()}
             deviations = {name: float(values.std()) for name, values in columns.items() if len(values) > 1}
             spread = {name: value for name, value in deviations.items() if math.isfinite(value)}
-            rows.append(ComparisonRow(label, workers, cells, mean, spread))
-        return [row for row in rows if row.cells]
+            rows.append(ComparisonRow(label, workers, cells, mean, spread, gain))
+        return rows
 
-    def _throughput(self, cell: Cell, done: Mapping[Key, Cell]) -> float:
+    def _figures_of(self, cell: Cell, done: Mapping[Key, Cell]) -> dict[str, float]:
         one = done.get(cell.key._replace(workers=1))
         alone = one.figures["gradients_per_second"] if one and one.figures else self.header["alone"][str(cell.key.seed)]
-        return cell.figures["gradients_per_second"] / float(alone)
+        return cell.figures | {"throughput": cell.figures["gradients_per_second"] / float(alone)}
+
+    def best(self, rows: Sequence[ComparisonRow]) -> ComparisonRow | None:
+        """The one of ``rows`` with the best `main_figure` and no failed run; None if there is none."""
+        name, choose = self.main_figure, max if self._is_higher_better else min
+        whole = (row for row in rows if not row.collapsed and math.isfinite(row.mean.get(name, math.nan)))
+        return choose(whole, key=lambda row: row.mean[name], default=None)
+
+    @property
+    def _is_higher_better(self) -> bool:
+        return self.main_figure in ("accuracy", "gradients_per_second")
 
     def table(self) -> list[list[str]]:
         """The rows as text, the titles first. A spread follows a plus-minus sign."""
@@ -159,6 +154,13 @@ class Comparison:
             lines.append([row.label, str(row.workers), *texts, failed])
         return lines if any(line[-1] for line in lines[1:]) else [line[:-1] for line in lines]
 
+    def notes(self) -> list[str]:
+        """What a reader of the `table` must know."""
+        return [
+            "The figures are means over the seeds that finished, ± the sample standard deviation.",
+            "The throughput counts gradients per second against one worker, whatever the loss. It is no speed-up.",
+        ]
+
     def explanations(self) -> list[str]:
         """For each row of the `table` with a failed run: what has happened in the first one, and what to try."""
         texts = []
@@ -174,59 +176,47 @@ class Comparison:
         ``new`` are the cells whose traces are not there yet (None: all). An interruption leaves the previous
         ``comparison.json``.
         """
-        folder = Path(folder)
-        (folder / "traces").mkdir(parents=True, exist_ok=True)
-        cells, stems = [], stems_of({*self.header.get("methods", ()), *(cell.key.label for cell in self.cells)})
-        for cell in self.cells:
-            path = f"traces/{stems[cell.key.label]}-{cell.key.workers}w-seed{cell.key.seed}.jsonl"
-            if new is None or cell in new or not (folder / path).exists():
-                cell.trace.write(folder / path)
-            entry = {"figures": cell.figures, "failure": cell.failure, "message": cell.message, "trace": path}
-            cells.append(cell.key._asdict() | entry)
-        text = dumps({"format": formats.COMPARISON, **self.header, "cells": cells}, indent=1)
-        replace_text(folder / "comparison.json", text)
+        store.write(Path(folder), {"kind": self._KIND, **self.header}, self.cells, new)
 
     @classmethod
-    def read(cls, folder: str | Path) -> Comparison:
+    def read(cls, folder: str | Path) -> Self:
         """The comparison that `write` has written into ``folder``. Raises ``ValueError`` if it is damaged."""
-        path = Path(folder) / "comparison.json"
-        with explaining_damage(path):
-            header = json.loads(path.read_text(encoding="utf-8"))
-            if not formats.check(header.pop("format"), formats.COMPARISON, str(path)):
-                raise ValueError(f"its format is not {formats.COMPARISON!r}")
-            if absent := {*NEEDED} - header.keys():
+        header = store.content_of(folder := Path(folder))
+        if (kind := header.pop("kind", cls._KIND)) != cls._KIND:
+            raise ValueError(
+                f"{folder} holds the comparison of a {kind}, not of a {cls._KIND}: offbeat report shows it"
+            )
+        with store.explaining_damage(folder):
+            if absent := {*cls._NEEDED} - header.keys():
                 raise ValueError(f"its header has no {', '.join(sorted(absent))}")
-            cells = []
-            for entry in header.pop("cells"):
-                key = Key(entry["label"], entry["workers"], entry["seed"])
-                trace = Trace.read(path.parent / entry["trace"])
-                cells.append(Cell(key, numbers(entry["figures"]), entry["failure"], entry["message"], trace))
-        return cls(header, cells)
+            comparison = cls(header, [store.cell_of(entry, folder) for entry in header.pop("cells")])
+            comparison.rows()
+        return comparison
+
+    def with_cell(self, cell: Cell) -> Self:
+        """This comparison with one more ``cell``, which replaces any other with its key."""
+        cells = {each.key: each for each in (*self.cells, cell)}
+        ordered = [cells.pop(key) for key in self.keys if key in cells]
+        return replace(self, cells=[*ordered, *cells.values()])
+
+    def difference(self, folder: Path) -> str:
+        """What the run in ``folder`` is, if it is no comparison whose cells this one can use; otherwise empty."""
+        stored = store.content_of(folder) if (folder / store.FILE).is_file() else {}
+        return self._difference(stored) if stored.get("kind") == self._KIND else "another kind of run"
+
+    def _difference(self, stored: Mapping[str, Any]) -> str:
+        ours = json.loads(dumps(self.header))
+        for name in self._SHARED:
+            theirs = stored.get(name)
+            if theirs != ours[name] and not (name in VALUES and as_written_now(theirs) == ours[name]):
+                return f"a comparison with {name} = {theirs}, not {ours[name]}"
+        return ""
 
 
-@contextmanager
-def explaining_damage(path: Path) -> Iterator[None]:
-    """Inside of ``with``, an error in the content of a comparison's file becomes a ``ValueError`` that names it."""
-    try:
-        yield
-    except formats.OtherVersion:
-        raise
-    except (ValueError, KeyError, TypeError, AttributeError) as error:
-        raise ValueError(
-            f"{path} was not written by `offbeat compare`, or is damaged: {error!r}; run it again"
-        ) from None
-
-
-def digest(text: str) -> str:
-    """Eight characters that tell ``text`` from others that begin alike."""
-    return hashlib.sha256(text.encode(errors="backslashreplace")).hexdigest()[:8]
-
-
-def stems_of(labels: Collection[str]) -> dict[str, str]:
-    """Each of the ``labels`` as a part of a file name. They differ also on a file system that ignores case."""
-    plain = {label: re.sub(r"[^\w.=-]+", "_", label).strip("_")[:100] for label in labels}
-    uses = Counter(stem.casefold() for stem in plain.values())
-    return {
-        label: stem if uses[stem.casefold()] == 1 and len(stem.encode()) <= 200 else f"{stem[:40]}+{digest(label)}"
-        for label, stem in plain.items()
-    }
+def as_written_now(stored: Any) -> Any:
+    """A ``stored`` ``repr``, or each one of a dictionary, as this release writes it; unchanged if it cannot be read."""
+    if isinstance(stored, dict):
+        return {label: as_written_now(text) for label, text in stored.items()}
+    with suppress(ValueError):
+        return repr(read(str(stored)))
+    return stored

@@ -25,7 +25,7 @@ from ..simulator.network import Network
 from ..simulator.simulation import Simulation
 from ..simulator.speed import Gamma, Speed
 from ..tasks import Digits
-from .comparison import Key, digest
+from .cells import Key, digest
 from .threads import torch_threads
 
 LONGEST_LABEL = 60

@@ -2,21 +2,17 @@
 
 from __future__ import annotations
 
-import multiprocessing
 import os
-import pickle
 import signal
 import threading
 import time
-import traceback
 from collections.abc import Callable, Collection, Generator, Iterator, Sequence
 from contextlib import closing, contextmanager, nullcontext
 from functools import partial
-from multiprocessing.connection import Connection, wait
-from multiprocessing.process import BaseProcess
-from typing import Any, NamedTuple, Protocol, cast
+from multiprocessing.connection import Connection, Pipe, wait
+from typing import Any, NamedTuple, Protocol
 
-import torch
+import loky
 
 from .._base.cpus import cpus
 from ..errors import Failure
@@ -24,12 +20,15 @@ from ..simulator.gradients import Count, check_batched
 from ..simulator.run import Run
 from ..simulator.simulation import Simulation, run_all
 from ..trace import Event
-from .comparison import Cell, Comparison, Key
+from .cells import Cell, Key
+from .comparison import Comparison
 from .grid import Grid
 from .threads import torch_threads
 
 REPORT_EVERY = 1.0
 """Seconds between two reports on the progress of a cell."""
+PAUSE = 0.05
+"""Seconds between two looks at the cells that run in other processes."""
 
 
 class Future(Protocol):
@@ -151,12 +150,13 @@ Results = Generator[tuple[int, list[Cell]]]
 
 
 def _run_group(grid: Grid, group: CellGroup, advance: Advance = _ignore) -> list[Cell]:
-    """Run the cells of a group."""
-    runs = [grid.simulation(key, group.batch_sizes[key.workers]) for key in group.keys]
-    if advance is not _ignore:
-        for key, run in zip(group.keys, runs, strict=True):
-            _report_progress(run, partial(advance, key))
-    return [_as_cell(key, run) for key, run in zip(group.keys, run_all(runs), strict=True)]
+    """Run the cells of a group. They get one thread wherever they run, since the last bits of a sum depend on that."""
+    with torch_threads(1):
+        runs = [grid.simulation(key, group.batch_sizes[key.workers]) for key in group.keys]
+        if advance is not _ignore:
+            for key, run in zip(group.keys, runs, strict=True):
+                _report_progress(run, partial(advance, key))
+        return [_as_cell(key, run) for key, run in zip(group.keys, run_all(runs), strict=True)]
 
 
 def _report_progress(simulation: Simulation, report: Callable[[int], None]) -> None:
@@ -180,118 +180,73 @@ def _as_cell(key: Key, run: Run | Failure) -> Cell:
 
 
 def _run_here(grids: Sequence[Grid], work: list[CellGroup], advance: Advance) -> Results:
-    """Run one group after the other in this process, with one thread as in `_run_in_processes`."""
-    with torch_threads(1):
-        for group in work:
-            yield group.grid_index, _run_group(grids[group.grid_index], group, advance)
-
-
-def _run_in_processes(grids: Sequence[Grid], work: list[CellGroup], jobs: int, advance: Advance) -> Results:
-    """Run the groups in ``jobs`` processes. Each has its own pipe, which shows which cell a dead process had."""
-    context = multiprocessing.get_context("spawn")
-    left = work[::-1]
-    processes = {}
-    busy: dict[Connection, CellGroup] = {}
-    try:
-        for _ in range(min(jobs, len(left))):
-            link, far_end = context.Pipe()
-            process = context.Process(target=_serve, args=(far_end, grids), daemon=True)
-            with _no_interrupt():
-                _start(process)
-            processes[link] = process
-            far_end.close()
-            busy[link] = left.pop()
-            link.send(busy[link])
-        while busy:
-            for link in cast(list[Connection], wait(list(busy))):
-                group = busy.pop(link)
-                try:
-                    answer = link.recv()
-                    if isinstance(answer, tuple):  # only its progress
-                        busy[link] = group
-                    elif left:
-                        busy[link] = left.pop()
-                        link.send(busy[link])
-                except (EOFError, OSError):
-                    processes[link].join()
-                    status = processes[link].exitcode
-                    why = "it may have run out of memory" if status and status < 0 else "see its output above"
-                    event = f"its process died with exit code {status}"
-                    raise CellFailed(f"the cell {_names(busy.get(link, group))} was lost: {event}; {why}") from None
-                if isinstance(answer, str):
-                    raise CellFailed(f"the cell {_names(group)} failed:\n{answer}")
-                if isinstance(answer, tuple):
-                    advance(*answer)
-                else:
-                    yield group.grid_index, answer
-    finally:
-        for process in processes.values():
-            process.terminate()
-        for process in processes.values():
-            process.join()
+    """Run one group after the other in this process."""
+    for group in work:
+        yield group.grid_index, _run_group(grids[group.grid_index], group, advance)
 
 
 def _run_by_executor(grids: Sequence[Grid], work: list[CellGroup], executor: Executor) -> Results:
     """Run the groups by ``executor``."""
     batch = getattr(executor, "batch", nullcontext)  # submitit then submits them as one job array
     with batch():
-        left = [(executor.submit(_run_remotely, grids[group.grid_index], group), group) for group in work]
+        futures = [executor.submit(_run_group, grids[group.grid_index], group) for group in work]
+    yield from _as_finished(futures, work, partial(time.sleep, PAUSE))
+
+
+def _run_in_processes(grids: Sequence[Grid], work: list[CellGroup], jobs: int, advance: Advance) -> Results:
+    """Run the groups in a pool of ``jobs`` processes. Each gets the grids once, and a pipe for its progress."""
+    link, far_end = Pipe()
+
+    def pause() -> None:
+        if link.poll(PAUSE):
+            advance(*link.recv())
+
+    pool = loky.ProcessPoolExecutor(min(jobs, len(work)) or 1, initializer=_join_pool, initargs=(grids, far_end))
+    with link, far_end:
+        try:
+            with _no_interrupt():
+                futures = [pool.submit(_run_in_pool, group) for group in work]
+            yield from _as_finished(futures, work, pause)
+        finally:
+            pool.shutdown(kill_workers=True)
+
+
+def _as_finished(futures: Sequence[Future], work: list[CellGroup], pause: Callable[[], None]) -> Results:
+    """The results of the ``futures``, one for each group of the ``work``, in the order in which they are finished."""
+    left = dict(enumerate(work))
     while left:
-        ready = [(future, group) for future, group in left if future.done()]
-        left = [pair for pair in left if pair not in ready]
-        for future, group in ready:
+        pause()
+        for index in [index for index in left if futures[index].done()]:
+            group = left.pop(index)
             try:
-                yield group.grid_index, future.result()
+                cells = futures[index].result()
             except Exception as error:
-                raise CellFailed(f"the cell {_names(group)} failed: {error}") from error
-        if not ready:
-            time.sleep(0.05)
+                names = " and ".join(map(str, group.keys))
+                if isinstance(error, loky.process_executor.TerminatedWorkerError):
+                    cause = "It may have run out of memory, so try fewer jobs"
+                    raise CellFailed(f"a process has died in the cell {names}, or in one beside it. {cause}") from error
+                raise CellFailed(f"the cell {names} failed: {error.__cause__ or error}") from error
+            yield group.grid_index, cells
 
 
-def _run_remotely(grid: Grid, group: CellGroup) -> list[Cell]:
-    """Run a group in a process of the executor."""
-    with torch_threads(1):
-        return _run_group(grid, group)
+_of_pool: dict[str, Any] = {}
+"""In a process of the pool: the ``grids``, and the ``link`` to its parent."""
 
 
-def _start(process: BaseProcess) -> None:
-    """Start ``process``, which gets a copy of the grid. Raises ``ValueError`` for a grid that cannot be pickled."""
-    try:
-        process.start()
-    except (pickle.PicklingError, AttributeError, TypeError) as error:
-        raise ValueError(
-            f"the grid cannot be sent to another process: {error}. A lambda or a function within a function cannot be "
-            "sent: define it at the top of a module (def net(): ...), or run all cells in this process with jobs=1"
-        ) from error
+def _join_pool(grids: Sequence[Grid], link: Connection) -> None:
+    """Prepare a process of the pool. It ends when its parent does, which cannot see to that if it is killed."""
 
+    def end_with_parent() -> None:
+        wait([link])  # the parent never sends anything
+        os._exit(1)
 
-def _names(group: CellGroup) -> str:
-    return " and ".join(map(str, group.keys))
-
-
-def _serve(link: Connection, grids: Sequence[Grid]) -> None:
-    """Run the groups that arrive over ``link``, until it is closed. This is the main loop of a process."""
     signal.signal(signal.SIGINT, signal.SIG_IGN)
-    threading.Thread(target=_end_with_parent, daemon=True).start()
-    torch.set_num_threads(1)
-    while True:
-        try:
-            group = link.recv()
-        except EOFError:
-            return
-        try:
-            answer: list[Cell] | str = _run_group(grids[group.grid_index], group, lambda *made: link.send(made))
-        except Exception:
-            answer = traceback.format_exc()
-        link.send(answer)
+    threading.Thread(target=end_with_parent, daemon=True).start()
+    _of_pool.update(grids=grids, link=link)
 
 
-def _end_with_parent() -> None:
-    """End this process when its parent ends. A parent that is killed cannot do so itself."""
-    parent = multiprocessing.parent_process()
-    assert parent is not None
-    parent.join()
-    os._exit(1)
+def _run_in_pool(group: CellGroup) -> list[Cell]:
+    return _run_group(_of_pool["grids"][group.grid_index], group, lambda *progress: _of_pool["link"].send(progress))
 
 
 @contextmanager

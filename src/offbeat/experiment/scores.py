@@ -12,6 +12,7 @@ from typing import Literal
 
 import torch
 
+from .cells import Curve
 from .script_run import OUTPUT, ScriptResult, is_own_line
 
 NUMBER = re.compile(r"(?<![\w.])[-+]?(?:(?:\d+\.?\d*|\.\d+)(?:e[-+]?\d+)?|nan\b|inf\b)", re.IGNORECASE)
@@ -22,9 +23,6 @@ NO_LOSS = (
     "the script reports neither an evaluation nor a loss, so its runs cannot be compared. Pass the loss to its step, as "
     'in replica.step(loss), or name a number that it prints, as in --score "accuracy (\\S+)"'
 )
-
-Curve = list[tuple[int, float]]
-"""Scores, each with the steps that the script had taken. The last one is the result."""
 
 
 @dataclass(frozen=True)

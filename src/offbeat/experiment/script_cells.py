@@ -8,35 +8,32 @@ import shutil
 import time
 from collections import deque
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass, replace
+from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 
 from .._base.children import TICK
 from ..core.method import Local, Method
-from ..replica.simulated.folder import SimulationOrder, SimulationStatus
+from ..replica.simulated.folder import TRACE, SimulationOrder, SimulationStatus
 from ..simulator.cluster import Cluster
 from ..simulator.speed import Fixed
 from ..simulator.speedup import fastest_step
-from .comparison import stems_of
+from .cells import ALONE, Cell, Key, stems_of
 from .scores import Score
-from .script_comparison import ALONE, ScriptCell, ScriptComparison, ScriptKey
-from .script_run import CRASHED, REFUSED, ScriptProcess, UserProgram
-
-UNFINISHED = CRASHED, REFUSED
-"""The failures of cells that are tried again when a comparison goes on. Any other one is a result."""
+from .script_comparison import UNFINISHED, ScriptComparison
+from .script_run import REFUSED, ScriptProcess, UserProgram
 
 
 class AloneFailed(Exception):
     """The script has no score when it runs alone, so that no other cell is worth running."""
 
-    def __init__(self, cell: ScriptCell) -> None:
+    def __init__(self, cell: Cell) -> None:
         super().__init__(cell.message)
         self.cell = cell
 
 
 @dataclass(frozen=True)
 class ScriptCells:
-    """How the cells of a ``comparison`` are run. Each finished one is added to it, and written into ``folder``."""
+    """How the cells of a ``comparison`` are run. Each has a folder in ``folder``. The first one sets its score."""
 
     comparison: ScriptComparison
     folder: Path
@@ -44,25 +41,15 @@ class ScriptCells:
     methods: Mapping[str, Method]
     cluster: Callable[[int], Cluster]  # for a number of workers
     order: SimulationOrder  # apart from what differs between cells
-    pattern: str | None  # see `Score.of`
-    is_higher_better: bool
-
-    @property
-    def missing(self) -> list[ScriptKey]:
-        done = {cell.key for cell in self.comparison.cells if cell.failure not in UNFINISHED}
-        return [key for key in self.comparison.keys if key not in done]
 
     def run(
-        self,
-        jobs: int,
-        on_cell: Callable[[ScriptCell], None],
-        on_wait: Callable[[ScriptKey, SimulationStatus | None], None],
+        self, jobs: int, on_cell: Callable[[Cell], None], on_wait: Callable[[Key, SimulationStatus | None], None]
     ) -> None:
-        """Run the `missing` cells, ``jobs`` at a time. Raises `AloneFailed`.
+        """Run the missing cells, ``jobs`` at a time. Raises `AloneFailed`.
 
         ``on_cell`` gets each finished cell, and ``on_wait`` the status of a running one, about once a second.
         """
-        queue, running, due = deque(self.missing), dict[ScriptKey, ScriptProcess](), 0.0
+        queue, running, due = deque(self.comparison.missing), dict[Key, ScriptProcess](), 0.0
         try:
             while queue or running:
                 while queue and len(running) < (1 if self.comparison.score is None else jobs):
@@ -79,11 +66,11 @@ class ScriptCells:
                 process.child.kill()
                 process.child.wait()
 
-    def _lone_step(self, key: ScriptKey) -> float:
+    def _lone_step(self, key: Key) -> float:
         workers = max(self.comparison.header["workers"]) if key.label == ALONE else key.workers
         return fastest_step(self.cluster(workers), key.seed)
 
-    def _start(self, key: ScriptKey) -> ScriptProcess:
+    def _start(self, key: Key) -> ScriptProcess:
         folder = self.folder / self._name(key)
         shutil.rmtree(folder, ignore_errors=True)  # a program might continue from the files of an interrupted run
         folder.mkdir(parents=True)
@@ -93,23 +80,24 @@ class ScriptCells:
         order = replace(order, adapts=False if is_alone else order.adapts)
         return ScriptProcess(self.programs[key.label], None if is_alone else self.methods[key.label], order, folder)
 
-    def _name(self, key: ScriptKey) -> str:
+    def _name(self, key: Key) -> str:
         stem = stems_of({ALONE, *self.methods, *(cell.key.label for cell in self.comparison.cells)})[key.label]
         return f"cells/{stem}-{key.workers}w-gain{key.gain!r}-seed{key.seed}".replace(".0-seed", "-seed")
 
-    def _finish(self, key: ScriptKey, process: ScriptProcess) -> ScriptCell:
-        comparison = self.comparison
-        result = process.result(command=comparison.header["command"])
-        score = comparison.score or Score.of(result, self.pattern, self.is_higher_better)
+    def _finish(self, key: Key, process: ScriptProcess) -> Cell:
+        header = self.comparison.header
+        result = process.result(command=header["command"])
+        score = self.comparison.score or Score.of(result, header["pattern"], header["is_higher_better"])
         curve, failure, message = score.curve(result, process.folder), result.failure, result.message
         if not (curve or failure):
             failure, message = REFUSED, score.lack(process.folder)
-        seconds, warnings = result.status.figures.get("seconds", math.nan), _without_numbers(result.status.warnings)
-        cell = ScriptCell(key, self._name(key), curve, seconds, self._lone_step(key), failure, message, warnings)
-        if comparison.score is None and failure in UNFINISHED:
+        figures = {"seconds": result.status.figures.get("seconds", math.nan), "lone_step": self._lone_step(key)}
+        figures |= {"score": curve[-1][1]} if curve else {}
+        warnings, file = _without_numbers(result.status.warnings), f"{self._name(key)}/{TRACE}"
+        cell = Cell(key, figures, failure, message, result.trace, curve, warnings, file)
+        if self.comparison.score is None and failure in UNFINISHED:
             raise AloneFailed(cell)
-        comparison.score, comparison.cells = score, [*(old for old in comparison.cells if old.key != key), cell]
-        comparison.write(self.folder)
+        header["score"] = asdict(score)
         return cell
 
 

@@ -19,7 +19,7 @@ from ..core.method import Method
 from ..replica.simulated import folder as files
 from ..replica.simulated.folder import TRACE, SimulationOrder, SimulationStatus
 from ..runtime.host.model_file import MODEL
-from ..trace import Trace
+from ..trace import Trace, salvaged
 from .summaries import WATCHDOG
 
 OUTPUT, SUMMARY, LAST_WORDS = "output.txt", "summary.json", ".last-words.json"
@@ -99,7 +99,7 @@ class ScriptProcess:
         """Once the process has ended, read its results, and write their summary with further entries ``about`` it."""
         status, words = self.status, last_words.LastWords.take(self.folder / LAST_WORDS)
         files.clear(self.folder)
-        trace = Trace.read(self.folder / TRACE) if status is not None and status.has_ended else Trace()
+        trace = salvaged(self.folder / TRACE) if status is not None and status.has_ended else Trace()
         result = ScriptResult(trace, status or SimulationStatus(), *self._failure(status, trace, words.refusal))
         if len(trace):
             replace_text(self.folder / SUMMARY, dumps(about | result.summary(), indent=1) + "\n")

@@ -15,7 +15,7 @@ from ..core.problem import Problem
 from ..core.rates import rate_of, with_rate
 from ..core.schedule import Schedule
 from ..core.values import refuse, require
-from .comparison import Cell
+from .cells import Cell
 from .grid import Grid
 from .processes import compare
 

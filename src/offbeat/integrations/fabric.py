@@ -24,11 +24,8 @@ if TYPE_CHECKING:
 else:
     is_separate = "lightning_fabric" in sys.modules and "lightning.fabric" not in sys.modules
     package = "lightning_fabric" if is_separate or not find_spec("lightning") else "lightning.fabric"
-    try:
-        FabricBase = import_module(package).Fabric
-        rank_zero_only = import_module(f"{package}.utilities.rank_zero").rank_zero_only
-    except ImportError as error:
-        raise ImportError(f"{error}: this Fabric needs pip install lightning") from error
+    FabricBase = import_module(package).Fabric
+    rank_zero_only = import_module(f"{package}.utilities.rank_zero").rank_zero_only
 
 
 class Fabric(FabricBase):

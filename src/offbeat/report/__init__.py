@@ -3,11 +3,6 @@
 Other modules of the library import this package only when they need it, because matplotlib is an optional dependency.
 """
 
-try:
-    import matplotlib  # noqa: F401
-except ImportError as error:
-    raise ImportError("pictures need matplotlib: pip install matplotlib") from error
-
 from .drawing import label_ends
 from .pages import Single, load, page
 from .theme import COLOURS, DASHES, FAINT, INK, LINE, PAPER, Look, canvas, png, styles

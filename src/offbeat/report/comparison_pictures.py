@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import math
+from functools import partial
 
 import numpy as np
 from matplotlib.figure import Figure
 
 from ..experiment import Comparison
+from ..experiment.summaries import learns
 from .drawing import (
     CROSS,
     add_legend,
@@ -26,7 +28,35 @@ from .drawing import (
     upper_limit,
     workers_text,
 )
+from .markup import Drawings
 from .theme import LINE, canvas, styles
+
+
+def drawings_of(comparison: Comparison) -> Drawings:
+    """The pictures of the comparison's page."""
+    name, clock, drawings = comparison.main_figure, clock_name(comparison.header), Drawings()
+    subject = {"accuracy": "accuracy", "gradients_per_second": "speed"}.get(name, "loss")
+    if not comparison.figures or len(comparison.header["workers"]) > 1:  # else each method would be a single dot
+        drawings[f"{subject}-over-workers"] = (
+            f"{final_name(name)} over the number of workers: mean over the seeds, bars as long as the "
+            "sample standard deviation. A cross at the bottom is a run that failed.",
+            partial(over_workers, comparison, name),
+        )
+    if comparison.figures:
+        caption = f"{name.capitalize()} of the model, over {clock}: mean over the seeds."
+        drawings[f"{subject}-over-time"] = caption, partial(over_time, comparison, name)
+    if any(learns(cell.trace) for cell in comparison.cells):
+        drawings["loss"] = (
+            f"Training loss, a running mean over the minibatches and the seeds, over {clock} and "
+            "over gradients. A thin line that ends in a cross is a run that failed.",
+            partial(losses, comparison),
+        )
+    drawings["staleness"] = (
+        "How stale the gradients were: updates of the server's model between reading and applying (lag), "
+        "and how far it moved meanwhile, per parameter (gap). Darker colours mean more workers.",
+        partial(staleness, comparison),
+    )
+    return drawings
 
 
 def over_workers(comparison: Comparison, name: str) -> Figure:

@@ -12,6 +12,7 @@ from matplotlib.figure import Figure
 from matplotlib.lines import Line2D
 from matplotlib.ticker import FixedLocator, FuncFormatter, MaxNLocator, NullLocator
 
+from .._base.log import printable
 from ..experiment import Cell, Comparison
 from ..trace import Trace
 from .theme import Look
@@ -27,8 +28,8 @@ CROSS = 0.025
 
 
 def escaped(text: str) -> str:
-    """``text`` with its dollar signs escaped, which matplotlib would read as a formula."""
-    return text.replace("$", r"\$")
+    """``text`` with its dollar signs escaped, which matplotlib would read as a formula. See also `printable`."""
+    return printable(text).replace("$", r"\$")
 
 
 def final_name(name: str) -> str:

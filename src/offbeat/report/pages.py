@@ -3,16 +3,16 @@
 from __future__ import annotations
 
 import json
-import os
 import re
 from collections import Counter
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any, NamedTuple
 
 from .._base.json import numbers
 from .._base.throughput import Names, Throughput, method_text, optimizer_text, percent
-from ..experiment import Comparison, ComparisonRow
+from ..experiment import Comparison, store
+from ..experiment.cells import ALONE
 from ..experiment.excerpt import Excerpt
 from ..experiment.script_comparison import ScriptComparison
 from ..experiment.summaries import counts_lag, entries, learns, show
@@ -20,10 +20,9 @@ from ..runtime.host.export import loading_calls
 from ..runtime.host.model_file import BEST_MODEL, MODEL
 from ..trace import Trace, file_in
 from ..watch.status import RunStatus
-from . import comparison_pictures, run_pictures
-from .drawing import Array, clock_name, final_name, finite_values, workers_text
-from .markup import bullets, facts_list, note_lines, picture, table, tiles, write_page
-from .script_pages import script_comparison_page
+from . import comparison_pictures, run_pictures, script_pictures
+from .drawing import Array, finite_values, workers_text
+from .markup import Drawings, write_page, write_pictures
 from .shares import is_about_sharing, shares_of, shares_over_time
 
 INCIDENTS = {
@@ -45,14 +44,14 @@ class Single(NamedTuple):
     """``figures``; ``failure`` and ``message``, empty if the run did not fail; ``command``."""
 
 
-def load(folder: str | Path, read: Callable[[Path], Trace] = Trace.read) -> Comparison | ScriptComparison | Single:
+def load(folder: str | Path, read: Callable[[Path], Trace] = Trace.read) -> Comparison | Single:
     """Read the comparison or run in ``folder``. Raises ``ValueError`` if there is neither, or if a file is damaged.
 
     ``read`` reads the trace of a run.
     """
     folder = Path(folder)
-    if (folder / "comparison.json").is_file():
-        return ScriptComparison.read(folder) or Comparison.read(folder)
+    if (folder / store.FILE).is_file():
+        return (ScriptComparison if store.content_of(folder).get("kind") == "script" else Comparison).read(folder)
     path, recorded = folder / "summary.json", file_in(folder)
     if not path.is_file():
         if not recorded.is_file():
@@ -72,89 +71,62 @@ def load(folder: str | Path, read: Callable[[Path], Trace] = Trace.read) -> Comp
     return Single(read(recorded), kept)
 
 
-def page(result: Comparison | ScriptComparison | Single, folder: str | Path) -> Path:
+def page(result: Comparison | Single, folder: str | Path) -> Path:
     """Write ``index.html`` and its pictures into ``folder``. Returns the path of the page."""
-    Path(folder).mkdir(parents=True, exist_ok=True)
-    if isinstance(result, ScriptComparison):
-        return script_comparison_page(result, Path(folder))
+    (folder := Path(folder)).mkdir(parents=True, exist_ok=True)
     return _comparison_page(result, folder) if isinstance(result, Comparison) else _run_page(*result, folder)
 
 
-def _comparison_page(comparison: Comparison, folder: str | Path) -> Path:
-    header = comparison.header
-    learnt = any(learns(cell.trace) for cell in comparison.cells)
-    main_figure = next(iter(comparison.figures), "train_loss" if learnt else "gradients_per_second")
-    subject = {"accuracy": "accuracy", "gradients_per_second": "speed"}.get(main_figure, "loss")
-    pictures = {
-        f"{subject}-over-workers": (
-            f"{final_name(main_figure)} over the number of workers: mean over the seeds, bars as long as the "
-            "sample standard deviation. A cross at the bottom is a run that failed.",
-            lambda: comparison_pictures.over_workers(comparison, main_figure),
-        ),
-        f"{subject}-over-time": (
-            f"{main_figure.capitalize()} of the model, over {clock_name(header)}: mean over the seeds.",
-            lambda: comparison_pictures.over_time(comparison, main_figure),
-        ),
-        "loss": (
-            f"Training loss, a running mean over the minibatches and the seeds, over {clock_name(header)} and "
-            "over gradients. A thin line that ends in a cross is a run that failed.",
-            lambda: comparison_pictures.losses(comparison),
-        ),
-        "staleness": (
-            "How stale the gradients were: updates of the server's model between reading and applying (lag), "
-            "and how far it moved meanwhile, per parameter (gap). Darker colours mean more workers.",
-            lambda: comparison_pictures.staleness(comparison),
-        ),
-    }
-    if not comparison.figures:
-        del pictures[f"{subject}-over-time"]
-    elif len(header["workers"]) == 1:  # each method would be a single dot
-        del pictures[f"{subject}-over-workers"]
-    if not learnt:
-        del pictures["loss"]
-    facts = {
-        "task": _readable(header["task"]),
-        "parameters": f"{header['parameters']:,}",
-        "gradients": f"{header['gradients']:,} in each run, all workers together",
-        "seconds per gradient": header["speed"],
+def _comparison_page(comparison: Comparison, folder: Path) -> Path:
+    header, rows = comparison.header, comparison.rows()
+    if isinstance(comparison, ScriptComparison):
+        subject, drawings = header["name"], script_pictures.drawings_of(comparison)
+        setting = {"script": " ".join(header["script"]), "seconds per step": header["speed"]}
+    else:
+        subject, drawings = header["task"].partition("(")[0], comparison_pictures.drawings_of(comparison)
+        setting = {
+            "task": _readable(header["task"]),
+            "parameters": f"{header['parameters']:,}",
+            "gradients": f"{header['gradients']:,} in each run, all workers together",
+            "warm-up": f"the first {100 * header['warmup']:g} % of a run" if header["warmup"] else "",
+            "seconds per gradient": header["speed"],
+        }
+    setting |= {
         "network": header["network"],
-        **({"faults": header["faults"]} if header["faults"] != "()" else {}),
-        **({"warm-up": f"the first {100 * header['warmup']:g} % of a run"} if header["warmup"] else {}),
+        "faults": "" if header["faults"] == "()" else header["faults"],
         "seeds": ", ".join(map(str, header["seeds"])),
     }
-    count = len(header["methods"])
-    title = header.get("title") or f"{count} method{'s' if count > 1 else ''} on {header['task'].partition('(')[0]}"
-    missing = len(header["methods"]) * len(header["workers"]) * len(header["seeds"]) - len(comparison.cells)
-    notes = [f"{missing} cells are missing: the comparison was interrupted."] if missing else []
-    first, *others = (picture(folder, name, caption, draw) for name, (caption, draw) in pictures.items())
-    body = [
-        first,
-        "<h2>Setting</h2>",
-        facts_list(facts),
-        note_lines([*notes, *_provenance(header)]),
-        *others,
-        "<h2>All metrics</h2>",
-        table(comparison.table(), _best_rows(comparison.rows(), main_figure)),
-        "<p>Means over the seeds that finished, ± the sample standard deviation. Throughput: "
-        "gradients per second, relative to one worker, whatever the loss. Bold: the best mean without a failed run, "
-        "for each number of workers.</p>",
-        bullets("Failures", comparison.explanations()),
-        bullets("Settings", header["methods"].values()),
+    best = [
+        comparison.best([row for row in rows if row.label != ALONE and row.workers == n]) for n in header["workers"]
     ]
-    return write_page(folder, title, body, header)
+    count, missing = len(header["methods"]), len(comparison.keys) - sum(len(row.cells) for row in rows)
+    warnings = [f"{missing} runs are missing: the comparison was interrupted."] if missing else []
+    return write_page(
+        folder,
+        "comparison.html",
+        header,
+        title=header.get("title") or f"{count} method{'s' if count > 1 else ''} on {subject}",
+        warnings=[*warnings, *_provenance(header), *(cell.trace.cut for cell in comparison.cells if not cell.failure)],
+        lines=comparison.table(),
+        bold=[index for index, row in enumerate(rows) if any(row is each for each in best)],
+        legend=comparison.notes(),
+        pictures=write_pictures(folder, drawings),
+        explanations=comparison.explanations(),
+        setting=setting,
+        methods=list(header["methods"].values()),
+    )
 
 
-def _run_page(trace: Trace, summary: dict[str, Any], folder: str | Path) -> Path:
-    header, throughput, status = trace.header, trace.throughput(), RunStatus.read(Path(folder))
+def _run_page(trace: Trace, summary: dict[str, Any], folder: Path) -> Path:
+    header, throughput, status = trace.header, trace.throughput(), RunStatus.read(folder)
     names = status.names
     shares = shares_of(trace)
     workers = len(throughput.workers.keys() | shares.keys())
     unit = "steps" if shares else "gradients"
     said = [f"After {n.gradients:,} {unit}: {n.text}" for n in trace.notices if n.what != "failed"]
-    notes = [note for note in (summary["message"] or trace.verdict, *said, trace.cut) if note]
+    notes = [summary["message"] or trace.verdict, *said, trace.cut]
     if isinstance(trace, Excerpt):
         notes.append(f"The curves show a random sample of {len(trace):,} {unit}.")
-    main = {"optimizer": optimizer_text(header), **_results(Path(folder))}
     setting = {
         "method": method_text(header),
         "task": _readable(header.get("problem") or ""),
@@ -166,59 +138,63 @@ def _run_page(trace: Trace, summary: dict[str, Any], folder: str | Path) -> Path
         "seed": header.get("seed"),
         "incidents": _incidents(trace),
     }
-    body = [_facts(main), note_lines([*notes, *_provenance(header)]), tiles(throughput.sentences(names))]
-    if caveat := throughput.caveat():
-        body.append(note_lines([caveat]))
+    caveats, drawings = [throughput.caveat()], Drawings()
     if len(trace) and (learns(trace) or any(e.figures for e in trace.evaluations)):
         caption = "Loss and metrics over time." if any(e.figures for e in trace.evaluations) else "Loss over time."
         if run_pictures.crashes(trace):
             caption += " Dotted lines: a worker crashed."
-        body.append(picture(folder, "loss", caption, lambda: run_pictures.progress(trace)))
+        drawings["loss"] = caption, lambda: run_pictures.progress(trace)
     elif len(trace) and header.get("engine") == "runtime" and not header.get("problem"):
-        body.append(note_lines(["To see the loss over time here, pass it to the step: replica.step(loss)"]))
+        caveats.append("To see the loss over time here, pass it to the step: replica.step(loss)")
     if shares:
-        caption = "Who computed the micro-batches."
-        body.append(picture(folder, "shares", caption, lambda: shares_over_time(trace, shares, names)))
+        drawings["shares"] = "Who computed the micro-batches.", lambda: shares_over_time(trace, shares, names)
     if throughput.waiting:
         who = "the main worker" if throughput.is_shared else "each worker"
         caption = f"When {who} computed and waited. Where both colours appear, they show the fraction of each."
-        body.append(picture(folder, "workers", caption, lambda: run_pictures.timeline(trace, throughput, names)))
-    body += ["<h2>Setting</h2>", _facts(setting)]
-    if len(trace) and not throughput.is_shared:  # shared steps follow no plan of the method, and are never stale
-        stale = [
-            column
-            for column in ("lag", "gap")
-            if len(finite_values(trace, column)) and (column == "gap" or counts_lag(trace))
-        ]
-        if own := sorted(name for name in trace[0].extra if not is_about_sharing(name)):
-            caption = "The method's own metrics at each exchange, as a running mean."
-            body.append(picture(folder, "method", caption, lambda: run_pictures.method_figures(trace, own)))
-        if stale:
-            caption = "How stale the gradients were."
-            body.append(picture(folder, "staleness", caption, lambda: run_pictures.staleness(trace, stale)))
-    if summary["figures"]:
-        hidden = STALE if throughput.is_shared else ()
-        lines = entries({name: value for name, value in summary["figures"].items() if name not in hidden}, trace)
-        figures = [["metric", "value"], *([name.replace("gradients", unit), text] for name, text in lines)]
-        body += ["<h2>All metrics</h2>", table(figures, set())]
-    if throughput.workers:
-        body += ["<h2>Workers</h2>", table(_worker_lines(throughput, shares, names, status.devices), set())]
+        drawings["workers"] = caption, lambda: run_pictures.timeline(trace, throughput, names)
+    hidden = STALE if throughput.is_shared else ()
+    lines = entries({name: value for name, value in summary["figures"].items() if name not in hidden}, trace)
+    return write_page(
+        folder,
+        "run.html",
+        {**header, "command": summary["command"]},
+        title=_title(header, workers),
+        results={"optimizer": optimizer_text(header), **_results(folder)},
+        warnings=[*notes, *_provenance(header)],
+        tiles=throughput.sentences(names),
+        caveats=caveats,
+        pictures=write_pictures(folder, drawings),
+        setting=setting,
+        # shared steps follow no plan of the method, and are never stale
+        method_pictures=write_pictures(
+            folder, _method_drawings(trace) if len(trace) and not throughput.is_shared else {}
+        ),
+        metrics=lines and [["metric", "value"], *([name.replace("gradients", unit), text] for name, text in lines)],
+        workers=throughput.workers and _worker_lines(throughput, shares, names, status.devices),
+    )
+
+
+def _method_drawings(trace: Trace) -> Drawings:
+    drawings, columns = Drawings(), ("lag", "gap") if counts_lag(trace) else ("gap",)
+    if own := sorted(name for name in trace[0].extra if not is_about_sharing(name)):
+        caption = "The method's own metrics at each exchange, as a running mean."
+        drawings["method"] = caption, lambda: run_pictures.method_figures(trace, own)
+    if stale := [column for column in columns if len(finite_values(trace, column))]:
+        drawings["staleness"] = "How stale the gradients were.", lambda: run_pictures.staleness(trace, stale)
+    return drawings
+
+
+def _title(header: dict[str, Any], workers: int) -> str:
     method, task = (str(header.get(name) or "").partition("(")[0] for name in ("method", "problem"))
     method = header["method"].split("(")[1].removeprefix("method=") if method == "ServerOptimizer" else method
     if method == "Automatic" and header.get("optimizer"):
         method = " + ".join(part.partition("(")[0] for part in header["optimizer"].split(" + "))
-    title = (method or "A run") + (f" on {task or workers_text(workers)}" if task or workers else "")
-    return write_page(folder, title, body, {**header, "command": summary["command"]})
+    return (method or "A run") + (f" on {task or workers_text(workers)}" if task or workers else "")
 
 
 def _readable(task: str) -> str:
     """The ``repr`` of a task, with only the names of its functions and classes."""
     return re.sub(r"<function (?:\S+\.)?(\S+) at 0x\w+>|<class '(?:\S+\.)?(\w+)'>", r"\1\2", task)
-
-
-def _facts(facts: dict[str, Any]) -> str:
-    """A list of those ``facts`` that are known."""
-    return facts_list({name: str(fact) for name, fact in facts.items() if fact not in (None, "")})
 
 
 def _results(folder: Path) -> dict[str, str]:
@@ -230,7 +206,7 @@ def _results(folder: Path) -> dict[str, str]:
         if (folder / file).exists()
     }
     found["load it with"] = " or ".join(loading_calls(folder))
-    return {name: os.fsencode(text).decode("utf-8", "backslashreplace") for name, text in found.items()}
+    return found
 
 
 def _incidents(trace: Trace) -> str:
@@ -244,7 +220,7 @@ def _incidents(trace: Trace) -> str:
             lost.discard(incident.worker)
     del counts["joined"], counts["left"]
     text = ", ".join(f"{n:,} {INCIDENTS.get(what, (what, what))[n > 1]}" for what, n in counts.items())
-    is_cut = isinstance(trace, Excerpt) and len(trace.incidents) == trace.overview.incidents.maxlen
+    is_cut = isinstance(trace, Excerpt) and len(trace.incidents) == trace.view.incidents.maxlen
     return f"{text} since second {trace.incidents[0].seconds:,.0f}" if text and is_cut else text
 
 
@@ -272,16 +248,3 @@ def _provenance(header: dict[str, Any]) -> list[str]:
     """Notes on data that are not the official ones."""
     notes = header.get("provenance", {}).items()
     return [f"Not the official data: {name} {note}." for name, note in notes if note != "official"]
-
-
-def _best_rows(rows: Sequence[ComparisonRow], name: str) -> set[int]:
-    """The lines of the table that have the best mean for their number of workers. Line 0 has the titles."""
-    best: dict[int, int] = {}
-    sign = 1 if name in ("accuracy", "gradients_per_second") else -1
-    for line, row in enumerate(rows, start=1):
-        if row.collapsed:
-            continue
-        holder = best.get(row.workers)
-        if name in row.mean and (holder is None or sign * row.mean[name] > sign * rows[holder - 1].mean[name]):
-            best[row.workers] = line
-    return set(best.values())

@@ -139,7 +139,7 @@ def timeline(trace: Trace, throughput: Throughput, names: Names | None = None) -
 
 def _timeline_of(trace: Trace) -> Timeline:
     if isinstance(trace, Excerpt):
-        return trace.overview.view.timeline
+        return trace.view.timeline
     line = Timeline()
     for times in trace.times():
         line.add(*times)

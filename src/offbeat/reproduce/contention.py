@@ -84,7 +84,7 @@ class Contention(Study):
 
     def rows(self, results: dict[Key, Outcome]) -> list[Finding]:
         rows = []
-        for (name, n, _), outcome in results.items():
+        for (name, n, *_), outcome in results.items():
             seconds = outcome.curves["seconds"]  # means over hundredths of the run
             rate = 25 * n / (seconds[99] - seconds[74])
             arithmetic = Published(SETUPS[name].formula(n), f"arithmetic: {SETUPS[name].text}")

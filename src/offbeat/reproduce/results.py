@@ -37,7 +37,7 @@ class Results:
         return {key: outcome for key in grid.keys if (outcome := self.find(grid, key)) is not None}
 
     def find(self, grid: Grid, key: Key) -> Outcome | None:
-        """The result of a run; None if it was not done, or only by another version."""
+        """The result of a run; None if it was not done, or only by another version, or if its file is damaged."""
         try:
             stored = json.loads(self._path(grid, key).read_text(encoding="utf-8"))
             return Outcome(
@@ -49,7 +49,7 @@ class Results:
                 stored.get("processor_seconds", 0.0),
                 stored.get("machine"),
             )
-        except FileNotFoundError:
+        except (FileNotFoundError, ValueError, KeyError, TypeError):
             return None
 
     def keep(self, grid: Grid, cell: Cell) -> Outcome:

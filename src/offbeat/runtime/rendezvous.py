@@ -7,6 +7,7 @@ import hashlib
 import hmac
 import json
 import os
+import shlex
 import socket
 import sys
 import time
@@ -171,7 +172,7 @@ class Rendezvous:
             host=environment.get("OFFBEAT_HOST", ""),
             backend=environment.get("OFFBEAT_BACKEND", ""),
             memory=number("OFFBEAT_MEMORY"),
-            imports=tuple(environment.get("OFFBEAT_IMPORT", "").split()),
+            imports=_words(environment.get("OFFBEAT_IMPORT", "")),
             copy_to=environment.get("OFFBEAT_COPY_TO", ""),
             worker_folder=environment.get("OFFBEAT_WORKER_FOLDER", ""),
             use_all=environment.get("OFFBEAT_USE_ALL", "") not in ("", "0"),
@@ -312,3 +313,10 @@ def _job_token(token: str, job: str) -> str:
     Each job has its own secret, so a host refuses processes of another job that dial the same port.
     """
     return hmac.new(key(token), job.encode(), hashlib.sha256).hexdigest() if job else token
+
+
+def _words(text: str) -> tuple[str, ...]:
+    """The words of ``text``. One with spaces is in quotes, and a backslash is the separator of Windows, not an escape."""
+    words = shlex.shlex(text, posix=True)
+    words.whitespace_split, words.escape, words.commenters = True, "", ""
+    return tuple(words)

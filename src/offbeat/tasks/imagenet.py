@@ -221,10 +221,8 @@ def scan(folder: Path) -> Listed:
 
 
 def _pillow() -> Any:
-    try:
-        from PIL import Image
-    except ImportError as error:
-        raise ImportError("ImageNet needs Pillow to decode images: pip install pillow") from error
+    from PIL import Image
+
     return Image
 
 

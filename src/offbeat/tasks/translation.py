@@ -248,10 +248,8 @@ def bleu(translations: Sequence[str], references: Sequence[str], tokenised: bool
     ``tokenised``: words are already separated by white space; else sacrebleu's tokeniser 13a separates them. Raises
     ``ImportError`` without sacrebleu.
     """
-    try:
-        from sacrebleu.metrics.bleu import BLEU
-    except ImportError as error:
-        raise ImportError("BLEU needs sacrebleu: pip install sacrebleu, or set eval_sentences=0") from error
+    from sacrebleu.metrics.bleu import BLEU
+
     # force: no warning that the text looks tokenised, because ours is
     metric = BLEU(tokenize="none" if tokenised else "13a", force=True)
     return float(metric.corpus_score(list(translations), [list(references)]).score)

@@ -7,6 +7,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
+from .._base.log import printable
 from . import Tracker
 
 
@@ -16,11 +17,13 @@ class CSV(Tracker):
     def __init__(self, folder: Path, name: str, parameters: Mapping[str, Any]) -> None:
         self._path, self._columns = folder / "metrics.csv", ["gradients", "seconds"]
         with open(folder / "parameters.csv", "w", newline="", encoding="utf-8") as file:
-            csv.writer(file).writerows([("parameter", "value"), ("name", name), *parameters.items()])
+            csv.writer(file).writerows(
+                map(_cell, row) for row in [("parameter", "value"), ("name", name), *parameters.items()]
+            )
         self._write([])
 
     def log(self, figures: Mapping[str, float], gradients: int, seconds: float) -> None:
-        row = {"gradients": gradients, "seconds": seconds, **figures}
+        row = {"gradients": gradients, "seconds": seconds} | {_cell(name): value for name, value in figures.items()}
         if new := [name for name in row if name not in self._columns]:  # for example at the first evaluation
             with open(self._path, newline="", encoding="utf-8") as file:
                 before = list(csv.DictReader(file))
@@ -34,3 +37,10 @@ class CSV(Tracker):
             writer = csv.DictWriter(file, self._columns)
             writer.writeheader()
             writer.writerows(rows)
+
+
+def _cell(value: Any) -> Any:
+    """``value`` for a cell. Text that a spreadsheet would compute gets an apostrophe before it, as users type it there."""
+    if not isinstance(value, str):
+        return value
+    return printable(f"'{value}" if value.lstrip().startswith(("=", "+", "-", "@")) else value)

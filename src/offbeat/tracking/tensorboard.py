@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import shutil
 from collections.abc import Mapping
 from pathlib import Path
@@ -23,8 +24,8 @@ class TensorBoard(Tracker):
 
         shutil.rmtree(folder / "tensorboard", ignore_errors=True)
         self._writer = SummaryWriter(str(folder / "tensorboard"), flush_secs=10)
-        lines = "\n".join(f"| {key} | `{value}` |" for key, value in parameters.items())
-        self._writer.add_text("parameters", f"| parameter | {name} |\n|---|---|\n{lines}")
+        lines = "\n".join(f"| {_cell(key)} | {_cell(value)} |" for key, value in parameters.items())
+        self._writer.add_text("parameters", f"| parameter | {_cell(name)} |\n|---|---|\n{lines}")
 
     def log(self, figures: Mapping[str, float], gradients: int, seconds: float) -> None:
         for name, value in figures.items():
@@ -32,3 +33,8 @@ class TensorBoard(Tracker):
 
     def close(self) -> None:
         self._writer.close()
+
+
+def _cell(value: object) -> str:
+    """``value`` for a cell of a Markdown table, with character references in place of all that could be markup."""
+    return re.sub(r"[\\`*_\[\]<>&|\n]", lambda found: f"&#{ord(found[0])};", str(value))

@@ -24,16 +24,16 @@ class GradientSums:
     gaps: int = 0  # gradients whose gap is known
     last: float = 0.0  # in a bin of a curve: when its last gradient took effect
 
-    def add(self, loss: float | None, lag: int, gap: float | None) -> None:
-        """Add one gradient. None: unknown."""
+    def add(self, loss: float, lag: int, gap: float) -> None:
+        """Add one gradient. nan: unknown."""
         self.gradients += 1
         self.lag += lag
         if lag > self.max_lag:
             self.max_lag = lag
-        if loss is not None:
+        if loss == loss:
             self.loss += loss
             self.losses += 1
-        if gap is not None:
+        if gap == gap:
             self.gap += gap
             self.gaps += 1
 

@@ -11,6 +11,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from ..trace import Entry, Evaluation, Event
 from ..tracking import Tracker
 from .curve import GradientSums
 from .view import View
@@ -33,7 +34,7 @@ class TrackedRow(NamedTuple):
 
 
 class Rows:
-    """Makes rows from the lines of a trace.
+    """Makes rows from the entries of a trace.
 
     The trace begins again if a server resumes from a snapshot. Gradients that are in earlier rows are then skipped.
     """
@@ -49,24 +50,23 @@ class Rows:
         """Expect the trace from its header again."""
         self._view, self._sums, self._last_seconds = View(), GradientSums(), 0.0
 
-    def take(self, entries: Sequence[Mapping[str, Any]]) -> Iterator[TrackedRow]:
-        """The rows that follow from the next lines of the trace."""
+    def take(self, entries: Sequence[Entry]) -> Iterator[TrackedRow]:
+        """The rows that follow from the next entries of the trace."""
         view = self._view
         for entry in entries:
             view.take(entry)
-            if "step" in entry:
+            if isinstance(entry, Event):
                 if view.gradients <= self._last:  # part of a row from before the restart
                     self._last_seconds = view.seconds
                     continue
-                self._sums.add(entry["loss"], entry["lag"], entry["gap"])
+                self._sums.add(entry.loss, entry.lag, entry.gap)
                 if view.gradients >= self._due:
                     yield self._row()
-            elif "evaluation" in entry:
-                evaluation = entry["evaluation"]
-                when = evaluation["gradients"], evaluation["seconds"]
+            elif isinstance(entry, Evaluation):
+                when = entry.gradients, entry.seconds
                 if when > self._last_evaluation:  # else it is from before the restart
                     self._last_evaluation = when
-                    figures = {f"evaluation/{name}": value for name, value in evaluation["figures"].items()}
+                    figures = {f"evaluation/{name}": value for name, value in entry.figures.items()}
                     # gradients that arrived during the evaluation may be in a row already, and steps must not decrease
                     yield TrackedRow(_finite(figures), max(self._last, when[0]), when[1])
 
@@ -99,8 +99,8 @@ class Feed:
         self.rows = Rows()
         self._threads = [_TrackerThread(label, cls, folder, name, parameters) for label, cls in trackers.items()]
 
-    def take(self, entries: Sequence[Mapping[str, Any]], restarted: bool = False) -> None:
-        """Send the rows that follow from the next lines of the trace. ``restarted``: it begins again with them."""
+    def take(self, entries: Sequence[Entry], restarted: bool = False) -> None:
+        """Send the rows that follow from the next entries of the trace. ``restarted``: it begins again with them."""
         if restarted:
             self.rows.restart()
         self._send(self.rows.take(entries))
@@ -177,5 +177,5 @@ def _first_line(error: BaseException) -> str:
     return (str(error).strip() or repr(error)).splitlines()[0][:300]
 
 
-def _finite(figures: Mapping[str, float | None]) -> dict[str, float]:
-    return {name: float(value) for name, value in figures.items() if value is not None and math.isfinite(value)}
+def _finite(figures: Mapping[str, float]) -> dict[str, float]:
+    return {name: float(value) for name, value in figures.items() if math.isfinite(value)}

@@ -3,10 +3,9 @@
 from __future__ import annotations
 
 import contextlib
-import json
-from collections.abc import Iterator
 from pathlib import Path
-from typing import Any
+
+from ..trace import Entry, Parser
 
 CHUNK = 1 << 20
 """Bytes that are read at once: a few thousand gradients, which take some hundredths of a second."""
@@ -14,7 +13,7 @@ MARK = 256
 """Bytes before the current position that are compared to detect a file that was truncated or replaced."""
 Place = tuple[int, bytes]
 """How many bytes of a file were read, and the last ones of them."""
-FOR_REPLAYS = b'{"operations"', b'{"deeds"', b'{"decision"'
+FOR_REPLAYS = b'{"operations"', b'{"decision"'
 """The beginnings of the lines that only a replay reads."""
 
 
@@ -65,6 +64,7 @@ class Follower:
 
     def __init__(self, folder: Path) -> None:
         self._tail = Tail(folder / "trace.jsonl")
+        self.parser = Parser()
         self.restarted = False
         """Whether the last `read` has begun again at the header, because a server has resumed from a snapshot."""
 
@@ -74,27 +74,15 @@ class Follower:
 
     def seek(self, place: Place) -> bool:
         """See `Tail.seek`."""
+        with contextlib.suppress(OSError, ValueError), open(self._tail.path, "rb") as file:
+            self.parser.entry(file.readline())  # the header names the format of all lines
         return self._tail.seek(place)
 
-    def read(self) -> list[dict[str, Any]]:
+    def read(self) -> list[Entry]:
         """The next lines of the trace, some thousand at most: the header, gradients and notes.
 
         Leaves out what only a replay needs, and damaged lines, such as those after a power cut.
         """
         lines = self._tail.read()
         self.restarted = self._tail.restarted
-        return list(_entries([line for line in lines if not line.startswith(FOR_REPLAYS)]))
-
-
-def _entries(lines: list[bytes]) -> Iterator[dict[str, Any]]:
-    """The JSON objects in ``lines``."""
-    try:
-        entries = json.loads(b"[" + b",".join(lines) + b"]")  # one call for all lines is twice as fast
-    except ValueError:
-        entries = []
-        for line in lines:
-            try:
-                entries.append(json.loads(line))
-            except ValueError:
-                continue
-    return (entry for entry in entries if isinstance(entry, dict))
+        return list(self.parser.intact(line for line in lines if not line.startswith(FOR_REPLAYS)))

@@ -75,8 +75,8 @@ def page_data(view: View, status: RunStatus, name: str, log: Sequence[str] = ())
         "evaluations": {
             f: [[_rounded(s), _rounded(v.get(f, math.nan))] for s, _, v in view.evaluations] for f in figures
         },
-        "notices": list(view.notices)[-SHOWN:],
-        "happened": list(view.incidents)[-SHOWN:],
+        "notices": [notice._asdict() for notice in list(view.notices)[-SHOWN:]],
+        "happened": [incident._asdict() for incident in list(view.incidents)[-SHOWN:]],
         "log": list(log)[-SHOWN:],
     }
 
@@ -160,7 +160,7 @@ def _families(view: View, status: RunStatus) -> Iterator[str]:
 
     yield from family("run_seconds", "gauge", "Seconds since the run began.", ("", clock))
     yield from family("run_over", "gauge", "1 when the run is over.", ("", float(status.over)))
-    alarms = float(sum(notice["what"] not in ("choice", "rise", "warning") for notice in view.notices))
+    alarms = float(sum(notice.what not in ("choice", "rise", "warning") for notice in view.notices))
     yield from family("alarms_total", "counter", "Alarms of the watchdog, and its verdict.", ("", alarms))
     yield from family("gradients_total", "counter", "Gradients that have been applied.", ("", float(view.gradients)))
     yield from family(
@@ -190,7 +190,7 @@ def _families(view: View, status: RunStatus) -> Iterator[str]:
     yield from family("worker_crashes_total", "counter", "How often it has crashed.", *per_worker(lambda w: w.crashed))
     meaning = "Bytes that the worker has sent in messages of the method."
     yield from family("worker_sent_bytes_total", "counter", meaning, *per_worker(lambda w: w.sent))
-    last = view.evaluations[-1][2] if view.evaluations else {}
+    last = view.evaluations[-1].figures if view.evaluations else {}
     labelled = [(f'{{figure="{_escaped(name)}"}}', value) for name, value in sorted(last.items())]
     yield from family("evaluation", "gauge", "Metrics of the last evaluation of the run's current model.", *labelled)
 

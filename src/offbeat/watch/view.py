@@ -1,26 +1,27 @@
-"""The state of a run, summed up from the lines of its trace. No input or output, and no clock.
+"""The state of a run, summed up from the entries of its trace. No input or output, and no clock.
 
-Its size is bounded, however long the run is: curves have a limited number of points, and only the last incidents are
-kept.
+Its size is bounded, however long the run is: curves have a limited number of points, gradients are sampled, and only the last
+incidents are kept.
 """
 
 from __future__ import annotations
 
 import math
-from collections import deque
-from collections.abc import Mapping
+from collections import Counter, deque
 from dataclasses import dataclass, field
 from typing import Any
 
-from .._base.json import number as json_number
 from .._base.throughput import SHARED_TRAFFIC, Throughput
+from ..trace import Entry, Evaluation, Event, Incident, Notice, Traffic, count
 from .curve import Curve
 from .timeline import Timeline
 
 WORKER_CURVES = 8
 """Largest number of workers that have a curve each. A larger run has only the curve of all workers together."""
-INCIDENTS = 200
-"""Largest number of incidents that are kept."""
+INCIDENTS = 2000
+"""Largest number of incidents that are kept, and likewise of notices."""
+SAMPLE = 6000
+"""The most gradients in the sample. That of a longer run has at least half as many."""
 INCARNATIONS = 50
 """Largest number of incarnations that are kept of one worker."""
 EVALUATIONS = 400
@@ -76,14 +77,14 @@ class WorkerView:
         if not self.alive or len(self.moments) < 2:
             return 0.0
         (first, before), (last, after), messages = self.moments[0], self.moments[-1], len(self.moments) - 1
-        count = float(after - before)
+        steps = float(after - before)
         if now - last > 2 * (last - first) / messages:
-            last, count = now, count + count / messages
-        return count / (last - first) if last > first else 0.0
+            last, steps = now, steps + steps / messages
+        return steps / (last - first) if last > first else 0.0
 
 
 class View:
-    """The state of a run after the lines that `take` was given."""
+    """The state of a run after the entries that `take` was given."""
 
     def __init__(self) -> None:
         self.header: dict[str, Any] = {}
@@ -92,32 +93,33 @@ class View:
         self.gradients = 0
         self.workers: dict[int, WorkerView] = {}
         self.curve, self.throughput, self.timeline = Curve(), Throughput(), Timeline()
-        self.incidents: deque[dict[str, Any]] = deque(maxlen=INCIDENTS)
-        self.evaluations: list[tuple[float, int, dict[str, float]]] = []
-        """Seconds, gradients and figures of each evaluation."""
-        self.notices: deque[dict[str, Any]] = deque(maxlen=INCIDENTS)
+        self.incidents: deque[Incident] = deque(maxlen=INCIDENTS)
+        self.totals = Counter[str]()
+        """The number of all incidents of each kind, and the sums of their ``lost`` and ``undone`` gradients."""
+        self.evaluations: list[Evaluation] = []
+        self.notices: deque[Notice] = deque(maxlen=INCIDENTS)
         self.extra: dict[str, float] = {}
         """The last values of the method's own figures, and of the learning rate if the script sets it."""
+        self.sample: list[tuple[float, Event]] = []
+        """A random sample of the gradients, in their order, each with its lot."""
+        self.last: Event | None = None
+        self._share = 1.0  # of all gradients that are in the sample
 
-    def take(self, entry: Mapping[str, Any]) -> None:
-        """Add the next line of the trace."""
-        if "step" in entry:
+    def take(self, entry: Entry) -> None:
+        """Add the next entry of the trace."""
+        count(entry, self.throughput)
+        if isinstance(entry, Event):
             self._add_gradient(entry)
-        elif "incident" in entry:
-            self._add_incident(entry["incident"])
-        elif "evaluation" in entry:
-            self._add_evaluation(entry["evaluation"])
-        elif "load" in entry:
-            load = entry["load"]
-            self.throughput.add_load(load["worker"], json_number(load["wall"]), json_number(load["queued"]))
-        elif "traffic" in entry:
-            traffic = entry["traffic"]
-            if traffic["what"] == SHARED_TRAFFIC and traffic["worker"] in self.workers:
-                self.workers[traffic["worker"]].sent += traffic["sent"]
-        elif "notice" in entry:
-            self.notices.append(dict(entry["notice"]))
-        elif "format" in entry:
-            self.header = dict(entry)
+        elif isinstance(entry, Incident):
+            self._add_incident(entry)
+        elif isinstance(entry, Evaluation):
+            self._add_evaluation(entry)
+        elif isinstance(entry, Traffic) and entry.what == SHARED_TRAFFIC and entry.worker in self.workers:
+            self.workers[entry.worker].sent += entry.sent
+        elif isinstance(entry, Notice):
+            self.notices.append(entry)
+        elif isinstance(entry, dict):
+            self.header = entry
 
     @property
     def alive(self) -> list[int]:
@@ -150,9 +152,9 @@ class View:
                     other.curve = None
         return self.workers[number]
 
-    def _add_gradient(self, entry: Mapping[str, Any]) -> None:
-        number, seconds = entry["worker"], entry["seconds"]
-        loss, lag, gap = entry["loss"], entry["lag"], entry["gap"]
+    def _add_gradient(self, event: Event) -> None:
+        seconds, number, _, lag, gap, _, loss, compute, waited, sent, _, extra = self.last = event
+        seconds = seconds if seconds >= 0 else self.seconds
         worker = self.workers.get(number) or self._worker(number)
         self.seconds = max(self.seconds, seconds)
         self.gradients += 1
@@ -163,27 +165,36 @@ class View:
             worker.moments.pop()
         worker.moments.append((seconds, worker.gradients))
         worker.lag = lag
-        worker.sent += entry.get("sent") or 0.0
-        if gap is not None:
+        if sent == sent:
+            worker.sent += sent
+        if gap == gap:
             worker.gap = gap
-        if loss is not None:
+        if loss == loss:
             worker.losses.append(loss)
-        if len(entry) >= len(COLUMNS):  # a shorter line has no figures of the method's own
-            self.extra |= {name: value for name, value in entry.items() if name not in COLUMNS and value is not None}
-            self.throughput.add_round(entry)
-        times = seconds, number, entry.get("compute") or 0.0, entry.get("waited") or 0.0
-        self.throughput.add(*times, entry)
-        self.timeline.add(*times)
+        if extra:
+            self.extra |= {name: value for name, value in extra.items() if value == value and name not in Event._fields}
+        self.timeline.add(seconds, number, compute, waited)
         if worker.curve is not None:
             worker.curve.at(seconds).add(loss, lag, gap)
         self.curve.at(seconds).add(loss, lag, gap)
+        # multiples of the golden ratio, because every n-th gradient might always be the same worker's
+        if (lot := self.gradients * 0.6180339887498949 % 1) < self._share:
+            self._add_to_sample(lot, event)
 
-    def _add_incident(self, incident: Mapping[str, Any]) -> None:
-        number, seconds, what = incident["worker"], incident["seconds"], incident["what"]
+    def _add_to_sample(self, lot: float, event: Event) -> None:
+        """Only the last gradient of a message has the method's figures, so each one in the sample gets the latest."""
+        latest = {name: value for name, value in self.extra.items() if name != "overdue"}
+        self.sample.append((lot, event._replace(extra=latest | event.extra)))
+        if len(self.sample) > SAMPLE:
+            self._share /= 2
+            self.sample = [each for each in self.sample if each[0] < self._share]
+
+    def _add_incident(self, incident: Incident) -> None:
+        seconds, number, what, lost, undone = incident
         worker = self._worker(number)
         self.seconds = max(self.seconds, seconds)
-        self.incidents.append(dict(incident))
-        self.throughput.add_incident(number, what)
+        self.incidents.append(incident)
+        self.totals.update({what: 1, "lost": lost, "undone": undone})
         if what == "joined":
             worker.joined += 1
             if not worker.alive:
@@ -194,26 +205,8 @@ class View:
             if worker.alive:
                 worker.incarnations[-1].until, worker.incarnations[-1].outcome = seconds, what
 
-    def _add_evaluation(self, evaluation: Mapping[str, Any]) -> None:
-        figures = {name: math.nan if value is None else value for name, value in evaluation["figures"].items()}
-        self.seconds = max(self.seconds, evaluation["seconds"])
-        self.evaluations.append((evaluation["seconds"], evaluation["gradients"], figures))
+    def _add_evaluation(self, evaluation: Evaluation) -> None:
+        self.seconds = max(self.seconds, evaluation.seconds)
+        self.evaluations.append(evaluation)
         if len(self.evaluations) > EVALUATIONS:
             self.evaluations[:-1] = self.evaluations[:-1:2]
-
-
-COLUMNS = {
-    "seconds",
-    "worker",
-    "step",
-    "lag",
-    "gap",
-    "normalised_gap",
-    "loss",
-    "compute",
-    "waited",
-    "sent",
-    "transit",
-    "extra",
-}
-"""The fields that a gradient's line may have for every method. All others are figures of the method's own."""

@@ -8,15 +8,16 @@ import time
 from collections import deque
 from collections.abc import Callable, Mapping
 from pathlib import Path
-from typing import Any
 
 from .._base.json import dumps
+from .._base.log import printable
 from .._base.throughput import method_text
+from ..trace import Entry
 from ..tracking import Tracker
 from . import summary
 from .feed import Feed
 from .follow import Follower, Tail
-from .overview import Overview, is_long, stored
+from .overview import is_long, stored
 from .status import RunStatus
 from .view import View
 from .web import Web
@@ -75,9 +76,9 @@ class Watcher:
     def _begin_trace(self) -> None:
         """Begin where the stored overview of a long run ends. Trackers need the whole trace."""
         folder = self._trace_folder
-        known, self._follower = (Overview(), Follower(folder)) if self.trackers else stored(folder)
+        known, self._follower = (View(), Follower(folder)) if self.trackers else stored(folder)
         with self._lock:
-            self.view = known.view
+            self.view = known
 
     def run(self, go_on: Callable[[], bool], on_status: Callable[[RunStatus], None] = lambda status: None) -> None:
         """Watch while ``go_on()`` is true. Then read the rest, and close the trackers and the page.
@@ -124,7 +125,7 @@ class Watcher:
             self._track(entries, self._follower.restarted)
         return bool(entries)
 
-    def _track(self, entries: list[dict[str, Any]], restarted: bool) -> None:
+    def _track(self, entries: list[Entry], restarted: bool) -> None:
         """Pass the figures of ``entries`` to the trackers, which start with the trace's header."""
         if self._feed is None:
             if not self.view.header:
@@ -133,7 +134,7 @@ class Watcher:
             parameters = {name: header[name] for name in PARAMETERS if header.get(name) is not None}
             launched = self.status.content.get("launched")
             parameters |= {} if launched is None else {"workers": launched}
-            self._feed = Feed(self.trackers, self.folder, self.folder.resolve().name, parameters)
+            self._feed = Feed(self.trackers, self.folder, printable(self.folder.resolve().name), parameters)
         self._feed.take(entries, restarted)
 
     def _state(self) -> str:

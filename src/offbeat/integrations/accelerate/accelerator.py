@@ -20,7 +20,9 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+import accelerate
 import torch
+from accelerate.utils import recursively_apply
 
 from ..._base.json import dumps
 from ...compat.mixins import extend
@@ -29,15 +31,8 @@ from ...replica.replica import Replica
 from ...runtime.rendezvous import Rendezvous
 from ..trainers import DATA_STATE, clip_mean_by_norm, clip_mean_by_value
 from .count import StepCount
+from .state import GatheringAccelerator, answer_for
 from .training import AccelerateTraining, SharedLoader
-
-try:
-    import accelerate
-    from accelerate.utils import recursively_apply
-
-    from .state import GatheringAccelerator, answer_for
-except ImportError as error:
-    raise ImportError(f"{error}: this Accelerator needs pip install accelerate") from error
 
 
 class Accelerator(accelerate.Accelerator):

@@ -24,6 +24,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeVar
 
 import torch
+import transformers
 
 from ..._base.json import dumps
 from ..._base.transformers_version import numbers, require_supported
@@ -48,17 +49,12 @@ from .checkpoints import (
 from .flow import RunHandler
 from .sharing import STATE_CURE, TrainerStep, obstacle, watch_readers
 
-try:
-    import transformers
+if os.environ.get("OFFBEAT_SERVER"):  # a launched script learns this before it loads its model
+    require_supported(transformers.__version__)
+from transformers.trainer_utils import has_length
 
-    if os.environ.get("OFFBEAT_SERVER"):  # a launched script learns this before it loads its model
-        require_supported(transformers.__version__)
-    from transformers.trainer_utils import has_length
-
-    from ..accelerate.state import GatheringAccelerator, answer_for, present_process
-    from .run import TrainerRun
-except ImportError as error:
-    raise ImportError(f"{error}: the integration of Trainer needs pip install transformers accelerate") from error
+from ..accelerate.state import GatheringAccelerator, answer_for, present_process
+from .run import TrainerRun
 
 if TYPE_CHECKING:
     from transformers import Trainer as TrainerBase

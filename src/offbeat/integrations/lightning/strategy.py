@@ -74,11 +74,8 @@ else:
     ConnectorBase = object  # see `extend`
     separate = SEPARATE in sys.modules and UNITED not in sys.modules
     is_first = not separate and UNITED not in sys.modules  # the script has yet to import its package
-    try:
-        package = SEPARATE if separate or (is_first and find_spec("lightning") is None) else UNITED
-        LightningEnvironment, SingleDeviceStrategy, rank_zero_only = _parts_of(package)
-    except ImportError as error:
-        raise ImportError(f"{error}: this strategy needs pip install lightning") from error
+    package = SEPARATE if separate or (is_first and find_spec("lightning") is None) else UNITED
+    LightningEnvironment, SingleDeviceStrategy, rank_zero_only = _parts_of(package)
 
 SEARCHES = {"LearningRateFinder": "lr_find", "BatchSizeFinder": "scale_batch_size"}
 """Callbacks that train before the training, and the methods of the ``Tuner`` that add them."""

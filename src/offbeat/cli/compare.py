@@ -1,0 +1,328 @@
+"""The command that compares methods, on a task or on a user's script."""
+
+from __future__ import annotations
+
+import math
+import os
+import re
+import shlex
+import time
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, replace
+from functools import partial
+from pathlib import Path
+from typing import Annotated, Any, ClassVar, Literal, Self, TypeVar
+
+from cyclopts import Parameter
+
+from .._base.cpus import cpus
+from .._base.provenance import versions
+from .._base.redaction import without_values
+from ..core.method import Method
+from ..core.values import require
+from ..experiment import Cell, Comparison, Grid, Key, compare, store
+from ..experiment.cells import ALONE
+from ..experiment.script_cells import AloneFailed, ScriptCells
+from ..experiment.script_comparison import ScriptComparison
+from ..experiment.script_run import OUTPUT, REFUSED, UserProgram
+from ..experiment.summaries import outcome
+from ..launcher.folder import choose, claim, holds_run
+from ..names import load, method_of, read
+from ..replica.simulated.folder import SimulationOrder, SimulationStatus
+from ..simulator.gradients import AUTO, Count
+from .command import FAILED, USAGE, Command, sigterm_as_ctrl_c, usage_errors, writable
+from .display import command_line, err, out, page, progress, shown, stored_command, table
+from .flags import (
+    Adapt,
+    MemoryLimit,
+    ModuleNames,
+    PresetName,
+    TaskName,
+    given_flags,
+    preset_of,
+    refuse_beside_script,
+    require_script,
+    task_class,
+    typed_variables,
+    value_of,
+    words_after,
+)
+from .on_ray import executor
+from .quoting import for_sh
+from .simulate_script import CURE, NO_REPLICA_YET, PATIENCE, has_entries, identity_of, program_of
+
+SCRIPT_METHODS = "auto", "dana-zero", "gem", "slowmo", "pull-gossip", "all-reduce"
+"""What a script is compared with by default: whole steps, and the five papers."""
+LINE_EVERY = 15.0
+"""Seconds between two lines about the progress of a script's cell."""
+
+C = TypeVar("C", bound=Comparison)
+Keep = Callable[[Cell], int]
+"""Stores a finished cell, and returns the number of cells that are done."""
+
+
+@dataclass(frozen=True)
+class Compare(Command):
+    """Compare methods on simulated workers: offbeat compare [OPTIONS] SCRIPT [ARGUMENTS], or --task TASK."""
+
+    DETAILS: ClassVar = (
+        "It simulates every combination of method, number of workers and seed, and writes a table and a page. Try "
+        "offbeat compare --methods dana-ga gem slowmo --workers 4 16 train.py.\n\n"
+        "A script is any program that offbeat launch takes. It runs once for each combination, and once alone. Its "
+        f"defaults are --methods {' '.join(SCRIPT_METHODS)} --workers 4 --seeds 0. The same command continues an "
+        "interrupted comparison."
+    )
+    YIELDING: ClassVar = (*Command.YIELDING, "trainer", "memory", "score")
+    IMPORTS_SEVERAL_FILES: ClassVar = True
+    GROUPS: ClassVar = {"script": "trainer score higher_is_better adapt gains memory", "execution": "jobs on batched"}
+
+    grid: Grid
+    """The methods, numbers of workers and seeds to compare, and the settings that they share."""
+    data: Annotated[Any, Parameter(name="task")]
+    """Settings of the task chosen with --task."""
+    task: TaskName = "digits"
+    preset: PresetName = None
+    jobs: Annotated[int | None, Parameter(show_default="one per CPU; 1 for a script")] = None
+    """Number of simulations to run in parallel. It does not affect the results of a task."""
+    on: Literal["here", "ray"] = "here"
+    """Where to run the simulations: on this machine, or on the Ray cluster that it belongs to."""
+    batched: Count = 1
+    """Compute this many gradients in one call, across all seeds. Results are reproducible bit for bit with the same
+    number. auto finds the fastest number for each number of workers, and prints it."""
+    out: Annotated[Path | None, Parameter(metavar="FOLDER", show_default="runs/compare-TASK")] = None
+    """The folder for the results, traces and report."""
+    resume: bool = False
+    """Continue an interrupted comparison of the same grid: keep its finished runs, and do only the remaining ones."""
+    imports: ModuleNames = ()
+    trainer: bool = False
+    """Run an unchanged program that uses a Hugging Face Trainer, as offbeat launch does."""
+    score: Annotated[
+        str | None, Parameter(metavar="PATTERN", show_default="the last evaluation, or else the training loss")
+    ] = None
+    """Take the score from the last line of the script's output that matches this regular expression: the number in its
+    first group, or else the one that follows, as in --score "val loss"."""
+    higher_is_better: bool = False
+    """With --score: the higher number wins, as for an accuracy."""
+    adapt: Adapt = False
+    gains: tuple[float, ...] = (1.0,)
+    """Factors of the script's learning rate to try, with each method and for the script alone. They take the place of the
+    default adaptation."""
+    memory: MemoryLimit = None
+    script: tuple[str, ...] = ()
+
+    def __post_init__(self) -> None:
+        is_valid = len(set(self.gains)) == len(self.gains) > 0 and all(0 < gain < math.inf for gain in self.gains)
+        require(self, "gains", is_valid, "must be different finite numbers above 0")
+        require(self, "memory", self.memory is None or self.memory > 0, "must be above 0 GB")
+        try:
+            re.compile(self.score or "")
+        except re.error as error:
+            raise ValueError(f"--score {self.score}: must be a regular expression ({error})") from None
+        require(self, "jobs", self.jobs is None or self.jobs >= 1, "must be at least 1")
+
+    @classmethod
+    def defaults(cls, argv: Sequence[str]) -> Self:
+        load(words_after(argv, "--import"))
+        preset = preset_of(value_of(argv, "--preset", ""))
+        cluster = preset() if preset else None
+        settings = {n: getattr(cluster, n) for n in ("speed", "network", "faults")} if cluster else {}
+        return cls(grid=Grid(lr=None, **settings), data=task_class(value_of(argv, "--task", cls.task))())
+
+    @sigterm_as_ctrl_c()
+    def run(self, argv: Sequence[str]) -> int:
+        return self._compare_on_script(argv) if self.script else self._compare_on_task(argv)
+
+    def _compare_on_task(self, argv: Sequence[str]) -> int:
+        with usage_errors():
+            require_script(self, "trainer", "score", "higher_is_better", "adapt", "gains", "memory")
+            grid, command = replace(self.grid, task=self.data), stored_command(argv)
+            is_same = partial(has_entries, store.FILE, {"command": command, "methods": grid.settings})
+            folder = choose(self.out, Path("runs") / f"compare-{self.task}", self.resume, is_same, CURE)
+            grid = _as_begun(grid, folder, argv) if self.resume else grid
+            comparison = Comparison({"command": command, **grid.header()}, [])
+            comparison = _continued(comparison, folder) if self.resume else comparison
+            writable(folder)
+            where = None if self.on == "here" else executor()
+        total, kept = len(comparison.keys), {cell.key for cell in comparison.cells}
+
+        def run_missing(keep: Keep) -> None:
+            with progress((total - len(kept)) * grid.gradients) as show_progress:
+
+                def watch(cell: Cell) -> None:
+                    done, ended = keep(cell), f"{cell.key}: {outcome(cell.figures, cell.failure)}"
+                    show_progress((done - len(kept)) * grid.gradients, f", {done} of {total} runs; {ended}")
+
+                compare(grid, jobs=self.jobs, batched=self.batched, watch=watch, done=kept, executor=where)
+
+        comparison = _completed(comparison, folder, run_missing, "--resume adds the others")
+        for workers in grid.workers if self.batched == AUTO else ():
+            count = max(cell.trace.header.get("batched", 1) for cell in comparison.cells if cell.key.workers == workers)
+            out.print(f"gradients of {workers} workers were computed {count} at a time, measured to be the fastest")
+        page(comparison, folder)
+        return 0
+
+    def _compare_on_script(self, argv: Sequence[str]) -> int:
+        given, jobs = given_flags(argv, self.script), self.jobs or 1
+        with usage_errors():
+            refuse_beside_script(self, argv, True, "task lr momentum weight_decay warmup evaluations batched on")
+            require(self, "higher_is_better", self.score is not None or not self.higher_is_better, "needs --score")
+            defaults: dict[str, Any] = {"methods": SCRIPT_METHODS, "workers": (4,), "seeds": (0,)}
+            grid = replace(self.grid, **{name: value for name, value in defaults.items() if name not in given})
+            program = program_of(self.script, self.trainer, self.imports, self.memory)
+            if jobs > 1 and "OMP_NUM_THREADS" not in os.environ:
+                program = program.with_variables({"OMP_NUM_THREADS": str(max(1, cpus() // jobs))})
+            methods = {str(text): method_of(str(text)) for text in grid.methods}
+            for method in methods.values():
+                for workers in grid.workers:
+                    method.check(workers)
+            planned = ScriptComparison(self._script_header(argv, program, methods, grid), [])
+
+            def goes_on(folder: Path) -> bool:
+                """A complete comparison is run anew, unless the user has named it: the script's data may have changed."""
+                return not planned.difference(folder) and bool(_continued(planned, folder).missing)
+
+            default, is_asked = Path("runs") / f"compare-{Path(program.name).stem}", self.resume or self.out is not None
+            folder, lock = claim(self.out, default, "compare", writable, is_asked, goes_on, CURE)
+        with lock:
+            with usage_errors():
+                if is_asked and planned.header["adapts"] is None and (folder / store.FILE).is_file():
+                    planned.header["adapts"] = store.content_of(folder).get("adapts")  # it goes on as it began
+                comparison = _continued(planned, folder)
+            header = comparison.header
+            script, adapts, gradients = for_sh(header["script"]), header["adapts"], header["gradients"]
+            order = SimulationOrder("", script, adapts=adapts, gradients=gradients, is_cell=True)
+            programs = {label: program.with_variables(typed_variables(label)) for label in (ALONE, *methods)}
+            cells = ScriptCells(comparison, folder, programs, methods, grid.cluster, order)
+            try:
+                comparison = _completed(
+                    comparison, folder, partial(_run_script, cells, jobs), "the same command goes on"
+                )
+            except AloneFailed as failed:
+                where = f"The output of the script alone is in {(folder / failed.cell.file).with_name(OUTPUT)}"
+                err.print(f"offbeat: {shown(failed)}\n{shown(where)}")
+                return USAGE if failed.cell.failure == REFUSED else FAILED
+            _show_best(comparison, program)
+            page(comparison, folder)
+        return 0
+
+    def _script_header(
+        self, argv: Sequence[str], program: UserProgram, methods: dict[str, Method], grid: Grid
+    ) -> dict[str, Any]:
+        given = given_flags(argv, self.script)
+        return {
+            **identity_of(argv, program, self.imports),
+            "script": without_values(program.words),
+            "name": Path(program.name).name,
+            "is_trainer": self.trainer,
+            "imports": list(self.imports),
+            "pattern": self.score,
+            "is_higher_better": self.higher_is_better,
+            "score": None,
+            "adapts": self.adapt if {"adapt", "gains"} & given.keys() else None,
+            "gradients": grid.gradients if "gradients" in given else None,
+            "methods": {label: repr(method) for label, method in methods.items()},
+            "workers": list(grid.workers),
+            "seeds": list(grid.seeds),
+            "gains": list(self.gains),
+            **{name: repr(getattr(grid, name)) for name in ("speed", "network", "faults")},
+            "versions": versions(),
+        }
+
+
+def _as_begun(grid: Grid, folder: Path, argv: Sequence[str]) -> Grid:
+    """``grid`` with the settings of the methods in ``folder``, unless ``argv`` names others. Defaults may have changed."""
+    stored = store.content_of(folder) if (folder / store.FILE).is_file() else {}
+    if stored.get("kind") != "task" or list(stored.get("methods", ())) != list(grid.lineup):
+        return grid
+    typed = [flag for name, flag in given_flags(argv, ()).items() if name in ("lr", "momentum", "weight_decay")]
+    if any(value_of(argv, flag, "") != value_of(shlex.split(stored.get("command", "")), flag, "") for flag in typed):
+        return grid
+    methods = tuple((label, read(text)) for label, text in stored["methods"].items())
+    return replace(grid, methods=methods, lr=None, momentum=None, weight_decay=None)
+
+
+def _continued(planned: C, folder: Path) -> C:
+    """The ``planned`` comparison with the cells in ``folder``. Raises ``ValueError`` if that holds any other run."""
+    if not holds_run(folder):
+        return planned
+    if difference := planned.difference(folder):
+        raise ValueError(f"{folder} holds {difference}: {CURE}")
+    earlier = planned.read(folder)
+    header = planned.header | {name: earlier.header[name] for name in earlier.header.keys() & {"score"}}
+    header["versions"] = {
+        name: " and ".join(dict.fromkeys([*earlier.header.get("versions", {}).get(name, now).split(" and "), now]))
+        for name, now in planned.header["versions"].items()
+    }
+    return replace(planned, header=header, cells=earlier.cells)
+
+
+def _completed(comparison: C, folder: Path, run_missing: Callable[[Keep], None], cure: str) -> C:
+    """Run the cells that a ``comparison`` lacks, store each in ``folder``, and show the results. Returns them.
+
+    After an interruption, the ``cure`` says how to go on.
+    """
+    total = len(comparison.keys)
+
+    def keep(cell: Cell) -> int:
+        nonlocal comparison
+        larger = comparison.with_cell(cell)
+        larger.write(folder, [cell])
+        comparison = larger  # only now, because an interruption may prevent the write
+        return total - len(larger.missing)
+
+    if kept := total - len(comparison.missing):
+        err.print(f"offbeat: {kept} of {total} runs are kept from {shown(folder)}")
+    try:
+        run_missing(keep)
+    except BaseException:
+        if kept := total - len(comparison.missing):
+            report = f"offbeat report {shlex.quote(str(folder))}"
+            err.print(f"{kept} of {total} runs are kept: {shown(report)} shows them, and {cure}")
+        raise
+    titles, *lines = comparison.table()
+    out.print(table(titles, lines, right=[k for k, title in enumerate(titles) if k and title]))
+    for text in *comparison.notes(), *comparison.explanations():
+        out.print(shown(text), soft_wrap=True)
+    comparison.write(folder, [])  # its header may have changed, even if no cell was missing
+    return comparison
+
+
+def _run_script(cells: ScriptCells, jobs: int, keep: Keep) -> None:
+    """Run the missing ``cells`` of a script, with a line for each, and now and then one about a running cell."""
+    total, name = len(cells.comparison.keys), cells.programs[ALONE].name
+    if count := len(cells.comparison.missing):
+        err.print(
+            f"offbeat: {shown(name)} will run {count} time{'s' * (count > 1)}, and write its own files each time, "
+            f"over any that exist. Only the folders of a Trainer or of Lightning go to {shown(cells.folder / 'cells')}"
+        )
+    began = last_line = time.perf_counter()
+
+    def on_cell(cell: Cell) -> None:
+        nonlocal last_line
+        last_line, result = time.perf_counter(), cell.failure.lower() or f"{cell.figures['score']:.4g}"
+        err.print(f"{keep(cell)} of {total} runs; {shown(cell.key)}: {result}")
+
+    def on_wait(key: Key, status: SimulationStatus | None) -> None:
+        nonlocal last_line
+        if (now := time.perf_counter()) >= last_line + LINE_EVERY:
+            last_line = now
+            if status is None and cells.comparison.score is None and now > began + PATIENCE:
+                err.print(NO_REPLICA_YET.format(shown(name)))
+            else:
+                err.print(f"{shown(key)}: {'waiting for its replica' if status is None else status}")
+
+    cells.run(jobs, on_cell, on_wait)
+
+
+def _show_best(comparison: ScriptComparison, program: UserProgram) -> None:
+    """Print the command that launches the ``program`` with the best method."""
+    header, best = comparison.header, comparison.best([row for row in comparison.rows() if row.label != ALONE])
+    if best is None:
+        return
+    flags = ["--import", *header["imports"]] if header["imports"] else []
+    flags += ["--method", best.label, "--workers", str(best.workers)]
+    flags += ["--gain", f"{best.gain:g}"] if best.gain != 1 else ["--no-adapt"] * (header["adapts"] is False)
+    flags += ["--adapt"] * bool(header["adapts"]) + ["--trainer"] * header["is_trainer"]
+    verdict = comparison.payoff(best).verdict
+    command = command_line(["launch", *flags, *program.words], program.words, out)
+    out.print(f"best score{f' ({verdict})' if verdict else ''}: {shown(command)}", soft_wrap=True)

@@ -1,0 +1,70 @@
+"""A cell is one run of a comparison, on a task or on a script."""
+
+from __future__ import annotations
+
+import hashlib
+import re
+from collections import Counter
+from collections.abc import Collection
+from dataclasses import dataclass, field
+from typing import NamedTuple
+
+from ..trace import Trace
+
+ALONE = "alone"
+"""The label of a script as it runs on one machine."""
+
+Curve = list[tuple[int, float]]
+"""Scores, each with the steps that the script had taken. The last one is the result."""
+
+
+class Key(NamedTuple):
+    """The place of a cell in its grid."""
+
+    label: str
+    workers: int
+    seed: int
+    gain: float = 1.0
+    """The factor for a script's learning rate."""
+
+    def __str__(self) -> str:
+        workers = [] if self.label == ALONE else [f"{self.workers} worker{'s' if self.workers > 1 else ''}"]
+        gain = [] if self.gain == 1 else [f"gain {self.gain:g}"]
+        return ", ".join([self.label, *workers, *gain, f"seed {self.seed}"])
+
+
+@dataclass(frozen=True)
+class Cell:
+    """The result of one run of a grid: one method, with one number of workers and one seed."""
+
+    key: Key
+    figures: dict[str, float]
+    """For a task: `Run.summary`, or nothing if the run failed. For a script: its ``score``, its simulated ``seconds``,
+    and as ``lone_step`` the seconds of a step on the fastest machine."""
+    failure: str
+    """The name of the `Failure` that ended it; empty if none did."""
+    message: str
+    """The message of the failure."""
+    trace: Trace
+    """All events; of a failed run, those until the failure."""
+    curve: Curve = field(default_factory=list)
+    """The scores of a script during its run."""
+    warnings: list[str] = field(default_factory=list)
+    """What offbeat has warned of in the run of a script."""
+    file: str = field(default="", compare=False)
+    """The path of its trace in the comparison's folder, if it was read from there, or a script has written it there."""
+
+
+def digest(text: str) -> str:
+    """Eight characters that tell ``text`` from others that begin alike."""
+    return hashlib.sha256(text.encode(errors="backslashreplace")).hexdigest()[:8]
+
+
+def stems_of(labels: Collection[str]) -> dict[str, str]:
+    """Each of the ``labels`` as a part of a file name. They differ also on a file system that ignores case."""
+    plain = {label: re.sub(r"[^\w.=-]+", "_", label).strip("_")[:100] for label in labels}
+    uses = Counter(stem.casefold() for stem in plain.values())
+    return {
+        label: stem if uses[stem.casefold()] == 1 and len(stem.encode()) <= 200 else f"{stem[:40]}+{digest(label)}"
+        for label, stem in plain.items()
+    }

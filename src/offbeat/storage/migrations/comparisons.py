@@ -1,0 +1,49 @@
+"""Comparisons of earlier formats: the content of ``comparison.json``. Scripts have had a format of their own."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from ..._base import formats
+from ..._base.redaction import arguments_digest, without_values
+
+Content = dict[str, Any]
+
+OF_SCRIPTS = "offbeat script comparison 1"
+
+
+def upgrade_1(content: Content) -> Content:
+    """Format 2 is also that of scripts. So it names its ``kind``, and a cell has a gain, a curve and warnings."""
+    cells = [{"gain": 1.0, "curve": [], "warnings": [], **cell} for cell in content["cells"]]
+    return content | {"kind": "task", "cells": cells}
+
+
+def upgrade_script_1(content: Content) -> Content:
+    """Format 2 has the cells of tasks, and a digest in place of the values of the script's arguments."""
+    script, cells = content["script"], list(map(_script_cell, content["cells"]))
+    return content | {
+        "kind": "script",
+        "script": without_values(script),
+        "arguments": arguments_digest(script),
+        "cells": cells,
+    }
+
+
+def upgraded(content: Content, what: str) -> Content:
+    """``content`` as the present format has it. ``what`` names its file in an error.
+
+    Raises `OtherVersion` for an unknown number, and ``ValueError`` if it names no format of comparisons.
+    """
+    if formats.check(content["format"], OF_SCRIPTS, what):
+        return upgrade_script_1(content)
+    number = formats.readable(content["format"], formats.COMPARISON, what)
+    if number is None:
+        raise ValueError(f"its format is not {formats.COMPARISON!r}")
+    return upgrade_1(content) if number == 1 else content
+
+
+def _script_cell(cell: Content) -> Content:
+    figures = {"seconds": cell["seconds"], "lone_step": cell["lone_step"]}
+    figures |= {"score": cell["curve"][-1][1]} if cell["curve"] else {}
+    kept = {name: cell[name] for name in ("failure", "message", "curve", "warnings")}
+    return {**cell["key"], "figures": figures, "trace": f"{cell['folder']}/trace.jsonl", **kept}
