@@ -72,7 +72,7 @@ def test_the_hook_imports_nothing_and_runs_the_users_own_sitecustomize(tmp_path:
     code = "import sys; print(type(sys.meta_path[0]).__name__, {'torch', 'offbeat'} & set(sys.modules))"
     variables = os.environ | trainer_variables({"PYTHONPATH": str(tmp_path)})
     output = subprocess.run([sys.executable, "-c", code], env=variables, capture_output=True, text=True, timeout=120)
-    assert output.stdout.split() == ["own", "TrainerFinder", "set()"]
+    assert output.stdout.split() == ["own", "ImportHookFinder", "set()"]
 
 
 DRAWS = """

@@ -1,15 +1,13 @@
-"""Kernels load whatever has happened to their cache."""
+"""Kernels are compiled once, and a damaged cache costs no run."""
 
 import importlib.util
 import logging
 import sys
-import tempfile
 
 import numba
 import pytest
-from numba.core import caching
 
-from offbeat.kernels import cache
+from offbeat.kernels import compiler, numbers
 
 pytestmark = pytest.mark.portable
 
@@ -17,51 +15,34 @@ pytestmark = pytest.mark.portable
 @pytest.fixture
 def load(tmp_path, monkeypatch):
     """Compiles the same function anew at each call, as another process would."""
-    (file := tmp_path / "kernel.py").write_text("def twice(x):\n    return 2 * x\n")
+    (file := tmp_path / "kernel.py").write_text("def nothing(pointers, numbers):\n    return 0\n")
     monkeypatch.setattr(numba.config, "CACHE_DIR", str(tmp_path / "cache"))
-    monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
 
     def load():
         spec = importlib.util.spec_from_file_location("kernel_of_a_test", file)
         monkeypatch.setitem(sys.modules, spec.name, module := importlib.util.module_from_spec(spec))
         spec.loader.exec_module(module)
-        cache._announce.cache_clear()
-        kernel = cache.compiled(module.twice, "int64(int64)")
-        assert kernel.ctypes(21) == 42
-        return bool(kernel.cache_hits)
+        numbers._announce_compiling.cache_clear()
+        return bool(numbers.compiled_kernel(module.nothing).cache_hits)
 
     return load
 
 
-@pytest.fixture
-def read_only(monkeypatch):
-    """Only offbeat's private folder can be written."""
-    ensure = caching._CacheLocator.ensure_cache_path
-
-    def refusing(locator):
-        if "offbeat-kernels" not in locator.get_cache_path():
-            raise PermissionError
-        ensure(locator)
-
-    monkeypatch.setattr(caching._CacheLocator, "ensure_cache_path", refusing)
+def test_a_kernel_is_compiled_once_and_says_so(load, caplog):
+    caplog.set_level(logging.INFO, "offbeat")
+    assert [load(), load()] == [False, True]
+    assert caplog.text.count("compiling the kernels") == 1
 
 
 @pytest.mark.parametrize("files", ["*.nbi", "*.nbc"])
-def test_a_damaged_cache_is_replaced(load, tmp_path, files, caplog):
-    caplog.set_level(logging.INFO, "offbeat")
-    assert [load(), load()] == [False, True]
+def test_a_damaged_cache_leaves_the_work_to_torch_and_names_a_cure_that_works(
+    load, tmp_path, files, caplog, monkeypatch
+):
+    monkeypatch.setattr(compiler, "_results", {})
+    load()
     for file in tmp_path.rglob(files):
         file.write_bytes(b"")
+    assert compiler._loaded("kernel", load) is None
+    assert "set NUMBA_CACHE_DIR to an empty folder" in caplog.text
+    monkeypatch.setattr(numba.config, "CACHE_DIR", str(tmp_path / "empty"))
     assert [load(), load()] == [False, True]
-    assert caplog.text.count("compiling the kernels") == 2
-
-
-def test_a_read_only_install_has_a_private_cache(load, read_only):
-    assert [load(), load()] == [False, True]
-
-
-@pytest.mark.skipif(sys.platform == "win32", reason="each user has temporary files of their own")
-def test_no_code_is_loaded_from_a_folder_that_others_can_write_to(load, read_only, tmp_path):
-    load()
-    next(tmp_path.glob("offbeat-kernels-*")).chmod(0o777)
-    assert not load()

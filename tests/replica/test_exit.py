@@ -787,7 +787,9 @@ for epoch in replica.epochs(3):
 """
 
 
-@pytest.mark.parametrize(("status", "steps", "ends_with"), [(1, 12, 0), pytest.param(0, 4, 3, marks=pytest.mark.matrix)])
+@pytest.mark.parametrize(
+    ("status", "steps", "ends_with"), [(1, 12, 0), pytest.param(0, 4, 3, marks=pytest.mark.matrix)]
+)
 def test_the_launcher_judges_a_status_that_python_hides(status, steps, ends_with, processes):
     (processes.folder / "script.py").write_text(ENDS_EARLY)
     launch = processes.offbeat("launch", "--workers", "1", "--out", "run", "script.py", str(status))

@@ -10,6 +10,7 @@ import threading
 import tracemalloc
 from dataclasses import replace
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from types import SimpleNamespace
 
 import pytest
 from filelock import FileLock
@@ -51,7 +52,7 @@ class Handler(BaseHTTPRequestHandler):
         server.asked.append(self.path)
         server.logins.append(self.headers["Authorization"])
         if self.path.startswith("/moved"):
-            return self.answer(302, {"Location": self.path.replace("moved", "sets")})
+            return self.answer(302, {"Location": server.other_url + self.path.replace("moved", "sets")})
         if self.path not in server.files:
             return self.send_error(404)
         fault = server.faults.pop(0) if server.faults else server.fault
@@ -59,13 +60,21 @@ class Handler(BaseHTTPRequestHandler):
             return server.is_over.wait(60)
         if isinstance(fault, int):
             return self.send_error(fault)
+        if fault == "limited":
+            return self.answer(429, {"Retry-After": 7, "Content-Length": 0})
+        if fault == "page":
+            self.answer(200, {"Content-Length": 6})
+            return self.wfile.write(b"<html>")
         whole = memoryview(server.files[self.path])
         first = int(self.headers.get("Range", "bytes=0-")[6:-1]) if server.has_ranges else 0
         if first >= len(whole):
             return self.send_error(416)
         first += {"early": -5, "late": 5}.get(fault, 0)
         body, extent = whole[first:], {"Content-Range": f"bytes {first}-{len(whole) - 1}/{len(whole)}"} if first else {}
-        self.answer(206 if first else 200, {"Content-Length": len(body), **extent})
+        if fault == "open end":
+            body, extent = body[:20], {"Content-Range": f"bytes {first}-{first + 19}/*"}
+        self.answer(206 if first else 200, extent if fault == "no length" else {"Content-Length": len(body), **extent})
+        body = body[: len(body) // 2] if fault == "no length" else body
         body = {"cut": body[: len(body) // 2], "stalls": body[: len(body) // 2], "drips": body[:20]}.get(fault, body)
         server.sent += len(body)
         self.wfile.write(body)
@@ -88,14 +97,17 @@ def server(tmp_path, monkeypatch):
     with ThreadingHTTPServer(("127.0.0.1", 0), Handler) as server:
         server.files, server.asked, server.fault, server.is_over = {}, [], "", threading.Event()
         server.faults, server.has_ranges, server.sent, server.logins = [], True, 0, []
-        server.url = f"http://127.0.0.1:{server.server_port}"
+        server.url, server.other_url = (
+            f"http://127.0.0.1:{server.server_port}",
+            f"http://localhost:{server.server_port}",
+        )
         for name, source in download.SOURCES.items():
             sums = {file: hashlib.sha256(content_of(file)).hexdigest() for file in source.files}
             addresses = f"{server.url}/gone", f"{server.url}/sets"
             monkeypatch.setitem(download.SOURCES, name, replace(source, files=sums, addresses=addresses))
             server.files |= {f"/sets/{remote}": as_published(remote, of) for remote, of in source.downloads.items()}
         monkeypatch.setenv("OFFBEAT_DATA", str(tmp_path / "data"))
-        monkeypatch.setenv("no_proxy", "127.0.0.1")
+        monkeypatch.setenv("no_proxy", "127.0.0.1,localhost")
         monkeypatch.setattr(transfer, "PAUSES", (0.0, 0.0))
         threading.Thread(target=server.serve_forever, args=(0.01,)).start()
         yield server
@@ -153,8 +165,18 @@ def fetch_cifar(*words):
 
 @pytest.mark.parametrize(
     "faults",
-    [["cut"], ["stalls"], ["cut", 503], [429], ["cut"] * 5, ["drips"] * 5],
-    ids=["cut", "stalls", "cut and busy", "limited", "cut often", "drips"],
+    [
+        ["cut"],
+        ["stalls"],
+        ["cut", 503],
+        [429],
+        ["cut"] * 5,
+        ["drips"] * 5,
+        ["cut", "page"],
+        ["no length"],
+        ["cut", "open end"],
+    ],
+    ids=["cut", "stalls", "cut and busy", "limited", "cut often", "drips", "an error page", "no length", "open end"],
 )
 def test_a_broken_transfer_continues_and_no_byte_travels_twice(server, tmp_path, monkeypatch, faults):
     if "stalls" in faults:
@@ -169,6 +191,26 @@ def test_a_server_may_begin_at_another_byte_than_it_was_asked_for(server, tmp_pa
     server.faults, server.has_ranges = ["cut", trouble], trouble != "no ranges"
     assert fetch_cifar() == 0
     assert files_in(tmp_path) == expected("cifar100")
+
+
+def test_a_server_may_unpack_an_archive(server, tmp_path):
+    server.files[CIFAR] = gzip.decompress(server.files[CIFAR])
+    assert fetch_cifar() == 0
+    assert files_in(tmp_path) == expected("cifar100")
+
+
+def test_a_server_is_left_alone_for_as_long_as_it_asks(server, monkeypatch):
+    server.faults, pauses = ["limited"], []
+    monkeypatch.setattr(transfer, "time", SimpleNamespace(sleep=pauses.append))
+    assert (fetch_cifar(), pauses) == (0, [7])
+
+
+@pytest.mark.parametrize("fault", ["", "no length"])
+def test_a_file_that_is_far_too_large_does_not_fill_the_disk(server, tmp_path, capsys, monkeypatch, fault):
+    server.fault = fault
+    monkeypatch.setattr(transfer, "LARGEST", 10)
+    assert (fetch_cifar(), files_in(tmp_path)) == (3, {})
+    assert "more than 10 bytes" in capsys.readouterr().err
 
 
 def test_attempts_end_if_they_get_no_further(server, capsys):
@@ -259,7 +301,7 @@ def test_a_download_waits_for_another_one_and_takes_its_files(server, tmp_path):
     assert server.asked == []
 
 
-def test_a_mirror_may_have_a_password_which_no_redirection_gets(server):
+def test_a_mirror_may_have_a_password_which_no_other_host_gets(server):
     assert fetch_cifar("--mirror", f"{server.url.replace('//', '//me:p%40ss@')}/moved") == 0
     assert server.logins == ["Basic bWU6cEBzcw==", None]
 

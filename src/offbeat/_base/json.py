@@ -14,7 +14,7 @@ def dumps(value: Any, indent: int | None = None, compact: bool = False) -> str:
     try:
         return json.dumps(value, indent=indent, separators=separators, allow_nan=False)
     except ValueError:
-        return json.dumps(_finite(value), indent=indent, separators=separators, allow_nan=False)
+        return dumps(json.loads(json.dumps(value), parse_constant=lambda _: None), indent, compact)
 
 
 def dumps_note(value: Any, default: Callable[[Any], Any] | None = None) -> str:
@@ -30,12 +30,3 @@ def number(read: float | None) -> float:
 def numbers(read: Mapping[str, float | None]) -> dict[str, float]:
     """`number` of each value of a mapping."""
     return {name: number(value) for name, value in read.items()}
-
-
-def _finite(value: Any) -> Any:
-    """``value`` with None in place of nan and the infinities, at any depth."""
-    if isinstance(value, float):
-        return value if math.isfinite(value) else None
-    if isinstance(value, Mapping):
-        return {name: _finite(part) for name, part in value.items()}
-    return [_finite(part) for part in value] if isinstance(value, list | tuple) else value

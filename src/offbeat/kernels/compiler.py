@@ -185,8 +185,9 @@ def _loaded(name: str, load: Callable[[], T]) -> T | None:
                 _results[name] = load()
             except Exception as error:  # a broken installation may raise anything
                 _results[name] = None
-                is_forbidden = isinstance(error, PermissionError)
-                cure = "allow the process executable memory" if is_forbidden else "run `pip install --upgrade numba`"
+                cure = "set NUMBA_CACHE_DIR to an empty folder, or run `pip install --upgrade numba`"
+                if isinstance(error, PermissionError):
+                    cure = "allow the process executable memory"
                 _log.warning(
                     f"the compiled kernels cannot be loaded ({type(error).__name__}: {error}), so exchanges take "
                     f"several times as long: {cure}"

@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Callable
+from functools import cache
 from typing import Any
 
 import numba
 import numpy as np
 from numba import types
-
-from .cache import compiled
 
 F: Any = np.float32
 I: Any = np.int32  # noqa: E741
@@ -31,7 +31,17 @@ called = numba.njit(_nrt=False, **OPTIONS)
 def compiled_kernel(function: Kernel) -> Any:
     """Compile ``function(pointers, numbers)``, both of which are its words."""
     signature = types.int64(types.CPointer(types.voidptr), types.CPointer(types.int64))
-    return compiled(function, signature, **OPTIONS)
+    kernel = numba.cfunc(signature, cache=True, **OPTIONS)(function)
+    if not kernel.cache_hits:
+        _announce_compiling()
+    return kernel
+
+
+@cache
+def _announce_compiling() -> None:
+    logging.getLogger("offbeat").info(
+        "compiling the kernels for messages, which takes 10 to 20 s, once on this machine"
+    )
 
 
 @inlined

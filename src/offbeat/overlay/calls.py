@@ -15,8 +15,9 @@ from functools import partial, update_wrapper
 from types import FunctionType, MethodType
 from typing import Any, Self
 
+from wrapt import register_post_import_hook
+
 from ..compat import patches
-from ..compat.imports import AfterImport
 from .layer import MOST_NOTED, Overlay, located
 
 Call = Callable[..., Any]
@@ -79,17 +80,17 @@ class RedirectedCalls:
             "listdir": self._list,
             "scandir": self._scan,
         }
-        self._imports = AfterImport()
+        self._is_undone = False
         for patch in patches.FILES:
-            self._imports.call(patch.target.partition(":")[0], partial(self._apply, patch))
+            register_post_import_hook(partial(self._apply, patch), patch.target.partition(":")[0])
 
     def undo(self) -> None:
-        self._imports.cancel()
+        self._is_undone = True
         for replaced in reversed(self._replaced):
             replaced.undo()
             replaced.replacement.handle = None
 
-    def _apply(self, patch: patches.Patch) -> None:
+    def _apply(self, patch: patches.Patch, _module: object) -> None:
         def replacement(name: str, original: Call) -> Call:
             handle = self._handlers.get(f"{patch.target}.{name}") or self._handlers[name]
             new = _Replacement(original, handle, patch.target.partition(":")[0])
@@ -98,7 +99,8 @@ class RedirectedCalls:
                     functions.add(new)
             return new
 
-        self._replaced += patches.replace(patch, replacement)
+        if not self._is_undone:
+            self._replaced += patches.replace(patch, replacement)
 
     def _visible(self, path: Any) -> Any:
         """What to pass on for a ``path`` that is read."""

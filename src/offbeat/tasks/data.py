@@ -224,14 +224,9 @@ def _without_windows_marks(text: bytes) -> bytes:
 
 
 def folder() -> Path:
-    """The folder of all data sets: ``OFFBEAT_DATA`` if it is set, else the user's cache folder for offbeat.
-
-    Raises ``ImportError`` if the latter is needed, and platformdirs, which finds it, is missing.
-    """
+    """The folder of all data sets: ``OFFBEAT_DATA`` if it is set, else the user's cache folder for offbeat."""
     if chosen := os.environ.get("OFFBEAT_DATA"):
         return Path(chosen).expanduser()
-    try:
-        from platformdirs import user_cache_path
-    except ImportError as error:
-        raise ImportError("the data folder is unknown: set OFFBEAT_DATA to it, or pip install platformdirs") from error
+    from platformdirs import user_cache_path  # it takes long to import
+
     return user_cache_path("offbeat", appauthor=False)

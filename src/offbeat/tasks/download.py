@@ -8,19 +8,20 @@ import tarfile
 import zlib
 from collections.abc import Callable, Generator, Iterator
 from contextlib import AbstractContextManager, ExitStack, closing, contextmanager, nullcontext
+from functools import partial
 from pathlib import Path, PurePosixPath
 from typing import IO, cast
+
+from filelock import FileLock, Timeout
 
 from .._base.files import remove, whole_file
 from .._base.redaction import without_secrets
 from . import cifar, language, mnist
 from .data import Source, algorithm_of
-from .transfer import CHUNK, ShowBytes, TransferFailed, fetch, size_of
+from .transfer import CHUNK, LARGEST, ShowBytes, TransferFailed, fetch, size_of
 
 SOURCES = {source.name: source for source in (mnist.SOURCE, cifar.CIFAR10, cifar.CIFAR100, language.SHAKESPEARE)}
 """The sets that can be downloaded, by their names on the command line."""
-LARGEST = 1 << 28
-"""Bytes that are unpacked for one file at most. No published one has as many."""
 LOCK, LONGEST_WAIT = ".download.lock", 3 * 3600.0
 """The file by which downloads into one folder take turns, and the seconds for which one waits for another."""
 
@@ -66,8 +67,6 @@ def download(source: Source, folder: Path, mirror: str | None, tell: Tell, meter
 @contextmanager
 def _alone_in(target: Path, tell: Tell) -> Iterator[None]:
     """Wait for other downloads into ``target``, which would add to the same partial files."""
-    from filelock import FileLock, Timeout  # it takes long to import
-
     lock = FileLock(target / LOCK)
     try:
         held = lock.acquire(timeout=0)
@@ -87,40 +86,27 @@ def _from_any(
         url = f"{address}/{remote}"
         # one for each address, so that a wrong answer of one does not replace what another has delivered
         part = target / f"{remote}.{hashlib.sha256(url.encode()).hexdigest()[:8]}.download"
+        present = size_of(part)
+        tell(f"downloading {without_secrets(url)}" + (f", from byte {present:,} on" if present else ""))
+        store = partial(_store, is_archive=remote.endswith(".tar.gz"), checksums=checksums)
         try:
-            _from_one(url, part, checksums, tell, meter)
+            with meter() as show:
+                fetch(url, part, store, lambda line: tell(without_secrets(line)), show)
         except TransferFailed as failure:
             reasons.append(without_secrets(f"{url} ({failure})"))
             kept += size_of(part)
         else:
-            for partial in list(target.glob(f"{remote}.*.download")):
-                remove(partial)
+            for left in list(target.glob(f"{remote}.*.download")):
+                remove(left)
             return address
     again = "Run the command again to continue" if kept else "Try again"
     raise DownloadFailed(f"cannot download {' or '.join(reasons)}. {again}, or name another server with --mirror URL")
 
 
-def _from_one(url: str, part: Path, checksums: dict[str, str], tell: Tell, meter: Meter) -> None:
-    for is_last in (False, True):
-        present = size_of(part)
-        tell(f"downloading {without_secrets(url)}" + (f", from byte {present:,} on" if present else ""))
-        with meter() as show:
-            was_broken = fetch(url, part, tell, show)
-        try:
-            _store(part, url.endswith(".tar.gz"), checksums)
-            return
-        except (ValueError, EOFError, zlib.error, gzip.BadGzipFile, tarfile.TarError) as error:
-            remove(part)
-            if is_last or not (present or was_broken):
-                raise TransferFailed(error) from None
-            # the server's file has changed between two pieces, or the partial file was damaged
-            tell(f"the pieces do not give the published file ({error}); starting again")
-
-
 def _store(part: Path, is_archive: bool, checksums: dict[str, str]) -> None:
     """Unpack all wanted files of a download beside it, or none. Raises ``ValueError`` unless they are the published ones."""
     lacking = dict(checksums)
-    with ExitStack() as files:
+    with _damage_as_value_error(), ExitStack() as files:
         for name, content in files.enter_context(closing(_contents(part, is_archive, checksums))):
             if official := lacking.pop(name, ""):
                 file = files.enter_context(whole_file(part.with_name(name)))
@@ -134,15 +120,23 @@ def _store(part: Path, is_archive: bool, checksums: dict[str, str]) -> None:
             raise ValueError(f"it has no file {next(iter(lacking))}")
 
 
+@contextmanager
+def _damage_as_value_error() -> Iterator[None]:
+    try:
+        yield
+    except (EOFError, zlib.error, gzip.BadGzipFile, tarfile.TarError) as error:
+        raise ValueError(error) from None
+
+
 def _contents(part: Path, is_archive: bool, checksums: dict[str, str]) -> Generator[tuple[str, IO[bytes]], None, None]:
     """The files in a download, by name. An archive is only read, so its own paths never reach the disk."""
-    if is_archive:
-        with tarfile.open(part, mode="r:gz") as archive:
+    with open(part, "rb") as received:
+        start = received.peek(512)  # some servers unpack a .gz
+        if not is_archive:
+            (name,) = checksums
+            yield name, cast(IO[bytes], gzip.GzipFile(fileobj=received)) if start.startswith(b"\x1f\x8b") else received
+            return
+        with tarfile.open(fileobj=received, mode="r:" if start[257:262] == b"ustar" else "r:gz") as archive:
             for member in archive:
                 if member.isfile() and (file := archive.extractfile(member)):
                     yield PurePosixPath(member.name).name, file
-        return
-    (name,) = checksums
-    with open(part, "rb") as received:
-        is_packed = received.peek(2).startswith(b"\x1f\x8b")  # some servers unpack a .gz
-        yield name, cast(IO[bytes], gzip.GzipFile(fileobj=received)) if is_packed else received

@@ -26,7 +26,7 @@ rm -rf "$folder/mamba" "$folder/home/lib" "$folder/home/bin"
 packages="$folder/home/Lib/site-packages"
 uv pip install --quiet --native-tls --no-cache --python-version "$version" --python-platform x86_64-pc-windows-msvc \
     --only-binary :all: --target "$packages" --constraint constraints.txt --requirements pyproject.toml \
-    scikit-learn platformdirs matplotlib pytest pytest-xdist hypothesis greenlet simpy
+    scikit-learn matplotlib pytest pytest-xdist hypothesis greenlet simpy
 rm -rf "$packages"/{bin,torch/include,torch/lib/*.lib}
 echo "Z:$PWD/src" > "$packages/offbeat.pth"
 

@@ -1,7 +1,7 @@
 """Distributes each ``Trainer`` of a program that was launched with ``--trainer``.
 
 Python imports a module of this name when it starts. That also reaches the processes which a command starts, as
-``trl sft`` starts its script. Nothing else is imported until the program itself imports the Trainer or
+``trl sft`` starts its script. Little else is imported until the program itself imports the Trainer or
 accelerate.
 
 It also gives the global random generators the run's seed, as each is imported: see `_base.start_seed`. For a
@@ -17,45 +17,25 @@ import importlib
 import os
 import random
 import sys
-from importlib.machinery import ModuleSpec, PathFinder
+from importlib.machinery import PathFinder
 from importlib.util import module_from_spec
-from types import ModuleType
-from typing import Any
 
 SEED = os.environ.get("OFFBEAT_START_SEED", "")
 IS_SEEDED = SEED.isdecimal() and "--multiprocessing-fork" not in sys.orig_argv  # a pool's processes must differ
-TRAINERS = () if os.environ.get("OFFBEAT_ONLY_SEED") else ("accelerate", "transformers.trainer")
 
 
-class TrainerFinder:
-    """Lets some modules load as usual, and then adapts them."""
+def hook_into_imports() -> None:
+    """Seed and adapt libraries when the program imports them."""
+    from wrapt import register_post_import_hook
 
-    def find_spec(self, name: str, path: Any = None, target: Any = None) -> ModuleSpec | None:
-        if name not in (*TRAINERS, *(("torch", "numpy.random") if IS_SEEDED else ())):
-            return None
-        others = (finder for finder in sys.meta_path if not isinstance(finder, TrainerFinder))
-        spec = next(filter(None, (finder.find_spec(name, path, target) for finder in others)), None)
-        if spec is not None and spec.loader is not None:
-            loader: Any = spec.loader
-            execute = loader.exec_module
-
-            def exec_module(module: ModuleType) -> None:
-                execute(module)
-                adapt(name, module)
-
-            loader.exec_module = exec_module
-        return spec
-
-
-def adapt(name: str, module: Any) -> None:
-    if name == "torch":
-        module.manual_seed(int(SEED))
-    elif name == "numpy.random":
-        module.seed(int(SEED))
-    elif name == "accelerate":
-        importlib.import_module("offbeat.integrations.accelerate.state")
-    else:
-        distribute_trainers()
+    if IS_SEEDED:
+        register_post_import_hook(lambda torch: torch.manual_seed(int(SEED)), "torch")
+        register_post_import_hook(lambda numpy_random: numpy_random.seed(int(SEED)), "numpy.random")
+    if not os.environ.get("OFFBEAT_ONLY_SEED"):
+        register_post_import_hook(
+            lambda _: importlib.import_module("offbeat.integrations.accelerate.state"), "accelerate"
+        )
+        register_post_import_hook(lambda _: distribute_trainers(), "transformers.trainer")
 
 
 def distribute_trainers() -> None:
@@ -76,8 +56,8 @@ def run_hidden_module() -> None:
 if __name__ == "sitecustomize":
     if IS_SEEDED:
         random.seed(int(SEED))
-    sys.meta_path.insert(0, TrainerFinder())
     run_hidden_module()
-    if "OFFBEAT_LOCAL_WORKER" in os.environ:
-        with contextlib.suppress(ImportError):  # the script has started a Python that lacks offbeat
+    with contextlib.suppress(ImportError):  # the script has started a Python that lacks offbeat
+        hook_into_imports()
+        if "OFFBEAT_LOCAL_WORKER" in os.environ:
             importlib.import_module("offbeat.overlay.workers").begin_launched()
