@@ -21,6 +21,7 @@ import offbeat as ob
 from offbeat import cli
 from offbeat._base import formats
 from offbeat._base.formats import OtherVersion, check
+from offbeat.checkpoints.file import Checkpoint
 from offbeat.cli.command import UsageError, usage_errors
 from offbeat.experiment import Comparison
 from offbeat.names import read
@@ -31,6 +32,8 @@ from offbeat.runtime.protocol.accounts.minibatches import Opening
 from offbeat.runtime.protocol.config import RunConfig
 from offbeat.runtime.protocol.wire.handshake import GREETING, NONCE
 from offbeat.runtime.worker.host_link import HostLink
+from offbeat.storage.container import Damaged, head_size
+from offbeat.storage.migrations import added_moves, checkpoints, snapshots, traces
 from offbeat.trace import Note, Notice, Rollback, Undo, line
 from tests import ROOT
 from tests.project.promises import RELEASES
@@ -97,7 +100,7 @@ def test_a_comparison_of_another_version_is_refused(tmp_path: Path) -> None:
 
 def renumber(path: Path, number: int) -> None:
     """Give an intact snapshot another version, with the hash of the earlier ones."""
-    content = path.read_bytes()[snapshot.HEAD :]
+    content = path.read_bytes()[head_size(formats.SNAPSHOT) :]
     path.write_bytes(f"offbeat snapshot {number}\n{hashlib.sha256(content).hexdigest()}\n".encode() + content)
 
 
@@ -120,9 +123,9 @@ def test_a_snapshot_of_another_version_is_not_skipped(tmp_path: Path, number: in
 @pytest.mark.parametrize("release", RELEASES, ids=lambda path: path.name)
 def test_a_snapshot_of_an_earlier_release_is_checked_by_its_own_hash(release: Path, tmp_path: Path) -> None:
     stored = min(release.glob("stored/*/snapshots/*.snapshot"))
-    assert "method" in snapshot.read(stored)
+    assert "method" in snapshot.read(stored, parse=read)
     (tmp_path / "longer").write_bytes(stored.read_bytes() + b"\0")
-    with pytest.raises(snapshot.Damaged, match="does not match its hash"):
+    with pytest.raises(Damaged, match="does not match its hash"):
         snapshot.read(tmp_path / "longer")
 
 
@@ -187,9 +190,13 @@ FIELDS["offbeat snapshot 8"] = FIELDS["offbeat snapshot 7"] | {
 }
 FIELDS["offbeat snapshot 9"] = FIELDS["offbeat snapshot 8"] | {"": FIELDS["offbeat snapshot 8"][""] + " trained"}
 FIELDS["offbeat snapshot 10"] = FIELDS["offbeat snapshot 9"] | {"coordinator": "x round common stopped"}
-FIELDS["offbeat snapshot 11"] = FIELDS["offbeat snapshot 10"] | {"": FIELDS["offbeat snapshot 10"][""] + " choices"}
+FIELDS["offbeat snapshot 11"] = FIELDS["offbeat snapshot 10"] | {
+    "": FIELDS["offbeat snapshot 10"][""] + " choices",
+    "pass": FIELDS["offbeat snapshot 10"]["pass"].replace(" streamed", ""),
+}
 FIELDS["offbeat checkpoint 1"] = {"": "outline position weights tensors states"}
 FIELDS["offbeat checkpoint 2"] = FIELDS["offbeat checkpoint 1"]
+FIELDS["offbeat checkpoint 3"] = {"": FIELDS["offbeat checkpoint 2"][""] + " snapshot"}
 """What each format has. An entry never changes after a release: a change needs a new number, and a migration."""
 
 
@@ -251,6 +258,23 @@ def test_a_snapshot_has_the_fields_of_its_number(host: str, tmp_path: Path) -> N
     assert (set(content["leases"]), set(content["leases"]["passes"][-1])) == (known["leases"], known["pass"])
 
 
+@pytest.mark.parametrize("release", RELEASES, ids=lambda path: path.name)
+def test_every_stored_snapshot_and_checkpoint_is_read_with_the_present_fields(release: Path) -> None:
+    known, paths = fields(formats.SNAPSHOT), list(release.glob("stored/*/snapshots/*.snapshot"))
+    found = [snapshot.read(path, parse=read) for path in paths]
+    assert paths
+    assert all(set(content) - known[""] in (known["server"], known["coordinator"]) for content in found)
+    for content in *found, *(Checkpoint(path).outline for path in release.rglob("*.checkpoint")):
+        assert set(content) >= known[""]
+        assert set(content["leases"]) == known["leases"]
+        assert all(set(each) == known["pass"] for each in content["leases"]["passes"])
+
+
+def test_each_earlier_format_has_its_upgrade() -> None:
+    for chain, format in (snapshots, formats.SNAPSHOT), (checkpoints, formats.CHECKPOINT), (traces, formats.TRACE):
+        assert [each.__name__ for each in chain.UPGRADES] == [f"upgrade_{n}" for n in range(1, formats.number(format))]
+
+
 def test_the_shared_states_of_methods_are_those_that_snapshots_have() -> None:
     """A snapshot has the tensors of a state in a row, without their names."""
     recorded = json.loads(Path(__file__).with_name("server_states.json").read_text("utf-8"))
@@ -295,7 +319,7 @@ def test_a_run_of_format_6_resumes_as_close_to_the_edge_of_stability_as_it_was(s
     saved = method.saved(method.init_server(torch.zeros(4096))) | {"swing": swing, "persistence": 0.1}
     del saved["strain"]
     saved["round"] |= {"is_probing": True, "codec": codec}
-    assert method.restored(saved).situation.feedback.strain == pytest.approx(strain)
+    assert method.restored(added_moves.with_strain(saved)).situation.feedback.strain == pytest.approx(strain)
 
 
 def state_paths(tree: Any, path: str = "") -> list[str]:
@@ -310,7 +334,7 @@ def test_the_memory_of_a_host_is_checked_before_a_snapshot_takes_any(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     stored = ROOT / "tests/releases/754b600/stored/dana-zero/snapshots"
-    content = snapshot.read(snapshot.list_snapshots(stored)[0])
+    content = snapshot.read(snapshot.list_snapshots(stored)[0], parse=read)
     snapshot.write(tmp_path / "snapshots", 1, content | {"state": [torch.zeros(1 << 21)], "parameters": 1 << 21})
     monkeypatch.setattr(snapshot.pages, "empty", lambda *_: pytest.fail("a block was read"))
     host = Host(RunConfig(memory=0.01), "", tmp_path, read, make_logger())

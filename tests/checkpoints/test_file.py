@@ -11,12 +11,13 @@ import torch
 
 from offbeat._base import formats
 from offbeat.checkpoints import file
-from offbeat.checkpoints.file import HEAD, OF_RUN, Checkpoint, CheckpointDraft, TornWrite, names_in, path_of, prune
+from offbeat.checkpoints.file import OF_RUN, Checkpoint, CheckpointDraft, TornWrite, names_in, path_of, prune
 from offbeat.checkpoints.line import name_of
 from offbeat.checkpoints.store import CheckpointStore
 from offbeat.runtime.host import trace_writer
-from offbeat.runtime.host.snapshot import Damaged
 from offbeat.runtime.protocol.hosting.outlines import encode_changes, entries_of
+from offbeat.storage.container import Damaged, head_size
+from tests import ROOT
 from tests.base.test_formats import fields
 from tests.support.runs import make_logger
 from tests.system.disaster.schedule import small_blocks
@@ -57,7 +58,7 @@ def test_a_checkpoint_gives_back_its_weights_and_states_bit_for_bit(tmp_path, bl
     torch.testing.assert_close(other, own, atol=0, rtol=0)
     with small_blocks(block):
         assert torch.equal(checkpoint.vector(torch.float32), torch.cat([t.float().flatten() for t in own]))
-    data = checkpoint.path.read_bytes()[HEAD:]
+    data = checkpoint.path.read_bytes()[head_size(formats.CHECKPOINT) :]
     description = torch.load(io.BytesIO(data[8 : 8 + int.from_bytes(data[:8], "little")]))
     assert {"": set(description)} == fields(formats.CHECKPOINT)
 
@@ -109,10 +110,12 @@ def test_a_long_log_is_not_read_back_entry_by_entry(tmp_path):
     assert torch.equal(torch.stack(found["tensors"]), torch.arange(200.0))
 
 
-def test_a_checkpoint_of_format_1_opens(tmp_path):
-    path = write(tmp_path)
-    path.write_bytes(path.read_bytes().replace(b"checkpoint 2", b"checkpoint 1", 1))
-    assert Checkpoint(path).position == 3
+def test_a_checkpoint_of_format_1_opens():
+    path = max((ROOT / "tests/releases/d3f558b").rglob("*.checkpoint"))
+    assert path.read_bytes().startswith(b"offbeat checkpoint 1")
+    checkpoint = Checkpoint(path)
+    assert checkpoint.position == sum(checkpoint.outline["steps"].values()) > 0
+    assert checkpoint.outline["trained"] == checkpoint.outline["seconds"]
 
 
 def test_a_state_that_would_run_code_is_refused():
@@ -145,7 +148,7 @@ def test_a_host_takes_the_newest_intact_one_of_its_line(tmp_path):
 
 def test_a_checkpoint_of_another_version_is_not_skipped(tmp_path):
     path = write(tmp_path / OF_RUN)
-    path.write_bytes(path.read_bytes().replace(b"checkpoint 2", b"checkpoint 3", 1))
+    path.write_bytes(path.read_bytes().replace(b"checkpoint 3", b"checkpoint 4", 1))
     with pytest.raises(formats.OtherVersion, match="install a newer offbeat"):
         CheckpointStore(tmp_path, make_logger()).newest(5)
 

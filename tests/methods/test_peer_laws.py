@@ -63,7 +63,7 @@ from offbeat.methods import (
     SyncPushGossip,
 )
 from offbeat.simulator.simulation import Simulation
-from offbeat.storage.migrations.methods import with_earlier_defaults
+from offbeat.storage.migrations.methods import texts_of
 from tests.support.bowl import differ, same
 
 pytestmark = pytest.mark.sweep
@@ -387,7 +387,7 @@ def test_a_newcomer_steps_like_the_others_if_buffers_are_averaged() -> None:
 
 def test_only_slowmo_resets_buffers_by_default() -> None:
     assert SlowMo().resets_slots
-    assert with_earlier_defaults(repr(SlowMo())) == repr(SlowMo(buffering="reset"))  # as stored runs have it
+    assert repr(SlowMo(buffering="reset")) in texts_of(repr(SlowMo()))  # as stored runs have it
     assert {LocalSGD().buffering, DiLoCo().buffering, BMUF().buffering} == {"maintain"}
 
 

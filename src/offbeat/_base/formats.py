@@ -13,10 +13,8 @@ from .. import __version__
 TRACE = "offbeat trace 4"
 COMPARISON = "offbeat comparison 2"
 SNAPSHOT = "offbeat snapshot 11"
-CHECKPOINT = "offbeat checkpoint 2"
+CHECKPOINT = "offbeat checkpoint 3"
 """The main worker's state at one step of a run with shared steps."""
-EARLIER_CHECKPOINTS = ("offbeat checkpoint 1",)
-"""It is read as it is. Its outline is that of snapshot 8, and it has no packed lists."""
 WORKER = "offbeat worker 1"
 """The files in which a worker keeps its optimizer's state and its moving average."""
 PROTOCOL = "offbeat protocol 13"

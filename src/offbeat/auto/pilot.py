@@ -124,8 +124,9 @@ class Pilot:
 
     def restore(self, state: Mapping[str, Any], gradients: int) -> None:
         """Continue from a `state`, which may be empty, with ``gradients`` gradients already applied."""
-        self.retreats, self.was_mistaken = state.get("retreats", 0), state.get("was_mistaken", False)
-        self.watchdog.restore(state.get("watchdog", {}), gradients)
+        if state:
+            self.retreats, self.was_mistaken = state["retreats"], state["was_mistaken"]
+        self.watchdog.restore(state["watchdog"] if state else {}, gradients)
 
     def _notice(self, seconds: float, what: str, finding: Symptom) -> Notice:
         what = "rise" if finding.what == "rise" else what

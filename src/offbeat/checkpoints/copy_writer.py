@@ -15,7 +15,7 @@ from pathlib import Path
 from torch import Tensor
 from torch.utils._pytree import tree_map_only
 
-from .._base import files
+from .._base import files, formats
 from ..kernels import background
 from ..kernels.batch import export
 from ..kernels.vector import Vector
@@ -25,7 +25,8 @@ from ..runtime.host.trace_writer import WriteReporter
 from ..runtime.io.system import SYSTEM, System
 from ..runtime.protocol.tensors.tensor_bytes import view
 from ..runtime.protocol.wire import frames as f
-from .file import OF_RUN, names_in, path_of, prune, require_intact
+from ..storage.container import require_intact
+from .file import OF_RUN, names_in, path_of, prune
 from .run_copy import RunCopy, TimedSnapshot
 from .schedule import COPY_INTERVAL, SaveSchedule
 
@@ -152,7 +153,7 @@ class CheckpointAssembler:
 
     def _complete(self, part: Path, path: Path) -> None:
         with open(part, "rb") as file:
-            require_intact(file, part)
+            require_intact(file, part, formats.CHECKPOINT)
         files.sync(part)
         files.replace(part, path)
         files.sync(self._folder)

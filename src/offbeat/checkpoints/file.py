@@ -1,9 +1,7 @@
 """The file of a checkpoint: the main worker's state at one step, with the run's accounts of that step.
 
-The main worker writes it, and its host reads it. It has a line with the name of its format, a line with the 128-bit XXH3
-of the rest, the length of a description in 8 bytes, the description as ``torch.save`` writes it, and then the bytes of
-all tensors. The first tensors are the weights. The description has the host's outline, and the script's states by name,
-of which the host reads only two small ones.
+The main worker writes it as a `container`, and its host reads it. The first tensors are the weights. The description has the
+host's outline, and the script's states by name, of which the host reads only two small ones.
 
 A `CheckpointDraft` copies no tensor. It is written while the step is computed, in which the weights and the optimizer's
 state stay as they are. A checksum of each tensor shows if they have not.
@@ -15,7 +13,6 @@ main memory need not have room for the whole state.
 
 from __future__ import annotations
 
-import hashlib
 import io
 import math
 import pickle
@@ -23,25 +20,25 @@ import sys
 from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import suppress
 from pathlib import Path
-from typing import Any, BinaryIO, NamedTuple
+from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
 from torch.utils._pytree import tree_map
-from xxhash import xxh3_128
 
 from .._base import formats
-from .._base.files import whole_file
 from .._base.wsl import is_wsl
 from ..core.memory import Fetch, read_even_if_full
 from ..kernels import blocks, pages
 from ..kernels.devices import are_single_threaded, beside_script
 from ..kernels.home import views
 from ..kernels.vector import Vector, is_large
-from ..runtime.host.snapshot import LONGEST_LINE, Damaged, begin_file
 from ..runtime.protocol.hosting.outlines import decode_changes, outline_of
 from ..runtime.protocol.tensors.description import STATE_DTYPES
 from ..runtime.protocol.tensors.tensor_bytes import view
+from ..storage import container
+from ..storage.migrations import checkpoints, snapshots
+from ..storage.migrations.context import RunContext
 from .line import place_of
 
 CHECKPOINTS = "checkpoints"
@@ -49,9 +46,6 @@ CHECKPOINTS = "checkpoints"
 OF_RUN = Path("workers", "0", CHECKPOINTS)
 """The same, in the folder of the run, or of a guest's copy."""
 SUFFIX = ".checkpoint"
-MAGIC = formats.CHECKPOINT.encode() + b"\n"
-HEAD = len(MAGIC) + 33
-"""Bytes before the content."""
 AT_ONCE = 16 << 20
 """The most bytes of a tensor that are copied to or from the file at once."""
 WORDS = {1: torch.uint8, 2: torch.int16, 4: torch.int32, 8: torch.int64}
@@ -176,16 +170,11 @@ class CheckpointDraft:
             for t in self._tensors
         ]
         content = {"outline": _as_tensor(outline), "position": position, "weights": self._weights}
-        description = io.BytesIO()
-        torch.save(content | {"tensors": stored, "states": self._states}, description)
-        with whole_file(path) as file:
-            digest = begin_file(file, HEAD, description)
+        content |= {"tensors": stored, "states": self._states, "snapshot": formats.number(formats.SNAPSHOT)}
+        with container.writing(path, formats.CHECKPOINT, content) as file:
             for data in self._read():
-                file.write(data)
-                digest.update(data)
+                file.add(data)
             on_read()
-            file.seek(0)
-            file.write(MAGIC + digest.hexdigest().encode() + b"\n")
 
     def _read(self) -> Iterator[memoryview]:
         """The bytes of all tensors, in one buffer that is used again."""
@@ -218,14 +207,13 @@ class Checkpoint:
     def __init__(self, path: Path) -> None:
         self.path, self.name = path, path.stem
         with open(path, "rb") as file:
-            require_intact(file, path)
-            file.seek(HEAD)
-            length = min(int.from_bytes(file.read(8), "little"), path.stat().st_size)
-            try:
-                content = torch.load(io.BytesIO(file.read(length)), "cpu", weights_only=True)
+            number, description = container.read_description(file, path, formats.CHECKPOINT)
+            with container.damage_of(path):
+                content = checkpoints.upgraded(description, number)
                 self.position = int(content["position"])
                 """The steps of the run that it has."""
-                self.outline = outline_of(decode_changes(bytes(view(content["outline"]))))
+                outline = outline_of(decode_changes(bytes(view(content["outline"]))))
+                self.outline = snapshots.upgraded(outline, content["snapshot"], RunContext())
                 """See `HostMachine.outline`."""
                 self._states: dict[str, Tensor] = dict(content["states"])
                 self._tensors = [StoredTensor(*each) for each in content["tensors"]]
@@ -233,8 +221,6 @@ class Checkpoint:
                 self._offsets = [file.tell()]
                 for stored in self._tensors:
                     self._offsets.append(self._offsets[-1] + stored.bytes)
-            except (pickle.UnpicklingError, RuntimeError, EOFError, LookupError, TypeError, ValueError) as error:
-                raise Damaged(f"{path} cannot be read ({str(error).partition(chr(10))[0][:200]})") from None
 
     @property
     def interval(self) -> float:
@@ -298,19 +284,8 @@ class Checkpoint:
 
     def _next(self, file: io.BufferedReader, count: int, dtype: torch.dtype) -> Tensor:
         values = torch.empty(count, dtype=dtype, device="cpu")
-        if file.readinto(view(values.view(torch.uint8))) != values.nbytes:
-            raise Damaged(f"{self.path} ends inside of a tensor")
+        container.read_into(file, self.path, view(values.view(torch.uint8)))
         return values
-
-
-def require_intact(file: BinaryIO, path: Path) -> None:
-    """Read a ``file`` from its start to its end. Raises as `Checkpoint`."""
-    name, digest = file.readline(LONGEST_LINE), file.readline(LONGEST_LINE)
-    format = name.removesuffix(b"\n").decode("latin-1")
-    if not (format in formats.EARLIER_CHECKPOINTS or formats.check(format, formats.CHECKPOINT, str(path))):
-        raise Damaged(f"{path} is not a checkpoint")
-    if hashlib.file_digest(file, xxh3_128).hexdigest().encode() + b"\n" != digest:  # type: ignore[arg-type]
-        raise Damaged(f"{path} does not match its hash: it was cut short or changed")
 
 
 def _send_back(paged: Tensor) -> None:

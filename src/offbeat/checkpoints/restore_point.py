@@ -22,8 +22,8 @@ class SavedState(NamedTuple):
 
 
 def saved_state(content: Mapping[str, Any]) -> SavedState:
-    """That of a snapshot's ``content``, or of a checkpoint's outline. Up to format 8, all of a run's time counts."""
-    return SavedState(sum(content["steps"].values()), content.get("trained", content["seconds"]))
+    """That of a snapshot's ``content``, or of a checkpoint's outline."""
+    return SavedState(sum(content["steps"].values()), content["trained"])
 
 
 class Setback(NamedTuple):

@@ -11,9 +11,9 @@ from typing import Any, BinaryIO
 import torch
 from torch import Tensor
 
-from ..runtime.host.snapshot import Damaged
 from ..runtime.protocol.accounts.note_table import TABLE
 from ..runtime.protocol.accounts.notes import Lifetime
+from ..storage.container import Damaged
 from .file import OF_RUN, Checkpoint, names_in, path_of
 from .line import CheckpointLine
 from .restore_point import Setback, saved_state, setback
@@ -82,8 +82,8 @@ def is_copy(content: dict[str, Any]) -> bool:
 
 
 def line_of(content: dict[str, Any]) -> CheckpointLine:
-    """That of a snapshot's ``content``. Up to format 7 there is none."""
-    return CheckpointLine(*content.get("leases", {}).get("line", ()))
+    """That of a snapshot's ``content``."""
+    return CheckpointLine(*content["leases"]["line"])
 
 
 def gone_back(present: dict[str, Any], checkpoint: Checkpoint, x: Tensor) -> dict[str, Any]:

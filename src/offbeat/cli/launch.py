@@ -22,7 +22,6 @@ from ..launcher import head_start
 from ..names import load, method_of, read
 from ..runtime.host import snapshot
 from ..runtime.host.archive import SNAPSHOTS
-from ..runtime.host.choices import choices_of
 from ..runtime.host.model_file import MODEL, unite_files
 from ..runtime.io.network import require_safe_loader
 from ..runtime.rendezvous import refuse_on_windows
@@ -478,18 +477,18 @@ class LaunchCommand(Command):
 
     def _as_begun(self, folder: Path, argv: Sequence[str]) -> Self:
         """This command for the run of a task in ``folder``, with what ``argv`` leaves out of its task, method and length."""
-        found = snapshot.newest(file_in(folder).parent / SNAPSHOTS, LAUNCH, device="meta")
-        if found is None or not found[1].get("problem"):
+        found = snapshot.newest(file_in(folder).parent / SNAPSHOTS, LAUNCH, device="meta", parse=read)
+        if found is None or not found[1]["problem"]:
             return self
         content, plain, given = found[1], self.defaults([]), given_flags(argv, ())
         stored: dict[str, Any] = {
-            "gradients": self.gradients or choices_of(content, found[0].parents[1])["gradients"],
-            "seed": self.seed or content.get("seed", 0),
+            "gradients": self.gradients or content["choices"]["gradients"],
+            "seed": self.seed or content["seed"],
         }
         if "task" not in given and self.data == plain.data:
             stored["data"] = read(content["problem"])
         if not given.keys() & {"method", "warmup"} and self.settings == plain.settings:
-            stored["settings"] = read((content.get("automatic") or content)["method"])
+            stored["settings"] = read((content["automatic"] or content)["method"])
         return replace(self, **stored)
 
     def _commands(self, argv: Sequence[str]) -> tuple[list[str], list[str], dict[str, str]]:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from abc import abstractmethod
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import Any, Literal, NamedTuple, cast
 
@@ -208,8 +208,8 @@ class ClockedMethod(ServerMethod):
         """What a snapshot has of a shared state without workers: the model ``x``, other vectors, and plain values."""
 
     @abstractmethod
-    def restored(self, saved: Mapping[str, Any] | Sequence[Tensor]) -> Any:
-        """The reverse of `saved`. A guest's copy has no vector but ``x``, and formats before 6 have a row of tensors."""
+    def restored(self, saved: Mapping[str, Any]) -> Any:
+        """The reverse of `saved`. A guest's copy has no vector but ``x``."""
 
     @abstractmethod
     def action(self, w: Any) -> Action:

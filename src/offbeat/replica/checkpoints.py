@@ -30,10 +30,10 @@ from ..checkpoints.line import place_of
 from ..checkpoints.run_copy import changes_of
 from ..checkpoints.schedule import CHECKPOINT_COST, COPY_RATE, SaveSchedule
 from ..errors import MustRestart
-from ..runtime.host.snapshot import Damaged
 from ..runtime.protocol.accounts.requests import CheckpointTerms
 from ..runtime.worker.clocked import ClockedWorker
 from ..runtime.worker.lease_book import Stage, Ticket
+from ..storage.container import Damaged
 from .data.passes import Passes
 from .kept import KeptObjects
 from .script_state import ScheduleState, generator_states, load_buffers, load_generator_states, small_buffers

@@ -22,6 +22,7 @@ from .._base.files import remove, whole_file
 from ..checkpoints.file import Checkpoint
 from ..checkpoints.schedule import AVERAGE_COST, SaveSchedule, usual_interval
 from ..runtime.worker.driver import Driver
+from ..storage.migrations.unnumbered import optimizer_states
 from .average import RunDecay
 from .optim.optimizer import OptimizerBinding
 from .optim.state import copies_when_loading, counting_entries, layout_of, load_state
@@ -57,13 +58,12 @@ class WorkerFiles:
     def restore_optimizers(self) -> int | None:
         """Give the optimizers their states. Returns the run's step when these were written; None if they begin anew."""
         content = self._read(OPTIMIZER, "the optimizer's state") if self._optimizers else None
-        self.has_restored = content is not None and self._load_optimizers(content, OPTIMIZER)
+        self.has_restored = content is not None and self._load_optimizers(optimizer_states(content), OPTIMIZER)
         return int(content["step"]) if content is not None and self.has_restored else None
 
     def _load_optimizers(self, content: dict[str, Any], name: str | Path) -> bool:
         """Returns whether the ``content`` of the file ``name`` fits them."""
-        is_of_old_peer = "UserRule(" in content["method"]  # up to 0.11, a peer's text had addresses in its memory
-        if content["method"] != repr(self._worker.terms.method) and not is_of_old_peer:  # the run has rolled back
+        if content["method"] not in (None, repr(self._worker.terms.method)):  # the run has rolled back
             return False
         if content["layout"] != layout_of(self._optimizers):
             self._warn(name, "is of another optimizer", "the optimizer's state begins anew")

@@ -1,1 +1,1 @@
-"""The files that runs store, and how those of earlier releases are read."""
+"""What the files of a run have in common: the `container` of snapshots and checkpoints, and all `migrations`."""

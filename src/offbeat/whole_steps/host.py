@@ -8,7 +8,7 @@ the end of a round. Its method can also measure a compressed update for the `Scr
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from typing import Any, cast
 
 from torch import Tensor
@@ -321,7 +321,6 @@ class ClockedServerMachine(ServerMachine):
 
         assert isinstance(method, ClockedMethod)
         saved = content["numbers"] | {"x": content["x"]} if "numbers" in content else content["state"]
-        is_named = isinstance(saved, Mapping)
-        state = method.restored({k: placed(v) for k, v in saved.items()} if is_named else list(map(placed, saved)))
+        state = method.restored({k: placed(v) for k, v in saved.items()})
         self._recorded = method.round(state)
         return state

@@ -238,7 +238,7 @@ def test_a_run_with_a_seed_or_of_an_earlier_release_has_the_order_of_that_releas
     run = clock.serve(run_config(workers=1, seed=seed))
     if not seed:
         state = run.machine.dispatcher.state()
-        del state["origins"]
+        state["origins"] = None  # as its migration has it
         run.machine.dispatcher.load(state)
         run.machine.dispatcher.load(run.machine.dispatcher.state())
     replica = replica_of(run.rendezvous(0), seed=11)

@@ -43,6 +43,8 @@ from offbeat.runtime.protocol.tensors.model_state import Changed, ModelState
 from offbeat.runtime.protocol.wire.frames import Hello
 from offbeat.runtime.worker.describe import describe, module_hello
 from offbeat.runtime.worker.frozen import FrozenState
+from offbeat.storage.migrations import snapshots
+from offbeat.storage.migrations.context import RunContext
 from tests.support.runs import Processes, make_logger
 from tests.support.small import vector
 
@@ -546,7 +548,7 @@ def test_a_snapshot_keeps_the_description_and_a_worker_completes_an_earlier_one(
     resumed.resume(content, "the snapshot")
     assert resumed.description == first.description
     del content["description"]
-    resumed.resume(content, "the snapshot")
+    resumed.resume(snapshots.upgrade_2(content | {"leases": {}}, RunContext()), "the snapshot")
     assert resumed.description == ModelDescription(
         ["torch.float32"] * 20, names=[], code=[], conversions=[], origins=[]
     )

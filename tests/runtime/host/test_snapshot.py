@@ -13,11 +13,13 @@ import pytest
 import torch
 
 import offbeat as ob
+from offbeat._base import formats
 from offbeat.kernels.vector import Vector
 from offbeat.runtime.host import snapshot
 from offbeat.runtime.host.host import Host
 from offbeat.runtime.protocol.config import RunConfig
 from offbeat.simulator.replay import replay
+from offbeat.storage.container import Damaged, head_size
 from tests.support.bowl import same
 from tests.support.cases import matrix_except
 from tests.support.runs import TOKEN, ServerThread, connect_worker, load_model, make_logger, run_workers, wait_until
@@ -76,7 +78,7 @@ def flip_bit(content: bytes, bit: int) -> bytes:
 DAMAGES: dict[str, Callable[[bytes], bytes]] = {
     "half": lambda whole: whole[: len(whole) // 2],
     "without its last byte": lambda whole: whole[:-1],
-    "only its head": lambda whole: whole[: snapshot.HEAD],
+    "only its head": lambda whole: whole[: head_size(formats.SNAPSHOT)],
     "empty": lambda whole: b"",
     "zeros": lambda whole: bytes(len(whole)),
     "garbage": lambda whole: random.Random(0).randbytes(len(whole)),
@@ -91,7 +93,7 @@ def test_a_damaged_snapshot_is_refused(tmp_path: Path, damage: Callable[[bytes],
     for number in (1, 2):
         path = snapshot.write(tmp_path, number, {"number": number, "x": random_inputs(number)})
     path.write_bytes(damage(path.read_bytes()))
-    with pytest.raises(snapshot.Damaged):
+    with pytest.raises(Damaged):
         snapshot.read(path)
     messages: list[str] = []
     found = snapshot.newest(tmp_path, make_logger(messages))

@@ -16,10 +16,11 @@ from offbeat.core.tree import leaves
 from offbeat.names import read
 from offbeat.runtime.host import snapshot
 from offbeat.runtime.host.host import Host
-from offbeat.runtime.host.snapshot_format_1 import migrated
 from offbeat.runtime.protocol.accounts.leases import Leases
 from offbeat.runtime.protocol.accounts.minibatches import COUNTED, Opening
 from offbeat.runtime.protocol.config import RunConfig
+from offbeat.storage.migrations import snapshots
+from offbeat.storage.migrations.context import RunContext
 from tests import ROOT
 from tests.support.runs import ServerThread, connect_worker, make_logger
 
@@ -27,11 +28,11 @@ STORED = ROOT / "tests/releases" / "d8dfdd4" / "stored"
 
 
 def stored(name: str, **changed: Any) -> dict[str, Any]:
-    return snapshot.read(snapshot.list_snapshots(STORED / name / "snapshots")[0]) | changed
+    return snapshot.read_as_written(snapshot.list_snapshots(STORED / name / "snapshots")[0]) | changed
 
 
 def present(content: dict[str, Any]) -> dict[str, Any]:
-    return migrated(content, STORED / "nag-asgd" / "trace.jsonl", read, None)
+    return snapshots.upgraded(content, 1, RunContext(parse=read))
 
 
 @pytest.mark.parametrize("name", ["nag-asgd", "gap-aware-adam", "local-sgd", "task-dana-zero", "task-ad-psgd"])
@@ -52,7 +53,7 @@ def test_a_host_has_the_stored_model_and_changes_no_snapshot(name: str, tmp_path
 
 def test_a_snapshot_is_migrated_once(tmp_path: Path) -> None:
     host = Host(RunConfig(), "", Path(shutil.copytree(STORED / "local-sgd", tmp_path / "run")), read, make_logger())
-    with patch("offbeat.runtime.host.host.migrated", wraps=migrated) as migration:
+    with patch.object(snapshot, "upgraded", wraps=snapshots.upgraded) as migration:
         assert host.resume()
     host.close()
     assert migration.call_count == 1

@@ -210,8 +210,9 @@ def test_a_snapshot_of_format_9_is_read_and_never_deleted(clock):
     run = stages(clock, method, task(method), [8])[1]
     path = snapshot.list_snapshots(run.folder / "snapshots")[0]
     content = {name: value for name, value in snapshot.read(path).items() if name not in ("common", "stopped")}
+    content["leases"]["passes"] = [each | {"streamed": {}} for each in content["leases"]["passes"]]
     snapshot.write(path.parent, int(path.stem), content)
-    path.write_bytes(b"offbeat snapshot 9\n" + path.read_bytes().removeprefix(snapshot.MAGIC))
+    path.write_bytes(b"offbeat snapshot 9\n" + path.read_bytes().partition(b"\n")[2])
     run = clock.serve(RunConfig(beat=0.05), resume=True)
     assert torch.equal(run.x(), content["x"])
     assert "the outer momentum and the step count for the schedules of slowmo begin anew" in "".join(run.log_lines)

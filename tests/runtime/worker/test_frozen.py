@@ -27,6 +27,7 @@ from offbeat.runtime.worker.frozen import FrozenState
 from offbeat.runtime.worker.host_link import HostLink
 from offbeat.runtime.worker.joining import agree_on_terms
 from offbeat.runtime.worker.ranks import RankGroup
+from offbeat.storage.migrations import unnumbered
 from tests.support.host_machine import HostHarness
 from tests.support.hostile import FakeNetwork
 from tests.support.runs import ServerThread, wait_until
@@ -412,7 +413,7 @@ def test_a_newcomer_goes_on_with_what_a_worker_has_left_unless_that_has_diverged
 
 def test_the_buffers_in_a_snapshot_of_format_3_are_kept() -> None:
     state = ModelState(ONE, {0: as_bytes(torch.zeros(1))})
-    state.restore_changes({"buffers": {0: as_bytes(torch.ones(1))}})
+    state.restore_changes({"changed": unnumbered.changed_buffers({0: as_bytes(torch.ones(1))}, ONE.entries)})
     assert state.state_dict({})["a"].item() == 1
 
 

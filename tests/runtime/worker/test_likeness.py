@@ -8,10 +8,12 @@ from torch import nn
 
 import offbeat as ob
 from offbeat.runtime.protocol.config import RunConfig
+from offbeat.runtime.protocol.tensors.digests import digest
 from offbeat.runtime.protocol.tensors.likeness import are_alike, likeness
 from offbeat.runtime.protocol.tensors.model_state import ModelState, shaped
 from offbeat.runtime.protocol.tensors.tensor_bytes import as_bytes
 from offbeat.runtime.worker.frozen import FrozenState
+from offbeat.storage.migrations import unnumbered
 
 pytestmark = pytest.mark.quick
 HALVES = [torch.float16, torch.bfloat16]
@@ -79,7 +81,7 @@ def test_a_run_of_an_earlier_release_learns_the_likenesses_from_its_main_worker(
     main, guest = (FrozenState(net(dtype)).account() for dtype in reversed(HALVES))
     content = ModelState(main).content()
     del content["likenesses"]
-    state = ModelState.restored(content)
+    state = ModelState.restored(unnumbered.model_state(content, digest))
     with pytest.raises(ValueError, match="cannot be compared with the run's, of bfloat16"):
         state.compare(guest)
     assert state.compare(main) == state.compare(guest) == []

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping
 from dataclasses import KW_ONLY, dataclass
 from typing import Any
 
@@ -19,7 +19,6 @@ from .fleet import most_workers
 from .leaving import last_codec
 from .messages import Move, UnpackedMove, UnpackedUpdate, Update, header_of
 from .plan import Pinned
-from .releases.snapshots import named
 from .server import ClockedServerState, Member
 from .timetable import RoundPlan, Timetable
 from .worker import ClockedWorkerState
@@ -308,6 +307,5 @@ class AddedMoves(ClockedMethod):
     def saved(self, s: ClockedServerState) -> dict[str, Any]:
         return s.saved()
 
-    def restored(self, saved: Mapping[str, Any] | Sequence[Tensor]) -> ClockedServerState:
-        saved = named(saved)
+    def restored(self, saved: Mapping[str, Any]) -> ClockedServerState:
         return self.init_server(saved["x"]).restored(saved)

@@ -78,8 +78,7 @@ class RoundPlan(NamedTuple):
     def of(cls, figures: Mapping[str, Any]) -> RoundPlan:
         """The reverse of `figures`."""
         turns = {place: Turn(*turn) for place, *turn in figures["turns"]}
-        known = {name: figures[name] for name in cls._fields}  # release 0.6.0 has stored one more
-        return cls(**known)._replace(gain=Gain(*figures["gain"]), turns=turns, standby=tuple(figures["standby"]))
+        return cls(**figures)._replace(gain=Gain(*figures["gain"]), turns=turns, standby=tuple(figures["standby"]))
 
 
 class Row(NamedTuple):
@@ -414,5 +413,5 @@ class Timetable:
         return {stored: getattr(self, name) for name, stored in SAVED.items()} | {"round": self.round.figures()}
 
     def restored(self, saved: Mapping[str, Any]) -> Timetable:
-        numbers = {name: saved[stored] for name, stored in SAVED.items() if stored in saved}
+        numbers = {name: saved[stored] for name, stored in SAVED.items()}
         return replace(self, round=RoundPlan.of(saved["round"]), **numbers)

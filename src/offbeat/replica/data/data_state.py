@@ -12,6 +12,7 @@ from ...core.method import ServerMethod
 from ...runtime.protocol.accounts.done import Done, Rest
 from ...runtime.protocol.accounts.requests import AskDone, ContinueFrom
 from ...runtime.worker.lease_book import Stage
+from ...storage.migrations.streams import rests_without_partitions
 from ..excerpt import excerpt
 from .passes import Passes
 
@@ -32,8 +33,7 @@ def data_state(passes: Passes) -> dict[str, Any]:
         if worker.is_clocked or not isinstance(method, ServerMethod)
     }
     rests = [
-        rest._asdict() | {"left": [k for k in rest.left if (series, rest.number, k) not in own]} | {"streamed": []}
-        for rest in done.rests
+        rest._asdict() | {"left": [k for k in rest.left if (series, rest.number, k) not in own]} for rest in done.rests
     ]
     return state | {"passes": done.passes, "length": done.length, "rests": rests}
 
@@ -41,10 +41,10 @@ def data_state(passes: Passes) -> dict[str, Any]:
 def load_data_state(passes: Passes, state: Mapping[str, Any]) -> None:
     """See `Replica.load_data_state`."""
     try:
-        rests = [Rest(**rest) for rest in state.get("rests", ())]
+        rests = [Rest(**rest) for rest in rests_without_partitions(state.get("rests", []))]
         done = Done(state["series"], state["passes"], state.get("length", 0), rests, state["pass"])
         positions = int(state["first"]), int(state["step"]), int(state.get("start", 0))
-    except (AttributeError, KeyError, TypeError):
+    except (AttributeError, KeyError, TypeError, ValueError):
         raise ValueError(f"load_data_state: state = {excerpt(state)}: must be what data_state() has returned") from None
     if passes.cursor.has_stepped:
         raise ValueError("load_data_state: this worker has trained already: call it before the loop")

@@ -11,6 +11,10 @@ from typing import Any
 
 import torch
 
+from ...storage.container import Damaged
+from ...storage.migrations import unnumbered
+from ..protocol.hosting.admission import Parse
+from ..protocol.tensors.digests import digest
 from ..protocol.tensors.model_state import ModelState
 from . import snapshot
 from .trace_writer import TraceWriter, WriteReporter, gradients_after, intact_length
@@ -85,18 +89,18 @@ class Archive:
         self.number += 1
         return True
 
-    def newest(self, check: snapshot.Check) -> tuple[Path, dict[str, Any]] | None:
+    def newest(self, check: snapshot.Check, parse: Parse) -> tuple[Path, dict[str, Any]] | None:
         """The path and the content of the newest intact snapshot, after its ``check``. None if there is none."""
-        found = snapshot.newest(self.snapshots, self.log, check)
+        found = snapshot.newest(self.snapshots, self.log, check, parse=parse)
         if found is not None:
             self.number = int(found[0].stem)
         return found
 
-    def read(self, number: int) -> dict[str, Any] | None:
+    def read(self, number: int, parse: Parse) -> dict[str, Any] | None:
         """The content of the snapshot ``number``. None for 0, and if it cannot be read."""
         try:
-            return snapshot.read(snapshot.path_of(self.snapshots, number)) if number else None
-        except (OSError, snapshot.Damaged) as error:
+            return snapshot.read(snapshot.path_of(self.snapshots, number), parse=parse) if number else None
+        except (OSError, Damaged) as error:
             self.log.warning(f"snapshot {number} cannot be read ({error})")
             return None
 
@@ -115,9 +119,9 @@ class Archive:
         """The state that `_write_state` has written. If there is none, an empty one, so that the next worker sends its
         own."""
         try:
-            content = torch.load(self.snapshots / STATE, weights_only=True)
+            content = unnumbered.model_state(torch.load(self.snapshots / STATE, weights_only=True), digest)
             state = ModelState.restored(content)
-            self._map_vault(state, content.get("vault", []))
+            self._map_vault(state, content["vault"])
             self._state_written = _summary(state.content())
             return state
         except FileNotFoundError:

@@ -58,12 +58,10 @@ from ..protocol.wire.frames import AskHost, Frame, Guest, Hello, Jobs, Model, Pa
 from ..shutdown import SAME_SIGNAL, SIGNAL_SKEW
 from . import snapshot
 from .archive import Archive
-from .choices import choices_of
 from .computations import Computations
 from .model_file import BEST_MODEL, files_of, model_content, write_model
 from .notice_board import NoticeBoard
 from .reception import Reception
-from .snapshot_format_1 import is_format_1, migrated
 from .trace_writer import WriteReporter, length_before
 from .traffic import TrafficCounter, carried
 from .weights import Weights
@@ -514,7 +512,7 @@ class Host(Actor[ServerMachine | CoordinatorMachine]):
     def _model_of(self, number: int) -> tuple[Tensor, int] | None:
         """The model [d] of a snapshot, and the gradients until then. None for the number 0, and if it is damaged."""
         with self.archive.writing:
-            content = self.archive.read(number)
+            content = self.archive.read(number, self.parse)
         if content is None:
             return None
         machine = self._new_machine(replace(self.config, method=self.parse(content["method"])))
@@ -861,14 +859,12 @@ class Host(Actor[ServerMachine | CoordinatorMachine]):
         The workers of the snapshot count as crashed and join again. Gradients since the snapshot are lost; the log has
         their number. ``restarted``: all workers were started again, so none has ended its loop.
         """
-        found = self.archive.newest(self._require_fit)
+        found = self.archive.newest(self._require_fit, self.parse)
         if found is None:
             self.machine.resumed = (self.folder / "trace.jsonl").exists()  # then all its gradients are lost
             return False
         path, content = found
         del found  # going back to a checkpoint frees the snapshot's model
-        if is_format_1(content):
-            content = migrated(content, self.folder / "trace.jsonl", self.parse, self.config.method)
         self.machine = self._machine_for(content)
         self.config = self.machine.config
         self.machine.transfers.model_state = self.archive.read_state()
@@ -904,18 +900,14 @@ class Host(Actor[ServerMachine | CoordinatorMachine]):
         return text
 
     def _require_fit(self, path: Path, outline: dict[str, Any]) -> None:
-        """Raise ``ValueError`` if a snapshot is of another run, or too large. Its ``outline`` has no numbers.
-
-        Format 1 needs its numbers to be migrated, so `HostMachine.resume` is the first to check it.
-        """
-        if not is_format_1(outline):
-            self._machine_for(outline).require_fit(outline, str(path))
+        """Raise ``ValueError`` if a snapshot is of another run, or too large. Its ``outline`` has no large vectors."""
+        self._machine_for(outline).require_fit(outline, str(path))
 
     def _machine_for(self, content: dict[str, Any]) -> ServerMachine | CoordinatorMachine:
         """A new machine for resuming a snapshot: with the flags that this launch has left out, and with its method, if the
         first worker or the run had chosen that."""
-        config = self.config.continuing(choices_of(content, self.folder))
-        is_open = config.method is None or (isinstance(config.method, Automatic) and content.get("automatic"))
+        config = self.config.continuing(content["choices"])
+        is_open = config.method is None or (isinstance(config.method, Automatic) and content["automatic"])
         return self._new_machine(replace(config, method=self.parse(content["method"])) if is_open else config)
 
     def flush(self) -> None:

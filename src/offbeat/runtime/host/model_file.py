@@ -115,7 +115,9 @@ def unite_parts(parts: Sequence[dict[str, Any]], spool: Path | None = None) -> d
     shares = [part["part"]["x"] for part in parts]
     layout = [ParameterEntry(name, tuple(shape)) for name, shape in first["layout"]]
     x = _unite_shares(shares, Fragments.of(first["fragments"])) if first["fragments"] else all_of(shares)
-    return state_dict(x, layout, ModelState.restored(first["state"]), first.get("dtypes", ()), spool)
+    state = ModelState.restored(first["state"])
+    state.restore_changes(first["state"])
+    return state_dict(x, layout, state, first["dtypes"], spool)
 
 
 def unite_files(folder: Path, hosts: int, log: logging.Logger = LAUNCH) -> None:
@@ -126,7 +128,7 @@ def unite_files(folder: Path, hosts: int, log: logging.Logger = LAUNCH) -> None:
     snapshot.write_whole(folder / MODEL, model)
     if (averaged := folder / "shard-0" / AVERAGED_MODEL).exists():
         shutil.copyfile(averaged, folder / AVERAGED_MODEL)
-    if (described := folder / "shard-0" / DESCRIPTION).exists():  # earlier releases wrote none
+    if (described := folder / "shard-0" / DESCRIPTION).exists():  # a host of the whole model writes none
         export(folder, model, ModelDescription.restored(json.loads(described.read_bytes())), log)
 
 

@@ -913,7 +913,7 @@ class HostMachine(ABC, Generic[S]):
         self.model_state.restore_changes(content)
         joined = self.restore(method, content)
         self._continue_from(content)
-        self._values = RunValues.restored(content["values"]) if content.get("values") else None
+        self._values = RunValues.restored(content["values"]) if content["values"] else None
         if restarted:
             self.dispatcher.notes.end_launch()
         lifecycle = self.lifecycle
@@ -928,7 +928,7 @@ class HostMachine(ABC, Generic[S]):
             joined if self.config.has_invitation or not restarted else ()
         )
         self.records.pilot = self._new_pilot()
-        self.records.pilot.restore(content.get("pilot", {}), self.gradients)
+        self.records.pilot.restore(content["pilot"], self.gradients)
         for worker in joined:
             self.records.trace(Incident(self.seconds, worker, "crashed"))
         return self._effects
@@ -937,9 +937,9 @@ class HostMachine(ABC, Generic[S]):
         """Take the seed, the counts, the minibatches and the time of a `snapshot`."""
         self.config = replace(self.config, seed=content["seed"])  # the order of the data follows from it
         self.incarnation, self.records.steps = max(self.incarnation, content["incarnation"]), dict(content["steps"])
-        self.joins, self.records.kept = dict(content["joins"]), BestModel(**content.get("kept", {"best": 0}))
-        self.records.inherited = dict(content.get("inherited", {}))
-        self.records.helped.update(content.get("helped", {}))
+        self.joins, self.records.kept = dict(content["joins"]), BestModel(**content["kept"])
+        self.records.inherited = dict(content["inherited"])
+        self.records.helped.update(content["helped"])
         self.dispatcher.load(content["leases"])
         self.lifecycle.has_main = not self.admission.problem
         self.began = self.now - content["seconds"]

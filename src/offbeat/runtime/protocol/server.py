@@ -638,7 +638,7 @@ class ServerMachine(HostMachine[WorkerSession]):
         method = self._for_part()
         self.server = ParameterServer(method, self._restored(method, content), content["version"], self.handler)
         self._prepare_kernels()
-        return list(content.get("members", ()))
+        return [] if "numbers" in content else list(content["members"])  # a guest's copy has none
 
     def _restored(self, method: ServerMethod, content: dict[str, Any]) -> Any:
         """The shared state in a snapshot's ``content``."""

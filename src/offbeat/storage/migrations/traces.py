@@ -33,7 +33,10 @@ def upgrade_2(line: Line) -> Line:
 
 
 def upgrade_3(line: Line) -> Line:
-    """Format 4 gives each notice a ``kind``, which only its text has shown before."""
+    """Format 4 gives each notice a ``kind``, which only its text has shown before. Its plans have a field less."""
+    if "decision" in line and "step" not in line:
+        plan = {name: value for name, value in line["decision"]["plan"].items() if name != "is_probing"}
+        return {"decision": line["decision"] | {"plan": plan}}
     if "notice" not in line or "step" in line or "kind" in line["notice"]:
         return line
     notice = line["notice"]

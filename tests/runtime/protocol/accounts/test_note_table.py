@@ -14,7 +14,6 @@ STORED = {
     "what the result lacks": ['["worker 0: it has missed step 20"]'],
     "sharing of steps": ["8", "whole"],
     "forced sharing of steps": ["true", "false"],
-    "launched as exact": ["true", "false"],
     "wishes for shared steps": ['{"share_steps": "always", "ahead": null}'],
     "findings of shared steps": ['{"of_script": "", "barred": {"1": "it differs"}, "doubted": [2], "sound_steps": 7}'],
     "workers may take turns": ["true"],

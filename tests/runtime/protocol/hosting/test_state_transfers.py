@@ -34,6 +34,7 @@ from offbeat.runtime.worker.frozen import FrozenState
 from offbeat.runtime.worker.host_link import HostLink
 from offbeat.runtime.worker.joining import agree_on_terms
 from offbeat.runtime.worker.ranks import RankGroup
+from offbeat.storage.migrations import unnumbered
 from tests.support.host_machine import HostHarness
 from tests.support.hostile import FakeNetwork, corrupted_bytes, frame_bytes
 from tests.support.runs import Processes, ServerThread, make_logger, wait_until
@@ -334,7 +335,9 @@ def test_the_state_of_an_older_run_compares_right(has_data: bool) -> None:
     shared = FrozenState(Adapted(1))
     data = {k: shared.bytes_of(k) for k in range(3)} if has_data else {}
     old = {"account": [[tuple(entry) for entry in shared.entries], shared.keys, shared.sums, True], "data": data}
-    state = ModelState.restored(ModelState.restored(old).content())
+    state = ModelState.restored(
+        ModelState.restored(unnumbered.model_state(old, lambda data: digest_and_sum(data)[0])).content()
+    )
     assert state.compare(FrozenState(Adapted(2)).account()) == [BASE, TABLE, SCALE]
     assert state.compare(shared.account()) == []
     assert (state.digests, state.sums) == (shared.digests, {})

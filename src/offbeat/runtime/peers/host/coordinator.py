@@ -170,13 +170,13 @@ class CoordinatorMachine(HostMachine[PeerSession]):
         return lambda: content
 
     def outline(self) -> dict[str, Any]:
-        return super().outline() | {"round": self.last_round, "stopped": {}}
+        return super().outline() | {"round": self.last_round, "common": {}, "stopped": {}}
 
     def restore(self, method: Method, content: dict[str, Any]) -> list[int]:
         self._begin_run(content["x"].to(self.admission.dtype))
-        self.last_round, self.stopped = content["round"], dict(content.get("stopped", {}))
-        self.common = Common.restored(content["common"]) if content.get("common") else None
-        if self.last_round and "common" not in content:  # up to format 9
+        self.last_round, self.stopped = content["round"], dict(content["stopped"])
+        self.common = Common.restored(content["common"]) if content["common"] else None
+        if self.last_round and content["common"] is None:
             self.begins_anew = f"is of an earlier release and has only the model, so {_beside_model(method)} anew"
         elif (
             self.common is not None and method.has_one_model and not any(t.dim() for t in self.common.tensors.values())

@@ -50,7 +50,7 @@ class OwnStateFile:
             return w
         path = snapshot.path_of(self.folder, incarnation)
         try:
-            content = snapshot.read(path)
+            content = snapshot.read_as_written(path)
         except (OSError, ValueError) as error:
             problem = "is missing" if isinstance(error, FileNotFoundError) else f"cannot be read ({error})"
             self._log.warning(f"{path} {problem}: this worker begins at the run's model, without its own momentum")

@@ -285,12 +285,12 @@ class Dispatcher:
     def load(self, state: dict[str, Any]) -> None:
         """Continue from a `state`, without any worker."""
         self.leases.load(state)
-        self.notes.texts = dict(state.get("notes", {}))
-        self.origins.load(state.get("origins"))
-        self.samples.load(state.get("samples", ()))
-        self.tallies.load(state.get("tallies", {}))
-        self.line = CheckpointLine(*state.get("line", ()))
-        self.shared_rates = SharedRates(*state["rates"]) if state.get("rates") else None
+        self.notes.texts = dict(state["notes"])
+        self.origins.load(state["origins"])
+        self.samples.load(state["samples"])
+        self.tallies.load(state["tallies"])
+        self.line = CheckpointLine(*state["line"])
+        self.shared_rates = SharedRates(*state["rates"]) if state["rates"] else None
 
 
 def _is_progress(request: r.HostRequest[Any]) -> bool:

@@ -20,7 +20,6 @@ class Rest(NamedTuple):
     first: Count
     next: Count
     left: Sequence[Count]  # the minibatches before `next` that are not in the model
-    streamed: Sequence[tuple[Count, Count, Count]]
     origin: Annotated[str, msgspec.Meta(max_length=1 << 18)] = ""  # see `Origins`; empty: it is listed from the seed
 
 

@@ -700,7 +700,7 @@ class Leases:
             pass_ = self.passes[key]
             state = pass_.state(self.roster.held_of(key))
             left = sorted(state["returned"] + state["retries"])
-            rests.append(Rest(key.number, pass_.length, pass_.order, pass_.first, pass_.next, left, ()))
+            rests.append(Rest(key.number, pass_.length, pass_.order, pass_.first, pass_.next, left))
         return Done(series, self.passes.newest(series) + 1, self.lengths.get(series, 0), rests)
 
     def continue_from(self, done: Done) -> None:
@@ -716,12 +716,10 @@ class Leases:
         for rest in done.rests:
             left = sorted({index for index in rest.left if index < rest.next})
             pass_ = Pass(rest.length, rest.order, next=rest.next, returned=left, first=rest.first, is_restored=True)
-            pass_.streamed = {(partition, count): items for partition, count, items in rest.streamed if count}
             pass_.drained = rest.number < max(done.number, done.passes - 1)
             self.passes[PassKey(done.series, rest.number)] = pass_
             skipped += rest.next - len(left) - done.length
         self.skipped = max(0, skipped)
-        self.passes.lease_partitions()
 
     # snapshots
 
@@ -742,11 +740,10 @@ class Leases:
     def load(self, state: dict[str, Any]) -> None:
         """Continue from a `state`, without any worker."""
         self.used = state["done"]
-        self.skipped = state.get("skipped", 0)
-        self.stopped = state.get("stopped", False)
-        self.numbered = Numbered(*state["numbered"]) if state.get("numbered") else None
+        self.skipped = state["skipped"]
+        self.stopped = state["stopped"]
+        self.numbered = Numbered(*state["numbered"]) if state["numbered"] else None
         self.passes.first = dict(state["first"])
         self.passes.over = {series: set(numbers) for series, numbers in state["over"].items()}
-        self.passes.past_stepless = state.get("stepless", 0)
+        self.passes.past_stepless = state["stepless"]
         self.passes.update({PassKey(*saved["key"]): Pass.restored(saved) for saved in state["passes"]})
-        self.passes.lease_partitions()

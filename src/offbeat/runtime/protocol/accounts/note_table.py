@@ -19,8 +19,6 @@ SHARING: Note[int | v.Unshared] = Note(
 """The micro-batches in a step that the workers share."""
 FORCED_SHARING = Note("forced sharing of steps", bool, Writer.HOST, Lifetime.LAUNCH)
 """Whether the user has asked for that, by ``--share-steps always``."""
-WAS_EXACT = Note("launched as exact", bool, Writer.HOST)
-"""Whether the last launch had ``--exact``. Only snapshots up to format 10 have it."""
 WISHES = Note("wishes for shared steps", v.SharingWishes, Writer.MAIN, Lifetime.FOLDER)
 FINDINGS = Note("findings of shared steps", v.Findings, Writer.MAIN, Lifetime.FOLDER)
 TAKES_TURNS = Note("workers may take turns", bool, Writer.MAIN, Lifetime.LAUNCH)

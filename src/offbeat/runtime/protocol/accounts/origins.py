@@ -52,6 +52,6 @@ class Origins:
         return None if self._is_seeded else [[*key, text] for key, text in self._texts.items()]
 
     def load(self, state: list[Any] | None) -> None:
-        """Continue from a `state`, which is None in the snapshots of earlier releases."""
+        """Continue from a `state`, which is None if the run's seed decides the order."""
         self._is_seeded = state is None
         self._texts = {PassKey(series, number): text for series, number, text in state or ()}

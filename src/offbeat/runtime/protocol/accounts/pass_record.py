@@ -46,7 +46,6 @@ class SavedPass:
     failed: set[int] = field(default_factory=set)  # all minibatches that failed once
     drained: bool = False  # whether a worker has completed it: the rest is for workers at later passes, too
     first: int = 0  # as in `Opening`
-    streamed: dict[tuple[int, int], int] = field(default_factory=dict)  # see `Pass.to_leases`
 
 
 @dataclass
@@ -81,16 +80,7 @@ class Pass(SavedPass):
     @classmethod
     def restored(cls, state: dict[str, Any]) -> Pass:
         """The pass of a `state`."""
-        if "again" in state:  # snapshots of formats 2 and 3
-            streamed = {(partition, partitions): items for partition, partitions, items in state.get("streamed", ())}
-            end = math.inf if state["end"] is None else state["end"]
-            state = state | {
-                "end": end,
-                "retries": state["again"],
-                "failed": set(state["failed"]),
-                "streamed": streamed,
-            }
-        pass_ = cls(**{saved.name: copy(state[saved.name]) for saved in fields(SavedPass) if saved.name in state})
+        pass_ = cls(**{saved.name: copy(state[saved.name]) for saved in fields(SavedPass)})
         pass_.returned.sort()
         pass_.is_restored = True
         return pass_
@@ -120,14 +110,6 @@ class Pass(SavedPass):
         """Whether no minibatch is left, and none is leased."""
         awaits_takers = self.is_training and bool(self.offers)
         return self.is_exhausted and self.next >= self.end and not awaits_takers
-
-    def to_leases(self) -> None:
-        """Lease the unused items of a stream that an earlier release has stored in *partitions*. Number i of n had the items
-        i, i + n, ..., and `streamed` has the index after its last used one."""
-        used = {index for (i, n), end in self.streamed.items() for index in range(i, end, n)}
-        self.next = max(self.streamed.values())
-        self.returned = [index for index in range(self.next) if index not in used]
-        self.streamed = {}
 
     @property
     def upcoming(self) -> int:

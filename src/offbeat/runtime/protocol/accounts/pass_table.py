@@ -50,17 +50,6 @@ class PassTable(dict[PassKey, Pass]):
             return False
         return number < self.first.get(series, 0) or number in self.over.get(series, ())
 
-    def lease_partitions(self) -> None:
-        """See `Pass.to_leases`. A pass is over if all partitions have gone on, which its own record does not show."""
-        begun = {key: set(pass_.streamed) for key, pass_ in self.items() if pass_.streamed}
-        for key in sorted(begun):
-            later = begun.get(key.following, set())
-            self[key].to_leases()
-            self[key].drained |= bool(later)
-            if any(later >= {(i, n) for i in range(n)} for _, n in later):
-                self[key].returned, self[key].end = [], 0
-                self.close(key)
-
     def note_step(self, opening: Opening) -> int:
         """Record that a worker has taken a step in a pass, so that those with its series and length are for training.
         Returns how many skipped minibatches were taken for evaluated ones.

@@ -20,7 +20,7 @@ from ....core.method import Method, ServerMethod
 from ....core.rates import local_rule
 from ....core.server_optimizer import served_with
 from ....model.layout import Layout, ParameterEntry
-from ....storage.migrations.methods import with_earlier_defaults
+from ....storage.migrations.methods import texts_of
 from ..config import RunConfig
 from ..tensors.description import SAME_DTYPE, SAME_RANGE, ModelDescription, difference
 from ..wire.frames import Hello
@@ -183,7 +183,7 @@ class Admission:
     def _agree_on_method(self, hello: Hello) -> None:
         text = hello.method
         if self.method is not None:
-            if text and repr(self.named) not in (text, with_earlier_defaults(text) if self.resumed else text):
+            if text and repr(self.named) not in (texts_of(text) if self.resumed else [text]):
                 raise Refusal(
                     f"the worker's method is {text[:300]}, the run's is {self.named!r}: name it in one place only"
                 )
@@ -264,7 +264,7 @@ class Admission:
 
     def _is_stored_as(self, text: str) -> bool:
         """Whether some release would have written the run's method as ``text``. It may have had fewer settings."""
-        if text in (repr(self.method), with_earlier_defaults(repr(self.method))):
+        if text in texts_of(repr(self.method)):
             return True
         try:
             return repr(self.parse(text)) == repr(self.method)
@@ -285,15 +285,13 @@ class Admission:
         if not isinstance(method, self.kind):
             raise ValueError(f"{where} is of {text}, a method of another kind: name it with --method")
         self.method, self.problem, self.default, self.resumed = method, content["problem"], content["default"], True
-        self.optimizer = self.parse(rule) if (rule := content.get("optimizer")) else None
-        self.optimizer_name = content.get("optimizer_name", "")
-        if automatic := content.get("automatic"):
+        self.optimizer = self.parse(rule) if (rule := content["optimizer"]) else None
+        self.optimizer_name = content["optimizer_name"]
+        if automatic := content["automatic"]:
             self.automatic = self.parse(automatic["method"])
         self.layout = [ParameterEntry(name, tuple(shape)) for name, shape in content["layout"] or ()]
         self.layout_open = content["layout"] is None
         self.parameters, self.whole = content["parameters"], content["whole"]
-        self.dtype = torch.promote_types(DTYPES[content["dtype"]], torch.float32)  # format 2 may have half precision
-        # Earlier releases stored no description, and had one dtype. The next worker to join tells the rest.
-        earlier = ModelDescription([str(DTYPES[content["dtype"]])] * len(self.layout))
-        self.description = ModelDescription.restored(content.get("description") or earlier.content(), self.layout)
+        self.dtype = DTYPES[content["dtype"]]
+        self.description = ModelDescription.restored(content["description"], self.layout)
         return method

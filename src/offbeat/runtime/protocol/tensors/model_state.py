@@ -227,9 +227,8 @@ class ModelState:
         return {"changed": [(tuple(c.entry), list(c.keys), c.data) for c in self.changed.values()]}
 
     def restore_changes(self, content: dict[str, Any]) -> None:
-        """Take the `changes` in ``content``. Up to format 3, a snapshot has only the bytes of buffers, by index."""
-        changes = [(StateEntry(*entry), keys, data) for entry, keys, data in content.get("changed", ())]
-        changes += [(self.entries[k], [], data) for k, data in content.get("buffers", {}).items() if self.entries]
+        """Take the `changes` in ``content``."""
+        changes = ((StateEntry(*entry), keys, data) for entry, keys, data in content["changed"])
         self.changed = {entry.name: Changed.of(entry, keys, dense(data)) for entry, keys, data in changes}
 
     def content(self) -> dict[str, Any]:
@@ -246,14 +245,10 @@ class ModelState:
     def restored(cls, content: dict[str, Any]) -> Self:
         """The state whose `content` this is, without the data that are in a vault."""
         entries, keys, digests, whole = content["account"]
-        data, sums = content["data"], content.get("sums")
-        if sums is None:  # older runs have stored sums in the place of digests
-            sums = {k: value for k, value in enumerate(digests) if value is not None and k not in data}
-            digests = [digest(data[k]) if k in data else None for k in range(len(entries))]
+        data, sums = content["data"], content["sums"]
         state = cls(StateAccount([StateEntry(*e) for e in entries], [tuple(k) for k in keys], digests, whole), data)
         state.sums, state.is_restored = sums, True
-        state.likenesses = {k: bytes.fromhex(one) for k, one in content.get("likenesses", {}).items()}
-        state.restore_changes(content)
+        state.likenesses = {k: bytes.fromhex(one) for k, one in content["likenesses"].items()}
         return state
 
     def state_dict(self, trained: dict[str, Tensor]) -> dict[str, Tensor]:

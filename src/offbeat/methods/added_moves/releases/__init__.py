@@ -1,1 +1,0 @@
-"""How the runs of earlier releases are resumed and replayed. Nothing here acts in a new run."""
