@@ -581,7 +581,7 @@ def test_the_pickle_of_a_problem_does_not_contain_what_it_has_built():
     ],
 )
 def test_bad_values_of_tasks_are_refused(make, message):
-    with pytest.raises(ValueError, match=message.replace(".", r"\.") + ": choose"):
+    with pytest.raises(ValueError, match=message.replace(".", r"\.") + ": (choose|must be a whole number, at least 1)"):
         make()
 
 

@@ -187,6 +187,10 @@ class ClockedMethod(ServerMethod):
     def most_workers(self, total: float, position: float) -> int:
         """How many workers a run of ``total`` steps can use at a ``position``. An unknown total is 0."""
 
+    def stands_by(self, s: Any, own: Any) -> bool:
+        """Whether `standby` has a reason. A method may answer this faster."""
+        return self.standby(s, own) is not None
+
     @abstractmethod
     def standby(self, s: Any, own: Any) -> Standby | None:
         """Why a worker is to stand by now; None if it is not."""

@@ -20,7 +20,7 @@ import torch
 from torch import Tensor
 
 from .seeds import derive
-from .values import refuse, require
+from .values import refuse, require, require_count
 
 Members = tuple[int, ...]
 """The numbers of the nodes that take part, in ascending order."""
@@ -284,7 +284,8 @@ class Torus(_Undirected):
     """Rows of the grid, at least 1, a divisor of the number of nodes; None: the grid is as square as possible."""
 
     def __post_init__(self) -> None:
-        require(self, "rows", self.rows is None or self.rows >= 1, "must be at least 1, or None")
+        if self.rows is not None:
+            require_count(self, "rows")
 
     def check(self, n: int) -> None:
         super().check(n)

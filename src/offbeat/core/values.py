@@ -17,6 +17,8 @@ from collections.abc import Callable, Iterator, Mapping
 from dataclasses import fields, is_dataclass, replace
 from typing import Any, NoReturn, TypeVar
 
+from .limits import count_defect
+
 T = TypeVar("T")
 
 _PARSER_LOCK = threading.Lock()  # the parser of Python 3.11 sometimes fails if two threads use it at once
@@ -122,10 +124,9 @@ def require_nonnegative(owner: object, field: str) -> None:
 
 
 def require_count(owner: object, field: str, least: int = 1) -> None:
-    """Raise ``ValueError`` unless the field is an integer of at least ``least``."""
-    value = builtin(owner, field)
-    whole = isinstance(value, int) and not isinstance(value, bool) and value >= least
-    require(owner, field, whole, f"must be a whole number, at least {least}")
+    """Raise ``ValueError`` unless the field is an integer from ``least`` to the limit that `LIMITS` has for its name."""
+    defect = count_defect(field, builtin(owner, field), least)
+    require(owner, field, not defect, defect)
 
 
 def require_kind(owner: object, field: str, kind: type, example: str) -> None:

@@ -72,10 +72,15 @@ class ClockedVisits(ServerVisits):
         return True
 
     def review(self) -> None:
-        for number, worker in list(self._standing_by.items()):
-            if worker.gone or worker.leaving or not (self.run.is_over() or self._standby(worker)):
-                del self._standing_by[number]
-                self.clock.at(self.clock.now, 1, self._return, worker)
+        for worker in list(self._standing_by.values()):
+            self._review(worker)
+
+    def _review(self, worker: SimulatedWorker) -> None:
+        """Let a worker that stands by return, if there is no reason for that any more."""
+        own = None if worker.gone or worker.leaving else self.server.own[worker.node.id]
+        if own is None or not (self.run.is_over() or self.method.stands_by(self.server.state, own)):
+            del self._standing_by[worker.node.id]
+            self.clock.at(self.clock.now, 1, self._return, worker)
 
     def end(self) -> float:
         self.server.state = self.server.state_without_workers()
@@ -101,7 +106,7 @@ class ClockedVisits(ServerVisits):
         if not worker.node.step:
             step = self.run.step_time(worker.node.id)
             self.clock.at(self.clock.now + step, 1, self._probed, worker, step)
-        self.review()
+        self._review(worker)
 
     def _probed(self, worker: SimulatedWorker, step: float) -> None:
         if not worker.gone:

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from itertools import pairwise
 from pathlib import Path
 
-from ..core.values import refuse, require
+from ..core.values import refuse, require, require_count
 from ..trace import Trace
 from .faults import Crashes, Fault, Loss, check
 from .network import Network
@@ -87,8 +87,7 @@ class Cluster:
     """Machines whose cores the workers share. None: each worker has its own processor, and messages cost it no time."""
 
     def __post_init__(self) -> None:
-        whole = isinstance(self.workers, int) and not isinstance(self.workers, bool)
-        require(self, "workers", whole and self.workers >= 1, "must be a whole number, at least 1")
+        require_count(self, "workers")
         require(self, "speed", isinstance(self.speed, Speed), "must be a Speed such as Gamma(mean=1.0, cv=0.1)")
         for event in self.events:
             if not isinstance(event, MemberEvent):

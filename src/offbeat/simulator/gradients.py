@@ -21,6 +21,7 @@ from typing import Literal, NamedTuple, TypeAlias, TypeVar, cast
 import torch
 from torch import Tensor
 
+from ..core.limits import count_defect
 from ..core.problem import Batched, Point, Problem, is_batched
 
 AUTO: Literal["auto"] = "auto"
@@ -146,8 +147,8 @@ class GradientThreads:
 
 def check_batched(batched: object) -> None:
     """Raise ``ValueError`` for a value that is no `Count`."""
-    if batched != AUTO and (not isinstance(batched, int) or batched < 1):
-        raise ValueError(f"batched = {batched!r}: must be a whole number, at least 1, or {AUTO!r}")
+    if batched != AUTO and (defect := count_defect("batched", batched)):
+        raise ValueError(f"batched = {batched!r}: {defect}, or {AUTO!r}")
 
 
 def fastest(problem: Problem, points: Sequence[Point], gradients: int) -> tuple[int, int]:

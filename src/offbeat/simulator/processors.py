@@ -13,7 +13,7 @@ from heapq import heappop, heappush
 from typing import Any, NamedTuple
 
 from ..core.loops import SERVER
-from ..core.values import require
+from ..core.values import require, require_count
 from ..trace import Load
 from .clock import Clock
 
@@ -51,7 +51,7 @@ class Machines:
         require(self, "load", 0 < self.load < math.inf, "must be finite and above 0")
         for name in ("handling", "service"):
             require(self, name, 0 <= getattr(self, name) < math.inf, "must be finite and at least 0 seconds")
-        require(self, "shards", self.shards >= 1, "must be at least 1")
+        require_count(self, "shards")
         require(self, "others", 0 <= self.others < math.inf, "must be finite and at least 0")
 
 

@@ -25,6 +25,7 @@ from ..auto.choice import Automatic
 from ..auto.pilot import Pilot
 from ..core.clocked import ClockedMethod
 from ..core.gossip import PairGossipMethod
+from ..core.limits import check_count
 from ..core.loops import (
     SERVER,
     Ask,
@@ -133,6 +134,7 @@ def simulate(
         (400, True)
     """
     cluster = cluster or Cluster()
+    check_count("gradients", gradients)  # before a scheduler is followed that far
     if not isinstance(speedup, bool | Alone):
         raise ValueError(
             f"speedup = {speedup!r}: must be True, False, or an Alone() that caches the single-machine runs"
@@ -210,13 +212,11 @@ class Simulation:
         share_steps: Wish = "auto",
         ahead: Wish | None = None,
     ) -> None:
-        if not isinstance(gradients, int) or gradients < 1:
-            raise ValueError(f"gradients = {gradients!r}: must be a whole number, at least 1")
+        check_count("gradients", gradients)
         if evaluate_every is not None and evaluate_every < 1:
             raise ValueError(f"evaluate_every = {evaluate_every!r}: must be at least 1, or None")
         check_batched(batched)
-        if not isinstance(threaded, int) or threaded < 1:
-            raise ValueError(f"threaded = {threaded!r}: must be a whole number, at least 1")
+        check_count("threaded", threaded)
         if batched != 1 != threaded:
             raise ValueError(f"batched = {batched}, threaded = {threaded}: one of them must be 1")
         method.check(cluster.workers)

@@ -12,7 +12,7 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional as F
 
-from ..core.values import require
+from ..core.values import require, require_count
 from .data import File, Loaded, Source
 from .recipe import Recipe
 from .supervised import Dtype, Supervised
@@ -49,7 +49,7 @@ class Digits(Recipe):
 
     def __post_init__(self) -> None:
         require(self, "batch", isinstance(self.batch, int) and 1 <= self.batch <= TRAIN, f"choose 1 to {TRAIN}")
-        require(self, "hidden", isinstance(self.hidden, int) and self.hidden >= 1, "choose 1 or more")
+        require_count(self, "hidden")
         require(self, "seed", isinstance(self.seed, int), "choose an integer")
         require(self, "dtype", self.dtype in ("float32", "float64"), "choose float32 or float64")
 

@@ -11,7 +11,7 @@ import torch
 from torch import Generator, Tensor
 
 from ..core.seeds import derive
-from ..core.values import require
+from ..core.values import require, require_count
 from .supervised import Dtype
 
 _OPTIMUM, _NOISE = range(2)  # the purposes of seeds
@@ -39,7 +39,7 @@ class Quadratic:
     """Floating-point type: float32 or float64."""
 
     def __post_init__(self) -> None:
-        require(self, "d", isinstance(self.d, int) and self.d >= 1, "choose 1 or more")
+        require_count(self, "d")
         require(self, "condition", 1 <= self.condition < math.inf, "choose a finite number, 1 or more")
         require(self, "noise", 0 <= self.noise < math.inf, "choose a finite number, 0 or more")
         require(self, "seed", isinstance(self.seed, int), "choose an integer")

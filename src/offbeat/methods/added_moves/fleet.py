@@ -10,6 +10,8 @@ limits its workers.
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from functools import cached_property
 from statistics import median_low
 from typing import NamedTuple
 
@@ -33,6 +35,8 @@ FORGETTING = 1800.0
 chance. In an older run that takes as long as the run had lasted when the worker began to stand by."""
 STEPS_EACH = 100
 """A run has at most one worker for this many of its steps. With more, it ends with a worse model than one machine."""
+CONSIDERED = 16
+"""Larger fleets are only compared if the run is long enough for them."""
 YOUNG_RUN, LONG_EXCHANGE = 5000, 3.0
 """A run of fewer than `YOUNG_RUN` steps has only two workers if an exchange among more would take `LONG_EXCHANGE` steps.
 From scratch, it could otherwise be slower than one machine."""
@@ -63,7 +67,8 @@ def sharing(present: Sequence[Pace], planned: Sequence[Pace]) -> tuple[float, fl
     return after / before, len(planned) / max(1, len(present))
 
 
-class Fleet(NamedTuple):
+@dataclass(frozen=True)
+class Fleet:
     """Chooses among ``candidates``, by place, at the time ``now``. The ``planner`` has all but its paces."""
 
     candidates: Mapping[int, Candidate]
@@ -72,7 +77,7 @@ class Fleet(NamedTuple):
     work: float  # the steps of the present round
     now: float
 
-    @property
+    @cached_property
     def active(self) -> list[int]:
         return [place for place, each in self.candidates.items() if each.since is None]
 
@@ -104,14 +109,18 @@ class Fleet(NamedTuple):
         if candidates and not active:  # all others have stalled
             active = [min(candidates, key=lambda place: candidates[place].pace.step)]
         needed = {place for place, each in candidates.items() if each.is_needed}
-        is_known = self.active and self._usual().seconds
+        is_known = self.active and self._usual.seconds
         if len(needed) == len(candidates) or not is_known or self._left < LAST_ROUNDS * self.work:
             return sorted({*active, *needed})
         ranked = self._ranked()
         fewest = max(1, sum(map(self._is_kept, ranked)))
-        present = [place for place in ranked if place in active or place in needed]
-        sizes = {fewest, len(present), len(ranked), *(round(1.2**k) for k in range(1, 30)), *range(9)}
-        seconds = {size: self._seconds(ranked[:size]) for size in sorted(sizes) if fewest <= size <= len(ranked)}
+        members = {*active, *needed}
+        present = [place for place in ranked if place in members]
+        sizes = {fewest, len(present), *(round(1.2**k) for k in range(1, 30)), *range(9)}
+        most = min(
+            len(ranked), max(CONSIDERED, fewest, len(present), most_workers(self.planner.total, self.planner.position))
+        )
+        seconds = {size: self._seconds(ranked[:size]) for size in sorted({*sizes, most}) if fewest <= size <= most}
         best = ranked[: min(seconds, key=seconds.__getitem__)]
         if set(best) >= set(present):
             is_better = CALLING * seconds[len(best)] < self._seconds(present)
@@ -121,7 +130,7 @@ class Fleet(NamedTuple):
 
     def paces(self, places: Sequence[int]) -> list[Pace]:
         """The expected paces of the workers in ``places``, if only they take part."""
-        usual, present = self._usual(), [self.candidates[place].pace for place in self.active]
+        usual, present = self._usual, [self.candidates[place].pace for place in self.active]
         paces = [self._pace(self.candidates[place], usual) for place in places]
         link, host = sharing(present, paces)
         if link == host == 1:
@@ -134,6 +143,7 @@ class Fleet(NamedTuple):
         is_known = exchange.timed >= EVIDENCE or exchange.wire > EVIDENT * each.pace.step
         return each.is_needed or (each.since is None and not is_known)
 
+    @cached_property
     def _usual(self) -> ExchangeTimes:
         """The usual exchange of the workers on other machines that take part, or else of any that was timed."""
         far = [each for each in self.candidates.values() if not each.pace.is_near and each.pace.exchange.seconds]
@@ -153,7 +163,7 @@ class Fleet(NamedTuple):
 
     def _ranked(self) -> list[int]:
         """The places, with the most useful workers first."""
-        usual = self._usual()
+        usual = self._usual
 
         def rank(place: int) -> tuple[bool, float]:
             each = self.candidates[place]
@@ -182,4 +192,4 @@ class Fleet(NamedTuple):
         """The seconds for which the host's link is busy with the updates that a worker has missed."""
         prices, far = self.planner.prices, sum(not self.candidates[each].pace.is_near for each in self.active)
         updates = min(self.candidates[place].behind, prices[DENSE].bytes / prices[self.codec].bytes)
-        return updates * self._usual().wire / (1 + max(1, far)) if updates else 0.0
+        return updates * self._usual.wire / (1 + max(1, far)) if updates else 0.0

@@ -265,12 +265,15 @@ class AddedMoves(ClockedMethod):
     def most_workers(self, total: float, position: float) -> int:
         return most_workers(total, position)
 
+    def stands_by(self, s: ClockedServerState, own: Member) -> bool:
+        return s.timetable.stands_by(own.place)
+
     def standby(self, s: ClockedServerState, own: Member) -> Standby | None:
         timetable = s.timetable
         if not timetable.stands_by(own.place):
             return None
         row, codec = timetable.rows[own.place], timetable.round.codec
-        steps = [each.pace.step for each in timetable.rows.values() if each.is_planned]
+        steps = [each.pace.step for each in timetable.planned]
         exchange = max(timetable.longest(codec), row.pace.exchange.at(timetable.prices, codec))
         step = 0.0 if row.is_misjudged else row.pace.step
         too_few = round(timetable.total) if len(steps) >= most_workers(timetable.total, s.situation.position) else 0

@@ -31,7 +31,8 @@ class _Replayed(AddedMoves):
     def init_server(self, x: Tensor) -> ClockedServerState:
         s = super().init_server(x)
         recorded = {version: RoundPlan.of(figures) for version, figures in self.plans.items()}
-        return s._replace(timetable=_ReplayedTimetable(**vars(s.timetable), recorded=recorded))
+        first = {each.name: getattr(s.timetable, each.name) for each in fields(Timetable)}
+        return s._replace(timetable=_ReplayedTimetable(**first, recorded=recorded))
 
 
 def with_plans(method: AddedMoves, plans: Mapping[int, Mapping[str, Any]]) -> AddedMoves:

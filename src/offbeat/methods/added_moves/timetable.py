@@ -8,6 +8,7 @@ from __future__ import annotations
 import math
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
+from functools import cached_property
 from itertools import count
 from typing import Any, NamedTuple
 
@@ -156,7 +157,19 @@ class Timetable:
     earlier: Steps = NO_STEPS  # `Costs.earlier`
     crowding: float = 0.0  # the last `Costs.crowding` that was known
 
-    @property
+    # What goes through all rows is computed once, so that a worker that stands by costs next to nothing.
+
+    @cached_property
+    def _active(self) -> list[Row]:
+        """The rows of the workers that do not stand by."""
+        return [row for row in self.rows.values() if row.since is None]
+
+    @cached_property
+    def planned(self) -> list[Row]:
+        """The rows of the workers that the round is planned with."""
+        return [row for row in self.rows.values() if row.is_planned]
+
+    @cached_property
     def far(self) -> int:
         """The number of workers that do not share memory with the server."""
         return sum(not row.pace.is_near for row in self.rows.values())
@@ -174,13 +187,13 @@ class Timetable:
     @property
     def throughput(self) -> float:
         """The steps of all workers in the round, over those of the fastest one without exchanges; 0: not known yet."""
-        paces = (row.pace for row in self.rows.values() if row.is_planned)
+        paces = (row.pace for row in self.planned)
         steps = [min(pace.step, pace.undisturbed or math.inf) for pace in paces]
         return self.round.work / self.round.seconds * min(steps) if steps and self.round.speedup else 0.0
 
     def longest(self, codec: int) -> ExchangeTimes:
         """The exchange with ``codec`` of the worker that takes longest for it, of those that take part."""
-        known = (row.pace.exchange for row in self.rows.values() if row.pace.exchange.seconds and not row.stands_by)
+        known = (row.pace.exchange for row in self._active if row.pace.exchange.seconds)
         return max((exchange.at(self.prices, codec) for exchange in known), default=ExchangeTimes())
 
     def dense_delay(self, codec: int) -> float:
@@ -207,7 +220,7 @@ class Timetable:
         """Whether a worker is to stand by now. It is not while all others have stalled."""
         if not self.rows[place].stands_by:
             return False
-        expected = max(self.began + self.round.seconds, *(row.deadline for row in self.rows.values()))
+        expected = max([self.began + self.round.seconds, *(row.deadline for row in self._active)])
         return self.now <= expected + max(STALLED, ABSENT * self.round.seconds)
 
     # workers
@@ -220,7 +233,7 @@ class Timetable:
         """
         place = next(k for k in count() if k not in self.rows)
         row = Row(Pace(is_near=is_near))
-        active = [each.pace for each in self.rows.values() if not each.stands_by]
+        active = [each.pace for each in self._active]
         is_full = len(active) > 1 and not all(pace.is_near for pace in active)
         new = self._with_row(place, row.benched(self.now) if is_full and not (is_near or self.fixed.use_all) else row)
         # after a dense message it would wait for a dense reply, and hold up the first rounds of the guests
@@ -246,7 +259,8 @@ class Timetable:
 
     def _with_row(self, place: int, row: Row) -> Timetable:
         rows = {**self.rows, place: row}
-        return replace(self, rows=rows if place in self.rows else dict(sorted(rows.items())))
+        is_ascending = place in self.rows or place > max(self.rows, default=-1)
+        return replace(self, rows=rows if is_ascending else dict(sorted(rows.items())))
 
     # messages
 
@@ -322,9 +336,12 @@ class Timetable:
         now = self.now
         standby = tuple(place for place, row in self.rows.items() if row.stands_by)
         paces = {} if new.standby == standby else self._paces(new, situation)
-        rows = {}
+        rows, benched = {}, set(new.standby)
         fastest = min((self.rows[place].pace.step for place in new.turns), default=0.0)
         for place, old in self.rows.items():
+            if place in benched and old.stands_by and not (old.is_waiting or old.is_planned or old.deadline):
+                rows[place] = old
+                continue
             row = old._replace(is_waiting=False, is_planned=place in new.turns, pace=paces.get(place, old.pace))
             if (turn := new.turns.get(place)) is not None:
                 row = row._replace(exchange=turn.exchange, work=turn.work, since=None)
@@ -333,7 +350,7 @@ class Timetable:
                 ):  # a round loses less without a slower worker, so it waits less for one
                     row = row.started(turn.steps, now, new.patience * fastest / row.pace.step)
                 row = row if self._is_timed(row) else row._replace(exchange=0.0)
-            rows[place] = row.benched(now) if place in new.standby else row
+            rows[place] = row.benched(now) if place in benched else row
         changed = self.changed if len(new.turns) == len(self.round.turns) else now
         return replace(self, round=new, version=self.version + 1, rows=rows, began=now, messages=0, changed=changed)
 

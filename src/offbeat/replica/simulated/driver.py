@@ -91,7 +91,7 @@ class SimulatedWorkers(Standalone):
         self._record.say(f"simulating {name}: {needs}")
         self._result: Tensor | None = None  # once it has left
         self._lives: dict[int, tuple[SimulatedWorker, int]] = {}  # by number: the last worker, and how many it has had
-        self._round: tuple[int, list[Tensor]] = -1, []  # of all-reduce, with the settings of each of its gradients
+        self._round: tuple[int, Tensor | float, int] = -1, 0.0, 0  # of all-reduce: sum and count of its settings
         self._has_trained = self._has_told_of_sharing = False
         self._begin(binding.flat.held)
 
@@ -194,11 +194,11 @@ class SimulatedWorkers(Standalone):
             yield
             return
         own = lockstep.settings(self.x).double()
-        if self._round[0] != self.node.step:
-            self._round = self.node.step, []
+        step, total, count = self._round if self._round[0] == self.node.step else (self.node.step, 0.0, 0)
         if adds_settings:
-            self._round[1].append(own)
-        lockstep.agree(torch.stack(self._round[1] or [own]).mean(0))
+            total, count = own + total, count + 1
+        self._round = step, total, count
+        lockstep.agree(torch.as_tensor(total) / count if count else own)
         try:
             yield
         finally:

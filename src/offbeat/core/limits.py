@@ -1,0 +1,37 @@
+"""The largest value of each size that a user can give, far above real use. A slip of the finger is then refused at once,
+before it takes memory or time. The manual has the same table, in ``docs/guide/resources.md``."""
+
+from __future__ import annotations
+
+LIMITS = {
+    1_000: ("layers", "heads"),
+    10_000: (
+        *("workers", "shards", "ranks", "rows", "size", "quorum", "among", "buffer", "log", "fragments"),
+        *("batched", "threaded"),
+    ),
+    100_000: ("dim",),
+    1_000_000: ("batch", "micro_batches", "context", "longest", "hidden", "evaluations"),
+    10_000_000: ("block", "keep", "vocabulary"),
+    1_000_000_000: ("d",),
+    10**15: ("parameters",),
+}
+"""The names of fields, arguments and flags, by their limit."""
+OTHER = 10**12
+"""The limit of any other count, such as gradients, steps and periods."""
+
+
+def limit_of(name: str) -> int:
+    return next((limit for limit, names in LIMITS.items() if name in names), OTHER)
+
+
+def count_defect(name: str, value: object, least: int = 1) -> str:
+    """What is wrong with ``value`` as the count ``name``, for a message; empty if nothing is."""
+    if not isinstance(value, int) or isinstance(value, bool) or value < least:
+        return f"must be a whole number, at least {least}"
+    return f"must be at most {limit_of(name):,}" if value > limit_of(name) else ""
+
+
+def check_count(name: str, value: object, least: int = 1) -> None:
+    """Raise ``ValueError`` unless an argument is an integer from ``least`` to its limit. Fields have `require_count`."""
+    if defect := count_defect(name, value, least):
+        raise ValueError(f"{name} = {value!r}: {defect}")
