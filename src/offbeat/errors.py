@@ -84,3 +84,7 @@ class MessageRejected(LinkLost):
     def __init__(self, message: str, step: int) -> None:
         super().__init__(message)
         self.step = step
+
+
+class CellFailed(RuntimeError):
+    """A run of a comparison failed, and not by a `Failure` of its method: its process died, or the code has a bug."""

@@ -193,7 +193,7 @@ _SHAPES = {
     kind: tuple.__class_getitem__(tuple(float if hint is int else hint for hint in get_type_hints(kind).values()))
     for kind in _NOTES.values()
 }  # the types that a line may have for the fields of each note
-_DEFAULTS = [(name, Event._field_defaults.get(name, "missing")) for name in _COLUMNS]
+_DEFAULTS = [Event._field_defaults.get(name, "missing") for name in _COLUMNS]
 _RESERVED = (
     *Event._fields,
     "incident",
@@ -266,12 +266,13 @@ class Parser:
 
 
 def _event(fields: dict[str, Any]) -> Event:
-    row = [math.nan if (value := fields.pop(name, default)) is None else value for name, default in _DEFAULTS]
-    extra = numbers(fields.pop("extra", {}) | fields) if fields else fields
-    if not isinstance(sum(row[1:4]), int):
+    row: list[Any] = [math.nan if value is None else value for value in map(fields.pop, _COLUMNS, _DEFAULTS)]
+    if "extra" in fields or None in fields.values():
+        fields = numbers(fields.pop("extra", {}) | fields)
+    if not isinstance(row[1] + row[2] + row[3], int):
         raise TypeError("worker, step and lag must be whole numbers")
-    sum(row, sum(extra.values(), 0.0))  # raises an error for what is no number
-    return Event._make((*row, extra))
+    sum(row, sum(fields.values(), 0.0))  # raises an error for what is no number
+    return Event._make([*row, fields])
 
 
 def _note(line: dict[str, Any]) -> Note:

@@ -149,7 +149,7 @@ def _gains_from_early_server(argv: Sequence[str]) -> bool:
 def _serve_for_launcher() -> int:
     """Import what a server needs, and then run the command that the launcher sends."""
     with _importing(), suppress(Exception):  # the command meets the same error again, and then has a log for it
-        for module in ".run", "..runtime.host.host":
+        for module in ".run", ".ending", "..runtime.host.host":
             import_module(module, __name__)
     argv = head_start.await_command()
     return INTERRUPTED if argv is None else _run(argv)
@@ -157,7 +157,7 @@ def _serve_for_launcher() -> int:
 
 def _run(argv: Sequence[str]) -> int:
     with _importing():
-        from ..experiment import CellFailed
+        from ..errors import CellFailed
         from .flags import parse
 
         command = COMMANDS[argv[0]].load()

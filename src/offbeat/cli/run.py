@@ -39,7 +39,6 @@ from ..watch.background import prepare_watcher
 from .board import board
 from .command import FAILED, Command, UsageError, usage_errors, writable
 from .display import err, shown
-from .ending import show_outcome
 from .flags import Adapt, ModuleNames, Trackers, task_of, typed
 from .invitation import PORTS, Invitation, invitation
 from .unblocked import drain, unblocked_output
@@ -191,6 +190,7 @@ class Serve(Command):
         from ..runtime.io.network import any_host
         from ..runtime.rendezvous import FILE, AddressFile
         from ..runtime.shutdown import INCOMPLETE, LEAVING, stop_status
+        from .ending import show_outcome
 
         if "OMP_NUM_THREADS" not in os.environ:
             torch.set_num_threads(1)

@@ -5,10 +5,11 @@ comparison = compare(grid, jobs=2)
 comparison.write("runs/first")
 """
 
+from ..errors import CellFailed
 from .cells import Cell, Key
 from .comparison import Comparison, ComparisonRow
 from .grid import Grid, warmed
-from .processes import CellFailed, compare, run_grids
+from .processes import compare, run_grids
 from .reruns import rerun
 from .tuning import tune
 

@@ -15,7 +15,7 @@ from typing import Any, NamedTuple, Protocol
 import loky
 
 from .._base.cpus import cpus
-from ..errors import Failure
+from ..errors import CellFailed, Failure
 from ..simulator.gradients import Count, check_batched
 from ..simulator.run import Run
 from ..simulator.simulation import Simulation, run_all
@@ -42,10 +42,6 @@ class Executor(Protocol):
     """Runs functions elsewhere, as a ``concurrent.futures.Executor`` does."""
 
     def submit(self, function: Callable[..., Any], /, *arguments: Any) -> Future: ...
-
-
-class CellFailed(RuntimeError):
-    """A cell failed, and not by a `Failure` of its method: its process died, or the code has a bug."""
 
 
 Advance = Callable[[Key, int], None]

@@ -44,11 +44,13 @@ class Timeline:
     def _lay_out(self, steps: list[tuple[float, float]], computed: list[float], waited: list[float]) -> None:
         """Add the ``steps`` of a message to the bins of its worker."""
         end, width = self._arrival, self.width
-        for step in reversed(steps):
-            for seconds, bins in zip(step, (computed, waited), strict=True):
-                begin = max(0.0, end - seconds)
-                for k in range(int(begin / width), int(end / width) + 1):
-                    bins[k] += min(end, (k + 1) * width) - max(begin, k * width)
+        for compute, wait in reversed(steps):
+            for seconds, bins in (compute, computed), (wait, waited):
+                begin, k = end - seconds if end > seconds else 0.0, int(end / width)
+                while k * width > begin:  # the part that lies in this bin
+                    bins[k] += end - k * width
+                    end, k = k * width, k - 1
+                bins[k] += end - begin
                 end = begin
 
     def _widen(self, seconds: float) -> None:

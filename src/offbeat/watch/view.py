@@ -28,6 +28,8 @@ EVALUATIONS = 400
 """Largest number of evaluations that are kept. If there are more, every second one is dropped, except the last."""
 RECENT = 50
 """How many of its last messages determine a worker's rate, and how many gradients its loss."""
+FIELDS = frozenset(Event._fields)
+"""A figure of the method's own with one of these names would hide the run's."""
 
 
 @dataclass
@@ -156,7 +158,8 @@ class View:
         seconds, number, _, lag, gap, _, loss, compute, waited, sent, _, extra = self.last = event
         seconds = seconds if seconds >= 0 else self.seconds
         worker = self.workers.get(number) or self._worker(number)
-        self.seconds = max(self.seconds, seconds)
+        if seconds > self.seconds:
+            self.seconds = seconds
         self.gradients += 1
         worker.gradients += 1
         if not worker.alive:  # a simulation records no incident for the workers that it begins with
@@ -171,8 +174,9 @@ class View:
             worker.gap = gap
         if loss == loss:
             worker.losses.append(loss)
-        if extra:
-            self.extra |= {name: value for name, value in extra.items() if value == value and name not in Event._fields}
+        for name, value in extra.items():
+            if value == value and name not in FIELDS:
+                self.extra[name] = value
         self.timeline.add(seconds, number, compute, waited)
         if worker.curve is not None:
             worker.curve.at(seconds).add(loss, lag, gap)
