@@ -6,6 +6,7 @@ pages are copies of the README, the files beside it, and the examples.
 
 from __future__ import annotations
 
+import dataclasses
 import inspect
 import re
 import sys
@@ -48,6 +49,35 @@ API = {
     "values": ("Rules, schedules, topologies", "The building blocks of methods.", ("core",)),
 }  # fmt: skip
 """Pages of the API: title, description, and modules. A public name is on the first page that has its module."""
+MEMBERS = {
+    "Replica": "model id workers main global_step step shard share_steps epochs steps every new_steps reduce schedule shipped "
+    "model_state moving_average data_state load_data_state register_for_checkpointing state_dict load_state_dict zero_grad "
+    "train eval count exchange stop finish leave",
+    "MicroBatches": "all record total",
+    "Cluster": "from_trace",
+    "Run": "summary",
+    "Comparison": "rows table read write",
+    "Trace": "read write column times evaluations incidents notices gradients verdict shortfalls traffic wire_bytes throughput",
+    "Problem": "x0 grad evaluate",
+    "Method": "name combines in_place passes_gradient check init params local",
+    "ServerMethod": "takes_model push pull init_server admit leave serve master sums has_sums ready",
+    "Master": "begin add_worker remove_worker move sends",
+    "Correction": "begin begin_worker correct sums",
+    "GossipMethod": "exchanges",
+    "AveragingGossipMethod": "send merge",
+    "PairGossipMethod": "offer meet settle",
+    "PushGossipMethod": "send receive",
+    "RoundGossipMethod": "send merge",
+    "PeriodicMethod": "length group contribute absorb",
+    "OuterMethod": "begin outer rebase",
+    "Rule": "init step slots with_slots",
+    "Schedule": "at",
+    "Topology": "edges weights matrix spectral_gap",
+    "Fragmentation": "divide",
+    "Speed": "stream",
+    "Fault": "slowdown crash loses healed",
+}
+"""What the API shows of a class besides its fields, and so makes public. Of a base class, that is what a subclass defines."""
 
 
 def on_files(files: Files, config: Any) -> Files:
@@ -157,6 +187,14 @@ def prose(text: str) -> str:
 # the API
 
 
+def api_entry(value: Any) -> str:
+    """The directive that shows a function, or a class with its fields and its `MEMBERS`."""
+    fields = [field.name for field in dataclasses.fields(value)] if dataclasses.is_dataclass(value) else []
+    members = MEMBERS.get(value.__name__, "").split()
+    shown = [name for name in (*getattr(value, "_fields", fields), *members) if not name.startswith("_")]
+    return f"::: {value.__module__}.{value.__name__}\n    options:\n      members: {shown}\n"
+
+
 def api_pages() -> Iterator[tuple[str, str]]:
     """The names and texts of the API's pages. It is an error if a public name belongs to no page."""
     left = {name: getattr(ob, name) for name in ob.__all__ if name not in ("methods", "tasks", "presets")}
@@ -164,7 +202,7 @@ def api_pages() -> Iterator[tuple[str, str]]:
         prefixes = tuple(f"offbeat.{module}" for module in modules)
         names = [name for name, value in left.items() if value.__module__.startswith(prefixes)]
         text = [f"# {title}", "", about, ""]
-        text += [f"::: {left[name].__module__}.{left.pop(name).__name__}\n" for name in names]
+        text += [api_entry(left.pop(name)) for name in names]
         text += ["::: offbeat.simulator.presets\n"] if page == "simulation" else []
         yield f"api/{page}.md", "\n".join(text)
     trainers = ("accelerate.Accelerator", "fabric.Fabric", "huggingface.distribute", "lightning.OffbeatStrategy")
@@ -176,7 +214,7 @@ def api_pages() -> Iterator[tuple[str, str]]:
     lines.append("| [Methods](../methods/index.md) | `offbeat.methods`: every method and correction. |")
     yield (
         "api/index.md",
-        "# API\n\nThese names are available after `import offbeat as ob`. [Compatibility](../compatibility.md) lists what else is public.\n\n| page | |\n|---|---|\n"
+        "# API\n\nThese names are available after `import offbeat as ob`. What these pages and the manual show is [public](../compatibility.md).\n\n| page | |\n|---|---|\n"
         + "\n".join(lines)
         + "\n",
     )

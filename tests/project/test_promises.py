@@ -63,29 +63,6 @@ def joined(model: dict[str, Tensor]) -> Tensor:
     return torch.cat([t.reshape(-1).double() for t in model.values()])
 
 
-def public_imports() -> set[str]:
-    """The names in the table of docs/compatibility.md, each with its module."""
-    rows = re.findall(r"(?m)^\| `(offbeat[\w.]+)` \| ([^|]*) \|$", (ROOT / "docs/compatibility.md").read_text("utf-8"))
-    return {f"{module}.{name}" for module, names in rows for name in re.findall(r"`(\w+)`", names)}
-
-
-def test_all_that_the_manual_and_the_examples_import_is_public() -> None:
-    files = [*ROOT.glob("docs/**/*.md"), ROOT / "README.md", *ROOT.glob("examples/**/*.py")]
-    text = "\n".join(path.read_text("utf-8") for path in files)
-    statements = re.findall(r"from (offbeat\.[\w.]+) import (\w+(?:, \w+)*)", text)
-    imported = {f"{module}.{name}" for module, names in statements for name in names.split(", ")}
-    listed = {f"{module.__name__}.{name}" for module in (ob.methods, ob.tasks) for name in module.__all__}
-    assert "offbeat.integrations.huggingface.distribute" in imported
-    assert sorted(imported - listed - public_imports()) == []
-
-
-def test_all_that_the_manual_calls_public_exists() -> None:
-    """By the source, because some modules import large or optional packages."""
-    for module, _, name in (name.rpartition(".") for name in public_imports()):
-        source = Path(importlib.util.find_spec(module).origin).read_text("utf-8")
-        assert re.search(rf"(?m)^((class|def) {name}\b|{name}\b.* = |from .* import .*\b{name}\b)", source), name
-
-
 @pytest.mark.parametrize("stored", quick(OF_SCRIPTS), ids=str)
 def test_the_last_snapshot_gives_the_stored_model(stored: Stored, processes: Processes) -> None:
     run = resume(processes, stored, stored.first)
