@@ -9,7 +9,7 @@ import sys
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import cached_property
 from pathlib import Path
-from typing import Any, cast
+from typing import Any
 
 from . import methods
 from .auto import choice  # noqa: F401 - so that `Automatic` is a known method
@@ -17,7 +17,6 @@ from .core import groups, server_optimizer  # noqa: F401 - likewise
 from .core.compression import Codec
 from .core.descent import Rule
 from .core.fragments import Fragmentation
-from .core.lazy import homes
 from .core.master import Correction
 from .core.merge import Merge
 from .core.method import Method
@@ -82,8 +81,8 @@ class _Constructors(Mapping[str, Callable[..., Any]]):
     def __getitem__(self, name: str) -> Callable[..., Any]:
         if name in self._known:
             return self._known[name]
-        if name in homes(Path(methods.__file__).with_suffix(".pyi")):
-            return cast(Callable[..., Any], getattr(methods, name))
+        if name in methods.__all__ and isinstance(cls := getattr(methods, name), type):  # text must call no function
+            return cls
         return self._all[name]
 
     def __iter__(self) -> Iterator[str]:

@@ -27,7 +27,7 @@ ALLOWED_IMPORTS: dict[str, tuple[set[str], set[str] | None]] = {
     "core": ({"core"}, {"torch"}),
     "auto": ({"auto", "core", "methods", "shared_steps", "trace"}, {"torch"}),
     "shared_steps": ({"core", "kernels", "methods", "model", "shared_steps"}, {"msgspec", "torch"}),
-    "methods": ({"core", "methods"}, {"torch"}),
+    "methods": ({"core", "methods"}, {"lazy_loader", "torch"}),
     "_base": ({"_base", "__version__"}, {"psutil", "torch", *PYWIN32}),
     "compat": ({"_base", "compat"}, set()),
     "overlay": ({"_base", "compat", "overlay"}, {"filelock"}),
@@ -99,8 +99,7 @@ ALLOWED_IMPORTS: dict[str, tuple[set[str], set[str] | None]] = {
     "names": (ALL_PARTS, ANY_PACKAGE),
     "cli": (ALL_PARTS, ANY_PACKAGE),
     "__main__": (ALL_PARTS, ANY_PACKAGE),
-    "__init__": ({"_base", "api", "core", "methods"}, set()),
-    "api": (ALL_PARTS, {"torch"}),
+    "__init__": ({"_base", "methods"}, {"lazy_loader"}),
 }
 
 LAYERS = {

@@ -1,56 +1,42 @@
-"""The types of the package for type checkers.
-
-Methods are discovered in their folder, which type checkers cannot follow. So ``methods/__init__.pyi`` lists
-them. ``python tests/project/test_types.py`` writes this file, and a test compares it with the folder.
-"""
+"""The stubs of the package, which type checkers and ``lazy_loader`` read."""
 
 from __future__ import annotations
 
+import importlib
+import inspect
+import pkgutil
 import subprocess
 import sys
 import tomllib
 from pathlib import Path
 
 import offbeat as ob
+from offbeat.core.compression import Codec
+from offbeat.core.merge import Merge
 
 ROOT = Path(ob.__file__).parent
-STUB = ROOT / "methods" / "__init__.pyi"
+KINDS = ob.Method, ob.Correction, Merge, Codec, ob.Fragmentation
 
 
-def stub_text() -> str:
-    """The content of the stub for the current methods."""
-    classes = (value for name in ob.methods.__all__ if isinstance(value := getattr(ob.methods, name), type))
-    modules = sorted((cls.__module__.split(".")[2], cls.__name__) for cls in classes)
-    imports = [f"from .{module} import {name} as {name}" for module, name in modules]
-    lines = [
-        '"""The methods as a type checker sees them: written by tests/project/test_types.py."""',
-        "# ruff: noqa: I001, RUF022",
-        "",
-        "from ..core.method import Method",
-        *imports,
-        "",
-        "__all__ = [",
-        *(f'    "{name}",' for name in ob.methods.__all__),
-        "]",
-        "",
-        "def all_methods() -> list[type[Method]]: ...",
-        "def find(name: str) -> type[Method]: ...",
-        "",
-    ]
-    return "\n".join(lines)
-
-
-def test_the_stub_lists_all_methods() -> None:
-    assert STUB.read_text("utf-8") == stub_text(), "the stub is outdated: run python tests/project/test_types.py"
+def test_the_stubs_list_every_method_and_every_part_of_one() -> None:
+    defined = []
+    for info in pkgutil.iter_modules(ob.methods.__path__):
+        module = importlib.import_module(f"offbeat.methods.{info.name}")
+        for name, cls in inspect.getmembers(module, inspect.isclass):
+            is_public = f"{cls.__module__}.".startswith(f"{module.__name__}.") and not name.startswith("_")
+            if is_public and issubclass(cls, KINDS) and not inspect.isabstract(cls):
+                defined.append(name)
+                assert getattr(ob, name) is getattr(ob.methods, name) is cls
+    assert sorted([*defined, "all_methods", "find"]) == ob.methods.__all__
 
 
 def test_the_package_is_installed_with_its_types() -> None:
-    """This includes the marker ``py.typed`` and the stub."""
+    """This includes the marker ``py.typed`` and the stubs."""
     project = tomllib.loads((ROOT.parents[1] / "pyproject.toml").read_text("utf-8"))
     installed = {
         path for pattern in project["tool"]["setuptools"]["package-data"]["offbeat"] for path in ROOT.glob(pattern)
     }
-    assert {ROOT / "py.typed", STUB} <= installed
+    assert {ROOT / "py.typed", *ROOT.rglob("*.pyi")} <= installed
     assert all(path.is_file() for path in installed)
 
 
@@ -114,7 +100,3 @@ def test_a_type_checker_knows_the_methods(tmp_path: Path) -> None:
     errors = [line for line in lines if line.startswith("error: ")]
     assert [any(expected in error for error in errors) for expected in ERRORS] == [True] * len(ERRORS), output
     assert len(errors) == len(ERRORS), output
-
-
-if __name__ == "__main__":
-    STUB.write_text(stub_text(), "utf-8")

@@ -59,7 +59,14 @@ def die_with_parent() -> None:
 
 
 PRELOADED = [
-    *("offbeat.cli.launch", "offbeat.cli.run", "offbeat.runtime.host.host", "offbeat.replica.replica", "offbeat.api"),
+    *(
+        "offbeat.cli.launch",
+        "offbeat.cli.run",
+        "offbeat.runtime.host.host",
+        "offbeat.replica.replica",
+        "offbeat.experiment",
+    ),
+    *("offbeat.tasks", "offbeat.simulator.presets", "offbeat.simulator.chips"),
     *("torch.distributed.run", "torch._dynamo"),  # torch imports _dynamo when the first optimizer is created
     *("filelock", "pytest"),
     "gate",  # the command line knows a class of speeds once it is imported

@@ -62,7 +62,9 @@ def test_a_worker_loads_no_simulator_task_or_other_method(tmp_path: Path, name: 
     loaded = (tmp_path / "modules.txt").read_text().split()
     unused = tuple(f"offbeat.{part}" for part in ("simulator", "tasks", "experiment", "replica.simulated", "cli"))
     assert [module for module in loaded if module.startswith(unused)] == []
-    assert {module.split(".")[2] for module in loaded if module.startswith("offbeat.methods.")} == OF_WHOLE_STEPS | own
+    assert {module.split(".")[2] for module in loaded if module.startswith("offbeat.methods.")} - {
+        "_lookup"
+    } == OF_WHOLE_STEPS | own
 
 
 def test_a_name_that_is_imported_alone_is_the_one_that_comes_with_all(tmp_path: Path) -> None:
@@ -74,7 +76,7 @@ from offbeat.names import method_of, names, read
 assert ob.methods.find("dana-zero") is ob.DanaZero and ob.methods.find("auto") is ob.Automatic
 assert method_of("gap-aware(lr=0.1 * Warmup(5), correction=GlobalGapPenalty())").correction
 alone = {name: getattr(ob, name) for name in ("Replica", "SGD", "Trace", "Diverged", "GEM")}
-assert not {"offbeat.api", "offbeat.simulator", "offbeat.tasks", "offbeat.methods.ssp"} & sys.modules.keys()
+assert not {"offbeat.simulator", "offbeat.tasks", "offbeat.methods.ssp"} & sys.modules.keys()
 
 class SSP(ob.ASGD): ...
 class Own(ob.ASGD): ...
@@ -82,8 +84,7 @@ assert ob.methods.find("ssp") is type(read("SSP()")) is ob.methods.ssp.SSP  # th
 assert type(method_of("own")) is type(read("Own()")) is Own
 
 known = names()
-from offbeat import api
-public = {name: getattr(home, name) for home in (ob.methods, api) for name in home.__all__}
+public = {name: getattr(home, name) for home in (ob.methods, ob) for name in home.__all__ if name not in ("find", "all_methods")}
 assert [name for name, value in public.items() if getattr(ob, name) is not value] == []
 assert alone.items() <= public.items() and names().keys() & public.keys() <= known.keys()
 """

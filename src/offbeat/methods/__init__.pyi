@@ -1,7 +1,7 @@
-"""The methods as a type checker sees them: written by tests/project/test_types.py."""
-# ruff: noqa: I001, RUF022
+"""The names of this package, for type checkers and for ``lazy_loader``."""
 
-from ..core.method import Method
+from ._lookup import all_methods as all_methods
+from ._lookup import find as find
 from .ad_psgd import ADPSGD as ADPSGD
 from .added_moves import AddedMoves as AddedMoves
 from .all_reduce import AllReduce as AllReduce
@@ -22,8 +22,8 @@ from .d_psgd import DPSGD as DPSGD
 from .dana import DanaDC as DanaDC
 from .dana import DanaSlim as DanaSlim
 from .dana import DanaZero as DanaZero
-from .dc_asgd import AdaptiveDelayCompensation as AdaptiveDelayCompensation
 from .dc_asgd import DCASGD as DCASGD
+from .dc_asgd import AdaptiveDelayCompensation as AdaptiveDelayCompensation
 from .dc_asgd import DelayCompensation as DelayCompensation
 from .decoupled_diloco import DecoupledDiLoCo as DecoupledDiLoCo
 from .decoupled_diloco import Radial as Radial
@@ -74,81 +74,4 @@ from .streaming_diloco import WeightedMean as WeightedMean
 from .ternary import Ternary as Ternary
 from .trimmed_mean import TrimmedMean as TrimmedMean
 
-__all__ = [
-    "ADPSGD",
-    "ASGD",
-    "AdaptiveDelayCompensation",
-    "AddedMoves",
-    "AllReduce",
-    "AppliedGapPenalty",
-    "AsyncAdam",
-    "AsyncLocalSGD",
-    "BMUF",
-    "BackupWorkers",
-    "Balanced",
-    "ClippedMean",
-    "Compressed",
-    "DCASGD",
-    "DPSGD",
-    "DanaDC",
-    "DanaGA",
-    "DanaSlim",
-    "DanaZero",
-    "DecoupledDiLoCo",
-    "DelayCompensation",
-    "DelayedNesterov",
-    "DiLoCo",
-    "Downpour",
-    "DyLU",
-    "EAMSGD",
-    "EASGD",
-    "ElasticAveraging",
-    "EmbeddingsApart",
-    "FedBuff",
-    "GEM",
-    "GapAware",
-    "GapAwareAdam",
-    "GapPenalty",
-    "GlobalGapPenalty",
-    "GoSGD",
-    "GroupSGD",
-    "HeLoCo",
-    "HierarchicalSGD",
-    "LWP",
-    "Largest",
-    "Levels",
-    "LocalSGD",
-    "LookAhead",
-    "MultiASGD",
-    "NAGASGD",
-    "NesterovBMUF",
-    "OSGP",
-    "Overlap",
-    "PostLocalSGD",
-    "PullGossip",
-    "PushGossip",
-    "Radial",
-    "Ringmaster",
-    "Rounded",
-    "SGP",
-    "SSP",
-    "SenderMean",
-    "SlowMo",
-    "SlowMoNoAverage",
-    "SparseBins",
-    "SparseLoCo",
-    "StalenessAware",
-    "StalenessPenalty",
-    "StreamingDiLoCo",
-    "Strided",
-    "SyncPullGossip",
-    "SyncPushGossip",
-    "Ternary",
-    "TrimmedMean",
-    "WeightedMean",
-    "all_methods",
-    "find",
-]
-
-def all_methods() -> list[type[Method]]: ...
-def find(name: str) -> type[Method]: ...
+__all__: list[str]

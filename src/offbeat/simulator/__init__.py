@@ -19,3 +19,7 @@ only on parameters, initial buffers, minibatch and random numbers, which `tasks.
 A real run records the order of its gradients, and `replay` repeats it in one process, up to rounding. That does not
 work with several servers, each of which has its own order, or for peers whose script has changed the weights.
 """
+
+import lazy_loader
+
+__getattr__, __dir__, __all__ = lazy_loader.attach(__name__, ["presets"])  # for ``ob.presets``
