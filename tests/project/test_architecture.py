@@ -30,7 +30,7 @@ ALLOWED_IMPORTS: dict[str, tuple[set[str], set[str] | None]] = {
     "methods": ({"core", "methods"}, {"lazy_loader", "torch"}),
     "_base": ({"_base", "__version__"}, {"psutil", "torch", *PYWIN32}),
     "compat": ({"_base", "compat"}, set()),
-    "overlay": ({"_base", "compat", "overlay"}, {"filelock"}),
+    "overlay": ({"_base", "compat", "overlay"}, {"filelock", "wrapt"}),
     "errors": ({"trace"}, set()),
     "storage": ({"_base", "core", "model", "storage"}, {"torch", "xxhash"}),
     "trace": ({"_base", "core", "storage"}, {"msgspec", "torch"}),
@@ -39,7 +39,7 @@ ALLOWED_IMPORTS: dict[str, tuple[set[str], set[str] | None]] = {
     "watch": ({"_base", "trace", "tracking", "watch"}, set()),
     "integrations": (
         {"_base", "compat", "core", "integrations", "ray", "replica", "runtime"},
-        {"accelerate", "lightning", "ray", "torch", "transformers"},
+        {"accelerate", "lightning", "ray", "torch", "transformers", "wrapt"},
     ),
     "ray": (
         {"_base", "core", "errors", "launcher", "names", "overlay", "replica", "runtime", "trace"},
@@ -61,11 +61,11 @@ ALLOWED_IMPORTS: dict[str, tuple[set[str], set[str] | None]] = {
             "storage",
             "trace",
         },
-        {"torch"},
+        {"lazy_loader", "torch"},
     ),
     "runtime": (
         {"_base", "auto", "core", "errors", "kernels", "model", "runtime", "shared_steps", "storage", "trace"},
-        {"msgspec", "psutil", "torch", "xxhash"},
+        {"msgspec", "numpy", "psutil", "safetensors", "torch", "xxhash"},
     ),
     "launcher": ({"_base", "errors", "launcher", "runtime", "watch"}, {"filelock", "fsspec"}),
     "replica": (

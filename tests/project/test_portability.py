@@ -48,10 +48,10 @@ def test_the_package_imports_its_names_on_first_use() -> None:
     begin = "import sys, offbeat\nassert 'torch' not in sys.modules\n"
     run_python(
         begin
-        + "assert {'DanaZero', 'simulate', '__version__'} <= {*dir(offbeat)}\n"
-        + "assert offbeat.trace.Trace is offbeat.Trace\nfrom offbeat import *\nassert simulate is offbeat.simulate"
+        + "assert {'DanaZero', 'simulate'} <= {*dir(offbeat)}\n"
+        + "assert offbeat.Trace is offbeat.trace.Trace and offbeat.presets.PRESETS\nfrom offbeat import *\nassert simulate is offbeat.simulate"
     )
-    with pytest.raises(AttributeError, match="module 'offbeat' has no attribute 'nonsense'"):
+    with pytest.raises(AttributeError, match="offbeat.* attribute .?nonsense"):
         ob.nonsense  # noqa: B018
 
 

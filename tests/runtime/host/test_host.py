@@ -131,7 +131,7 @@ def test_training_continues_while_the_disk_is_full(serve: Serve, disk: Disk) -> 
     worker.leave(done=True)
     run.join()
     assert len(run.trace()) == 15
-    assert ob.experiment.rerun(run.trace(), PROBLEM).x.equal(run.x())
+    assert ob.rerun(run.trace(), PROBLEM).x.equal(run.x())
     assert newer
     assert not list(run.folder.rglob("*.part"))
 
@@ -255,7 +255,7 @@ def test_a_run_resumes_after_a_full_disk(serve: Serve, disk: Disk) -> None:
     other.leave(done=True)
     second_run.join()
     assert [event.step for event in second_run.trace()] == list(range(6))
-    assert ob.experiment.rerun(second_run.trace(), PROBLEM).x.equal(second_run.x())
+    assert ob.rerun(second_run.trace(), PROBLEM).x.equal(second_run.x())
 
 
 def test_training_continues_while_the_disk_does_not_respond(

@@ -11,11 +11,11 @@ from typing import Any
 
 import pytest
 import torch
+from safetensors.torch import load_file
 from torch import Tensor, nn
 
 import offbeat as ob
 from offbeat.names import read
-from offbeat.runtime.host.safetensors_files import read_tensors
 from offbeat.runtime.protocol.config import RunConfig
 from offbeat.runtime.protocol.tensors.description import StateAccount, StateEntry, TensorChange
 from offbeat.runtime.protocol.tensors.digests import WORDS, digest, digest_and_sum
@@ -479,7 +479,7 @@ def test_the_result_has_every_tensor_that_the_script_has_changed(serve: Serve, m
         run.join()
         saved = torch.load(run.folder / "model.pt", weights_only=True)
         torch.testing.assert_close(saved, dict(model.state_dict()), rtol=0, atol=0)
-        files = read_tensors(run.folder / "model.safetensors")
+        files = load_file(run.folder / "model.safetensors")
         assert {"average.weight", "target.bias", "queue", "first"} <= files.keys()
         torch.testing.assert_close(files, {key: saved[key] for key in files}, rtol=0, atol=0)
         (run.folder / "model.pt").unlink()

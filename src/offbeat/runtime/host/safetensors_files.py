@@ -1,7 +1,7 @@
-"""Reads and writes the safetensors format: in one file, or in shards with an index as Hugging Face names them.
+"""Writes the safetensors format: in one file, or in shards with an index as Hugging Face names them.
 
-The package of that name is not used, because the core does not depend on it, and because it reports a full disk by an
-exception of its own. A file is the length of a header, the header in JSON, and the bytes of the tensors.
+The package of that name only reads them here. Its writer needs all tensors of a file at once, so a host would need memory
+for all that it converts. A file is the length of a header, the header in JSON, and the bytes of the tensors.
 """
 
 from __future__ import annotations
@@ -72,28 +72,6 @@ def write_tensors(
     with whole_file(index) as file:
         file.write(dumps(content, indent=2).encode() + b"\n")
     return index
-
-
-def read_tensors(path: Path) -> dict[str, Tensor]:
-    """The tensors of a file, which is mapped into memory. Those of other dtypes than `CODES` are left out.
-
-    Raises ``OSError``, and ``ValueError`` if the file is damaged."""
-    size, dtypes, tensors = path.stat().st_size, {code: dtype for dtype, code in CODES.items()}, {}
-    with open(path, "rb") as file:
-        start = 8 + int.from_bytes(file.read(8), "little")
-        if start > size:
-            raise ValueError("it has no header of safetensors")
-        header = json.loads(file.read(start - 8))
-    data = torch.from_file(str(path), size=size, dtype=torch.uint8)
-    try:
-        for name, entry in header.items():
-            if name != "__metadata__" and (dtype := dtypes.get(entry["dtype"])) is not None:
-                begin, end = (start + offset for offset in entry["data_offsets"])
-                part = data[begin:end]
-                tensors[name] = (part.clone() if begin % dtype.itemsize else part).view(dtype).view(entry["shape"])
-    except (AttributeError, KeyError, TypeError, RuntimeError):
-        raise ValueError("its header does not fit its data, as after a download that broke off") from None
-    return tensors
 
 
 def weight_files(folder: Path, stem: str) -> list[Path]:

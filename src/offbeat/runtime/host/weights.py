@@ -8,12 +8,13 @@ from collections.abc import Sequence
 from pathlib import Path
 
 import torch
+from safetensors import SafetensorError
+from safetensors.torch import load_file
 from torch import Tensor
 
 from ...model.layout import Layout
 from ..protocol.tensors.conversions import Conversion
 from ..protocol.tensors.description import ModelDescription
-from .safetensors_files import read_tensors
 
 UNDESCRIBED = ModelDescription()
 
@@ -83,6 +84,9 @@ class Weights:
 
 def _tensors(file: Path) -> dict[str, Tensor]:
     if file.suffix == ".safetensors":
-        return read_tensors(file)
+        try:
+            return load_file(file)
+        except SafetensorError as error:
+            raise ValueError(f"it is damaged, as after a download that broke off: {error}") from None
     content = torch.load(file, map_location="cpu", weights_only=True, mmap=True)
     return {name: t for name, t in content.items() if isinstance(t, Tensor)} if isinstance(content, dict) else {}

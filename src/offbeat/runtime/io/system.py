@@ -35,4 +35,4 @@ class System:
         return False
 
 
-SYSTEM = System()
+SYSTEM: System = System()

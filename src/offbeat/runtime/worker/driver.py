@@ -119,7 +119,8 @@ class Farewell(NamedTuple):
     """Called when the server has got its last steps, and may still be asked."""
 
 
-PLAIN, NO_REMARKS = Conduct(), Remarks()
+PLAIN: Conduct = Conduct()
+NO_REMARKS: Remarks = Remarks()
 
 
 class Driver(ABC):
