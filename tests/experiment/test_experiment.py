@@ -276,6 +276,8 @@ def test_the_warmup_is_a_share_of_the_steps_that_a_schedule_of_the_method_counts
         ({"workers": (1, 0)}, "Cluster.workers = 0"),
         ({"workers": (2, 2)}, "listed twice"),
         ({"seeds": (0.5,)}, "Grid.seeds = (0.5,): must be integers"),
+        ({"seeds": tuple(range(1001))}, "at most 1,000 seeds, not 1,001"),
+        ({"seeds": tuple(range(1000)), "workers": tuple(range(1, 100))}, "at most 100,000 runs, not 891,000"),
         ({"gradients": 0}, "Grid.gradients = 0"),
         ({"warmup": 1.5}, "Grid.warmup = 1.5"),
         ({"lr": -1.0}, "ASGD.lr = -1.0"),
@@ -397,6 +399,13 @@ def test_a_run_with_a_problem_of_the_user_cannot_be_rerun() -> None:
     run = ob.simulate(ob.methods.ASGD(), Deadly(), ob.Cluster(2), gradients=10)
     with pytest.raises(ValueError, match=r"its problem .Deadly\(.*is not a value of the library"):
         rerun(run.trace)
+
+
+def test_a_trace_whose_header_lacks_a_setting_cannot_be_rerun() -> None:
+    trace = ob.simulate(ob.methods.ASGD(), Quadratic(), ob.Cluster(2), gradients=4).trace
+    del trace.header["seed"]
+    with pytest.raises(ValueError, match="its header is damaged, and has no seed"):
+        rerun(trace)
 
 
 def test_a_trace_of_another_engine_cannot_be_rerun() -> None:

@@ -11,6 +11,9 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Annotated, Any, ClassVar, TypeVar
 
+from ..core.limits import limit_of
+from ..core.values import require_count
+
 PARTLY, USAGE, FAILED, INTERRUPTED = 1, 2, 3, 130
 """Exit statuses: the run is complete, but a worker has failed; bad input; the run has failed; Ctrl-C."""
 
@@ -58,6 +61,21 @@ class Command(ABC):
     @abstractmethod
     def run(self, argv: Sequence[str]) -> int:
         """Run the command. Returns the exit status."""
+
+
+def require_counts(command: Command, *names: str, least: int = 1) -> None:
+    """Raise ``ValueError`` unless each of these fields is None, or an integer from ``least`` to its limit."""
+    for name in names:
+        if getattr(command, name) is not None:
+            require_count(command, name, least)
+
+
+def require_processes(flags: str, count: int) -> None:
+    """Raise ``ValueError`` if these ``flags`` ask for a ``count`` of processes that no machine can run."""
+    if count > (limit := limit_of("processes")):
+        raise ValueError(
+            f"{flags}: one machine can start at most {limit:,} processes, not {count:,}; try offbeat simulate"
+        )
 
 
 def lack_behind(error: BaseException) -> str:

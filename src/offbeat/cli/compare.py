@@ -30,7 +30,7 @@ from ..launcher.folder import choose, claim, holds_run
 from ..names import load, method_of, read
 from ..replica.simulated.folder import SimulationOrder, SimulationStatus
 from ..simulator.gradients import AUTO, Count
-from .command import FAILED, USAGE, Command, sigterm_as_ctrl_c, usage_errors, writable
+from .command import FAILED, USAGE, Command, require_counts, sigterm_as_ctrl_c, usage_errors, writable
 from .display import command_line, err, out, page, progress, shown, stored_command, table
 from .flags import (
     Adapt,
@@ -118,7 +118,7 @@ class Compare(Command):
             re.compile(self.score or "")
         except re.error as error:
             raise ValueError(f"--score {self.score}: must be a regular expression ({error})") from None
-        require(self, "jobs", self.jobs is None or self.jobs >= 1, "must be at least 1")
+        require_counts(self, "jobs")
 
     @classmethod
     def defaults(cls, argv: Sequence[str]) -> Self:

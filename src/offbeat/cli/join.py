@@ -23,7 +23,7 @@ from ..errors import LinkLost
 from ..runtime.shutdown import grace
 from ..watch.status import RunStatus
 from .board import board
-from .command import FAILED, INTERRUPTED, PARTLY, USAGE, Command, usage_errors, writable
+from .command import FAILED, INTERRUPTED, PARTLY, USAGE, Command, require_processes, usage_errors, writable
 from .display import command_line, err, line_printer, shown, tell
 from .ending import show_model, show_outcome, show_own_files
 from .invitation import ADVICE, Invitation
@@ -79,6 +79,7 @@ class JoinCommand(Command):
     def __post_init__(self) -> None:
         with usage_errors():
             require_count(self, "workers")
+            require_processes("--workers", self.workers)
             require(self, "gpus", 0 <= self.gpus < math.inf, "must be 0 or more")
             require_count(self, "restarts", least=0)
             require(self, "patience", self.patience is None or self.patience > 0, "must be above 0 seconds")

@@ -16,7 +16,7 @@ from cyclopts import Parameter
 from .._base import hash_seed, start_seed
 from .._base.log import LAUNCH, STAMPED, Lines, lines_to
 from ..core.descent import Rule
-from ..core.values import brief, refuse, require, require_count
+from ..core.values import brief, refuse, require
 from ..experiment import warmed
 from ..launcher import head_start
 from ..names import load, method_of, read
@@ -34,7 +34,17 @@ from ..watch.background import prepare_watcher
 from ..watch.overview import kept_up
 from ..watch.status import RunStatus
 from .board import board
-from .command import FAILED, INTERRUPTED, PARTLY, USAGE, Command, usage_errors, writable
+from .command import (
+    FAILED,
+    INTERRUPTED,
+    PARTLY,
+    USAGE,
+    Command,
+    require_counts,
+    require_processes,
+    usage_errors,
+    writable,
+)
 from .display import command_line, err, line_printer, shown, stored_command
 from .ending import (
     read_trace,
@@ -184,16 +194,17 @@ class LaunchCommand(Command):
     script: tuple[str, ...] = ()
 
     def __post_init__(self) -> None:
-        for name in ("workers", "shards", "ranks", "evaluations"):
-            require_count(self, name)
-        require_count(self, "restarts", least=0)
+        require_counts(self, "workers", "shards", "ranks", "evaluations", "gradients")
+        require_counts(self, "restarts", least=0)
+        if self.on == "here":
+            require_processes("--workers" if self.ranks == 1 else "--workers and --ranks", self.workers * self.ranks)
+            require_processes("--shards", self.shards)
+        require(self, "port", 0 <= self.port < 2**16, "must be from 0 to 65535")
         require(self, "transport", not self.relay or self.transport != "shared", "--relay needs tcp or auto")
         require(self, "gpus", 0 <= self.gpus < float("inf"), "must be 0 or more")
         require(
             self, "shards", 1 in (self.shards, self.ranks), "must be 1 with --ranks, which gives each rank a server"
         )
-        if self.gradients is not None:
-            require_count(self, "gradients")
         require(self, "warmup", 0 <= self.warmup <= 1, "must be in [0, 1]")
         require(self, "gain", 0 < self.gain < float("inf"), "must be a finite number above 0")
         require(self, "memory_limit", self.memory_limit is None or self.memory_limit > 0, "must be above 0 GB")

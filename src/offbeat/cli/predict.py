@@ -13,8 +13,9 @@ from cyclopts import Parameter
 from .._base.files import replace_text
 from .._base.json import dumps
 from ..auto.choice import Automatic
+from ..core.limits import limit_of
 from ..core.method import Method
-from ..core.values import brief, require, require_count
+from ..core.values import brief, require
 from ..errors import Failure
 from ..names import load, method_of, read
 from ..predict import KINDS, Fit, Prediction, advise, calibrated, fit, predict
@@ -30,7 +31,7 @@ from ..shared_steps.lag import CLEAR_GAIN, gain_ahead
 from ..simulator.presets import PRESETS
 from ..simulator.speedup import lengths
 from ..trace import Trace
-from .command import Command, Positional, usage_errors, writable
+from .command import Command, Positional, require_counts, usage_errors, writable
 from .display import counting, dispensable, err, out, progress, shown, stored_command, table
 from .flags import ModuleNames, preset_of
 
@@ -66,7 +67,12 @@ class Predict(Command):
     def __post_init__(self) -> None:
         require(self, "workers", len(self.workers) > 0, "give at least one number")
         for n in self.workers:
-            require(self, "workers", n >= 1, "each must be at least 1")
+            require(
+                self,
+                "workers",
+                1 <= n <= limit_of("workers"),
+                f"each must be at least 1, and at most {limit_of('workers'):,}",
+            )
 
     def run(self, argv: Sequence[str]) -> int:
         with usage_errors():
@@ -122,10 +128,7 @@ class Advise(Command):
     imports: ModuleNames = ()
 
     def __post_init__(self) -> None:
-        if self.workers is not None:
-            require_count(self, "workers")
-        if self.micro_batches is not None:
-            require_count(self, "micro_batches")
+        require_counts(self, "workers", "micro_batches")
 
     def run(self, argv: Sequence[str]) -> int:
         with usage_errors():

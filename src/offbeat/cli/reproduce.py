@@ -20,7 +20,7 @@ from .._base.files import replace_text
 from .._base.json import dumps
 from .._base.provenance import checkout, versions
 from ..core.problem import Problem
-from ..core.values import require, unknown
+from ..core.values import unknown
 from ..experiment import CellFailed, Grid, Key
 from ..experiment.summaries import outcome
 from ..reproduce import STUDIES, Outcome, Results, Scale, Study, reproduce
@@ -29,7 +29,7 @@ from ..reproduce.results import machine_of
 from ..reproduce.verdicts import verdict_table
 from ..tasks import catalogue
 from ..tasks.recipe import OnDevice, Recipe
-from .command import FAILED, Command, Positional, UsageError, usage_errors, writable
+from .command import FAILED, Command, Positional, UsageError, require_counts, usage_errors, writable
 from .display import dispensable, err, out, progress, shown, stored_command, table
 from .on_ray import executor
 
@@ -66,8 +66,7 @@ class Reproduce(Command):
     """The folder for results, tables and plots. Runs that already have a result there are not repeated."""
 
     def __post_init__(self) -> None:
-        require(self, "seeds", self.seeds is None or self.seeds >= 1, "must be at least 1")
-        require(self, "jobs", self.jobs is None or self.jobs >= 1, "must be at least 1")
+        require_counts(self, "seeds", "jobs")
 
     def run(self, argv: Sequence[str]) -> int:
         if self.name is None:

@@ -26,7 +26,9 @@ from .._base.json import dumps
 from .._base.log import SERVER, STAMPED, WORKER, Lines, lines_to
 from .._base.stopping import VARIABLE, Request, follow_parent
 from .._base.token import is_loopback, read_token
+from ..core.limits import check_count
 from ..core.problem import Problem, widened
+from ..core.values import require
 from ..errors import Failure
 from ..kernels.vector import load_dispatch
 from ..model import vitals
@@ -37,7 +39,7 @@ from ..simulator.speed import Speed
 from ..watch import status
 from ..watch.background import prepare_watcher
 from .board import board
-from .command import FAILED, Command, UsageError, usage_errors, writable
+from .command import FAILED, Command, UsageError, require_counts, usage_errors, writable
 from .display import err, shown
 from .flags import Adapt, ModuleNames, Trackers, task_of, typed
 from .invitation import PORTS, Invitation, invitation
@@ -135,6 +137,11 @@ class Serve(Command):
     imports: ModuleNames = ()
     out: Annotated[Path | None, Parameter(metavar="FOLDER", show_default="runs/server, runs/server-2, ...")] = None
     """The folder for the trace, snapshots and model. It may contain a run only with --resume or --reopen."""
+
+    def __post_init__(self) -> None:
+        require_counts(self, "evaluations")
+        require(self, "port", 0 <= self.port < 2**16, "must be from 0 to 65535")
+        check_count("shards", self.shard[1])
 
     def _open_with_invitation(
         self, config: RunConfig, folder: Path, weights: Weights | None
@@ -314,6 +321,9 @@ class Work(Command):
     faults: tuple[Fault, ...] = ()
     """With --task: faults that slow this worker down, such as "Straggler(worker=0)"."""
     script: tuple[str, ...] = ()
+
+    def __post_init__(self) -> None:
+        require_counts(self, "number", "restarts", least=0)
 
     @lines_to(Lines(STAMPED))
     def run(self, argv: Sequence[str]) -> int:

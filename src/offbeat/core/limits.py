@@ -4,12 +4,12 @@ before it takes memory or time. The manual has the same table, in ``docs/guide/r
 from __future__ import annotations
 
 LIMITS = {
-    1_000: ("layers", "heads"),
+    1_000: ("layers", "heads", "jobs", "seeds", "processes"),
     10_000: (
         *("workers", "shards", "ranks", "rows", "size", "quorum", "among", "buffer", "log", "fragments"),
         *("batched", "threaded"),
     ),
-    100_000: ("dim",),
+    100_000: ("dim", "runs"),
     1_000_000: ("batch", "micro_batches", "context", "longest", "hidden", "evaluations"),
     10_000_000: ("block", "keep", "vocabulary"),
     1_000_000_000: ("d",),

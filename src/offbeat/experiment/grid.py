@@ -10,6 +10,7 @@ from itertools import count, groupby, islice, product
 from typing import Any, cast
 
 from ..core.descent import Rule
+from ..core.limits import limit_of
 from ..core.method import Method
 from ..core.problem import Point, Problem, is_batched
 from ..core.rates import local_rule
@@ -119,10 +120,13 @@ class Grid:
             values = getattr(self, name)
             require(self, name, len(values) > 0, "give at least one")
             require(self, name, len(set(values)) == len(values), "one of them is listed twice: leave it out")
+        for name, size in ("seeds", len(self.seeds)), ("runs", len(self.methods) * len(self.workers) * len(self.seeds)):
+            if size > limit_of(name):
+                raise ValueError(f"a comparison may have at most {limit_of(name):,} {name}, not {size:,}: divide it")
         for workers in self.workers:
             self.cluster(workers)
         require(self, "seeds", all(isinstance(seed, int) for seed in self.seeds), "must be integers")
-        require(self, "gradients", isinstance(self.gradients, int) and self.gradients >= 1, "must be at least 1")
+        require_count(self, "gradients")
         require_count(self, "evaluations")
         require(self, "warmup", 0 <= self.warmup <= 1, "must be in [0, 1]")
         seeded = "seed" in getattr(self.task, "__dataclass_fields__", ())

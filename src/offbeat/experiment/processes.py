@@ -15,6 +15,7 @@ from typing import Any, NamedTuple, Protocol
 import loky
 
 from .._base.cpus import cpus
+from ..core.limits import check_count, limit_of
 from ..errors import CellFailed, Failure
 from ..simulator.gradients import Count, check_batched
 from ..simulator.run import Run
@@ -109,9 +110,8 @@ def run_grids(
     cell is finished, and ``advance`` while it runs, unless an executor has it. The other arguments
     are those of `compare`.
     """
-    jobs = cpus() if jobs is None else jobs
-    if not isinstance(jobs, int) or jobs < 1:
-        raise ValueError(f"jobs = {jobs!r}: must be at least 1, or None: one for each CPU that may be used")
+    jobs = min(cpus(), limit_of("jobs")) if jobs is None else jobs
+    check_count("jobs", jobs)
     check_batched(batched)
     work = []
     for grid_index, (grid, skipped) in enumerate(zip(grids, done, strict=True)):

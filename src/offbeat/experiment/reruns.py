@@ -61,6 +61,8 @@ def rerun(trace: Trace, problem: Problem | None = None, watch: Callable[[Event],
     with torch_threads(header.get("threads", torch.get_num_threads())):
         if engine == "runtime":
             return replay(trace, parts["method"], parts["problem"], watch)
+        if absent := {"gradients", "seed", "evaluate_every"} - header.keys():
+            raise ValueError(f"cannot run this trace again: its header is damaged, and has no {min(absent)}")
         settings = {name: header[name] for name in ("gradients", "seed", "evaluate_every")}
         settings |= {name: header.get(name, 1) for name in ("batched", "threaded")}
         return simulate(parts["method"], parts["problem"], parts["cluster"], **settings, watch=watch)
