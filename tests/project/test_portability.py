@@ -51,7 +51,7 @@ def test_the_package_imports_its_names_on_first_use() -> None:
         + "assert {'DanaZero', 'simulate'} <= {*dir(offbeat)}\n"
         + "assert offbeat.Trace is offbeat.trace.Trace and offbeat.presets.PRESETS\nfrom offbeat import *\nassert simulate is offbeat.simulate"
     )
-    with pytest.raises(AttributeError, match="offbeat.* attribute .?nonsense"):
+    with pytest.raises(AttributeError, match=r"offbeat.* attribute .?nonsense"):
         ob.nonsense  # noqa: B018
 
 

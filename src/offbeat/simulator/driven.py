@@ -7,13 +7,13 @@ gradient that a crash interrupts uses none up.
 
 from __future__ import annotations
 
-import sys
 from collections.abc import Callable
 from functools import partial
 from typing import NamedTuple
 
 from torch import Tensor
 
+from ..core.limits import limit_of
 from ..core.loops import Begin, Gradient, unsent_messages
 from ..core.method import Message, Method, ServerMethod
 from ..core.problem import Shapes
@@ -64,7 +64,7 @@ class DrivenSimulation(Simulation):
         self._settings: dict[int, Settings] = {}  # of each worker's last gradient
         self._withdrawals = 0
         self._is_stopping = False
-        super().__init__(method, _CallersModel(x0, shapes), cluster, sys.maxsize, seed)
+        super().__init__(method, _CallersModel(x0, shapes), cluster, limit_of("gradients"), seed)
         self.finishing = partial(self._finish_unless_withdrawn, self._withdrawals)
         self.expect(None)
         self.begin()
