@@ -96,6 +96,14 @@ def test_a_comparison_that_fills_the_disk_keeps_its_finished_runs(monkeypatch, c
     assert main([*COMPARE, "--resume"]) == 0
 
 
+def test_a_script_that_fails_on_a_full_disk_is_told_so(monkeypatch, capsys):
+    Path("train.py").write_text("raise SystemExit(1)", "utf-8")
+    usage = shutil.disk_usage(".")._replace(free=0)
+    monkeypatch.setattr(shutil, "disk_usage", lambda folder: usage)
+    assert main(["compare", "--out", "run", "train.py"]) == 3
+    assert "is full: free some space" in capsys.readouterr().err
+
+
 def test_a_missing_optional_package_is_named_with_its_cure(monkeypatch, capsys):
     monkeypatch.setitem(sys.modules, "ray", None)
     assert main([*COMPARE, "--on", "ray"]) == 2

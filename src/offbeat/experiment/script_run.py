@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import os
+import shutil
 import subprocess
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
@@ -25,6 +26,8 @@ from .summaries import WATCHDOG
 OUTPUT, SUMMARY, LAST_WORDS = "output.txt", "summary.json", ".last-words.json"
 REFUSED, CRASHED = "Refused", "Crashed"
 """The failures of a script that cannot be simulated as it is, and of one that ends with an error of its own."""
+FULL = 1 << 16
+"""Free bytes below which a disk counts as full."""
 NO_REPLICA = (
     "{} has not created a replica, so there is nothing to simulate. For a Hugging Face Trainer, add --trainer before it. "
     "For a loop of your own, accelerate or Lightning, see docs/recipes/index.md"
@@ -118,6 +121,8 @@ class ScriptProcess:
             when = "before it has created a replica" if status is None else f"after {status.steps:,} steps"
             if code == -KILLED:
                 return CRASHED, f"{name} was killed {when}, perhaps for lack of memory: try fewer workers"
+            if shutil.disk_usage(self.folder).free < FULL:  # then it could not even write its error
+                return CRASHED, f"{name} has failed {when}, and the disk of {self.folder} is full: free some space"
             return CRASHED, f"{name} has failed with status {code} {when}: {self._last_line() or 'see its error above'}"
         if status is None:
             return REFUSED, NO_REPLICA.format(name)
