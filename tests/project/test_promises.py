@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import importlib.util
 import json
 import re
 import shutil
@@ -19,7 +18,6 @@ from offbeat import cli
 from offbeat.experiment import Comparison, rerun
 from offbeat.experiment.script_comparison import ScriptComparison
 from offbeat.names import read
-from tests import ROOT
 from tests.project.promises import RELEASES, Stored, stored_by
 from tests.support.cases import matrix_except
 from tests.support.runs import Processes

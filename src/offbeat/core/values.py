@@ -160,8 +160,7 @@ def parse(text: str, names: Mapping[str, Callable[..., Any]]) -> Any:
     short = _shortened(text)
     try:
         with _PARSER_LOCK, warnings.catch_warnings():
-            for category in (SyntaxWarning, DeprecationWarning):  # for text that no repr contains: '\d', 1or 2
-                warnings.simplefilter("error", category)
+            warnings.filterwarnings("error", module="<unknown>")  # for text that no repr contains: '\d', 1or 2
             tree = ast.parse(text.strip().replace("\0", "\\0"), mode="eval")  # Python versions differ for a NUL
         return _build(tree.body, short, names)
     except SyntaxError as error:

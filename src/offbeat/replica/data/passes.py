@@ -17,7 +17,7 @@ from ...errors import LinkLost, RunRefused
 from ...runtime.protocol.accounts.done import Done
 from ...runtime.protocol.accounts.minibatches import COUNTED, Lease, Opening, PassKey
 from ...runtime.protocol.accounts.note_table import LOADED, MAIN_EPOCH
-from ...runtime.protocol.accounts.note_values import Loaded
+from ...runtime.protocol.accounts.note_values import LoadMarks
 from ...runtime.protocol.accounts.requests import (
     A,
     AddPart,
@@ -99,7 +99,7 @@ class Passes:
         alone: bool,
         max_steps: int | None,
         rendezvous: Rendezvous,
-        loaded: Loaded,
+        loaded: LoadMarks,
     ) -> None:
         """``alone``: the run has no host, and ends with this process. ``loaded`` is from before the replica was made."""
         self.worker = worker
@@ -164,7 +164,7 @@ class Passes:
         self._keeps_objects = False  # see `expect_objects`
         self._resumed: Done | None = None  # see `resume`
         self._is_outrun = False  # whether the run has left the pass of that checkpoint far behind
-        self._loaded: Loaded | None = loaded  # until the first pass
+        self._loaded: LoadMarks | None = loaded  # until the first pass
         self._has_own_checkpoint = False  # see `_compare_loaded`
         self._entered_with = 0  # the `minibatches` before the last pass
         self._counted = 0  # passes that have begun outside of any epoch

@@ -12,7 +12,7 @@ from collections.abc import Iterable
 from torch import Tensor
 from torch.optim import Optimizer
 
-from ...runtime.protocol.accounts.note_values import Loaded
+from ...runtime.protocol.accounts.note_values import LoadMarks
 
 UNNAMED_EPOCH = (
     "its script has loaded a checkpoint of its own, but does not say at which epoch it continues, so it would spend its "
@@ -20,9 +20,9 @@ UNNAMED_EPOCH = (
 )
 
 
-def loaded_into(parameters: Iterable[Tensor], optimizers: object) -> Loaded:
+def loaded_into(parameters: Iterable[Tensor], optimizers: object) -> LoadMarks:
     """Describe the script's model and its optimizer, or its list of them, before a replica writes to them."""
     given = optimizers if isinstance(optimizers, list | tuple) else [optimizers]
     states = (state for one in given if isinstance(one, Optimizer) for state in list(one.state.values())[:1])
     steps = (int(state.get("step", bool(state))) for state in states if isinstance(state, dict))
-    return Loaded(min((p._version for p in parameters), default=0), max(steps, default=0))
+    return LoadMarks(min((p._version for p in parameters), default=0), max(steps, default=0))

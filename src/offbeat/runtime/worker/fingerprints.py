@@ -40,13 +40,13 @@ PATH = re.compile(r"(?P<root>[\\/]|[A-Za-z]:[\\/])?[^\n]{0,1000}\.\w{1,8}")
 """A text that ends like the name of a file."""
 
 
-class File(NamedTuple):
+class NamedFile(NamedTuple):
     """A file that an example names by its path."""
 
     excerpt: bytes | None  # its size and some of its bytes; None if this machine does not have it
 
 
-Content = bytes | Tensor | File
+Content = bytes | Tensor | NamedFile
 """Bytes must be equal on all machines. A tensor has floats or pixels."""
 
 
@@ -62,7 +62,7 @@ def fingerprint_of(item: Any) -> Fingerprint:
     for content in contents_of(item):
         if isinstance(content, bytes):
             digest = _digest(content, digest)
-        elif isinstance(content, File):
+        elif isinstance(content, NamedFile):
             excerpts.append(content.excerpt)
         else:
             own, squares = torch.zeros_like(sums), 0.0
@@ -238,7 +238,7 @@ def _of_text(text: str) -> Iterator[Content]:
     path = PATH.fullmatch(text) if "/" in text or "\\" in text else None
     is_folder = len(text) < 1000 and os.path.isabs(text) and os.path.isdir(text)
     if path and (path["root"] or os.path.isfile(text)):
-        yield File(_excerpt(text))
+        yield NamedFile(_excerpt(text))
         text = re.split(r"[\\/]", text)[-1]
     elif path:
         text = text.replace("\\", "/")

@@ -144,6 +144,8 @@ def upgrade_10(content: Content, run: RunContext) -> Content:
         "gain": run.header.get("gain"),
         "adapts": run.header.get("adapts", False),
     }
+    if "epochs of the script" in notes:  # it may resume itself, which an optimizer with a state then shows
+        notes = notes | {"loaded by the first process": f"[{2**31}, 0]"}
     notes = _without(notes, "launched as exact", *UNUSED_NOTES)
     leases = streams.leases_without_partitions(content["leases"]) | {"notes": notes, "samples": []}
     return content | {"choices": choices, "leases": leases}

@@ -46,7 +46,7 @@ SENDS_DATA = Note("jobs carry their micro-batches", bool, Writer.MAIN)
 """False after ``--local-data``, and in a run that a release without such jobs has begun."""
 DRAWN_DATA = Note("fingerprints of drawn data", list[Fingerprint], Writer.ANY)
 """See `Replica.steps`."""
-LOADED = Note("loaded by the first process", v.Loaded, Writer.MAIN)
+LOADED = Note("loaded by the first process", v.LoadMarks, Writer.MAIN)
 """See `guesses.own_checkpoint`."""
 
 # optimizers and schedulers

@@ -53,7 +53,7 @@ class EpochEdits(NamedTuple):
     digests: dict[str, str]  # of the new values, by their object and their key in its state
 
 
-class Loaded(NamedTuple):
+class LoadMarks(NamedTuple):
     """Signs of what a script has loaded before its first pass. Each is higher if it has loaded a checkpoint too."""
 
     writes: int  # the fewest that any parameter has had
