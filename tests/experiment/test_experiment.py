@@ -291,6 +291,12 @@ def test_bad_settings_are_named(settings: dict[str, object], message: str) -> No
         Grid(**settings)  # type: ignore[arg-type]
 
 
+def test_the_measured_batch_of_a_tiny_model_stays_within_its_limit(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("offbeat.simulator.gradients.GAIN", 0.0)  # so that batches win on any machine
+    grid = Grid(("asgd",), Digits(hidden=4), workers=(2,), seeds=(0,), gradients=4000)
+    assert grid.batch_sizes("auto") == {2: 10_000}
+
+
 def test_a_bad_number_of_processes_is_named() -> None:
     with pytest.raises(ValueError, match="jobs = 0"):
         compare(SMALL, jobs=0)

@@ -21,7 +21,7 @@ from typing import Literal, NamedTuple, TypeAlias, TypeVar, cast
 import torch
 from torch import Tensor
 
-from ..core.limits import count_defect
+from ..core.limits import count_defect, limit_of
 from ..core.problem import Batched, Point, Problem, is_batched
 
 AUTO: Literal["auto"] = "auto"
@@ -173,7 +173,7 @@ def fastest(problem: Problem, points: Sequence[Point], gradients: int) -> tuple[
     for _ in range(TIMES if batched > 1 else 0):  # alternate, and use the best of each: other processes interfere
         seconds = min(seconds, _timed(lambda: _single(points[0]))[1])
         if _timed(lambda: _quietly(problem, points[:batched]))[1] / batched * GAIN < seconds:
-            return most, 1
+            return min(most, limit_of("batched")), 1
     return 1, _tried_threads(problem, points, affordable)
 
 
