@@ -643,7 +643,6 @@ def test_simulate_and_replay_import_methods_of_the_user(
         ("launch --workers 5000", "--workers: one machine can start at most 1,000 processes, not 5,000"),
         ("launch --workers 40 --ranks 40", "--workers and --ranks: one machine can start at most 1,000"),
         ("launch --shards 5000", "--shards: one machine can start at most 1,000"),
-        ("launch --invite --port 70000", "--port 70000: must be from 0 to 65535"),
         ("join --workers 5000", "--workers: one machine can start at most 1,000"),
         ("server --port 70000", "--port 70000: must be from 0 to 65535"),
         ("server --shard 0 4000000000", "shards = 4000000000: must be at most 10,000"),

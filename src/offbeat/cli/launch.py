@@ -199,7 +199,6 @@ class LaunchCommand(Command):
         if self.on == "here":
             require_processes("--workers" if self.ranks == 1 else "--workers and --ranks", self.workers * self.ranks)
             require_processes("--shards", self.shards)
-        require(self, "port", 0 <= self.port < 2**16, "must be from 0 to 65535")
         require(self, "transport", not self.relay or self.transport != "shared", "--relay needs tcp or auto")
         require(self, "gpus", 0 <= self.gpus < float("inf"), "must be 0 or more")
         require(
