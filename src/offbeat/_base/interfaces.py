@@ -19,7 +19,7 @@ INTERNAL = (
 MAX_IPV6 = 2
 """How many addresses of IPv6 are listed. An interface has many temporary ones."""
 UNIQUE_LOCAL = ip_network("fc00::/7")
-_TEMPORARY, _DEPRECATED = 0x01, 0x20
+_TEMPORARY, _EXPIRING = 0x01, 0x20
 
 
 def addresses() -> list[str]:
@@ -46,9 +46,9 @@ def _interfaces() -> Iterator[IPv4Address | IPv6Address]:
 
 
 def _passing() -> set[IPv6Address]:
-    """The temporary and deprecated addresses on Linux, which lists the newest address first, unlike other systems."""
+    """The temporary and expiring addresses on Linux, which lists the newest address first, unlike other systems."""
     lines = []
     if sys.platform == "linux":
         with contextlib.suppress(OSError):  # IPv6 is turned off
             lines = [line.split() for line in Path("/proc/net/if_inet6").read_text("utf-8").splitlines()]
-    return {IPv6Address(int(words[0], 16)) for words in lines if int(words[4], 16) & (_TEMPORARY | _DEPRECATED)}
+    return {IPv6Address(int(words[0], 16)) for words in lines if int(words[4], 16) & (_TEMPORARY | _EXPIRING)}

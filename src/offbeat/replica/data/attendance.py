@@ -25,10 +25,6 @@ class Attendance:
         self._since = math.inf  # the position from which on nothing has disturbed the run
         self._seen: tuple[int, int] | None = None  # the `_disturbances` until then
 
-    @property
-    def has_interval(self) -> bool:
-        return self._request is not None and self._request.slack is not None
-
     def expect_epochs(self) -> None:
         """Record that the script may act at the end of each epoch, and would skip those that the run has left behind."""
         if self._request is None:
