@@ -4,6 +4,8 @@ import pytest
 
 from offbeat.checkpoints.restore_point import SavedState, saved_state, setback
 from offbeat.checkpoints.schedule import LONGEST, SaveSchedule, daily_use, usual_interval
+from offbeat.storage.migrations.context import RunContext
+from offbeat.storage.migrations.snapshots import upgrade_8
 
 pytestmark = pytest.mark.quick
 
@@ -58,7 +60,7 @@ def test_a_checkpoint_is_far_back_after_three_intervals(checkpoint, steps, is_fa
 
 
 def test_a_snapshot_of_format_8_counts_all_its_time():
-    assert saved_state({"steps": {0: 5, 1: 2}, "seconds": 9.0}) == (7, 9.0)
+    assert saved_state(upgrade_8({"steps": {0: 5, 1: 2}, "seconds": 9.0}, RunContext())) == (7, 9.0)
 
 
 def test_the_daily_use_is_told_if_it_is_noticeable():
