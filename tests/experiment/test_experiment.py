@@ -422,7 +422,7 @@ def test_a_trace_of_another_engine_cannot_be_rerun() -> None:
 def test_a_long_run_reports_its_progress(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(spread, "REPORT_EVERY", 0.0)
     grid, made = Grid(("asgd",), ob.tasks.Quadratic(), (2,), (0,), 3), []
-    spread.run_grids([grid], lambda *_: None, [()], 1, advance=lambda key, gradients: made.append(gradients))
+    spread.run_grids([grid], lambda *_: None, (), 1, advance=lambda key, gradients: made.append(gradients))
     assert made == [1, 2, 3]
 
 
@@ -443,7 +443,5 @@ class Waiting(Quadratic):
 @pytest.mark.portable
 def test_so_does_one_in_another_process(tmp_path: Path) -> None:
     grid, cells = Grid(("asgd",), Waiting(file=str(tmp_path / "seen")), (1,), (0,), 3), []
-    spread.run_grids(
-        [grid], lambda _, cell: cells.append(cell), [()], 2, advance=lambda *_: (tmp_path / "seen").touch()
-    )
+    spread.run_grids([grid], lambda _, cell: cells.append(cell), (), 2, advance=lambda *_: (tmp_path / "seen").touch())
     assert [len(cell.trace) for cell in cells] == [3]

@@ -1,6 +1,7 @@
 """The two studies of all five papers: on CIFAR-10, and as an illustration."""
 
 import json
+import shutil
 from dataclasses import replace
 
 import pytest
@@ -9,11 +10,12 @@ import torch
 import offbeat as ob
 from offbeat.cli import main
 from offbeat.core.rates import rate_of
-from offbeat.reproduce import STUDIES, Results, cifar, duration, reproduce
+from offbeat.reproduce import STUDIES, cifar, duration
 from offbeat.reproduce.arms import Arm
-from offbeat.reproduce.results import about
+from offbeat.reproduce.results import name_of
 from offbeat.reproduce.tasks import HeldOut, ShiftedDigits
 from offbeat.tasks.cifar import MODELS, SHADES10
+from tests.reproduce.runs import reproduce
 from tests.reproduce.test_reproduce import Tiny, invented_outcome
 
 CIFAR = STUDIES["cifar"]
@@ -35,7 +37,7 @@ def test_the_messages_of_jin_have_the_size_of_its_network():
 @pytest.mark.parametrize(("study", "runs"), [("dana-cifar", 6 + cifar.CONTROL_SEEDS), ("jin-cifar", 11)])
 def test_the_study_of_one_paper_shares_its_runs_with_the_whole_study(study, runs):
     part, whole = (
-        {str(about(grid, key)) for grid in STUDIES[name].grids("laptop", [100]) for key in grid.keys}
+        {name_of(grid, key) for grid in STUDIES[name].grids("laptop", [100]) for key in grid.keys}
         for name in (study, "cifar")
     )
     assert len(part) == runs
@@ -73,10 +75,9 @@ def test_no_shifted_digit_is_both_tested_and_tuned_on():
 def test_a_run_that_learns_nothing_is_ended_and_keeps_its_curve(tmp_path, lr, failure, evaluations):
     arm = Arm("a", ob.ASGD(), ob.tasks.Digits(), ob.Cluster(2), 200, lr, evaluations=20, floor=0.3)
     (grid,) = arm.missing({}, [0])
-    reproduce([grid], Results(tmp_path), 1)
-    (stored,) = Results(tmp_path).of(grid).values()
-    assert (stored.failure, len(stored.evaluations)) == (failure, evaluations)
-    assert stored.processor_seconds > 0
+    (stored,) = reproduce([grid], tmp_path).values()
+    assert (stored.failure, len(stored.trace.evaluations)) == (failure, evaluations)
+    assert stored.trace.header["processor_seconds"] > 0
 
 
 def test_a_study_at_paper_scale_first_says_how_long_its_missing_runs_take(tmp_path, monkeypatch, capsys):
@@ -134,6 +135,5 @@ def test_a_record_names_the_machines_of_its_runs_and_not_the_one_that_reads_them
     for name in "first", "second":
         monkeypatch.setattr("offbeat.reproduce.results.hardware", lambda name=name: {"processor": name})
         assert processor_in_record() == "first"
-    older = next((tmp_path / "results").iterdir())
-    older.write_text(json.dumps({k: v for k, v in json.loads(older.read_text()).items() if k != "machine"}))
-    assert processor_in_record() == "an unrecorded processor and first"
+    shutil.rmtree(next((tmp_path / "results").iterdir()))
+    assert processor_in_record() == "first and second"

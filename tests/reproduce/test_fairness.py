@@ -8,11 +8,12 @@ import torch
 
 import offbeat as ob
 from offbeat.core.rates import rate_of, with_rate
-from offbeat.reproduce import STUDIES, Outcome, Results, cifar, dana, gap_aware, gem, jin, reproduce
+from offbeat.reproduce import STUDIES, cifar, dana, gap_aware, gem, jin
 from offbeat.reproduce.arms import Arm
 from offbeat.reproduce.paper_study import ONE, seconds_to
 from offbeat.reproduce.tasks import Controlled, counted
 from offbeat.reproduce.verdicts import FAILS, HOLDS, UNDECIDED, Claim, Criterion
+from tests.reproduce.runs import made_up, reproduce
 
 pytestmark = pytest.mark.sweep
 
@@ -57,7 +58,7 @@ def invented(study, loss_of, best=4.0, favourite="beta 0.4"):
             "validation_loss": 3 + abs(math.log(factor / best)) - (favourite in label),
             "seconds": 100 / loss,
         }
-        return Outcome(figures | {"trivial_loss": 2.5, "train_loss": loss}, "", {}, [figures])
+        return made_up(figures | {"trivial_loss": 2.5, "train_loss": loss}, "", {}, [figures])
 
     return study.complete("laptop", (0, 1, 2), lambda grids: {k: outcome(k) for grid in grids for k in grid.keys})
 
@@ -74,14 +75,14 @@ def test_a_missed_goal_is_no_time_and_no_ratio():
 
 def test_a_run_that_collapses_after_its_goal_has_no_time():
     early = [{"seconds": 1.0, "loss": 0.1}]
-    assert seconds_to(0.5)(Outcome({"loss": 2.3, "trivial_loss": 2.3}, "", {}, early)) == MISS
-    assert Outcome({}, "Diverged", {}, early).seconds_to("loss", 0.5) == MISS
+    assert seconds_to(0.5)(made_up({"loss": 2.3, "trivial_loss": 2.3}, "", {}, early)) == MISS
+    assert seconds_to(0.5)(made_up({}, "Diverged", {}, early)) == MISS
 
 
 def test_a_run_has_a_time_only_if_it_ends_near_its_goal():
     def seconds(goal, end):
         curve = [{"seconds": 1.0, "loss": goal}, {"seconds": 2.0, "loss": end}]
-        return seconds_to(goal)(Outcome({"loss": end, "trivial_loss": 2.3}, "", {}, curve))
+        return seconds_to(goal)(made_up({"loss": end, "trivial_loss": 2.3}, "", {}, curve))
 
     assert (seconds(0.5, 0.54), seconds(0.5, 0.56)) == (1.0, MISS)  # a tenth of the goal
     assert (seconds(2.1, 2.14), seconds(2.1, 2.16)) == (1.0, MISS)  # a quarter of the way to the trivial loss
@@ -136,7 +137,7 @@ def test_the_64_workers_of_dana_have_the_papers_total_batch():
 def test_a_cell_equals_a_plain_simulation(tmp_path, method, steps):
     task = Controlled(ob.tasks.Digits(hidden=4, dtype="float64"))
     arm = Arm("arm", method, task, ob.Cluster(4), 64, 0.1, warmup=0.25)
-    (outcome,) = reproduce(arm.missing({}, [5]), Results(tmp_path), 1).values()
+    (outcome,) = reproduce(arm.missing({}, [5]), tmp_path).values()
     lr = 0.1 * ob.Warmup(steps // 4, start=1 / 4) * ob.MultiStep((steps // 2, 3 * steps // 4))
     run = ob.simulate(with_rate(method, lr), replace(task, seed=5), ob.Cluster(4), gradients=64, seed=5)
     assert {name: outcome.figures[name] for name in run.figures} == pytest.approx(run.figures, rel=1e-9)

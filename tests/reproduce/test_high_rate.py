@@ -6,8 +6,9 @@ import pytest
 
 import offbeat as ob
 from offbeat.core.rates import rate_of
-from offbeat.reproduce import STUDIES, Outcome
+from offbeat.reproduce import STUDIES
 from offbeat.reproduce.high_rate import at_high_rate, place, standings
+from tests.reproduce.runs import made_up
 
 pytestmark = pytest.mark.quick
 
@@ -17,11 +18,12 @@ JIN = STUDIES["jin-cifar"]
 def run(step, losses, failure=""):
     """A run with an evaluation every ``step`` seconds."""
     evaluations = [{"seconds": step * k, "loss": loss, "accuracy": 1 - loss / 10} for k, loss in enumerate(losses, 1)]
-    return Outcome({}, failure, {}, evaluations)
+    return made_up({}, failure, {}, evaluations)
 
 
 def test_of_two_runs_with_equal_losses_the_faster_one_leads():
-    found = standings({"fast": run(10, [8, 6, 4, 2]), "slow": run(20, [8, 6, 4, 2]), "lost": run(1, [9], "Diverged")})
+    runs = {"fast": run(10, [8, 6, 4, 2]), "slow": run(20, [8, 6, 4, 2]), "lost": run(1, [1], "Diverged")}
+    found = standings({label: at_high_rate(JIN.arms({})[0], each) for label, each in runs.items()})
     assert found["fast"] == pytest.approx((4, 35))  # from 20 to 40 s
     assert found["slow"] == pytest.approx((7, 70))
     assert found["lost"] == (math.inf, math.inf)
@@ -34,7 +36,7 @@ def test_a_lead_needs_two_percent():
 @pytest.mark.parametrize("scale", ["laptop", "paper"])
 def test_only_evaluations_at_the_first_rate_count(scale):
     for arm in JIN.at(scale).arms({}):
-        count = len(at_high_rate(arm, run(1, [1] * arm.evaluations)).evaluations)
+        count = len(at_high_rate(arm, run(1, [1] * arm.evaluations)))
         steps, rate = arm.method.horizon(arm.gradients, arm.workers), rate_of(arm.scheduled())
         assert rate(steps * count // arm.evaluations - 1) == pytest.approx(0.1)
         assert count == arm.evaluations or rate(steps * count // arm.evaluations + 1) == pytest.approx(0.01)

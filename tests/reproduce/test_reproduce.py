@@ -15,14 +15,16 @@ import torch
 
 import offbeat as ob
 from offbeat.cli import main
-from offbeat.experiment import Grid, Key
+from offbeat.experiment import Cell, Grid, Key
 from offbeat.report import canvas, png
-from offbeat.reproduce import STUDIES, Finding, Outcome, Published, Results, Scale, Study, auto, reproduce
+from offbeat.reproduce import STUDIES, Finding, Published, Scale, Study, auto
 from offbeat.reproduce.recipes import RECIPES, Training
-from offbeat.reproduce.study import TITLES, by_workers, over_seeds
+from offbeat.reproduce.study import TITLES, by_workers, over_seeds, seconds_until
 from offbeat.simulator.speedup import stretched
 from offbeat.tasks import Digits, MnistMLP
 from offbeat.tasks.recipe import OnDevice
+from offbeat.trace import Evaluation
+from tests.reproduce.runs import made_up, reproduce
 from tests.support.cases import matrix_except
 
 pytestmark = pytest.mark.sweep
@@ -38,45 +40,13 @@ class Tiny(Study):
     def grids(self, scale: Scale, seeds: Sequence[int]) -> list[Grid]:
         return [Grid(("asgd", "asgd(lr=1e40)"), SMALL, (n,), tuple(seeds), 24, evaluations=1) for n in (1, 2)]
 
-    def rows(self, results: dict[Key, Outcome]) -> list[Finding]:
+    def rows(self, results: dict[Key, Cell]) -> list[Finding]:
         return over_seeds(results, "accuracy", {("asgd", 2): Published(0.5, "table 1")})
 
-    def draw(self, results: dict[Key, Outcome]) -> Any:
+    def draw(self, results: dict[Key, Cell]) -> Any:
         figure = canvas(4, 3)
         by_workers(figure.subplots(), self.rows(results), 0.0)
         return figure
-
-
-def test_an_interrupted_study_repeats_no_finished_run(tmp_path: Path) -> None:
-    def interrupt(key: Key, outcome: Outcome) -> None:
-        if key == Key("asgd", 2, 0):
-            raise KeyboardInterrupt
-
-    with pytest.raises(KeyboardInterrupt):
-        reproduce(Tiny().grids("laptop", (0, 1)), Results(tmp_path), 1, interrupt)
-    before = {path: path.stat().st_mtime_ns for path in tmp_path.iterdir()}
-    assert len(before) == 5  # the four with one worker, and the one after which it was interrupted
-    results = reproduce(Tiny().grids("laptop", (0, 1)), Results(tmp_path), 1)
-    assert len(results) == len(list(tmp_path.iterdir())) == 8
-    assert before.items() <= {path: path.stat().st_mtime_ns for path in tmp_path.iterdir()}.items()
-    run = Tiny().grids("laptop", (0,))[1].simulation(Key("asgd", 2, 0)).run()
-    assert results[Key("asgd", 2, 0)].figures["accuracy"] == run.figures["accuracy"]
-
-
-def test_a_result_is_not_reused_for_another_setting(tmp_path: Path) -> None:
-    results, (grid, _) = Results(tmp_path), Tiny().grids("laptop", (0,))
-    reproduce(Tiny().grids("laptop", (0,)), results, 1)
-    key = grid.keys[0]
-    assert results.find(grid, key) is not None
-    for change in (
-        {"gradients": 25},
-        {"task": Digits(hidden=5)},
-        {"lr": 0.01},
-        {"speed": ob.Fixed(1.0)},
-        {"warmup": 0.1},
-        {"evaluations": 2},
-    ):
-        assert results.find(replace(grid, **change), key) is None, change
 
 
 def test_the_command_shows_our_results_beside_the_published_ones(
@@ -116,10 +86,10 @@ def test_a_study_has_each_run_once(study: Study, scale: Scale) -> None:
     assert len(set(keys)) == len(keys)
 
 
-def invented_outcome(key: Key, failed: bool) -> Outcome:
+def invented_outcome(key: Key, failed: bool) -> Cell:
     """An invented outcome of a run."""
     if failed:
-        return Outcome({}, "Diverged", {"seconds": [1.0], "loss": [math.inf], "gap": [0.5]}, [])
+        return made_up({}, "Diverged", {"seconds": [1.0], "loss": [math.inf], "gap": [0.5]}, [])
     value = 1 / (2 + len(key.label) % 7 + key.seed)
     figures = ("accuracy", "loss", "train_loss", "mean_gap", "seconds", "gradients_per_second", "wire_megabytes")
     curve = [value + 1 / (1 + i) for i in range(100)]
@@ -127,7 +97,7 @@ def invented_outcome(key: Key, failed: bool) -> Outcome:
     curves = {"seconds": [float(i) for i in range(100)], "loss": curve, "gap": curve}
     evaluations = [each | {"validation_loss": each["loss"]} for each in evaluations]
     controls = {"validation_loss": value, "trivial_loss": 2.0, "trivial_accuracy": 0.1}
-    return Outcome(dict.fromkeys(figures, value) | controls, "", curves, evaluations)
+    return made_up(dict.fromkeys(figures, value) | controls, "", curves, evaluations)
 
 
 @pytest.mark.parametrize("failed", [(), (1,), (0, 1, 2)], ids=["none failed", "one seed failed", "all failed"])
@@ -148,21 +118,22 @@ def test_a_study_has_a_table_and_a_picture_even_if_runs_failed(study: Study, fai
 
 
 def test_seconds_to_a_figure_are_interpolated_between_evaluations() -> None:
-    def outcome(figure: str, *values: float) -> Outcome:
-        return Outcome({}, "", {}, [{"seconds": 10.0 * (i + 1), figure: value} for i, value in enumerate(values)])
+    def seconds(figure: str, goal: float, *values: float) -> float:
+        return seconds_until([Evaluation(10.0 * k, k, {figure: v}) for k, v in enumerate(values, 1)], figure, goal)
 
-    assert outcome("accuracy", 0.5, 0.9, 0.8).seconds_to("accuracy", 0.7) == pytest.approx(15.0)
-    assert outcome("loss", 2.0, 1.0, 0.5).seconds_to("loss", 0.75) == pytest.approx(25.0)
-    assert outcome("loss", 0.5).seconds_to("loss", 0.75) == 10.0
-    assert outcome("accuracy", 0.5, 0.6).seconds_to("accuracy", 0.7) == math.inf
-    assert outcome("accuracy").seconds_to("accuracy", 0.7) == math.inf
+    assert seconds("accuracy", 0.7, 0.5, 0.9, 0.8) == pytest.approx(15.0)
+    assert seconds("loss", 0.75, 2.0, 1.0, 0.5) == pytest.approx(25.0)
+    assert seconds("loss", 0.75, 0.5) == 10.0
+    assert seconds("loss", 0.75, math.inf, 0.5) == 20.0
+    assert seconds("accuracy", 0.7, 0.5, 0.6) == math.inf
+    assert seconds("accuracy", 0.7) == math.inf
 
 
 def test_the_rates_under_contention_equal_the_calculated_ones(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     study = STUDIES["contention"]
     grids = [grid for grid in study.grids("laptop", (0,)) if grid.workers[0] in (1, 64)]
     monkeypatch.setattr(type(study), "grids", lambda *_: grids)
-    rows = study.rows(reproduce(study.grids("laptop", (0,)), Results(tmp_path), 1))
+    rows = study.rows(reproduce(study.grids("laptop", (0,)), tmp_path))
     assert len(rows) == 12
     for row in rows:
         assert row.published is not None
@@ -176,7 +147,7 @@ def test_the_study_of_the_automatic_mode_measures_as_simulate_does(
     cases = auto.Case(auto.AUTO, auto.UNEVEN, 2), auto.Case("all-reduce", auto.EQUAL, 8)
     monkeypatch.setattr(auto, "RECIPES", {"bowl": bowl})
     monkeypatch.setattr(auto, "CASES", cases)
-    results = reproduce(STUDIES["auto"].grids("laptop", (1,)), Results(tmp_path), 1)
+    results = reproduce(STUDIES["auto"].grids("laptop", (1,)), tmp_path)
     methods = ob.Automatic(bowl.rule), ob.AllReduce(stretched(bowl.rule, 128, 16))
     task = replace(bowl.task, seed=1)
     runs = [
@@ -189,14 +160,14 @@ def test_the_study_of_the_automatic_mode_measures_as_simulate_does(
 
 
 def test_the_study_of_the_automatic_mode_says_where_another_method_wins() -> None:
-    def outcome(key: Key) -> Outcome:
+    def outcome(key: Key) -> Cell:
         if key.label == "SlowMo, equal: plays":
-            return Outcome({}, "Diverged", {}, [])
+            return made_up({}, "Diverged", {}, [])
         steps = RECIPES[key.label.rpartition(" ")[2]].gradients
         length = int(key.label.split()[1]) if key.workers == 1 else steps
         faster = {"GEM, equal: digits": 6, "automatic, equal: plays": 32}.get(key.label, 4)
         loss = 0.0 if key.label == "automatic, crashes: images" else 1 / length
-        return Outcome({"loss": loss, "seconds": steps / faster}, "", {}, [])
+        return made_up({"loss": loss, "seconds": steps / faster}, "", {}, [])
 
     study = STUDIES["auto"]
     for scale in ("paper", "laptop"):
@@ -209,7 +180,7 @@ def test_the_study_of_the_automatic_mode_says_where_another_method_wins() -> Non
     slower, behind, _, win, *_ = study.remarks(results)
     assert slower == "Of 168 cells, 0 are below 0.95."
     assert behind == "Of 168 cells, 0 are below 0.9 of a smaller fleet."
-    results[Key("automatic, equal, link 35: digits", 8, 0)] = Outcome({"loss": 1 / 1536, "seconds": 3072}, "", {}, [])
+    results[Key("automatic, equal, link 35: digits", 8, 0)] = made_up({"loss": 1 / 1536, "seconds": 3072}, "", {}, [])
     slower, behind, *_ = study.remarks(results)
     assert slower.endswith("1 are below 0.95: digits with 8 equal at link 35 (0.50).")
     assert behind.endswith("smaller fleet: digits with 8 equal at link 35 (0.12).")
@@ -278,6 +249,6 @@ def test_a_study_runs_on_the_device_that_is_named(
         assert main([*command, device]) == 0
         rows.append(json.loads((tmp_path / "tiny-laptop.json").read_text())["rows"])
     assert rows[0] == rows[1]
-    assert len(list((tmp_path / "results").iterdir())) == 2 * 8
+    assert len(list((tmp_path / "results").iterdir())) == 2 * 4
     assert main([*command, "cuda:99"]) == 2
     assert "choose one that this machine has" in capsys.readouterr().err

@@ -20,18 +20,17 @@ from .._base.provenance import versions
 from .._base.redaction import without_values
 from ..core.method import Method
 from ..core.values import require
-from ..experiment import Cell, Comparison, Grid, Key, compare, store
+from ..experiment import Cell, Comparison, Grid, Key, store
 from ..experiment.cells import ALONE
 from ..experiment.script_cells import AloneFailed, ScriptCells
 from ..experiment.script_comparison import ScriptComparison
 from ..experiment.script_run import OUTPUT, REFUSED, UserProgram
-from ..experiment.summaries import outcome
 from ..launcher.folder import choose, claim, holds_run
 from ..names import load, method_of, read
 from ..replica.simulated.folder import SimulationOrder, SimulationStatus
 from ..simulator.gradients import AUTO, Count
 from .command import FAILED, USAGE, Command, require_counts, sigterm_as_ctrl_c, usage_errors, writable
-from .display import command_line, err, out, page, progress, shown, stored_command, table
+from .display import command_line, err, out, page, shown, stored_command, table
 from .flags import (
     Adapt,
     MemoryLimit,
@@ -47,6 +46,7 @@ from .flags import (
     value_of,
     words_after,
 )
+from .grids import run_with_progress
 from .on_ray import executor
 from .quoting import for_sh
 from .simulate_script import CURE, NO_REPLICA_YET, PATIENCE, has_entries, identity_of, program_of
@@ -143,16 +143,10 @@ class Compare(Command):
             comparison = _continued(comparison, folder) if self.resume else comparison
             writable(folder)
             where = None if self.on == "here" else executor()
-        total, kept = len(comparison.keys), {cell.key for cell in comparison.cells}
+        kept = {cell.key for cell in comparison.cells}
 
         def run_missing(keep: Keep) -> None:
-            with progress((total - len(kept)) * grid.gradients) as show_progress:
-
-                def watch(cell: Cell) -> None:
-                    done, ended = keep(cell), f"{cell.key}: {outcome(cell.figures, cell.failure)}"
-                    show_progress((done - len(kept)) * grid.gradients, f", {done} of {total} runs; {ended}")
-
-                compare(grid, jobs=self.jobs, batched=self.batched, watch=watch, done=kept, executor=where)
+            run_with_progress([grid], lambda _, cell: keep(cell), kept, self.jobs, self.batched, where)
 
         comparison = _completed(comparison, folder, run_missing, "--resume adds the others")
         for workers in grid.workers if self.batched == AUTO else ():

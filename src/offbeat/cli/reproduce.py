@@ -18,19 +18,19 @@ from cyclopts import Parameter
 from .._base.cpus import cpus
 from .._base.files import replace_text
 from .._base.json import dumps
-from .._base.provenance import checkout, versions
+from .._base.provenance import versions
 from ..core.problem import Problem
 from ..core.values import unknown
-from ..experiment import CellFailed, Grid, Key
-from ..experiment.summaries import outcome
-from ..reproduce import STUDIES, Outcome, Results, Scale, Study, reproduce
+from ..experiment import Cell, CellFailed, Grid, Key
+from ..reproduce import STUDIES, Results, Scale, Study
 from ..reproduce.duration import expected_seconds, in_words
-from ..reproduce.results import machine_of
+from ..reproduce.results import joined
 from ..reproduce.verdicts import verdict_table
 from ..tasks import catalogue
 from ..tasks.recipe import OnDevice, Recipe
 from .command import FAILED, Command, Positional, UsageError, require_counts, usage_errors, writable
-from .display import dispensable, err, out, progress, shown, stored_command, table
+from .display import dispensable, err, out, shown, stored_command, table
+from .grids import run_with_progress
 from .on_ray import executor
 
 ALL = "all"
@@ -93,29 +93,18 @@ class Reproduce(Command):
     def _on_device(self, task: Problem) -> Problem:
         return OnDevice(task, self.device) if self.device != "cpu" and isinstance(task, Recipe) else task
 
-    def _run_stage(self, study: Study, results: Results, grids: list[Grid]) -> dict[Key, Outcome]:
+    def _run_stage(self, study: Study, results: Results, grids: list[Grid]) -> dict[Key, Cell]:
         """The results of ``grids``. Runs the cells that have none yet."""
         on_gpu = self.device != "cpu"
         jobs = self.jobs or (1 if on_gpu else cpus())
         tasks = {grid.task: self._on_device(grid.task) for grid in grids}  # equal ones are built only once
         grids = [replace(grid, task=tasks[grid.task]) for grid in grids]
-        due = {key: grid for grid in grids for key in grid.keys if results.find(grid, key) is None}
-        if due:
+        done = results.of(*grids)
+        if due := {key: grid for grid in grids for key in grid.keys if key not in done}:
             self._announce(study, due, jobs)
-        where = executor(num_gpus=int(on_gpu)) if self.on == "ray" else None
-        computed: dict[Key, int] = {}
-        ended: list[str] = []
-        with progress(sum(grid.gradients for grid in due.values())) as show_progress:
-
-            def advance(key: Key, gradients: int) -> None:
-                computed[key] = gradients
-                show_progress(sum(computed.values()), "; ".join([f", {len(ended)} of {len(due)} runs", *ended[-1:]]))
-
-            def watch(key: Key, result: Outcome) -> None:
-                ended.append(f"{key}: {outcome(result.figures, result.failure)}")
-                advance(key, due[key].gradients)
-
-            return reproduce(grids, results, jobs, watch, where, advance)
+            where = executor(num_gpus=int(on_gpu)) if self.on == "ray" else None
+            run_with_progress(grids, results.keep, done, jobs, "auto", where)
+        return results.of(*grids)
 
     def _announce(self, study: Study, due: dict[Key, Grid], jobs: int) -> None:
         """Say what is to be done. Raises the errors of the data, which would be a traceback in another process."""
@@ -134,7 +123,6 @@ class Reproduce(Command):
     def _reproduce(self, name: str, results: Results, argv: Sequence[str]) -> None:
         """Complete a study. Print its table and verdicts, and write them and the picture."""
         began = clocks()
-        code = versions() | checkout()
         study = STUDIES[name].at(self.scale)
         seeds = range(study.first_seed, study.first_seed + (self.seeds or study.seeds))
         with usage_errors():
@@ -154,16 +142,15 @@ class Reproduce(Command):
         with contextlib.suppress(OSError, ValueError):  # add the times of earlier calls, whose results are used here
             earlier = json.loads(stem.with_suffix(".json").read_text(encoding="utf-8"))
             spent = {name: seconds + earlier.get(name, 0) for name, seconds in spent.items()}
-        if noted := sum(each.processor_seconds for each in outcomes.values()):  # also by calls that were interrupted
+        headers = [cell.trace.header for cell in outcomes.values()]
+        if noted := sum(each.get("processor_seconds", 0) for each in headers):  # also by calls that were interrupted
             spent["processor_seconds"] = noted
-        if commits := sorted({each.commit for each in outcomes.values()} - {""}):
-            code["commit"] = " and ".join(commits)
         content = {
             "command": stored_command(argv),
             "date": datetime.now(UTC).date().isoformat(),
             **{name: round(seconds) for name, seconds in spent.items()},
-            "machine": machine_of(outcomes.values()),
-            "versions": code,
+            "machine": joined(each["machine"] for each in headers),
+            "versions": versions() | joined(each["versions"] for each in headers),
             "paper": study.paper,
             "claim": study.claim,
             "setting": study.setting[self.scale],

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import inspect
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass, fields, is_dataclass, replace
 from functools import cached_property, wraps
 from itertools import count, groupby, islice, product
@@ -205,15 +205,14 @@ class Grid:
         groups = groupby(batched_keys, key=lambda key: (key.label, key.workers))
         return [list(keys) for _, keys in groups] + [[key] for key in self.keys if batch_sizes[key.workers] == 1]
 
-    def header(self) -> dict[str, Any]:
-        """The header of the grid's `Comparison`.
+    def header(self, example: Mapping[str, Any] | None = None) -> dict[str, Any]:
+        """The header of the grid's `Comparison`. ``example`` is the header of one of its traces.
 
-        Prepares each run once, so that errors in task, data or settings are raised here, before any run starts.
+        Without one it prepares each run once, so that errors in task, data or settings are raised before any run starts.
         """
-        with torch_threads(1):  # as in the cells: initial weights may depend on their number
-            for key in self.keys:
-                if key.seed == self.seeds[0]:
-                    example = self.simulation(key).trace.header
+        if example is None:
+            with torch_threads(1):  # as in the cells: initial weights may depend on their number
+                *_, example = (self.simulation(key).trace.header for key in self.keys if key.seed == self.seeds[0])
         alone = {str(s): self.gradients / sum(islice(self.speed.stream(s, 0), self.gradients)) for s in self.seeds}
         return {
             "task": repr(self.task),
@@ -226,8 +225,8 @@ class Grid:
             "network": repr(self.network),
             "faults": repr(self.faults),
             "alone": alone,  # gradients per second of a single worker that never waits, by seed
-            "parameters": example["parameters"],
-            "provenance": example["provenance"],
+            "parameters": example.get("parameters"),
+            "provenance": example.get("provenance", {}),
             "versions": example["versions"],
         }
 

@@ -86,19 +86,19 @@ def compare(
     """
     header, cells = grid.header(), dict[Key, Cell]()
 
-    def keep(_: int, cell: Cell) -> None:
+    def keep(_: Grid, cell: Cell) -> None:
         cells[cell.key] = cell
         if watch:
             watch(cell)
 
-    run_grids([grid], keep, [done], jobs, batched, executor)
+    run_grids([grid], keep, done, jobs, batched, executor)
     return Comparison(header, [cells[key] for key in grid.keys if key in cells])
 
 
 def run_grids(
     grids: Sequence[Grid],
-    watch: Callable[[int, Cell], None],
-    done: Sequence[Collection[Key]],
+    watch: Callable[[Grid, Cell], None],
+    done: Collection[Key] = (),
     jobs: int | None = None,
     batched: Count = 1,
     executor: Executor | None = None,
@@ -106,18 +106,17 @@ def run_grids(
 ) -> None:
     """Run the cells of all ``grids`` together, in the same processes.
 
-    ``done`` has the cells to leave out of each grid. ``watch`` is called with the index of the grid and the cell when a
-    cell is finished, and ``advance`` while it runs, unless an executor has it. The other arguments
-    are those of `compare`.
+    ``watch`` is called with the grid and the cell when a cell is finished, and ``advance`` while it runs, unless an
+    executor has it. The other arguments are those of `compare`.
     """
     jobs = min(cpus(), limit_of("jobs")) if jobs is None else jobs
     check_count("jobs", jobs)
     check_batched(batched)
     work = []
-    for grid_index, (grid, skipped) in enumerate(zip(grids, done, strict=True)):
-        if len(skipped) < len(grid.keys):
+    for grid_index, grid in enumerate(grids):
+        if any(key not in done for key in grid.keys):
             sizes = grid.batch_sizes(batched)
-            left = ([key for key in keys if key not in skipped] for keys in grid.groups(sizes))
+            left = ([key for key in keys if key not in done] for keys in grid.groups(sizes))
             work += [CellGroup(grid_index, sizes, keys) for keys in left if keys]
     # Longest first: a long group that starts last would run alone.
     work.sort(key=lambda group: -grids[group.grid_index].gradients)
@@ -128,7 +127,7 @@ def run_grids(
     with closing(results):
         for grid_index, cells in results:
             for cell in cells:
-                watch(grid_index, cell)
+                watch(grids[grid_index], cell)
 
 
 class CellGroup(NamedTuple):

@@ -51,11 +51,12 @@ def drawings_of(comparison: Comparison) -> Drawings:
             "over gradients. A thin line that ends in a cross is a run that failed.",
             partial(losses, comparison),
         )
-    drawings["staleness"] = (
-        "How stale the gradients were: updates of the server's model between reading and applying (lag), "
-        "and how far it moved meanwhile, per parameter (gap). Darker colours mean more workers.",
-        partial(staleness, comparison),
-    )
+    if any(len(cell.trace) for cell in comparison.cells):
+        drawings["staleness"] = (
+            "How stale the gradients were: updates of the server's model between reading and applying (lag), "
+            "and how far it moved meanwhile, per parameter (gap). Darker colours mean more workers.",
+            partial(staleness, comparison),
+        )
     return drawings
 
 

@@ -119,9 +119,10 @@ def smoothed(trace: Trace, over: str, name: str = "loss") -> tuple[Array, Array]
 
 def evaluation_curve(cell: Cell, name: str) -> tuple[Array, Array]:
     """Seconds and values of a figure at the evaluations of a run, and at its end."""
-    points = {e.gradients: (e.seconds, e.figures[name]) for e in cell.trace.evaluations}
-    points[len(cell.trace)] = (cell.figures["seconds"], cell.figures[name])
-    x, y = zip(*(points[n] for n in sorted(points)), strict=True)
+    points = {e.seconds: e.figures[name] for e in cell.trace.evaluations} | {
+        cell.figures["seconds"]: cell.figures[name]
+    }
+    x, y = zip(*sorted(points.items()), strict=True)
     return np.asarray(x), clipped(name, y)
 
 
@@ -156,8 +157,8 @@ def upper_limit(comparison: Comparison, name: str) -> float:
     """The largest value of a figure that is drawn. Losses above four times the median first loss are cut off."""
     if name == "accuracy":
         return 1.0
-    if name == "loss":
-        return 4 * float(np.median([cell.trace[0].loss for cell in comparison.cells if len(cell.trace)] or [1.0]))
+    if name == "loss" and (first := [cell.trace[0].loss for cell in comparison.cells if len(cell.trace)]):
+        return 4 * float(np.median(first))
     return 1000 * float(np.median([row.mean[name] for row in comparison.rows() if row.mean] or [1.0]))
 
 

@@ -86,7 +86,7 @@ def _comparison_page(comparison: Comparison, folder: Path) -> Path:
         subject, drawings = header["task"].partition("(")[0], comparison_pictures.drawings_of(comparison)
         setting = {
             "task": _readable(header["task"]),
-            "parameters": f"{header['parameters']:,}",
+            "parameters": header["parameters"] and f"{header['parameters']:,}",
             "gradients": f"{header['gradients']:,} in each run, all workers together",
             "warm-up": f"the first {100 * header['warmup']:g} % of a run" if header["warmup"] else "",
             "seconds per gradient": header["speed"],

@@ -1,7 +1,7 @@
 """Studies: the claims of papers, checked by new runs on small tasks. Only a few compare with published numbers.
 
-`STUDIES` has them by name. `Study.grids` are the runs that a study needs, and `reproduce` does those that have no
-results yet. The study makes a table and a picture of all results. The five papers have a `PaperStudy` each, which
+`STUDIES` has them by name. `Study.grids` are the runs that a study needs, and `Results` stores those that are
+done. The study makes a table and a picture of all results. The five papers have a `PaperStudy` each, which
 also tunes its methods and computes verdicts. Two `CurveStudy` show all five: on CIFAR-10, and as an illustration.
 """
 
@@ -14,10 +14,10 @@ from .gem import Gem
 from .gem_figures import GemFigures
 from .illustration import Illustration
 from .jin import JinStudy
-from .results import Results, reproduce
+from .results import Results
 from .slowmo import SlowMoStudy
 from .sparse import Sparse
-from .study import Finding, Outcome, Published, Scale, Study, texts
+from .study import Finding, Published, Scale, Study, texts
 
 STUDIES: dict[str, Study] = {
     study.name: study
@@ -39,4 +39,4 @@ STUDIES: dict[str, Study] = {
 }
 """The studies by their name on the command line."""
 
-__all__ = ["STUDIES", "Finding", "Outcome", "Published", "Results", "Scale", "Study", "reproduce", "texts"]
+__all__ = ["STUDIES", "Finding", "Published", "Results", "Scale", "Study", "texts"]

@@ -17,16 +17,16 @@ from ..core.problem import Problem
 from ..core.rates import with_rate
 from ..core.schedule import Schedule
 from ..errors import Failure
-from ..experiment import Grid, Key
+from ..experiment import Cell, Grid, Key
 from ..experiment.tuning import untried
 from ..simulator.cluster import Cluster
 from ..simulator.gradients import Count
 from ..simulator.simulation import Simulation
 from ..trace import Event
-from .study import Outcome, runs
+from .study import runs, seconds_until
 from .tasks import Letters, ShiftedDigits, SmallMnist
 
-Outcomes = Mapping[Key, Outcome]
+Outcomes = Mapping[Key, Cell]
 
 NESTEROV = SGD(momentum=0.9, nesterov=True)
 """The rule of most papers. An arm sets its learning rate."""
@@ -34,7 +34,7 @@ WORST = math.inf, math.inf
 """The score of a run that has diverged."""
 
 
-def lasting_seconds(outcome: Outcome, loss: str, goal: float) -> float:
+def lasting_seconds(outcome: Cell, loss: str, goal: float) -> float:
     """The time at which the figure ``loss`` first reached ``goal``; inf unless the run also ends near that goal.
 
     It may end a tenth above the goal, and at most a quarter of the way from there to the trivial predictor's loss.
@@ -42,7 +42,7 @@ def lasting_seconds(outcome: Outcome, loss: str, goal: float) -> float:
     if not outcome.figures:
         return math.inf
     slack = min(goal / 10, max(0.0, outcome.figures["trivial_loss"] - goal) / 4)
-    return outcome.seconds_to(loss, goal) if outcome.figures[loss] <= goal + slack else math.inf
+    return seconds_until(outcome.trace.evaluations, loss, goal) if outcome.figures[loss] <= goal + slack else math.inf
 
 
 @dataclass(frozen=True)
@@ -188,7 +188,7 @@ class Arm:
         """The arm of the best variant so far."""
         return self.searches()[self.variant(results)] if self.variants else self
 
-    def tried(self, results: Outcomes) -> dict[float, Outcome]:
+    def tried(self, results: Outcomes) -> dict[float, Cell]:
         """The first seed's outcome at each learning rate of the best variant so far, from the lowest rate on."""
         if self.variants:
             return self.best(results).tried(results)
@@ -224,11 +224,11 @@ class Arm:
         """Whether a better learning rate may lie beyond those that the search has tried."""
         return self.is_tuned and self.chosen(results) not in list(self.tried(results))[1:-1]
 
-    def outcomes(self, results: Outcomes) -> list[Outcome]:
+    def outcomes(self, results: Outcomes) -> list[Cell]:
         """The outcome of each seed, for the chosen variant and learning rate."""
         return runs(results, self.best(results).at(self.chosen(results))._run_label, self.workers)
 
-    def values(self, results: Outcomes, figure: str | Callable[[Outcome], float]) -> list[float]:
+    def values(self, results: Outcomes, figure: str | Callable[[Cell], float]) -> list[float]:
         """A figure for each seed; nan if its run has diverged."""
         outcomes = self.outcomes(results)
         return [o.figures.get(figure, math.nan) if isinstance(figure, str) else figure(o) for o in outcomes]
@@ -257,7 +257,7 @@ class Arm:
         """The time to the goal and the final loss on validation data, for each learning rate. Lower is better."""
         return {lr: self._score(outcome) for lr, outcome in self.tried(results).items()}
 
-    def _score(self, outcome: Outcome) -> tuple[float, float]:
+    def _score(self, outcome: Cell) -> tuple[float, float]:
         loss = outcome.figures.get("validation_loss", math.nan)
         if not math.isfinite(loss):
             return WORST

@@ -18,7 +18,7 @@ from ..core.descent import SGD, Rule
 from ..core.method import Local, Method
 from ..core.schedule import scaled
 from ..core.server_optimizer import with_server_rule
-from ..experiment import Grid, Key
+from ..experiment import Cell, Grid, Key
 from ..methods import GEM, AllReduce, DanaGA, DanaZero, SlowMo
 from ..simulator.cluster import Cluster
 from ..simulator.faults import Crashes, Fault, Straggler
@@ -26,7 +26,7 @@ from ..simulator.network import Network
 from ..simulator.speed import Gamma
 from ..simulator.speedup import Speedup, fastest_step, lengths, speedup_at, stretched
 from .recipes import RECIPES
-from .study import Finding, Outcome, Scale, Study, as_they_are, finding
+from .study import Finding, Scale, Study, as_they_are, finding
 
 if TYPE_CHECKING:
     from matplotlib.figure import Figure
@@ -132,10 +132,10 @@ class AutoStudy(Study):
                 grids.append(as_they_are(methods, task, case.workers, seeds, gradients, **settings))
         return grids
 
-    def rows(self, results: dict[Key, Outcome]) -> list[Finding]:
+    def rows(self, results: dict[Key, Cell]) -> list[Finding]:
         return [row for case in CASES for row in findings(results, case).values()]
 
-    def table(self, results: dict[Key, Outcome]) -> list[list[str]]:
+    def table(self, results: dict[Key, Cell]) -> list[list[str]]:
         lines = [["method", "workers", *RECIPES, MEAN]]
         for case in CASES:
             marks = {name: any(s.is_extrapolated for s in speedups(results, case, name)) for name in RECIPES}
@@ -144,7 +144,7 @@ class AutoStudy(Study):
             lines.append([case.title, str(case.workers), *cells])
         return lines
 
-    def remarks(self, results: dict[Key, Outcome]) -> list[str]:
+    def remarks(self, results: dict[Key, Cell]) -> list[str]:
         ours, wins = findings(results, Case(AUTO, EQUAL, PEERS)), []
         for case in CASES:
             places = [
@@ -164,7 +164,7 @@ class AutoStudy(Study):
             "\n".join(f"- {name}: {recipe.about}, {recipe.gradients:,} steps" for name, recipe in RECIPES.items()),
         ]
 
-    def draw(self, results: dict[Key, Outcome]) -> Figure:
+    def draw(self, results: dict[Key, Cell]) -> Figure:
         from ..report import COLOURS, FAINT, canvas
 
         figure = canvas(9, 9)
@@ -197,7 +197,7 @@ class AutoStudy(Study):
         return figure
 
 
-def broken_promises(results: dict[Key, Outcome]) -> list[str]:
+def broken_promises(results: dict[Key, Cell]) -> list[str]:
     """Sentences that list where more machines have made a run slower."""
     table = {case: findings(results, case) for case in CASES if case.method == AUTO and case.machines != CRASHES}
     slower: dict[str, float] = {}
@@ -225,7 +225,7 @@ def _worst(found: dict[str, float], most: int = 3) -> str:
     return f". The lowest are {listed}" if len(found) > most else listed and f": {listed}"
 
 
-def speedups(results: dict[Key, Outcome], case: Case, name: str) -> list[Speedup]:
+def speedups(results: dict[Key, Cell], case: Case, name: str) -> list[Speedup]:
     """The speed-up of a recipe for each seed, as `simulate` measures it; nan if the run has failed."""
     recipe = RECIPES[name]
     is_laptop = any(key.label == f"alone, {lengths(recipe.gradients)[0]} steps: {name}" for key in results)
@@ -251,7 +251,7 @@ def _step(machines: str, workers: int, seed: int) -> float:
     return fastest_step(Case(AUTO, machines, workers).cluster(1), seed)
 
 
-def findings(results: dict[Key, Outcome], case: Case) -> dict[str, Finding]:
+def findings(results: dict[Key, Cell], case: Case) -> dict[str, Finding]:
     """The speed-ups of a case by recipe, and their geometric mean for each seed."""
     values = {name: [one.value for one in speedups(results, case, name)] for name in RECIPES}
     seeds = list(zip(*values.values(), strict=True))

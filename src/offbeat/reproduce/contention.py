@@ -7,12 +7,13 @@ from typing import TYPE_CHECKING, ClassVar, NamedTuple
 
 from ..core.method import Method
 from ..core.topology import OnePeerExponential
-from ..experiment import Grid, Key
+from ..experiment import Cell, Grid, Key
 from ..methods import ASGD, SGP, AllReduce, PushGossip
 from ..simulator.network import Network
 from ..simulator.speed import Fixed
 from ..tasks import TimeOnly
-from .study import Finding, Outcome, Published, Scale, Study, as_they_are, by_workers
+from .results import means
+from .study import Finding, Published, Scale, Study, as_they_are, by_workers
 
 if TYPE_CHECKING:
     from matplotlib.figure import Figure
@@ -82,16 +83,16 @@ class Contention(Study):
             for n in (1, 4, 16, 32, 64, 128)
         ]
 
-    def rows(self, results: dict[Key, Outcome]) -> list[Finding]:
+    def rows(self, results: dict[Key, Cell]) -> list[Finding]:
         rows = []
         for (name, n, *_), outcome in results.items():
-            seconds = outcome.curves["seconds"]  # means over hundredths of the run
+            seconds = means(outcome, "seconds")  # over hundredths of the run
             rate = 25 * n / (seconds[99] - seconds[74])
             arithmetic = Published(SETUPS[name].formula(n), f"arithmetic: {SETUPS[name].text}")
             rows.append(Finding(name, n, "gradients per second", [rate], 0, arithmetic))
         return rows
 
-    def draw(self, results: dict[Key, Outcome]) -> Figure:
+    def draw(self, results: dict[Key, Cell]) -> Figure:
         from ..report import canvas
 
         figure = canvas(9, 4.8)

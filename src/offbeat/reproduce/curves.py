@@ -7,10 +7,10 @@ from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any, ClassVar, NamedTuple, Self
 
-from ..experiment import Grid
+from ..experiment import Cell, Grid
 from .arms import Arm, Outcomes, trials_of
 from .papers import PAPERS
-from .study import Finding, Outcome, Scale, Study, finding
+from .study import Finding, Scale, Study, finding
 
 if TYPE_CHECKING:
     from matplotlib.figure import Figure
@@ -94,14 +94,15 @@ class CurveStudy(Study):
             for panel in self.panels(results)
         ]
 
-    def _line(self, panel: Panel, arm: Arm, run: Outcome) -> dict[str, Any]:
-        epochs = [self.epochs(arm) * (k + 1) / arm.evaluations for k in range(len(run.evaluations))]
-        x = [each["seconds"] for each in run.evaluations] if panel.is_by_time else epochs
+    def _line(self, panel: Panel, arm: Arm, run: Cell) -> dict[str, Any]:
+        evaluations = run.trace.evaluations
+        epochs = [self.epochs(arm) * (k + 1) / arm.evaluations for k in range(len(evaluations))]
+        x = [each.seconds for each in evaluations] if panel.is_by_time else epochs
         return {
             "label": arm.label,
             "failure": run.failure,
             "x": [round(value, 2) for value in x],
-            "y": [round(each[panel.figure], 4) for each in run.evaluations],
+            "y": [round(each.figures[panel.figure], 4) for each in evaluations],
         }
 
     def draw(self, results: Outcomes) -> Figure:

@@ -7,6 +7,7 @@ from dataclasses import replace
 from typing import ClassVar
 
 from ..core.method import Local, Method
+from ..experiment import Cell
 from ..methods import (
     ASGD,
     DCASGD,
@@ -18,7 +19,7 @@ from ..simulator.cluster import Cluster
 from ..tasks import Cifar10, Recipe
 from .arms import NESTEROV, Arm, Outcomes
 from .paper_study import ONE, TUNED, Measure, Panels, PaperStudy, learnt_loss, seconds_to, unless_collapsed
-from .study import Outcome, Scale
+from .study import Scale
 from .tasks import Controlled, SmallMnist
 from .verdicts import Claim, Criterion
 
@@ -53,7 +54,7 @@ SETTING = (
 )
 
 
-def inverse_accuracy(outcome: Outcome) -> float:
+def inverse_accuracy(outcome: Cell) -> float:
     """1 / the test accuracy, so that lower is better; inf for a run that has collapsed."""
     return 1 / outcome.figures["accuracy"] if learnt_loss(outcome) < math.inf else math.inf
 

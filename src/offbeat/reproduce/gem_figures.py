@@ -4,15 +4,17 @@ from __future__ import annotations
 
 import math
 from collections.abc import Sequence
+from dataclasses import replace
 from statistics import fmean
 from typing import TYPE_CHECKING, ClassVar
 
 from ..core.method import Method
-from ..experiment import Grid, Key
+from ..experiment import Cell, Grid, Key
 from ..methods import GEM, Downpour, StalenessAware
 from ..simulator.speed import Gamma
 from ..tasks import Mnist
-from .study import Finding, Outcome, Published, Scale, Study, as_they_are, by_workers, over_seeds, ratio, runs
+from .results import means
+from .study import Finding, Published, Scale, Study, as_they_are, by_workers, over_seeds, ratio, runs
 
 if TYPE_CHECKING:
     from matplotlib.figure import Figure
@@ -38,12 +40,12 @@ SECONDS = {1: 38.0, 2: 13.5, 4: 7.0, 8: 5.5, 16: 4.5}
 """Seconds to a training loss of 0.2 when n workers share 256 images, digitised from figure 4."""
 
 
-def until(outcome: Outcome) -> float:
+def until(outcome: Cell) -> float:
     """Seconds until the training loss first reaches `GOAL`, to a hundredth of the run; inf: never."""
     if outcome.failure:
         return math.inf
     return next(
-        (t for t, loss in zip(outcome.curves["seconds"], outcome.curves["loss"], strict=True) if loss <= GOAL), math.inf
+        (t for t, loss in zip(means(outcome, "seconds"), means(outcome, "loss"), strict=True) if loss <= GOAL), math.inf
     )
 
 
@@ -81,7 +83,7 @@ class GemFigures(Study):
         ]
         return [*(as_they_are(methods, Mnist(), n, seeds, n * EPOCH) for n, methods in sorted(sets.items())), *shared]
 
-    def rows(self, results: dict[Key, Outcome]) -> list[Finding]:
+    def rows(self, results: dict[Key, Cell]) -> list[Finding]:
         published = {
             (label, n): Published(loss, f"figure {figure}, digitised")
             for figure, labels in FIGURES.items()
@@ -89,8 +91,8 @@ class GemFigures(Study):
             for n, loss in at.items()
         }
         ends = {
-            key: outcome._replace(
-                figures={"last loss": math.nan if outcome.failure else fmean(outcome.curves["loss"][-LAST:])}
+            key: replace(
+                outcome, figures={"last loss": math.nan if outcome.failure else fmean(means(outcome, "loss")[-LAST:])}
             )
             for key, outcome in results.items()
             if key.label != SHARED
@@ -110,7 +112,7 @@ class GemFigures(Study):
         ]
         return [*over_seeds(ends, "last loss", published), *over_seeds(many, "accuracy", accuracy), *shared]
 
-    def draw(self, results: dict[Key, Outcome]) -> Figure:
+    def draw(self, results: dict[Key, Cell]) -> Figure:
         from ..report import canvas, styles
 
         figure = canvas(11, 4.8)
@@ -120,7 +122,7 @@ class GemFigures(Study):
         counts = sorted({row.workers for row in rows})
         for key, outcome in results.items():
             if key.seed == 0 and key.label in FIGURE_1:
-                loss = outcome.curves["loss"]
+                loss = means(outcome, "loss")
                 steps = [(k + 0.5) * EPOCH / len(loss) for k in range(len(loss))]
                 strong = 0.35 + 0.65 * counts.index(key.workers) / (len(counts) - 1)
                 curves.plot(steps, loss, color=looks[key.label].color, alpha=strong, lw=1.4)

@@ -12,9 +12,11 @@ from collections.abc import Mapping, Sequence
 from itertools import pairwise
 from typing import NamedTuple
 
+from ..experiment import Cell
+from ..trace import Evaluation
 from .arms import Arm, Outcomes
 from .jin import SYNCHRONOUS
-from .study import Outcome
+from .study import seconds_until
 
 MARGIN = 0.02
 """The share by which a loss must differ from that of all-reduce, to be ahead of it or behind it."""
@@ -31,27 +33,27 @@ class Standing(NamedTuple):
     """The time to `GOAL`."""
 
 
-def at_high_rate(arm: Arm, run: Outcome) -> Outcome:
-    """``run`` without the evaluations that follow the first fall of its learning rate."""
-    return run._replace(evaluations=run.evaluations[: int(arm.evaluations * min(arm.decays, default=1))])
+def at_high_rate(arm: Arm, run: Cell) -> list[Evaluation]:
+    """The evaluations of ``run`` until the first fall of its learning rate; none if it has failed, even later."""
+    return [] if run.failure else run.trace.evaluations[: int(arm.evaluations * min(arm.decays, default=1))]
 
 
-def mean_loss(run: Outcome, begin: float, end: float) -> float:
+def mean_loss(run: Sequence[Evaluation], begin: float, end: float) -> float:
     """The mean test loss between two times, with straight lines between the evaluations."""
     area = 0.0
-    for before, after in pairwise(run.evaluations):
-        low, high = max(begin, before["seconds"]), min(end, after["seconds"])
+    for before, after in pairwise(run):
+        low, high = max(begin, before.seconds), min(end, after.seconds)
         if low < high:
-            part = ((low + high) / 2 - before["seconds"]) / (after["seconds"] - before["seconds"])
-            area += (high - low) * (before["loss"] + part * (after["loss"] - before["loss"]))
+            part = ((low + high) / 2 - before.seconds) / (after.seconds - before.seconds)
+            area += (high - low) * (before.figures["loss"] + part * (after.figures["loss"] - before.figures["loss"]))
     return area / (end - begin)
 
 
-def standings(runs: Mapping[str, Outcome]) -> dict[str, Standing]:
-    """The standing of each of ``runs``, which end where their rates fall, by its label."""
-    end = min((run.evaluations[-1]["seconds"] for run in runs.values() if not run.failure), default=math.nan)
+def standings(runs: Mapping[str, Sequence[Evaluation]]) -> dict[str, Standing]:
+    """The standing of each of ``runs``, as `at_high_rate` gives them, by its label."""
+    end = min((run[-1].seconds for run in runs.values() if run), default=math.nan)
     return {
-        label: Standing(math.inf if run.failure else mean_loss(run, end / 2, end), run.seconds_to("accuracy", GOAL))
+        label: Standing(mean_loss(run, end / 2, end) if run else math.inf, seconds_until(run, "accuracy", GOAL))
         for label, run in runs.items()
     }
 

@@ -10,10 +10,10 @@ from functools import cached_property
 from itertools import permutations
 from typing import TYPE_CHECKING, Any, ClassVar, Self
 
-from ..experiment import Grid
+from ..experiment import Cell, Grid
 from ..tasks import TimeOnly
 from .arms import Arm, Outcomes, lasting_seconds, trials_of
-from .study import Finding, Outcome, Scale, Study, finding
+from .study import Finding, Scale, Study, finding
 from .verdicts import HOLDS, SEEDS, Claim, Criterion
 
 if TYPE_CHECKING:
@@ -26,12 +26,12 @@ TRIVIAL = "trivial predictor"
 APART = 0.99
 """A loss is clearly lower than another if their ratio is below this."""
 
-Measure = Callable[[Outcome], float]
+Measure = Callable[[Cell], float]
 Panels = tuple[Sequence[tuple[str, int]], dict[str, Measure]]
 """A row of a picture: arms by their label and workers, and for each of its panels a figure, by title."""
 
 
-def learnt_loss(outcome: Outcome) -> float:
+def learnt_loss(outcome: Cell) -> float:
     """The final test loss; inf if the run has collapsed, which means that it does not beat the trivial predictor."""
     figures = outcome.figures
     return figures["loss"] if figures and figures["loss"] < APART * figures["trivial_loss"] else math.inf

@@ -1,74 +1,101 @@
-"""Results of runs, as files that are named by a hash of all inputs. So no run is done twice, even after a kill."""
+"""The runs of studies, stored as comparisons that are named by their settings. So no run is done twice."""
 
 from __future__ import annotations
 
 import hashlib
 import json
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Iterable, Mapping
+from contextlib import suppress
+from dataclasses import replace
+from itertools import product
 from pathlib import Path
 from typing import Any
 
-from torch import Tensor
-
-from .. import __version__
-from .._base.files import replace_text
-from .._base.json import dumps, numbers
+from .._base.formats import OtherVersion
+from .._base.json import dumps, number
 from .._base.provenance import checkout, hardware
-from ..experiment import Cell, Grid, Key, run_grids
-from ..experiment.processes import Advance, Executor
-from ..trace import Trace
-from .study import Outcome
+from ..experiment import Cell, Comparison, Grid, Key
+from ..storage.migrations.comparisons import upgrade_study_run
+from ..trace import Evaluation, Trace
 
+SINCE = "0.12.0"
+"""The first release whose runs are the same as this one's. Raise it when equal settings get other results."""
 POINTS = 100
-"""Points of a curve."""
+"""The number of `means` of a run."""
 
 
 class Results:
-    """The results in a folder, one JSON file for each run."""
+    """A folder with a `Comparison` for each method and number of workers, which has a cell for each seed.
+
+    A trace there has the evaluations and the `means` of its run, and no events, which would take gigabytes.
+    """
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder
-        self._machine = hardware()
-        self._commit = checkout().get("commit", "")
+        self._machine, self._commit = hardware(), checkout()
         folder.mkdir(parents=True, exist_ok=True)
 
-    def of(self, grid: Grid) -> dict[Key, Outcome]:
-        """The results of the runs of ``grid`` that were done."""
-        return {key: outcome for key in grid.keys if (outcome := self.find(grid, key)) is not None}
+    def of(self, *grids: Grid) -> dict[Key, Cell]:
+        """The cells of the ``grids`` that are done, in their order. A run with a damaged file is not done."""
+        found = {}
+        for grid in grids:
+            for label, workers in product(grid.lineup, grid.workers):
+                stored = self._row(grid, Key(label, workers, 0))
+                for key in (Key(label, workers, seed) for seed in grid.seeds):
+                    if cell := stored.get(key) or self._migrated(grid, key):
+                        found[key] = cell
+        return found
 
-    def find(self, grid: Grid, key: Key) -> Outcome | None:
-        """The result of a run; None if it was not done, or only by another version, or if its file is damaged."""
+    def keep(self, grid: Grid, cell: Cell) -> None:
+        """Store a finished run, completely or not at all."""
+        whole = cell.trace
+        parts = {name: whole.column(name).tensor_split(min(POINTS, len(whole)) or 1) for name in ("seconds", "loss")}
+        header = whole.header | {
+            "versions": whole.header["versions"] | self._commit,
+            "machine": self._machine,
+            "means": {name: [float(part.nanmean()) for part in column] for name, column in parts.items()},
+        }
+        figures = cell.figures and cell.figures | {"wire_megabytes": whole.wire_bytes / 1e6}
+        message = cell.message or whole.verdict
+        self._add(grid, Cell(cell.key, figures, cell.failure, message, trace_of(header, whole.evaluations)))
+
+    def _add(self, grid: Grid, cell: Cell) -> None:
+        key, cells = cell.key, self._row(grid, cell.key) | {cell.key: cell}
+        row = replace(grid, workers=(key.workers,), seeds=tuple(sorted(each.seed for each in cells)))
+        header = row.header(cell.trace.header) | {"methods": {key.label: grid.settings[key.label]}}
+        header["versions"] = joined(each.trace.header["versions"] for each in cells.values())
+        Comparison(header, [cells[each] for each in sorted(cells)]).write(self._folder_of(grid, key), [cell])
+
+    def _row(self, grid: Grid, key: Key) -> dict[Key, Cell]:
+        """The cells that differ from ``key`` only in their seeds. Another study may have given them another label."""
         try:
-            stored = json.loads(self._path(grid, key).read_text(encoding="utf-8"))
-            return Outcome(
-                numbers(stored["figures"]),
-                stored["failure"],
-                stored["curves"],
-                list(map(numbers, stored["evaluations"])),
-                stored.get("commit", ""),
-                stored.get("processor_seconds", 0.0),
-                stored.get("machine"),
-            )
-        except (FileNotFoundError, ValueError, KeyError, TypeError):
-            return None
+            stored = Comparison.read(self._folder_of(grid, key)).cells
+        except OtherVersion:
+            raise
+        except (FileNotFoundError, ValueError):
+            return {}
+        cells = [replace(cell, key=key._replace(seed=cell.key.seed)) for cell in stored]
+        return {cell.key: cell for cell in cells if cell.trace.header and not cell.trace.cut}
 
-    def keep(self, grid: Grid, cell: Cell) -> Outcome:
-        """Write the result of a run, completely or not at all, and return it."""
-        evaluations = [{"seconds": e.seconds, **e.figures} for e in cell.trace.evaluations]
-        figures = cell.figures and cell.figures | {"wire_megabytes": cell.trace.wire_bytes / 1e6}
-        spent = cell.trace.header.get("processor_seconds", 0.0)
-        outcome = Outcome(figures, cell.failure, curves(cell.trace), evaluations, self._commit, spent, self._machine)
-        replace_text(self._path(grid, cell.key), dumps({**about(grid, cell.key), **outcome._asdict()}) + "\n")
-        return outcome
+    def _migrated(self, grid: Grid, key: Key) -> Cell | None:
+        """The run that 0.12.0 has stored in a file of its own, if there is one. It is added to its comparison."""
+        with suppress(FileNotFoundError, ValueError, LookupError, TypeError):
+            content = json.loads((self.folder / f"{name_of(grid, key)}.json").read_text(encoding="utf-8"))
+            run = upgrade_study_run(content, grid.evaluations)
+            trace = trace_of(run["header"], [Evaluation(**each) for each in run["evaluations"]])
+            self._add(grid, cell := Cell(key, run["figures"], run["failure"], run["failure"], trace))
+            return cell
+        return None
 
-    def _path(self, grid: Grid, key: Key) -> Path:
-        return self.folder / f"{hashlib.sha256(dumps(about(grid, key)).encode()).hexdigest()[:24]}.json"
+    def _folder_of(self, grid: Grid, key: Key) -> Path:
+        method = type(grid.lineup[key.label]).__name__
+        return self.folder / f"{method}-{key.workers}w-{name_of(grid, key._replace(seed=0))}"
 
 
-def about(grid: Grid, key: Key) -> dict[str, Any]:
-    """Everything that the result of a run depends on."""
-    return {
-        "version": __version__,
+def name_of(grid: Grid, key: Key) -> str:
+    """A hash of everything that the result of a run depends on."""
+    settings = {
+        "version": SINCE,
         "method": repr(grid.lineup[key.label]),
         "warmup": grid.warmup,
         "task": repr(grid.task),
@@ -77,43 +104,24 @@ def about(grid: Grid, key: Key) -> dict[str, Any]:
         "evaluations": grid.evaluations,
         "seed": key.seed,
     } | ({} if type(grid) is Grid else {"grid": type(grid).__name__})
+    return hashlib.sha256(dumps(settings).encode()).hexdigest()[:24]
 
 
-def machine_of(outcomes: Iterable[Outcome]) -> dict[str, str]:
-    """The hardware of all these runs, which may have been copied from other machines."""
-    machines = [outcome.machine or {"processor": "an unrecorded processor"} for outcome in outcomes]
-    names = dict.fromkeys(name for machine in machines for name in machine)
-    return {name: " and ".join(sorted({each[name] for each in machines if name in each})) for name in names}
+def trace_of(header: dict[str, Any], evaluations: Iterable[Evaluation]) -> Trace:
+    """A trace without events."""
+    trace = Trace(header)
+    for evaluation in evaluations:
+        trace.note(evaluation)
+    return trace
 
 
-def curves(trace: Trace) -> dict[str, list[float]]:
-    """Time, loss and gap over a run."""
-    return {name: means(trace.column(name).double()) for name in ("seconds", "loss", "gap") if name in trace.columns}
+def means(cell: Cell, name: str) -> list[float]:
+    """The mean ``"seconds"`` or ``"loss"`` of a stored run, in each of `POINTS` parts of about the same length."""
+    return list(map(number, cell.trace.header["means"][name]))
 
 
-def means(values: Tensor) -> list[float]:
-    """The means of ``values`` over `POINTS` parts of about the same length."""
-    return [float(part.nanmean()) for part in values.tensor_split(min(POINTS, len(values)))] if len(values) else []
-
-
-def reproduce(
-    grids: Sequence[Grid],
-    results: Results,
-    jobs: int | None = None,
-    watch: Callable[[Key, Outcome], None] = lambda key, outcome: None,
-    executor: Executor | None = None,
-    advance: Advance = lambda key, gradients: None,
-) -> dict[Key, Outcome]:
-    """The results of all runs in ``grids``. Runs without a result in ``results`` are done now, in ``jobs`` processes.
-
-    ``advance`` is called during each new run, and ``watch`` after it. New results are added to ``results``.
-    ``executor``: see `compare`.
-    """
-    found = [results.of(grid) for grid in grids]
-
-    def keep(place: int, cell: Cell) -> None:
-        found[place][cell.key] = results.keep(grids[place], cell)
-        watch(cell.key, found[place][cell.key])
-
-    run_grids(grids, keep, [tuple(outcomes) for outcomes in found], jobs, "auto", executor, advance)
-    return {key: outcomes[key] for grid, outcomes in zip(grids, found, strict=True) for key in grid.keys}
+def joined(records: Iterable[Mapping[str, str]]) -> dict[str, str]:
+    """One record of the versions or machines of several runs, with "and" between the values that differ."""
+    each = list(records)
+    names = dict.fromkeys(name for record in each for name in record)
+    return {name: " and ".join(sorted({record[name] for record in each if name in record})) for name in names}

@@ -15,11 +15,11 @@ from ..core.descent import AdamW
 from ..core.method import Local, Method
 from ..core.problem import Problem
 from ..core.schedule import Cosine, Warmup
-from ..experiment import Grid, Key
+from ..experiment import Cell, Grid, Key
 from ..methods import AsyncLocalSGD, DiLoCo, HeLoCo, LookAhead, SparseBins, SparseLoCo
 from ..simulator.faults import Crashes, Straggler
 from ..tasks import TinyShakespeare, WikiText103
-from .study import Finding, Outcome, Scale, Study, as_they_are, each, finding, over_seeds, ratio
+from .study import Finding, Scale, Study, as_they_are, each, finding, over_seeds, ratio
 
 if TYPE_CHECKING:
     from matplotlib.figure import Figure
@@ -86,7 +86,7 @@ class Sparse(Study):
             grids.append(as_they_are(labelled, TASKS[scale], n, seeds, gradients, faults=(fault,)))
         return grids
 
-    def rows(self, results: dict[Key, Outcome]) -> list[Finding]:
+    def rows(self, results: dict[Key, Cell]) -> list[Finding]:
         rows = over_seeds(results, "loss")
         for label, n in product(map(sparse, KEPT), WORKERS):
             pairs = zip(each(results, label, n, "loss"), each(results, DENSE, n, "loss"), strict=True)
@@ -100,7 +100,7 @@ class Sparse(Study):
                 )
         return rows
 
-    def draw(self, results: dict[Key, Outcome]) -> Figure:
+    def draw(self, results: dict[Key, Cell]) -> Figure:
         from ..report import canvas, styles
 
         curves = {"SparseLoCo": list(map(sparse, KEPT)), DENSE: [DENSE]}

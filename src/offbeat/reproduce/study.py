@@ -10,8 +10,9 @@ from typing import TYPE_CHECKING, Any, ClassVar, Literal, NamedTuple, Self
 
 from ..core.method import Method
 from ..core.problem import Problem
-from ..experiment import Grid, Key
+from ..experiment import Cell, Grid, Key
 from ..experiment.summaries import show
+from ..trace import Evaluation
 from .verdicts import Claim
 
 if TYPE_CHECKING:
@@ -21,39 +22,18 @@ Scale = Literal["laptop", "paper"]
 """``laptop``: what two cores can do. ``paper``: a larger net and data, nearer to the paper's, for a GPU."""
 
 
-class Outcome(NamedTuple):
-    """The stored result of a run."""
+def seconds_until(evaluations: Iterable[Evaluation], figure: str, goal: float) -> float:
+    """The time at which ``figure`` first reached ``goal``, interpolated between two ``evaluations``; inf: never.
 
-    figures: dict[str, float]
-    """`Run.summary`, and `Trace.wire_bytes` as ``wire_megabytes``; empty if the run failed."""
-    failure: str
-    """The name of the `Failure` that ended it; empty if none did."""
-    curves: dict[str, list[float]]
-    """Means of columns of its trace over equal parts of the run."""
-    evaluations: list[dict[str, float]]
-    """Seconds and the task's figures at each evaluation."""
-    commit: str = ""
-    """The commit whose code has run; empty if it is not known."""
-    processor_seconds: float = 0.0
-    """What the run has cost; 0 unless it was a long one."""
-    machine: dict[str, str] | None = None
-    """The hardware on which it has run; None if that was not noted."""
-
-    def seconds_to(self, figure: str, goal: float) -> float:
-        """The time at which ``figure`` first reached ``goal``, interpolated between two evaluations; inf: never.
-
-        A loss must fall to the goal, any other figure must rise to it. A run that diverges later has no time.
-        """
-        sign = -1 if figure.endswith("loss") else 1
-        before = None
-        for now in () if self.failure else self.evaluations:
-            if sign * now[figure] >= sign * goal:
-                if before is None or not math.isfinite(before[figure]):
-                    return now["seconds"]
-                part = (goal - before[figure]) / (now[figure] - before[figure])
-                return before["seconds"] + part * (now["seconds"] - before["seconds"])
-            before = now
-        return math.inf
+    A loss must fall to the goal, any other figure must rise to it.
+    """
+    sign = -1 if figure.endswith("loss") else 1
+    then, before = 0.0, math.nan
+    for now, _, figures in evaluations:
+        if sign * (value := figures[figure]) >= sign * goal:
+            return then + (goal - before) / (value - before) * (now - then) if math.isfinite(before) else now
+        then, before = now, value
+    return math.inf
 
 
 class Published(NamedTuple):
@@ -127,12 +107,12 @@ def ratio(
     return finding(label, workers, "ratio", ratios, published)
 
 
-def runs(results: Mapping[Key, Outcome], label: str, workers: int) -> list[Outcome]:
+def runs(results: Mapping[Key, Cell], label: str, workers: int) -> list[Cell]:
     """The outcomes of a method, one for each seed."""
     return [outcome for key, outcome in results.items() if (key.label, key.workers) == (label, workers)]
 
 
-def each(results: Mapping[Key, Outcome], label: str, workers: int, figure: str) -> list[float]:
+def each(results: Mapping[Key, Cell], label: str, workers: int, figure: str) -> list[float]:
     """A figure of a method, for each seed; nan if its run failed."""
     return [outcome.figures.get(figure, math.nan) for outcome in runs(results, label, workers)]
 
@@ -180,7 +160,7 @@ class Study(ABC):
         """The study that reads the results of this scale."""
         return self
 
-    def further(self, results: dict[Key, Outcome], seeds: Sequence[int]) -> list[Grid]:
+    def further(self, results: dict[Key, Cell], seeds: Sequence[int]) -> list[Grid]:
         """The runs that follow from the ``results`` so far, such as those at a chosen learning rate."""
         return []
 
@@ -189,23 +169,23 @@ class Study(ABC):
         return []
 
     def complete(
-        self, scale: Scale, seeds: Sequence[int], run: Callable[[list[Grid]], dict[Key, Outcome]]
-    ) -> dict[Key, Outcome]:
+        self, scale: Scale, seeds: Sequence[int], run: Callable[[list[Grid]], dict[Key, Cell]]
+    ) -> dict[Key, Cell]:
         """The results of its `grids` and of all `further` ones. ``run`` does the runs of each stage."""
         results = run(self.grids(scale, seeds))
         while grids := self.at(scale).further(results, seeds):
             results |= run(grids)
         return results
 
-    def claims(self, results: dict[Key, Outcome]) -> list[Claim]:
+    def claims(self, results: dict[Key, Cell]) -> list[Claim]:
         """The claims that get a verdict. A study without any only reports figures."""
         return []
 
-    def trials(self, results: dict[Key, Outcome]) -> list[dict[str, Any]]:
+    def trials(self, results: dict[Key, Cell]) -> list[dict[str, Any]]:
         """The runs among which its searches have chosen, each with its settings and its score."""
         return []
 
-    def curves(self, results: dict[Key, Outcome]) -> list[dict[str, Any]]:
+    def curves(self, results: dict[Key, Cell]) -> list[dict[str, Any]]:
         """The panels of learning curves that its record keeps, for `draw_curves`."""
         return []
 
@@ -214,19 +194,19 @@ class Study(ABC):
         """The runs that it needs. No two grids have the same cell."""
 
     @abstractmethod
-    def rows(self, results: dict[Key, Outcome]) -> list[Finding]:
+    def rows(self, results: dict[Key, Cell]) -> list[Finding]:
         """The figures that the claim is about."""
 
-    def table(self, results: dict[Key, Outcome]) -> list[list[str]]:
+    def table(self, results: dict[Key, Cell]) -> list[list[str]]:
         """The rows as text, with the titles first."""
         return texts(self.rows(results))
 
-    def remarks(self, results: dict[Key, Outcome]) -> list[str]:
+    def remarks(self, results: dict[Key, Cell]) -> list[str]:
         """Paragraphs below the table."""
         return []
 
     @abstractmethod
-    def draw(self, results: dict[Key, Outcome]) -> Figure:
+    def draw(self, results: dict[Key, Cell]) -> Figure:
         """The picture of the results."""
 
 
@@ -249,7 +229,7 @@ def as_they_are(
 
 
 def over_seeds(
-    results: Mapping[Key, Outcome], figure: str, published: dict[tuple[str, int], Published] | None = None
+    results: Mapping[Key, Cell], figure: str, published: dict[tuple[str, int], Published] | None = None
 ) -> list[Finding]:
     """A row for each method and number of workers, in the order of the results."""
     cells = dict.fromkeys((key.label, key.workers) for key in results)

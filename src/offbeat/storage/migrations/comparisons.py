@@ -1,10 +1,11 @@
-"""Comparisons of earlier formats: the content of ``comparison.json``. Scripts have had a format of their own."""
+"""Earlier formats of ``comparison.json``. Scripts and studies have had formats of their own."""
 
 from __future__ import annotations
 
 from typing import Any
 
 from ..._base import formats
+from ..._base.json import numbers
 from ..._base.redaction import arguments_digest, without_values
 
 Content = dict[str, Any]
@@ -26,6 +27,25 @@ def upgrade_script_1(content: Content) -> Content:
         "script": without_values(script),
         "arguments": arguments_digest(script),
         "cells": cells,
+    }
+
+
+def upgrade_study_run(content: Content, evaluations: int) -> Content:
+    """A run that was to have so many ``evaluations``, from its own file: the results of its cell, and its trace."""
+    every, notes = max(1, content["gradients"] // evaluations), []
+    for count, figures in enumerate(map(numbers, content["evaluations"]), start=1):
+        notes.append({"seconds": figures.pop("seconds"), "gradients": count * every, "figures": figures})
+    header = {
+        "versions": {"offbeat": content["version"]} | ({"commit": content["commit"]} if content.get("commit") else {}),
+        "machine": content.get("machine") or {"processor": "an unrecorded processor"},
+        "means": content["curves"],
+        "processor_seconds": content.get("processor_seconds", 0.0),
+    }
+    return {
+        "figures": numbers(content["figures"]),
+        "failure": content["failure"],
+        "header": header,
+        "evaluations": notes,
     }
 
 
