@@ -50,8 +50,8 @@ def learns(trace: Trace) -> bool:
 
 
 def show(name: str, value: float, spread: float | None = None) -> str:
-    """A figure as text: an accuracy or a goodput in per cent, any other with three significant digits."""
-    if name in ("accuracy", "goodput"):
+    """A figure as text: an accuracy in per cent, any other with three significant digits."""
+    if name == "accuracy":
         return f"{100 * value:.1f}{'' if spread is None else f' ± {100 * spread:.1f}'} %"
     if not math.isfinite(value):
         return "-" if math.isnan(value) else f"{value:g}"

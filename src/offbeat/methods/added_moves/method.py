@@ -14,7 +14,7 @@ from ...core.clocked import Action, Ahead, Applied, ClockedMethod, Costs, Extent
 from ...core.descent import SGD, Rule, Tempo, count
 from ...core.method import Descending, Local
 from ...core.values import require, require_kind
-from .codecs import DENSE, FOUR_BITS, TERNARY, finest_within, prices, size_of
+from .codecs import DENSE, TERNARY, finest_within, prices, size_of
 from .fleet import most_workers
 from .leaving import last_codec
 from .messages import Move, UnpackedMove, UnpackedUpdate, Update, header_of
@@ -183,18 +183,6 @@ class AddedMoves(ClockedMethod):
 
     def following(self, w: ClockedWorkerState | Descending, reply: Update) -> ClockedWorkerState:
         return ClockedWorkerState.holding(reply, w.rule)
-
-    def leading(self, w: ClockedWorkerState, codec: int | None) -> ClockedWorkerState:
-        """The state of a worker that sends only when it is `hurried`, and with this ``codec``; None: by its clock again.
-        No engine uses this, but programs for 0.8 may."""
-        if codec is None:
-            return w._replace(leads=False)
-        codec = min(codec, FOUR_BITS) if w.report.steps > 1 else codec
-        return w._replace(leads=True, orders=w.orders._replace(codec=codec))
-
-    def relaying(self, s: ClockedServerState, relays: bool) -> ClockedServerState:
-        """The state of a server whose updates have the codec of its last message, if it ``relays``. See `leading`."""
-        return s if relays == s.relays else s._replace(relays=relays)
 
     # the server
 

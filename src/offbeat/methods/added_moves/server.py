@@ -109,8 +109,6 @@ class ClockedServerState(NamedTuple):
     flushes: bool = False  # whether the update of this round is to be dense
     flushed: float = 0.0  # when the last such round ended, in seconds of the run
     is_read: bool = False  # whether a script has ever asked for the model after a pass
-    relays: bool = False  # see `AddedMoves.relaying`
-    last_codec: int = DENSE  # of the last message
 
     @classmethod
     def first(cls, x: Tensor, timetable: Timetable) -> ClockedServerState:
@@ -181,7 +179,6 @@ class ClockedServerState(NamedTuple):
             was_own=is_own,
             flushes=flushes,
             is_read=self.is_read or report.is_read,
-            last_codec=report.codec,
         )
 
     def _is_only_source(self, own: Member) -> bool:
@@ -264,7 +261,7 @@ class ClockedServerState(NamedTuple):
                 s.situation.feedback.after(agreement, s.changes.persistence(), s.timetable.round.steps)
             )
         s = s._replace(timetable=s.timetable.next_round(s.situation), changes=Changes.none(s.x), is_coasting=False)
-        codec = s.last_codec if s.relays else s.timetable.round.codec
+        codec = s.timetable.round.codec
         if s._must_flush():
             s = s._replace(flushes=False, flushed=s.timetable.now)
             codec = DENSE

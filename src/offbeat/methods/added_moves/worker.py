@@ -47,7 +47,6 @@ class ClockedWorkerState(NamedTuple):
     has_base: bool = True  # whether `base` is the server's model
     awaits: bool = False  # whether a reply is due
     refinements: int = 0  # that are due for what compression has held back in `x`: see `leaving.REFINEMENTS`
-    leads: bool = False  # see `AddedMoves.leading`
 
     @classmethod
     def first(cls, rule: Rule, start: Update) -> ClockedWorkerState:
@@ -98,8 +97,6 @@ class ClockedWorkerState(NamedTuple):
         orders, report = self.orders, self.report
         if self.awaits:
             return "wait" if report.is_hurried or report.steps >= OVERRUN * orders.overlap else "overlap"
-        if self.leads:
-            return "push" if report.is_hurried and (report.flushes or not self.is_sent) else "step"
         if report.is_hurried:
             return "push" if report.steps or report.flushes or report.is_back else "step"
         steps, seconds = report.fresh_steps, report.fresh_seconds
@@ -168,8 +165,6 @@ class ClockedWorkerState(NamedTuple):
         elif not orders.is_own:
             w = w._at(rule, w.exact + (base - w.start if change is None else change))
         orders = orders._replace(position=orders.position + orders.stride * w.report.steps)
-        if w.leads:
-            orders = orders._replace(codec=w.orders.codec)
         w = w._replace(base=base, mark=base, sent=Packed(no_bytes(w.x)), orders=orders, has_base=True, awaits=False)
         return w.reporting(fresh_steps=0, fresh_seconds=0.0)
 
