@@ -4,13 +4,12 @@ from __future__ import annotations
 
 from abc import abstractmethod
 from collections.abc import Sequence
-from dataclasses import dataclass, replace
-from typing import TYPE_CHECKING, Any, ClassVar, NamedTuple, Self
+from typing import TYPE_CHECKING, Any, ClassVar, NamedTuple
 
 from ..experiment import Cell, Grid
 from .arms import Arm, Outcomes, trials_of
 from .papers import PAPERS
-from .study import Finding, Scale, Study, finding
+from .study import Finding, Study, finding
 
 if TYPE_CHECKING:
     from matplotlib.figure import Figure
@@ -31,11 +30,9 @@ class Panel(NamedTuple):
         return f"{PAPERS[self.paper].title}, {self.arms[0].workers} workers"
 
 
-@dataclass(frozen=True)
 class CurveStudy(Study):
     """A study that consists of panels. Its record has their curves, so that they can be drawn again."""
 
-    scale: Scale = "laptop"
     caption: ClassVar[str]
     """What the picture says about itself."""
 
@@ -54,12 +51,6 @@ class CurveStudy(Study):
     def search_of(self, arm: Arm) -> Arm:
         """The arm whose runs choose the settings of ``arm``."""
         return arm
-
-    def at(self, scale: Scale) -> Self:
-        return replace(self, scale=scale)
-
-    def grids(self, scale: Scale, seeds: Sequence[int]) -> list[Grid]:
-        return self.at(scale).further({}, seeds)
 
     def further(self, results: Outcomes, seeds: Sequence[int]) -> list[Grid]:
         return [grid for arm in self.arms(results) for grid in arm.missing(results, seeds)]

@@ -5,15 +5,14 @@ from __future__ import annotations
 import math
 from abc import abstractmethod
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass, replace
 from functools import cached_property
 from itertools import permutations
-from typing import TYPE_CHECKING, Any, ClassVar, Self
+from typing import TYPE_CHECKING, Any, ClassVar
 
 from ..experiment import Cell, Grid
 from ..tasks import TimeOnly
 from .arms import Arm, Outcomes, lasting_seconds, trials_of
-from .study import Finding, Scale, Study, finding
+from .study import Finding, Study, finding
 from .verdicts import HOLDS, SEEDS, Claim, Criterion
 
 if TYPE_CHECKING:
@@ -47,11 +46,9 @@ def seconds_to(goal: float) -> Measure:
     return lambda outcome: lasting_seconds(outcome, "loss", goal) if learnt_loss(outcome) < math.inf else math.inf
 
 
-@dataclass(frozen=True)
 class PaperStudy(Study):
     """A study that consists of arms. One of them has the label `ONE`, and their task has a trivial predictor."""
 
-    scale: Scale = "laptop"
     seeds = SEEDS
     first_seed = 100  # lower seeds have served to design the studies, so they cannot judge them
     columns: ClassVar[dict[str, Measure]] = {}
@@ -73,12 +70,6 @@ class PaperStudy(Study):
     def arms(self) -> dict[tuple[str, int], Arm]:
         """The arms by their label and number of workers."""
         return {(arm.label, arm.workers): arm for arm in self.design()}
-
-    def at(self, scale: Scale) -> Self:
-        return replace(self, scale=scale)
-
-    def grids(self, scale: Scale, seeds: Sequence[int]) -> list[Grid]:
-        return self.at(scale).further({}, seeds)
 
     def further(self, results: Outcomes, seeds: Sequence[int]) -> list[Grid]:
         return [grid for arm in self.arms.values() for grid in arm.missing(results, seeds)]

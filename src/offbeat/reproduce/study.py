@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from dataclasses import dataclass, replace
 from statistics import fmean, stdev
 from typing import TYPE_CHECKING, Any, ClassVar, Literal, NamedTuple, Self
 
@@ -138,6 +139,7 @@ def texts(rows: Sequence[Finding]) -> list[list[str]]:
     ]
 
 
+@dataclass(frozen=True)
 class Study(ABC):
     """A claim of a paper, and the runs that show whether it holds here."""
 
@@ -156,9 +158,11 @@ class Study(ABC):
     """The default number of seeds."""
     first_seed: ClassVar[int] = 0
 
+    scale: Scale = "laptop"
+
     def at(self, scale: Scale) -> Self:
         """The study that reads the results of this scale."""
-        return self
+        return replace(self, scale=scale)
 
     def further(self, results: dict[Key, Cell], seeds: Sequence[int]) -> list[Grid]:
         """The runs that follow from the ``results`` so far, such as those at a chosen learning rate."""
@@ -189,9 +193,9 @@ class Study(ABC):
         """The panels of learning curves that its record keeps, for `draw_curves`."""
         return []
 
-    @abstractmethod
     def grids(self, scale: Scale, seeds: Sequence[int]) -> list[Grid]:
-        """The runs that it needs. No two grids have the same cell."""
+        """The runs with which it begins. No two grids have the same cell."""
+        return self.at(scale).further({}, seeds)
 
     @abstractmethod
     def rows(self, results: dict[Key, Cell]) -> list[Finding]:
