@@ -14,6 +14,7 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 
+import lazy_loader
 import pytest
 
 import offbeat as ob
@@ -30,7 +31,7 @@ from offbeat.runtime.jobs import Job
 from offbeat.runtime.rendezvous import Rendezvous
 from tests.support.runs import ForkServer, Processes, is_alive, make_logger, wait_until
 
-WITH_OFFBEAT = {"PYTHONPATH": str(PACKAGE.parent)}
+WITH_OFFBEAT = {"PYTHONPATH": os.pathsep.join([str(PACKAGE.parent), str(Path(lazy_loader.__file__).parents[1])])}
 SERVER = """
 import json, os, signal, sys, time
 def end(number, frame):
