@@ -138,3 +138,9 @@ def test_a_name_is_no_markup_in_a_table(capsys):
     display.out.print(display.table([":smile: [b]"], [["[red]a\x1b[2J:zap:\udcfc"]]))
     assert capsys.readouterr().out.split() == [":smile:", "[b]", "[red]a\\x1b[2J:zap:\\xfc"]
     assert tensorboard._cell("a|`b`\n<i>") == "a&#124;&#96;b&#96;&#10;&#60;i&#62;"
+
+
+def test_flags_are_read_in_a_program_that_has_imported_pydantic(capsys):
+    """cyclopts then lets pydantic check each default against its annotation."""
+    pytest.importorskip("pydantic")
+    assert main(["simulate", "--task", "quadratic", "--workers", "2", "--gradients", "4"]) == 0, capsys.readouterr().err

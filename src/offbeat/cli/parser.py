@@ -144,7 +144,7 @@ class _Flags:
             key,
             inspect.Parameter.POSITIONAL_ONLY if is_positional else inspect.Parameter.KEYWORD_ONLY,
             default=inspect.Parameter.empty if default is MISSING else None,
-            annotation=Annotated[shape, Parameter.combine(usual, settings)],
+            annotation=Annotated[shape if default is MISSING else shape | None, Parameter.combine(usual, settings)],
         )
         self._parameters.append(parameter)
 

@@ -11,15 +11,18 @@ from itertools import product
 from pathlib import Path
 from typing import Any
 
+from .. import __version__
 from .._base.formats import OtherVersion
 from .._base.json import dumps, number
 from .._base.provenance import checkout, hardware
+from ..auto.choice import Automatic
 from ..experiment import Cell, Comparison, Grid, Key
 from ..storage.migrations.comparisons import upgrade_study_run
 from ..trace import Evaluation, Trace
 
 SINCE = "0.12.0"
-"""The first release whose runs are the same as this one's. Raise it when equal settings get other results."""
+"""The first release whose runs are the same as this one's. Raise it when equal settings get other results. The
+automatic mode changes more often, so its runs count only in their own release."""
 POINTS = 100
 """The number of `means` of a run."""
 
@@ -95,7 +98,7 @@ class Results:
 def name_of(grid: Grid, key: Key) -> str:
     """A hash of everything that the result of a run depends on."""
     settings = {
-        "version": SINCE,
+        "version": __version__ if isinstance(grid.lineup[key.label], Automatic) else SINCE,
         "method": repr(grid.lineup[key.label]),
         "warmup": grid.warmup,
         "task": repr(grid.task),

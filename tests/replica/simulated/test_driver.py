@@ -307,9 +307,9 @@ def test_the_memory_is_announced_and_what_cannot_fit_is_refused(tmp_path, capsys
     Script(Simulated(tmp_path, "local-sgd", 10), model=wide()).replica.leave()
     assert "10 workers need about 224 MB of main memory (16 MB for each)" in capsys.readouterr().err
     with pytest.raises(
-        ValueError, match=r"100,000 workers need about 1,600.1 GB.* of 100.0 GB are left. Simulate at most"
+        ValueError, match=r"10,000 workers need about 160.1 GB.* of 100.0 GB are left. Simulate at most"
     ):
-        Script(Simulated(tmp_path, "local-sgd", 100_000, memory=100.0), model=wide())
+        Script(Simulated(tmp_path, "local-sgd", 10_000, memory=100.0), model=wide())
 
 
 def live_bytes(is_counted):

@@ -609,6 +609,8 @@ class Leases:
         """The newest pass over the data of ``opening``, if its worker may be behind."""
         if opening.length is None or self.shares_steps:
             return opening.key
+        if opening.limit is not None and opening.limit <= opening.length:  # others may go through later, empty ones
+            return opening.key
         if opening.key.is_first_of_epoch:
             return PassKey(EPOCHS, self.passes.newest(EPOCHS))
         return max([opening.key, *self.passes.like(opening)])
