@@ -186,7 +186,7 @@ class Server(HostHarness):
     """A server with one correct worker, "good". Invalid frames of other workers must change nothing for it."""
 
     def __init__(self, method: ob.Method) -> None:
-        super().__init__(method, workers=10**6, beat=1.0, timeout=20.0)
+        super().__init__(method, workers=10**4, beat=1.0, timeout=20.0)
         self.join("good", X, worker=0, named=True)
         self.expect("good", f.Reply)
         for _ in range(3):
@@ -359,7 +359,7 @@ def test_the_next_worker_is_the_first_if_joining_breaks_off(stage: int, method: 
 
 def test_a_gradient_that_is_not_finite_raises_diverged_at_its_worker(serve: Callable[..., ServerThread]) -> None:
     """The error names the worker and its step. The model does not change, and other workers continue."""
-    run = serve(RunConfig(ob.methods.DanaZero(lr=0.01), 10**9, 10**6, beat=0.1))
+    run = serve(RunConfig(ob.methods.DanaZero(lr=0.01), 10**9, 10**4, beat=0.1))
     good, bad = connect_worker(run.rendezvous(0), PROBLEM), connect_worker(run.rendezvous(3), PROBLEM)
     for _ in range(2):
         good.step(torch.ones(PROBLEM.d, dtype=torch.float64), 0.0)
