@@ -155,6 +155,14 @@ def test_other_images_with_the_same_labels_are_refused_unless_they_are_meant(is_
     leave_run(run, a, b)
 
 
+def test_one_other_example_shows_in_two_readings_of_slow_data():
+    read, now = [], partial(next, itertools.count(0.0, 100.0))
+    ours = sample_of([f"text {k}" for k in range(16)], now=now)
+    assert certainly_differ(ours, sample_of([f"text {k or 'other'}" for k in range(16)], now=now))
+    sample_of(Files(read.append), now=now)
+    assert len(read) == 2 * 16
+
+
 @dataclass
 class Example:
     tokens: Tensor
@@ -238,7 +246,7 @@ def test_a_data_set_is_sampled_once(clock: Clock) -> None:
     for _ in replica.epochs(3):
         for _ in replica.shard(DataLoader(data, 50)):
             train_step(replica, torch.ones(1))
-    assert len(read) == 3 * SIZE + 2 * 16 + 2 * SIZE
+    assert len(read) == 3 * SIZE + 16 + 2 * SIZE
     leave_run(run, replica)
 
 

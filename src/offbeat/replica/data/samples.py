@@ -7,8 +7,8 @@ import sys
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
-from itertools import count, islice, takewhile
-from typing import Any
+from itertools import count, islice
+from typing import Any, NamedTuple
 
 from torch import Tensor
 from torch.utils.data import DataLoader
@@ -27,7 +27,18 @@ MAX_OWNERS = 256
 MOST_DIGESTED, BLOCK = 1 << 14, 64
 """The most examples that the digests of a sample cover, and how many one digest does after the `SINGLES`."""
 PATIENCE = 1.0
-"""Seconds for the digests after the `SINGLES`."""
+"""Seconds for further digests after the `SINGLES`. None are begun if reading those has taken a quarter of that."""
+
+
+Digests = tuple[int, int]
+"""See `digests_of`."""
+
+
+class Reading(NamedTuple):
+    """What a sample keeps of one reading of an example."""
+
+    digests: Digests
+    fields: list[Fingerprint]  # only of the first two readings of the `SINGLES`
 
 
 def sample_of(
@@ -43,32 +54,37 @@ def sample_of(
     if loader is not None and loader.num_workers:
         names = "worker_init_fn", "multiprocessing_context", "timeout"
         options = {"num_workers": 1} | {name: getattr(loader, name) for name in names}
-    columns: list[Column] = []
+    clock, columns = now or time.perf_counter, list[Column]()
     with suppress(Exception), GeneratorStates(0, owners_of(data))():  # the script's own loop shows any error
         indices = _spread(len(data))
         singles = indices[:SINGLES]
-        digested = [] if now is None else [index for index in indices for _ in range(2)]
-        reader = _SampleReader(data, 2 * len(singles))
-        readings = iter(DataLoader(data, None, sampler=2 * singles + digested, collate_fn=reader, **options))
-        columns += _columns(list(islice(readings, 2 * len(singles))))
+        further = [] if now is None else singles + [index for index in indices[SINGLES:] for _ in range(2)]
+        reader = _SampleReader(data, len(singles))
+        readings = iter(DataLoader(data, None, sampler=2 * singles + further, collate_fn=reader, **options))
+        rows, began = [next(readings)], clock()
+        rows += islice(readings, 2 * len(singles) - 1)
+        columns += _columns([row.fields for row in rows])
         if now is not None:
-            columns += _digests(readings, now)
+            digests = [row.digests for row in rows]
+            later = (reading.digests for reading in readings) if now() - began <= PATIENCE / 4 else None
+            columns += _digests(digests[: len(singles)], digests[len(singles) :], later, now)
     return columns
 
 
 class _SampleReader:
-    """The ``collate_fn`` of a sample. It takes fingerprints of the ``first`` examples of the ``data``, and digests of all
-    others. Before each of those it seeds the random generators, so that random masks are the same on all machines."""
+    """The ``collate_fn`` of a sample, which begins with two readings of a number of ``singles`` of the ``data``. After the
+    first of these, it seeds the random generators before each example, so that random masks are the same on all machines."""
 
-    def __init__(self, data: Any, first: int) -> None:
+    def __init__(self, data: Any, singles: int) -> None:
         self._data = data
-        self._left = first
+        self._singles = singles
+        self._read = 0
         self._generators: list[RandomSource] = []  # of the process that reads
 
-    def __call__(self, example: Any) -> list[Fingerprint] | tuple[int, int]:
-        self._left -= 1
-        reading = _fingerprints(example) if self._left >= 0 else digests_of(example)
-        if self._left == 0:
+    def __call__(self, example: Any) -> Reading:
+        self._read += 1
+        reading = Reading(digests_of(example), _fingerprints(example) if self._read <= 2 * self._singles else [])
+        if self._read == self._singles:
             self._generators = list(generators_of(owners_of(self._data)).values())
         for generator in self._generators:
             generator.seed(0)
@@ -81,19 +97,20 @@ def _spread(length: int) -> list[int]:
     return [k * stride % length for k in range(min(length, MOST_DIGESTED))]
 
 
-def _digests(readings: Iterator[tuple[int, int]], now: Callable[[], float]) -> list[Column]:
-    """Those of the `SINGLES`, and of as many more examples as there is time for. Each has two ``readings``. If these differ,
-    there are none."""
-    blocks = [block for _ in range(SINGLES) if (block := list(islice(readings, 2)))]
-    end = now() + PATIENCE
-    while block := list(takewhile(lambda _: now() < end, islice(readings, 2 * BLOCK))):
-        if now() >= end:  # a faster machine would have more examples in this block
-            break
-        blocks.append(block)
-        if block[::2] != block[1::2]:
-            break
-    if not blocks or any(block[::2] != block[1::2] for block in blocks):
+def _digests(
+    unseeded: list[Digests], seeded: list[Digests], later: Iterator[Digests] | None, now: Callable[[], float]
+) -> list[Column]:
+    """Those of the `SINGLES`, and of as many more examples as there is time for. There are none unless two readings agree.
+
+    The ``later`` readings are a third one of the singles, and then two of each further example. None: they would be slow.
+    """
+    if seeded != (unseeded if later is None else list(islice(later, len(seeded)))):
         return []
+    blocks, end = [[each] for each in seeded], now() + PATIENCE
+    while later is not None and now() < end and (block := list(islice(later, 2 * BLOCK))):
+        if block[::2] != block[1::2]:
+            return []
+        blocks.append(block)
     return [
         Column(part, 0.0, [float(digests_of([reading[k] for reading in block])[0]) for block in blocks])
         for k, part in enumerate((EXACT, ROUNDED))
