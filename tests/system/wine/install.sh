@@ -27,7 +27,8 @@ packages="$folder/home/Lib/site-packages"
 uv pip install --quiet --native-tls --no-cache --python-version "$version" --python-platform x86_64-pc-windows-msvc \
     --only-binary :all: --target "$packages" --constraint constraints.txt --requirements pyproject.toml \
     scikit-learn matplotlib pytest pytest-xdist hypothesis greenlet simpy
-rm -rf "$packages"/{bin,torch/include,torch/lib/*.lib}
+# The library of safetensors needs a DLL that Wine 8 lacks, so its tests skip.
+rm -rf "$packages"/{bin,safetensors*,torch/include,torch/lib/*.lib}
 echo "Z:$PWD/src" > "$packages/offbeat.pth"
 
 cat > "$folder/python" <<'END'

@@ -164,8 +164,7 @@ class Passes:
         self._keeps_objects = False  # see `expect_objects`
         self._resumed: Done | None = None  # see `resume`
         self._is_outrun = False  # whether the run has left the pass of that checkpoint far behind
-        self._loaded: LoadMarks | None = loaded  # until the first pass
-        self._has_own_checkpoint = False  # see `_compare_loaded`
+        self._loaded: LoadMarks | None = loaded  # until it is compared, or the script has said where it continues
         self._entered_with = 0  # the `minibatches` before the last pass
         self._counted = 0  # passes that have begun outside of any epoch
         self._current: int | None = None  # the epoch of the loop over `epochs`
@@ -320,6 +319,8 @@ class Passes:
         with self.guard.driving():
             self.model.show_shipped(ends_pass=not self.running, has_trained=has_trained)
             self.ended = True
+        if has_trained and self._counted and self.has_host:
+            self._has_own_checkpoint()  # tells the run what was loaded, before the script can save an epoch
 
     def take_ended(self) -> bool:
         """After a step, return `ended` and clear it."""
@@ -417,9 +418,10 @@ class Passes:
         `epochs`. Outside of epochs, its number is at ``least`` this one."""
         index = self._current if given is None else given
         if index is None:
-            if least == 0 and self._resumed is None:
-                self._compare_loaded()
-            self._loaded = None
+            if least or self._resumed is not None or not (self.is_main and self.has_host):
+                self._loaded = None
+            elif self._loaded is not None and not self._counted and self.model.flat.touched():
+                self._loaded = self._loaded._replace(writes=self._loaded.writes + 1)
             number = max(self._counted, least)
             self._counted = number + 1
             return PassKey(COUNTED, number)
@@ -429,18 +431,18 @@ class Passes:
         self._in_epoch += 1
         return PassKey(self._in_epoch - 1, index)
 
-    def _compare_loaded(self) -> None:
-        """Before its first pass, find out whether the main worker's script has loaded more than when the run began."""
-        if self._loaded is None or not (self.is_main and self.has_host):
-            return
-        loaded = self._loaded._replace(writes=self._loaded.writes + bool(self.model.flat.touched()))
+    def _has_own_checkpoint(self) -> bool:
+        """Whether the main worker's script has loaded more than when the run began. Only the first call can say so."""
+        loaded, self._loaded = self._loaded, None
+        if loaded is None:
+            return False
         first = self.notes.agree(LOADED, loaded) or loaded
-        self._has_own_checkpoint = loaded.writes > first.writes or loaded.optimizer_steps > first.optimizer_steps
+        return loaded.writes > first.writes or loaded.optimizer_steps > first.optimizer_steps
 
     def note_missed_pass(self, key: PassKey) -> None:
         """Record that a pass was over when the script came to it. Raises `RunRefused` if the script has meant a later one."""
         is_first = key.is_counted and not self.minibatches and torch.is_grad_enabled()
-        if is_first and self._has_own_checkpoint and self.cursor.max_steps is None:
+        if is_first and self.cursor.max_steps is None and self._has_own_checkpoint():
             self.refuse(UNNAMED_EPOCH)
 
     def repeat_epoch(self) -> None:

@@ -8,8 +8,6 @@ from collections.abc import Sequence
 from pathlib import Path
 
 import torch
-from safetensors import SafetensorError
-from safetensors.torch import load_file
 from torch import Tensor
 
 from ...model.layout import Layout
@@ -84,6 +82,9 @@ class Weights:
 
 def _tensors(file: Path) -> dict[str, Tensor]:
     if file.suffix == ".safetensors":
+        from safetensors import SafetensorError  # few hosts need its compiled library
+        from safetensors.torch import load_file
+
         try:
             return load_file(file)
         except SafetensorError as error:
