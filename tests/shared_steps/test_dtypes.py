@@ -23,7 +23,7 @@ def initial(dtype):
     return nn.Linear(40, 20).to(NEW).to(dtype)
 
 
-def train(rendezvous, dtype, paced=None):
+def train(rendezvous, dtype, paced=None, seconds=1.0):
     """An old card scales its loss. Returns the weights."""
     model = initial(dtype)
     replica = ob.Replica(model, optimizer=torch.optim.AdamW(model.parameters(), 0.004), rendezvous=rendezvous)
@@ -33,7 +33,7 @@ def train(rendezvous, dtype, paced=None):
         paced(model)
     for micro_batches in replica.shard(DATA, accumulate=4):
         for x in micro_batches:
-            compute(replica, float(paced is None))
+            compute(replica, seconds * (paced is None))
             scaler.scale(model(x.to(dtype)).float().square().mean()).backward()
         scaler.step(replica)
         scaler.update()
@@ -46,10 +46,12 @@ def distance(found, due):
     return float((found.float() - due).norm() / (due - initial(OLD).weight.detach()).norm())
 
 
-def pair(clock, first, second, method, wish, port=1):
+def pair(clock, first, second, method, wish, port=1, seconds=(1.0, 1.0)):
     run = clock.serve(RunConfig(method, has_launcher=True, workers=2), f"run {port}", port=port)
     places = [run.rendezvous(worker, "guest" * worker, share_steps=wish, ahead="never") for worker in range(2)]
-    main, guest = clock.map(lambda worker: train(places[worker], (first, second)[worker]), range(2))
+    main, guest = clock.map(
+        lambda worker: train(places[worker], (first, second)[worker], None, seconds[worker]), range(2)
+    )
     run.join()
     assert (main.dtype, guest.dtype) == (first, second)
     torch.testing.assert_close(guest.float(), main.float(), atol=0, rtol=2**-7)  # the last bit of bfloat16
@@ -70,9 +72,10 @@ def test_such_a_guest_helps_and_ends_with_the_runs_weights(clock, first, second,
 @both_ways
 @pytest.mark.parametrize("in_blocks", [False, True])
 def test_such_a_guest_takes_whole_steps(clock, first, second, in_blocks):
+    """At equal speeds, the sizes of messages would decide who gets which minibatch, and the two runs would differ by that."""
     with small_blocks(128) if in_blocks else nullcontext():
-        run, main = pair(clock, first, second, ob.Automatic(), "never")
-        _, alike = pair(clock, OLD, OLD, ob.Automatic(), "never", port=2)
+        run, main = pair(clock, first, second, ob.Automatic(), "never", seconds=(1.0, 1.137))
+        _, alike = pair(clock, OLD, OLD, ob.Automatic(), "never", port=2, seconds=(1.0, 1.137))
     assert run.machine.records.steps[1] > 8
     assert distance(main, alike) < 0.05
 

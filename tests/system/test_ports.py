@@ -141,8 +141,9 @@ def test_a_port_saves_the_checkpoints_of_its_plain_script_although_the_main_work
     os.kill(main, signal.SIGKILL)
     statuses = [processes.wait(each, LIMIT) for each in (host, guest)]
     saved = sorted(int(path.stem.partition("-")[2]) for path in folder.glob("checkpoint-*"))
-    assert statuses == ([0, 0] if saved == steps else [3, 3]), processes.output(host)
     spans = re.findall(r"it has missed steps? (\d+)(?: to (\d+))?", processes.output(host))
+    # after a kill right behind a save, the run cannot know that the file is whole, and names it too
+    assert statuses == ([3, 3] if spans else [0, 0]), processes.output(host)
     missed = {step for step in steps for first, last in spans if int(first) <= step <= int(last or first)}
     assert sorted({*saved, *missed}) == steps  # no file gets the number of a step that is long past
     assert (saved[0], saved[-1]) == (steps[0], steps[-1])

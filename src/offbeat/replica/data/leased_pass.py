@@ -216,6 +216,9 @@ class LeasedPass:
             self.indexed.done = max(self.indexed.done, place.minibatch + 1)
         self.passes.weigh(self.weight)
         self._count(place)
+        self.passes.note_item(
+            isinstance(self.source.data, range) and self.passes.cursor.position != self._position(place)
+        )
         return True
 
     def _position(self, place: Lease) -> int:

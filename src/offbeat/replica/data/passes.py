@@ -146,6 +146,8 @@ class Passes:
         """Whether the script has called `Replica.reduce`."""
         self.knows_step = False
         """Whether the script has got the number of a step from the run."""
+        self.has_other_number = False
+        """Whether the script's last item was a number, as of `Replica.steps`, and the run's position was another."""
         self.has_plain_epochs = False
         """Whether the script cannot loop over `epochs`, because an integration numbers its passes."""
         self.ahead_at: int | None = None
@@ -338,6 +340,9 @@ class Passes:
         """Set the `weight` of the minibatch that begins."""
         if self.running == 1:  # a pass inside of another one is an evaluation
             self.weight = weight
+
+    def note_item(self, has_other_number: bool) -> None:
+        self.has_other_number = has_other_number
 
     def note_step_read(self) -> None:
         self.knows_step = True

@@ -121,7 +121,7 @@ class RunRates:
         """Refuse rates that follow the script's own count. ``is_set``: it has set one since its last step."""
         # the position never goes back, so it says nothing about a minibatch that lies before one of an earlier step
         is_in_order = self.passes.cursor.position > self.passes.cursor.stepped
-        if not (is_set and is_in_order and self._seen and self.passes.running):
+        if self.passes.has_other_number or not (is_set and is_in_order and self._seen and self.passes.running):
             self._own_count.forget()
         elif self._own_count.is_shown_by(self.passes.cursor.position, self._seen[0], self.passes.knows_step):
             self.passes.refuse_partial("rate", OWN_COUNT)
