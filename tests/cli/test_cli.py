@@ -767,9 +767,11 @@ class HalfStep(ASGD):
 '''
 
 
-def test_a_new_file_in_the_methods_folder_adds_a_method(tmp_path: Path) -> None:
+def test_a_new_file_and_its_line_in_the_stub_add_a_method(tmp_path: Path) -> None:
     shutil.copytree(ROOT, tmp_path / "src" / "offbeat")
     (tmp_path / "src" / "offbeat" / "methods" / "half_step.py").write_text(NEW)
+    with open(tmp_path / "src" / "offbeat" / "methods" / "__init__.pyi", "a", encoding="utf-8") as stub:
+        stub.write("from .half_step import HalfStep as HalfStep\n")
     path = str(tmp_path / "src")
     assert "half-step" in offbeat("methods", PYTHONPATH=path).stdout
     done = offbeat("simulate", "--method", "half-step", "--share", "0.25", *QUICK, "--out", "x", PYTHONPATH=path)
