@@ -34,7 +34,7 @@ Digests = tuple[int, int]
 """See `digests_of`."""
 
 
-class Reading(NamedTuple):
+class ExampleReading(NamedTuple):
     """What a sample keeps of one reading of an example."""
 
     digests: Digests
@@ -81,9 +81,9 @@ class _SampleReader:
         self._read = 0
         self._generators: list[RandomSource] = []  # of the process that reads
 
-    def __call__(self, example: Any) -> Reading:
+    def __call__(self, example: Any) -> ExampleReading:
         self._read += 1
-        reading = Reading(digests_of(example), _fingerprints(example) if self._read <= 2 * self._singles else [])
+        reading = ExampleReading(digests_of(example), _fingerprints(example) if self._read <= 2 * self._singles else [])
         if self._read == self._singles:
             self._generators = list(generators_of(owners_of(self._data)).values())
         for generator in self._generators:
