@@ -5,13 +5,13 @@ repos:
       - id: ruff
         name: ruff check
         language: python
-        additional_dependencies: [ruff==0.17.5]
+        additional_dependencies: [ruff==0.17.8]
         entry: ruff check --force-exclude --fix
         types_or: [python, pyi]
       - id: ruff-format
         name: ruff format
         language: python
-        additional_dependencies: [ruff==0.17.5]
+        additional_dependencies: [ruff==0.17.8]
         entry: ruff format --force-exclude
         types_or: [python, pyi]
       - id: mypy

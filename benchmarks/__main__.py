@@ -4,8 +4,6 @@ A benchmark is a module of this folder with a function ``run`` that returns rows
 and written to ``NAME.json`` and ``NAME.png`` in ``runs/bench``. It may have a function ``draw`` for its picture.
 """
 
-from __future__ import annotations
-
 import importlib
 import signal
 import sys

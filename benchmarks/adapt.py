@@ -8,8 +8,6 @@ The figure is the sample efficiency: the share of its steps with which the scrip
 run's held-out loss. It is 0 if a sixteenth of the steps does better, or if the run fails.
 """
 
-from __future__ import annotations
-
 import argparse
 import logging
 import math

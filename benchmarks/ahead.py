@@ -8,8 +8,6 @@ This takes about 90 minutes of one core, half of it for the runs alone, which ar
 the data of `benchmarks/support/jobs.py`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from concurrent.futures import ProcessPoolExecutor
 from contextlib import nullcontext

@@ -7,8 +7,6 @@ their sketches, relative to the main worker's. The helpers' weights follow 8-bit
 Products of 16-bit matrices are summed in float32 and rounded once, as on a GPU. This benchmark needs the model.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Sequence
 from copy import deepcopy

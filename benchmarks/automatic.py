@@ -14,8 +14,6 @@ workers' time. Nothing is extrapolated: a loss below all of the plain loop count
 of its shortest run as a speed-up of 0. This benchmark needs MNIST.
 """
 
-from __future__ import annotations
-
 import json
 import math
 import os

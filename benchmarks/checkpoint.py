@@ -7,8 +7,6 @@ takes longer. Nothing waits for the disk to confirm. The file is read from the s
 This benchmark needs Linux, and 7 GB of memory and of disk.
 """
 
-from __future__ import annotations
-
 import os
 import time
 from collections.abc import Mapping, Sequence

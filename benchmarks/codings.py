@@ -5,8 +5,6 @@ three of them go through the codecs. The *distance* from the weights of one work
 come. This benchmark needs the data of Tiny Shakespeare.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from torch import Tensor

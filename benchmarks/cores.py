@@ -3,8 +3,6 @@
 The messages are in memory, so nothing is sent or received. The result means something only while the machine is idle.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from unittest import mock
 

@@ -9,8 +9,6 @@ GPT, and times the coding of a 7 B model's adapters. It ends with a table in Mar
 only the launched workers. Both use the device in ``OFFBEAT_DEVICE``, which may be ``cpu``.
 """
 
-from __future__ import annotations
-
 import math
 import os
 import platform

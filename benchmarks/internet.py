@@ -24,8 +24,6 @@ one that is killed. Code, round and gain are those of all messages. This benchma
 and 10 GB of disk.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import math

@@ -7,8 +7,6 @@ The step is that of a launched worker in the automatic mode, with 200 tensors. I
 time in `Replica.step` and `Replica.steps` is offbeat's own.
 """
 
-from __future__ import annotations
-
 import json
 import math
 import subprocess

@@ -32,8 +32,6 @@ The picture shows when each of four PCs has computed, in the same steps of `lock
 This benchmark needs root, `ip` and `tc`, and the extra `trainers`.
 """
 
-from __future__ import annotations
-
 import argparse
 import math
 import time

@@ -23,8 +23,6 @@ The baseline is a plain loop with the same steps and links. It averages its para
 This benchmark needs root, `ip` and `tc`.
 """
 
-from __future__ import annotations
-
 import argparse
 import math
 import time

@@ -17,8 +17,6 @@ if they are from the same day, machine and commit. `python -m benchmarks.support
 This benchmark needs root, `ip`, `tc` and `taskset`, two idle cores, the extra `trainers`, and the jobs' data.
 """
 
-from __future__ import annotations
-
 import argparse
 import math
 import time

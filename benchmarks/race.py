@@ -32,8 +32,6 @@ sends during its last backward pass. A loss below the lone one then earns nothin
 This benchmark needs root, `ip` and `tc`, and the recipes' data.
 """
 
-from __future__ import annotations
-
 import argparse
 import math
 from collections import defaultdict

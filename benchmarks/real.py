@@ -24,8 +24,6 @@ PC, at the job's own rate. `benchmarks.pairs` compares only the speeds of the tw
 This benchmark needs root, `ip`, `tc` and `taskset`, two idle cores, the extra `trainers`, and the jobs' data.
 """
 
-from __future__ import annotations
-
 import argparse
 import math
 from collections import defaultdict

@@ -6,8 +6,6 @@ their start and the page of a simulation. The memory is the peak of the largest 
 ``python -m benchmarks.scripts --workers 32 train.py ARGUMENT ...`` measures a script of your own. It runs in a temporary folder.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import sys

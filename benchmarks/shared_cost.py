@@ -23,8 +23,6 @@ that has only imported torch and offbeat. The lone script has a replica too, and
 This benchmark needs root, `ip` and `tc`, and 5 GB of memory.
 """
 
-from __future__ import annotations
-
 import argparse
 import math
 import os

@@ -7,8 +7,6 @@ fastest way to compute gradients. For ResNet-20, both use minibatches of 128 ima
 on 1,000 images.
 """
 
-from __future__ import annotations
-
 import torch
 
 import offbeat as ob

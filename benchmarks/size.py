@@ -13,8 +13,6 @@ The part `automatic` has runs of 100 steps, so that the method has the time to m
 method chooses its code; two others are held to dense messages, and to coded ones that travel during the steps.
 """
 
-from __future__ import annotations
-
 import argparse
 import statistics
 import time

@@ -4,8 +4,6 @@ Both systems use the same network, weights, minibatches and number of gradients,
 at least 20 ms, mostly by sleeping, because four workers share the few cores of this machine.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

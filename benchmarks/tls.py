@@ -7,8 +7,6 @@ their packets, which have 9,000 bytes, and lose none. Processor time is that of 
 8 s for a GB. This benchmark needs root, `ip`, `tc` and `/dev/net/tun`.
 """
 
-from __future__ import annotations
-
 import fcntl
 import json
 import math

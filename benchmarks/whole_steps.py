@@ -4,8 +4,6 @@ These are four of the races of `benchmarks/race.py`, which has the method: a fin
 scratch on a LAN, each on two and on four PCs. Neither job accumulates.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Sequence
 from unittest import mock

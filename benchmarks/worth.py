@@ -15,8 +15,6 @@ workers. That takes the steps of one machine, so its speed-up is derived from it
 A run takes a few minutes of one core. This benchmark needs the extra `trainers`, and the data of `benchmarks/support/jobs.py`.
 """
 
-from __future__ import annotations
-
 import argparse
 import ctypes
 import hashlib

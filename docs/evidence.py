@@ -5,8 +5,6 @@ each result gets a page beside it. The papers' pages get the runs on CIFAR-10 an
 docs/evidence.md and in the README is not generated: check it against new results.
 """
 
-from __future__ import annotations
-
 import io
 import json
 import re

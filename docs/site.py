@@ -4,8 +4,6 @@ The page of a method is generated from its source file, and the API pages from t
 pages are copies of the README, the files beside it, and the examples.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import inspect
 import re

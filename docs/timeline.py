@@ -1,7 +1,5 @@
 """The picture on a method's page: when each of four workers computes and waits, and how stale its gradients are."""
 
-from __future__ import annotations
-
 from html import escape
 from typing import Any
 

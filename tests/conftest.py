@@ -1,7 +1,5 @@
 """The fixtures that the test files share, and the order in which they run."""
 
-from __future__ import annotations
-
 import gc
 import gzip
 import math

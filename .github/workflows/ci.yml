@@ -22,7 +22,7 @@ jobs:
     steps:
       - uses: actions/checkout@v4
       - uses: actions/setup-python@v5
-        with: { python-version: "3.11", cache: pip, cache-dependency-path: constraints.txt }
+        with: { python-version: "3.14", cache: pip, cache-dependency-path: constraints.txt }
       - run: make lint
 
   tests:
@@ -33,8 +33,8 @@ jobs:
       fail-fast: false
       matrix:
         include:
-          - { python: "3.11", torch: "==2.6.*" }  # the lowest that pyproject.toml promises
-          - { python: "3.13", torch: ">=2.6" }  # the newest
+          - { python: "3.14", torch: "==2.10.*" }  # the lowest that pyproject.toml promises
+          - { python: "3.15", torch: ">=2.10" }  # the newest
     steps:
       - uses: actions/checkout@v4
       - uses: actions/setup-python@v5
@@ -46,7 +46,7 @@ jobs:
         env:
           CASES: ${{ contains(fromJSON('["schedule", "workflow_dispatch"]'), github.event_name) && 'matrix or not matrix' || 'not matrix' }}
       - run: python -m pytest --numprocesses auto --dist loadfile -m matrix --share-of="$GITHUB_SHA"
-      - if: matrix.python == '3.11'  # the lowest version of each other dependency too
+      - if: matrix.python == '3.14'  # the lowest version of each other dependency too
         run: python tests/project/lowest.py --numprocesses auto --dist loadfile
 
   newest:
@@ -57,7 +57,7 @@ jobs:
     steps:
       - uses: actions/checkout@v4
       - uses: actions/setup-python@v5
-        with: { python-version: "3.13" }
+        with: { python-version: "3.15" }
       - run: python -m pip install --editable '.[dev]'  # as users do: the Trainers' inner methods may have changed
       - run: python -m pytest --numprocesses auto --dist loadfile -m "not matrix"
 
@@ -72,7 +72,7 @@ jobs:
     steps:
       - uses: actions/checkout@v4
       - uses: actions/setup-python@v5
-        with: { python-version: "3.11", cache: pip, cache-dependency-path: constraints.txt }
+        with: { python-version: "3.14", cache: pip, cache-dependency-path: constraints.txt }
       - run: python -m pip install --constraint constraints.txt --editable '.[dev]'
       - run: >-
           python -m pytest tests/core/test_core.py tests/simulator/test_simulation.py tests/methods/test_laws.py tests/core/test_topology.py
@@ -92,7 +92,7 @@ jobs:
     steps:
       - uses: actions/checkout@v4
       - uses: actions/setup-python@v5
-        with: { python-version: "3.11", cache: pip, cache-dependency-path: constraints.txt }
+        with: { python-version: "3.14", cache: pip, cache-dependency-path: constraints.txt }
       - run: make docs
 
   dist:
@@ -101,7 +101,7 @@ jobs:
     timeout-minutes: 30
     strategy:
       matrix:
-        python: ["3.11", "3.13"]
+        python: ["3.14", "3.15"]
     steps:
       - uses: actions/checkout@v4
       - uses: actions/setup-python@v5

@@ -1,7 +1,5 @@
 """As `racer`, with several micro-batches in a step. It trains with offbeat, or with ``--ddp`` by divided accumulation."""
 
-from __future__ import annotations
-
 import argparse
 import time
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """A loop that trains the adapters of a 7 B model without the model, for `benchmarks.shared_cost`. It mostly sleeps."""
 
-from __future__ import annotations
-
 import argparse
 import ctypes
 import os

@@ -3,8 +3,6 @@
 It prints the times of each step. Alone it saves the model at the end.
 """
 
-from __future__ import annotations
-
 import json
 import sys
 import time

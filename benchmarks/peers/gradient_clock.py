@@ -1,7 +1,5 @@
 """`GradientClock`: how long a script computes gradients."""
 
-from __future__ import annotations
-
 import time
 from functools import wraps
 from typing import Any

@@ -3,8 +3,6 @@
 Each machine takes a whole step of the job, which does not accumulate.
 """
 
-from __future__ import annotations
-
 import argparse
 import time
 

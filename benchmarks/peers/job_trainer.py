@@ -3,8 +3,6 @@
 With ``--ddp`` it is one process of torchrun, which takes its share of each step's micro-batches.
 """
 
-from __future__ import annotations
-
 import argparse
 import time
 from typing import Any

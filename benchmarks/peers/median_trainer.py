@@ -1,7 +1,5 @@
 """The job of `benchmarks.median`: a program for a Hugging Face Trainer that does not know offbeat, or a loop for DDP."""
 
-from __future__ import annotations
-
 import argparse
 import math
 import time

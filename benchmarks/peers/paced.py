@@ -4,8 +4,6 @@ It trains with offbeat, or with ``--period`` as a plain loop that averages by to
 the steps of the last machine keep the interpreter busy instead of sleeping.
 """
 
-from __future__ import annotations
-
 import argparse
 import time
 from collections.abc import Callable, Iterable

@@ -3,8 +3,6 @@
 It trains with offbeat, or with ``--period`` as a plain loop that averages by torch's post-local SGD.
 """
 
-from __future__ import annotations
-
 import argparse
 import math
 import time

@@ -1,7 +1,5 @@
 """Three small training scripts with tuned learning rates: ``python small_jobs.py JOB``. Each prints its held-out loss."""
 
-from __future__ import annotations
-
 import argparse
 import math
 from collections.abc import Callable, Iterable

@@ -3,8 +3,6 @@
 It needs only torch, in any environment. Its size and the number of rounds are in environment variables.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import time

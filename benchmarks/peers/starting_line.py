@@ -1,7 +1,5 @@
 """What a script knows of the `benchmarks.support.fleet.Fleet` that has started it."""
 
-from __future__ import annotations
-
 import json
 import os
 import time

@@ -3,8 +3,6 @@
 Worker 0 writes its first and last weights, and what it has timed, to ``result.pt`` in the current folder.
 """
 
-from __future__ import annotations
-
 import argparse
 import inspect
 import time

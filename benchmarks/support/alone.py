@@ -1,7 +1,5 @@
 """How a run compares with one machine alone at the same loss."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from itertools import pairwise

@@ -1,7 +1,5 @@
 """DDP with divided accumulation: the rival for jobs that accumulate. It takes exactly the steps of one machine."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from itertools import product

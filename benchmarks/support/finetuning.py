@@ -1,7 +1,5 @@
 """``examples/finetune.py`` with three workers, one of which is killed: memory, and the loss of its result."""
 
-from __future__ import annotations
-
 import contextlib
 import math
 import os

@@ -1,8 +1,6 @@
 """`Fleet`: a script on several machines, which are network namespaces, under offbeat's commands, over gloo or
 under torchrun."""
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

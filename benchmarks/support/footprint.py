@@ -3,8 +3,6 @@
 The memory of a process is its anonymous and shared memory. Mapped files do not count: the system can drop their pages.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import signal

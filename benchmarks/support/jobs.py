@@ -5,8 +5,6 @@ lower the rate linearly to 0. A minibatch takes up to a second of one core. A jo
 eight of them for each step.
 """
 
-from __future__ import annotations
-
 import re
 from collections import Counter
 from collections.abc import Callable, Sequence

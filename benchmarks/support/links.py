@@ -1,7 +1,5 @@
 """Makes the links of a `Fleet` behave as they do in homes. The rates are assumptions, and no delay is added."""
 
-from __future__ import annotations
-
 import random
 import threading
 import time

@@ -1,7 +1,5 @@
 """Measured figures, and their ratios."""
 
-from __future__ import annotations
-
 import statistics
 import time
 from collections.abc import Callable

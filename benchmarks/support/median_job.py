@@ -1,7 +1,5 @@
 """The median fine-tuning: its texts, and a model whose layers sleep for as long as a home GPU is assumed to need."""
 
-from __future__ import annotations
-
 import random
 import time
 from collections.abc import Callable, Sequence

@@ -1,7 +1,5 @@
 """Machines as network namespaces, with slow links to a common bridge. This needs root, and `ip` and `tc`."""
 
-from __future__ import annotations
-
 import re
 import subprocess
 from collections.abc import Iterator, Sequence

@@ -3,8 +3,6 @@
 They begin when the scripts have reached their starting line, so all runs with one seed meet the same spells.
 """
 
-from __future__ import annotations
-
 import os
 import random
 import subprocess

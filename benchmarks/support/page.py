@@ -7,8 +7,6 @@ how it was measured. A benchmark may have a function ``summary`` that returns th
 a name, the pages are only filled from the stored records.
 """
 
-from __future__ import annotations
-
 import math
 import re
 import shutil

@@ -1,7 +1,5 @@
 """The picture of a benchmark: for each row a bar from the lowest to the highest value, and a dot at the median."""
 
-from __future__ import annotations
-
 import math
 import textwrap
 from collections.abc import Sequence

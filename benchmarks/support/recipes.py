@@ -6,8 +6,6 @@ A learning rate that is too low would flatter each method that raises it. Those 
 and of two that were tried on one machine.
 """
 
-from __future__ import annotations
-
 import hashlib
 import math
 from collections.abc import Callable, Iterable, Sequence

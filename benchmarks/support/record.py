@@ -1,7 +1,5 @@
 """The result of a benchmark: its rows, and how they were measured. It can be written as JSON and as a table."""
 
-from __future__ import annotations
-
 import json
 import math
 from collections.abc import Callable, Mapping, Sequence

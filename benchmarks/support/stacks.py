@@ -1,7 +1,5 @@
 """The systems that train the stack of ``peers/stack.py``, and what one run of a system costs."""
 
-from __future__ import annotations
-
 import json
 import math
 import statistics

@@ -3,8 +3,6 @@
 A system is a script in ``peers`` and the package that it needs. Its processes get the variables that torchrun sets.
 """
 
-from __future__ import annotations
-
 import contextlib
 import random
 import socket

@@ -1,7 +1,5 @@
 """Two workers share the steps of a script on one device, and are compared with their *twin*: the same script alone."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 import tempfile

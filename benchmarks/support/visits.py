@@ -1,7 +1,5 @@
 """Times the exchanges of workers with a real server, which takes a plain ASGD step at each."""
 
-from __future__ import annotations
-
 import logging
 import tempfile
 import threading

@@ -1,7 +1,5 @@
 """The entry point of ``offbeat`` and ``python -m offbeat``."""
 
-from __future__ import annotations
-
 import io
 import os
 import sys

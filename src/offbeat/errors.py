@@ -1,7 +1,5 @@
 """The exceptions of runs that fail, and of the connections between their processes."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:  # a launcher needs these exceptions, and no torch

@@ -1,7 +1,5 @@
 """Values of the library as text, such as ``DanaZero(lr=0.05)``, on the command line or in the header of a trace."""
 
-from __future__ import annotations
-
 import importlib
 import inspect
 import os
@@ -22,6 +20,7 @@ from .core.merge import Merge
 from .core.method import Method
 from .core.rates import rate_of, with_rate
 from .core.schedule import Rate, Schedule
+from .core.signatures import signature_of
 from .core.topology import Topology
 from .core.values import ByWorkers, concrete_subclasses, parse, refuse
 
@@ -106,7 +105,7 @@ def read(text: str, known: Mapping[str, Callable[..., Any]] | None = None) -> An
 
 def constructor(cls: type[Method]) -> Callable[..., Method]:
     """``cls``, which also takes ``lr`` if its learning rate is that of a rule or of an inner method."""
-    own = inspect.signature(cls).parameters
+    own = signature_of(cls).parameters
     if "lr" in own:
         return cls
 
@@ -118,7 +117,7 @@ def constructor(cls: type[Method]) -> Callable[..., Method]:
             refuse(method, "lr", lr, "this method has no learning rate: leave it out")
         return with_rate(method, lr)
 
-    make.__signature__ = inspect.Signature([*own.values(), inspect.signature(make).parameters["lr"]])  # type: ignore[attr-defined]
+    make.__signature__ = inspect.Signature([*own.values(), signature_of(make).parameters["lr"]])  # type: ignore[attr-defined]
     return make
 
 

@@ -6,8 +6,6 @@
 the nodes. If a process dies, Ray restarts it wherever resources are free, and the run continues in the meantime.
 """
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import os

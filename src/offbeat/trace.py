@@ -9,8 +9,6 @@ The header of a script's run may have ``optimizer``, the script's optimizer as t
 takes them itself, ``replaced_rule`` is the part of ``method`` that has no effect.
 """
 
-from __future__ import annotations
-
 import codecs
 import json
 import math

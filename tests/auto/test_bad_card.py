@@ -1,7 +1,5 @@
 """Runs in which one worker computes garbage, or all diverge, on a virtual clock."""
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 

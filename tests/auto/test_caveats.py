@@ -1,7 +1,5 @@
 """An automatic run with whole steps uses fewer workers, or refuses, where its model would be worse than that of one machine."""
 
-from __future__ import annotations
-
 import pytest
 import torch
 from torch import nn

@@ -1,7 +1,5 @@
 """A machine is kept awake while it trains. The system's programs are replaced by scripts."""
 
-from __future__ import annotations
-
 import ctypes
 import os
 import sys

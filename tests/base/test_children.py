@@ -1,7 +1,5 @@
 """A child process is asked to stop by a message, and ends with its parent and its own children, on every system."""
 
-from __future__ import annotations
-
 import os
 import socket
 import subprocess

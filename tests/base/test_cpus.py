@@ -1,7 +1,5 @@
 """The CPUs and the memory that a process may use, which a container or the affinity can limit."""
 
-from __future__ import annotations
-
 import math
 import mmap
 import os

@@ -1,7 +1,5 @@
 """Whole files, private files, and files that another program has open."""
 
-from __future__ import annotations
-
 import errno
 import os
 import stat

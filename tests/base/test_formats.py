@@ -1,7 +1,5 @@
 """Formats have numbers. Another version is not taken for damage, but refused with both numbers and the cure."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 import shutil

@@ -1,7 +1,5 @@
 """Which addresses of a machine an invitation gets."""
 
-from __future__ import annotations
-
 import socket
 from ipaddress import ip_address
 from types import SimpleNamespace

@@ -1,7 +1,5 @@
 """The JSON that the library writes has no ``NaN``, which other programs refuse."""
 
-from __future__ import annotations
-
 import ast
 import json
 import math

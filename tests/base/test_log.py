@@ -1,7 +1,5 @@
 """Where log lines go: to `logging`, or to the standard error if the script has configured nothing."""
 
-from __future__ import annotations
-
 import io
 import logging
 import subprocess

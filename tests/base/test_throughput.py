@@ -1,7 +1,5 @@
 """The work of a run in units of its fastest worker, the waiting of each worker, and the gain."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 

@@ -1,7 +1,5 @@
 """The copy of a run that a guest's worker keeps, and a run that continues from it."""
 
-from __future__ import annotations
-
 import os
 import pickle
 import time

@@ -1,7 +1,5 @@
 """The command line: the files that each command writes, and how it answers bad input and interruptions."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

@@ -1,7 +1,5 @@
 """A server prints how others join. An invitation is one word."""
 
-from __future__ import annotations
-
 import re
 import shlex
 from pathlib import Path

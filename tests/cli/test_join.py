@@ -1,7 +1,5 @@
 """``offbeat launch --invite``, ``offbeat server --invite`` and ``offbeat join``, over the loopback interface."""
 
-from __future__ import annotations
-
 import json
 import os
 import re
@@ -21,10 +19,9 @@ from offbeat.cli.invitation import Invitation
 from offbeat.launcher import copies
 from offbeat.runtime.host import snapshot
 from tests.support.gate import Gate
-from tests.support.runs import Processes, gradient_counts, several_machines, wait_until
+from tests.support.runs import Processes, gradient_counts, wait_until
 from tests.support.terminals import free_port
 
-pytestmark = several_machines
 SCRIPT = """
 import os, sys
 import torch
@@ -326,16 +323,6 @@ def test_bad_input_is_refused_before_anything_starts(
     assert cli.main(command.split()) == 2
     assert said in " ".join(capsys.readouterr().err.split())
     assert not Path("runs").exists()
-
-
-@pytest.mark.parametrize("command", ["launch --invite train.py", "join train.py"])
-def test_an_old_pytorch_neither_invites_nor_joins(
-    command: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
-) -> None:
-    monkeypatch.setattr(torch, "__version__", "2.6.0")
-    test_bad_input_is_refused_before_anything_starts(
-        command, "pip install 'torch>=2.10'", tmp_path, monkeypatch, capsys
-    )
 
 
 @pytest.mark.parametrize(

@@ -1,7 +1,5 @@
 """What a machine says about itself, and what each of its workers gets."""
 
-from __future__ import annotations
-
 import sys
 from dataclasses import replace
 from pathlib import Path

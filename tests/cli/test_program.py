@@ -1,7 +1,5 @@
 """The program of a worker, and what ``--trainer`` does to it."""
 
-from __future__ import annotations
-
 import os
 import random
 import subprocess

@@ -5,7 +5,7 @@ import sys
 
 import pytest
 
-from tests.support.runs import Processes, several_machines, wait_until
+from tests.support.runs import Processes, wait_until
 
 pytestmark = pytest.mark.skipif(sys.platform == "win32", reason="it reads the modes of files")
 SECRET = "hf_NotARealToken"
@@ -26,7 +26,6 @@ def leaks(processes: Processes) -> list[str]:
     return [path.name for path in files if SECRET.encode() in path.read_bytes()]
 
 
-@several_machines
 def test_a_run_that_is_stopped(processes: Processes) -> None:
     """Its output goes to a file, and has the commands to join it and to resume it."""
     (processes.folder / "train.py").write_text(SCRIPT)

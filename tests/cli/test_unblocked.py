@@ -1,7 +1,5 @@
 """The output of a server never blocks it."""
 
-from __future__ import annotations
-
 import os
 import sys
 from collections.abc import Iterator

@@ -20,7 +20,7 @@ def test_each_target_exists_and_the_manual_lists_it(patch):
     assert row in (ROOT / "docs/guide/environment.md").read_text("utf-8")
     pytest.importorskip(patch.target.partition(":")[0])
     owner = pkgutil.resolve_name(patch.target)
-    assert all(any(hasattr(owner, name) for name in entry.split("|")) for entry in patch.names)
+    assert patch.is_optional or all(any(hasattr(owner, name) for name in entry.split("|")) for entry in patch.names)
 
 
 @pytest.mark.parametrize(("target", "count"), [("sys", 1), ("sys:Renamed", 0), ("renamed.module", 0)])

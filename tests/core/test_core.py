@@ -1,7 +1,5 @@
 """Parts of the core: descent rules, schedules, values and their parser, blocks of periodic methods, and seeds."""
 
-from __future__ import annotations
-
 import copy
 import math
 import pickle

@@ -1,7 +1,5 @@
 """Each size has a limit, which the manual states. A larger one is refused before it takes memory."""
 
-from __future__ import annotations
-
 import dataclasses
 import re
 from typing import Any
@@ -23,7 +21,7 @@ SIZES = [
     if dataclasses.is_dataclass(cls) and cls.__module__.startswith("offbeat.")
     if all(field.default is not dataclasses.MISSING for field in dataclasses.fields(cls) if field.init)
     for field in dataclasses.fields(cls)
-    if field.init and type(field.default) is int and "int" in field.type and field.name not in NO_SIZES
+    if field.init and type(field.default) is int and "int" in str(field.type) and field.name not in NO_SIZES
 ]
 
 

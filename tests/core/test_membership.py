@@ -1,7 +1,5 @@
 """Which peers take part in which round: the laws of `Membership`, for peers that join, leave and crash in any order."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 import pytest

@@ -1,7 +1,5 @@
 """`ParameterServer` without connections: a visit that fails changes nothing, and learning rates take effect at once."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Any
 

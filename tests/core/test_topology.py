@@ -3,8 +3,6 @@
 The expected matrices are built here independently, from graphs of networkx or by hand.
 """
 
-from __future__ import annotations
-
 import inspect
 import math
 import pickle

@@ -1,7 +1,5 @@
 """Comparisons: the cells of a grid, their distribution over processes, tables, files and errors."""
 
-from __future__ import annotations
-
 import math
 import os
 import random

@@ -1,7 +1,5 @@
 """Other workers wait until worker 0 has begun. A test in which they train without it lets it begin and go first."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from torch import nn

@@ -3,8 +3,6 @@
 The states of accelerate belong to a process, so the other worker of these tests is a plain `Replica`.
 """
 
-from __future__ import annotations
-
 import copy
 import itertools
 import json

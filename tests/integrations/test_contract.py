@@ -4,7 +4,6 @@ Each library's script evaluates the calls of its list inside of a step, alone an
 """
 
 # ruff: noqa: F811 (the fixture pcs)
-from __future__ import annotations
 
 import contextlib
 import re

@@ -1,7 +1,5 @@
 """Hugging Face's Trainer: one worker trains as without the library, and several workers share the steps."""
 
-from __future__ import annotations
-
 import json
 import pickle
 import threading

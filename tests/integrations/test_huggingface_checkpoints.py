@@ -1,7 +1,5 @@
 """A Trainer's checkpoints where restarts, takeovers, guests and the files of other experiments meet."""
 
-from __future__ import annotations
-
 import json
 import math
 import os

@@ -1,7 +1,5 @@
 """Lightning's Trainer: one worker trains as without the library, and several workers share the steps."""
 
-from __future__ import annotations
-
 import importlib.util
 import json
 import math

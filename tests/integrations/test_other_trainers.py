@@ -1,7 +1,5 @@
 """The subclasses of Hugging Face's Trainer in TRL and sentence-transformers, each with a tiny model."""
 
-from __future__ import annotations
-
 import importlib
 from dataclasses import replace
 from pathlib import Path

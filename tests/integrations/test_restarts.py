@@ -1,7 +1,5 @@
 """With shared steps, a Trainer, accelerate and Lightning go back to the run's checkpoint, whichever of their own they load."""
 
-from __future__ import annotations
-
 import shutil
 from functools import partial
 

@@ -1,7 +1,5 @@
 """The thread that computes beside the script."""
 
-from __future__ import annotations
-
 import threading
 
 import pytest

@@ -1,7 +1,5 @@
 """Compiled kernels against the pure functions that define them."""
 
-from __future__ import annotations
-
 import math
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Several threads compute blocks at once, with the bits of one."""
 
-from __future__ import annotations
-
 import sys
 import threading
 

@@ -1,7 +1,5 @@
 """Vectors travel between a device and main memory in pieces, and no buffer is used before its copy has ended."""
 
-from __future__ import annotations
-
 import weakref
 from concurrent.futures import ThreadPoolExecutor
 from functools import cache

@@ -1,7 +1,5 @@
 """Vectors in blocks: handlers give the bits of ordinary tensors, in the memory of the state that they replace."""
 
-from __future__ import annotations
-
 import mmap
 import os
 import sys

@@ -1,7 +1,5 @@
 """What a launcher and its server do before the first worker is ready, so that the start does not wait for it."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

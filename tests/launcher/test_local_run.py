@@ -1,7 +1,5 @@
 """The processes of a launcher. Small programs stand for server and workers, because importing torch takes long."""
 
-from __future__ import annotations
-
 import io
 import os
 import re

@@ -1,7 +1,5 @@
 """How the notices of a host reach the terminals of its run."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The folder of a run in a store."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """The decisions of a launcher for each event. The processes and the clock are simulated."""
 
-from __future__ import annotations
-
 import signal
 from dataclasses import dataclass, field
 from typing import Any

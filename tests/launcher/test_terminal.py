@@ -1,7 +1,5 @@
 """A script's progress bars reach the terminal as they would without a launcher. tqdm and rich draw them here."""
 
-from __future__ import annotations
-
 import io
 
 import pytest

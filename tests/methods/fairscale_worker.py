@@ -1,7 +1,5 @@
 """One process that trains with FairScale's SlowMo: ``python -m tests.methods.fairscale_worker FOLDER RANK``."""
 
-from __future__ import annotations
-
 import os
 import sys
 from pathlib import Path

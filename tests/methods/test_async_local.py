@@ -4,8 +4,6 @@ Each method has a reference here: a plain loop over the gradients, in the order 
 simulated run. A worker's own descent is a ``torch.optim`` optimizer.
 """
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 from collections.abc import Callable

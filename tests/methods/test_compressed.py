@@ -1,7 +1,5 @@
 """Compressed messages: their errors, their sizes, and error feedback."""
 
-from __future__ import annotations
-
 import math
 from itertools import pairwise
 

@@ -1,7 +1,5 @@
 """Requirements on every method. The tests run over all classes in the methods folder and name none of them."""
 
-from __future__ import annotations
-
 import ast
 import copy
 import dataclasses

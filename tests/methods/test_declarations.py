@@ -1,7 +1,5 @@
 """What a method declares about its handlers is what they do."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Any
 

@@ -5,8 +5,6 @@ momenta are steady. One worker with plain SGD has the pace 1, and so has all-red
 has the pace N. A rule that silently loses or repeats progress has another pace, even if it follows its own equations.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 

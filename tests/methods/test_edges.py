@@ -1,8 +1,6 @@
 """Edge cases that the docstrings of methods mention: crashes in a round, blocks at learning rate 0, weights after
 hundreds of crashes, steps that are too long, and workers that join and leave a server."""
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, replace

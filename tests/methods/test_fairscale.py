@@ -1,7 +1,5 @@
 """SlowMo takes the steps of its authors' implementation in FairScale, which runs here in two processes on the CPU."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from pathlib import Path

@@ -1,7 +1,5 @@
 """How models are divided into fragments, and learners that are weighed by their tokens: in all engines."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Sequence
 from dataclasses import dataclass, replace

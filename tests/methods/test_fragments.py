@@ -1,7 +1,5 @@
 """Models that are exchanged in fragments: streaming and decoupled DiLoCo, and the timer of their server."""
 
-from __future__ import annotations
-
 from itertools import pairwise, product
 from random import Random
 from typing import ClassVar

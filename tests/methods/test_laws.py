@@ -4,8 +4,6 @@ The equations are written here again, as plain loops over an order of workers. A
 is called by hand in a random order, and it is simulated, with the order taken from the trace.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import itertools
 import math

@@ -1,7 +1,5 @@
 """The methods `Overlap` and `Rounded`."""
 
-from __future__ import annotations
-
 import pytest
 import torch
 

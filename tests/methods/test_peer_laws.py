@@ -5,8 +5,6 @@ optimizer for each peer's descent. The library runs the method on a simulated cl
 speeds. Every gradient must be taken at the same point as in these loops.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import itertools
 import math

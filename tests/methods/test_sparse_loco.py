@@ -1,7 +1,5 @@
 """SparseLoCo: its codec, its laws, its rounds, and replies as differences."""
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass, replace
 from random import Random

@@ -1,7 +1,5 @@
 """Rounds by the clock in the simulator."""
 
-from __future__ import annotations
-
 from collections import Counter
 from dataclasses import replace
 from typing import Any

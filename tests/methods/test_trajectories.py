@@ -5,8 +5,6 @@ method that should equal it. Each further line is a visit of one of four uneven 
 and the parameters that the program gave that worker next. The README in that folder says which files can be made again.
 """
 
-from __future__ import annotations
-
 import json
 from dataclasses import dataclass, replace
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Names and shapes of a model's parameters: prefixes of wrappers are removed, and all workers must have the same."""
 
-from __future__ import annotations
-
 import warnings
 from collections.abc import Callable
 from typing import Any

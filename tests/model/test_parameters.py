@@ -1,7 +1,5 @@
 """`Parameters` copies a module's parameters into a vector and back. Each parameter keeps its own memory."""
 
-from __future__ import annotations
-
 import pickle
 from collections.abc import Callable
 

@@ -1,7 +1,5 @@
 """The file that the user finds is the main worker's, in whichever order the workers write it."""
 
-from __future__ import annotations
-
 import contextlib
 import gzip
 import os

@@ -1,7 +1,5 @@
 """Predictions from the trace of a run: the simulation of shared cores, the fit of a cluster, and what it predicts."""
 
-from __future__ import annotations
-
 import json
 import math
 from dataclasses import replace

@@ -6,8 +6,6 @@ The versions are installed into build/lowest, and take the place of the environm
 it is large: the CI calls this in an environment that has the lowest one.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

@@ -12,8 +12,6 @@ The recorded files are made once, by the release's own code, and never change:
     PYTHONPATH=SOURCE_OF_THE_RELEASE python tests/project/promises.py tests/releases/COMMIT
 """
 
-from __future__ import annotations
-
 import shutil
 import signal
 import subprocess

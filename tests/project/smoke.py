@@ -5,8 +5,6 @@
 Use the Python for which it is installed, as `make dist` does.
 """
 
-from __future__ import annotations
-
 import importlib.metadata
 import json
 import os

@@ -1,7 +1,5 @@
 """The code that the benchmarks share: records, pictures and the page of results."""
 
-from __future__ import annotations
-
 import math
 import sys
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """The tuned DDP of the benchmarks: its codec, its hook for DDP, and its division of a step."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from pathlib import Path

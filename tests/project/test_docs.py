@@ -6,8 +6,6 @@ written to a file of that name and then run. Blocks are found with markdown-it, 
 that run the code of Markdown files support neither titles nor commands.
 """
 
-from __future__ import annotations
-
 import inspect
 import pkgutil
 import re

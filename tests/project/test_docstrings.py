@@ -1,7 +1,5 @@
 """The public functions and classes say what their arguments are, and have an example that runs."""
 
-from __future__ import annotations
-
 import dataclasses
 import doctest
 import inspect

@@ -1,7 +1,5 @@
 """`make test` skips cases that are marked `matrix`, but still covers every test and every file."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 
 import pytest

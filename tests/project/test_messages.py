@@ -3,8 +3,6 @@
 A program with a Trainer, with Lightning or with accelerate never calls ``shard``, so no message for it may name that.
 """
 
-from __future__ import annotations
-
 import ast
 import re
 from collections.abc import Iterator

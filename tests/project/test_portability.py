@@ -1,7 +1,5 @@
 """Help texts need no torch, and what Windows cannot do is refused there."""
 
-from __future__ import annotations
-
 import inspect
 import runpy
 import subprocess

@@ -1,7 +1,5 @@
 """What earlier releases have stored opens, and goes on as it did there. `promises.py` describes the folders."""
 
-from __future__ import annotations
-
 import json
 import re
 import shutil

@@ -1,7 +1,5 @@
 """Versions, pinned packages, make targets and metadata agree in all files of a release."""
 
-from __future__ import annotations
-
 import re
 import sys
 import tomllib

@@ -1,7 +1,5 @@
 """The benchmark `size`: what it measures with, and its parts at a tiny size."""
 
-from __future__ import annotations
-
 import math
 import sys
 from collections.abc import Iterator

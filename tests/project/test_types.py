@@ -1,7 +1,5 @@
 """The stubs of the package, which type checkers and ``lazy_loader`` read."""
 
-from __future__ import annotations
-
 import importlib
 import inspect
 import pkgutil

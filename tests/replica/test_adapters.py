@@ -1,7 +1,5 @@
 """Adapters of a pretrained model cost what they themselves cost: its frozen weights stay where they are."""
 
-from __future__ import annotations
-
 import pytest
 import torch
 

@@ -1,7 +1,5 @@
 """Running statistics of batch normalisation, recomputed for the parameters that a run would ship."""
 
-from __future__ import annotations
-
 import copy
 import pickle
 

@@ -1,7 +1,5 @@
 """Buffers that change in training, which the workers combine after each pass over the data."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

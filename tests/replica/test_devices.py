@@ -9,8 +9,6 @@ tests/replica/test_devices.py`` runs them on a GPU, which rounds in other ways, 
 `Supervised` is not tested here, because it supports only the random generators of the CPU and of CUDA.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from contextlib import ExitStack

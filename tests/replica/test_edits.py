@@ -1,7 +1,5 @@
 """Changes that a script makes to the parameters of its replica between two steps: they are taken over, or refused."""
 
-from __future__ import annotations
-
 import copy
 from collections.abc import Callable
 from typing import Any

@@ -1,7 +1,5 @@
 """The terminal names a card on which torch only emulates the bfloat16 that a script uses."""
 
-from __future__ import annotations
-
 import pickle
 
 import pytest

@@ -1,7 +1,5 @@
 """How a worker leaves: when its work counts as done, what SIGTERM does, and that unreferenced replicas are freed."""
 
-from __future__ import annotations
-
 import contextlib
 import gc
 import multiprocessing

@@ -1,7 +1,5 @@
 """The optimizer gets the gradients of the plain loop: whatever their strides, scale and origin, and only finite ones."""
 
-from __future__ import annotations
-
 import copy
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager

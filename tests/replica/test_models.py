@@ -1,7 +1,5 @@
 """Models that consist of several modules, and several optimizers for one model."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

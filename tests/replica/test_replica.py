@@ -1,7 +1,5 @@
 """A `Replica` in a user's own training loop: it replaces the optimizer, and workers share the minibatches."""
 
-from __future__ import annotations
-
 import copy
 import multiprocessing.spawn
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """A restarted worker continues everything: its stream, its script's epoch, its learning rate and its loader."""
 
-from __future__ import annotations
-
 import copy
 from collections.abc import Iterator
 from itertools import islice

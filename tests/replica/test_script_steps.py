@@ -1,7 +1,5 @@
 """How `Replica.step` and `Replica.exchange` work with the optimizers and closures of a script."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import replace
 from typing import Any

@@ -1,7 +1,5 @@
 """Each worker has random numbers of its own, and a run refuses workers that compute the same gradients."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Hashable, Iterator
 from contextlib import nullcontext

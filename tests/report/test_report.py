@@ -1,7 +1,5 @@
 """Report pages: one file that loads nothing else, equal when drawn again, and available for every result of a run."""
 
-from __future__ import annotations
-
 import base64
 import html
 import json

@@ -1,7 +1,5 @@
 """Studies: no run is repeated, even after an interruption, and small versions show what the papers claim."""
 
-from __future__ import annotations
-
 import json
 import math
 import re

@@ -1,7 +1,5 @@
 """A process finds its run by the environment variables of its launcher: offbeat's own, torchrun, Slurm and others."""
 
-from __future__ import annotations
-
 import os
 import socket
 from pathlib import Path

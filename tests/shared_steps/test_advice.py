@@ -2,8 +2,6 @@
 
 `tests/system/twins/test_turns.py` follows that for a callback."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 from dataclasses import dataclass, field, replace

@@ -1,7 +1,5 @@
 """Presets of clusters, clusters made from the trace of a run, and clusters of chips that fail."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from itertools import islice
 from pathlib import Path

@@ -4,8 +4,6 @@ Every method survives them, and the trace records what is lost. A fault depends 
 step.
 """
 
-from __future__ import annotations
-
 import json
 import math
 from collections import defaultdict

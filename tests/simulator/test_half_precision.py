@@ -1,7 +1,5 @@
 """A problem whose parameters have half precision is trained with a state of float32."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 

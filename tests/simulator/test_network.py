@@ -1,7 +1,5 @@
 """The cost of messages: queues at network cards, links, and throughput compared with closed forms."""
 
-from __future__ import annotations
-
 import itertools
 import math
 from collections import defaultdict

@@ -1,8 +1,6 @@
 """Peers that crash, leave, join and return at awkward moments. Runs of all methods without a server reach the last
 gradient and are reproducible to the bit, and what a method conserves remains among the living peers."""
 
-from __future__ import annotations
-
 import dataclasses
 import itertools
 from collections import defaultdict

@@ -1,7 +1,5 @@
 """The simulator is deterministic, counts exactly, and reports each failure."""
 
-from __future__ import annotations
-
 import gc
 import itertools
 import json

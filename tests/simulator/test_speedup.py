@@ -1,7 +1,5 @@
 """The speed-up of a run over its fastest machine alone."""
 
-from __future__ import annotations
-
 import json
 import math
 import re

@@ -1,7 +1,5 @@
 """Without its arithmetic, a method sends the same messages at the same times."""
 
-from __future__ import annotations
-
 import pytest
 import torch
 from torch.utils._python_dispatch import TorchDispatchMode

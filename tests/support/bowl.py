@@ -1,7 +1,5 @@
 """A small problem in float64, and comparisons of the paths that methods take on it."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from functools import cached_property
 from typing import Any

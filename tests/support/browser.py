@@ -1,7 +1,5 @@
 """Controls a headless Chromium through the Chrome DevTools Protocol."""
 
-from __future__ import annotations
-
 import base64
 import json
 import shutil

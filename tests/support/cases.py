@@ -1,7 +1,5 @@
 """Parameters of tests, of which `make test` runs some and `make test-all` the others."""
 
-from __future__ import annotations
-
 import zlib
 from collections.abc import Iterable
 from pathlib import Path

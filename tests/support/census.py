@@ -1,7 +1,5 @@
 """Counts the bytes of the tensors that each party of a run holds, when all parties are threads of this process."""
 
-from __future__ import annotations
-
 import threading
 import weakref
 from collections import Counter

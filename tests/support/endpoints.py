@@ -1,7 +1,5 @@
 """The two ends of a connection in one thread, for tests of `offbeat.runtime.io`."""
 
-from __future__ import annotations
-
 import gc
 import math
 import socket

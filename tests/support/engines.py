@@ -1,7 +1,5 @@
 """The engine of a main worker or of a helper by itself, for a model of `BUCKETS` tensors that each have a bucket."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import Any

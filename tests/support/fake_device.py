@@ -18,8 +18,6 @@ The numbers are computed at the launch. Instead of letting a race spoil them now
 The device does not show errors that involve its random generators, or CUDA's own kernels.
 """
 
-from __future__ import annotations
-
 import ctypes
 import os
 import threading

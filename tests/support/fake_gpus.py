@@ -1,7 +1,5 @@
 """Lets torch report GPUs that this machine does not have. Nothing can be computed on them."""
 
-from __future__ import annotations
-
 import pytest
 import torch
 

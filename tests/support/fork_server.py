@@ -8,8 +8,6 @@ the fork server dies, all children die. Each child first writes its process ID a
     python fork_server.py FOLDER [MODULE ...]     # the modules are imported once, before the first fork
 """
 
-from __future__ import annotations
-
 import atexit
 import contextlib
 import ctypes

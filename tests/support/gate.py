@@ -1,7 +1,5 @@
 """Holds the workers of a real run, so that the run cannot end before a test has disturbed it."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import time

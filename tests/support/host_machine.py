@@ -1,10 +1,8 @@
 """A host's state machine without process, socket or clock. Tests send it single frames and read its answers."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Iterable, Iterator
-from typing import Any, TypeVar
+from typing import Any
 
 import torch
 from torch import Tensor
@@ -33,8 +31,6 @@ from offbeat.runtime.protocol.wire.events import (
 )
 from offbeat.runtime.protocol.wire.form import Form
 from offbeat.runtime.protocol.wire.framing import DTYPES, NOTHING, Arrived, Decoder, PayloadPlace, checksum, encode
-
-F = TypeVar("F", bound=f.Frame)
 
 
 def frame_bytes(frame: f.Frame, payload: Tensor | None = None, text: bytes = b"", **fields: Any) -> bytes:
@@ -133,7 +129,7 @@ class HostHarness:
             self.handle(DeadlinePassed())
         self.now = end
 
-    def expect(self, link: Any, kind: type[F]) -> tuple[F, Tensor]:
+    def expect[F: f.Frame](self, link: Any, kind: type[F]) -> tuple[F, Tensor]:
         """Take the next frame that was sent to ``link``, except heartbeats. It must be of this kind."""
         while isinstance(self.sent[link][0][0], f.Heartbeat):
             self.sent[link].popleft()

@@ -1,7 +1,5 @@
 """Damaged frames, and a fake network in one thread over which the driver of a worker gets them from its host."""
 
-from __future__ import annotations
-
 import contextlib
 import math
 from collections import deque

@@ -1,7 +1,5 @@
 """Datasets, loaders and training loops for tests of passes over the data. Example k of a dataset is the number k."""
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Callable, Iterable, Iterator
 from typing import Any

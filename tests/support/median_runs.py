@@ -4,8 +4,6 @@
 a link as `SHRINK` bytes of the benchmark's. Coding takes no time.
 """
 
-from __future__ import annotations
-
 import math
 import sys
 import tempfile

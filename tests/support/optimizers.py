@@ -1,7 +1,5 @@
 """Optimizers as scripts and other libraries write them: with master weights of their own, or without a learning rate."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from typing import Any
 

@@ -4,8 +4,6 @@
 Tests choose the order.
 """
 
-from __future__ import annotations
-
 import math
 from collections import Counter, deque
 from collections.abc import Callable

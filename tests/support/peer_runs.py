@@ -1,7 +1,5 @@
 """Runs without a server for tests: a coordinator and peers as threads of this process, over real sockets."""
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Callable, Iterator

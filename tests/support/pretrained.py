@@ -1,7 +1,5 @@
 """A tiny random model of SmolLM2's class, with a tokenizer and a text, in place of a download."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import torch

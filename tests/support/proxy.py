@@ -1,7 +1,5 @@
 """`Proxy`: a faulty network between two processes of a test, which counts the bytes that it passes."""
 
-from __future__ import annotations
-
 import contextlib
 import socket
 import sys

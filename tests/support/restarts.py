@@ -1,7 +1,5 @@
 """A run with shared steps on the virtual clock, whose main worker and host a test disturbs at a chosen micro-batch."""
 
-from __future__ import annotations
-
 import contextlib
 from collections import Counter
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Real runs for tests: a server and its workers as threads, or as processes that end with the test at the latest."""
 
-from __future__ import annotations
-
 import contextlib
 import faulthandler
 import json
@@ -46,7 +44,6 @@ from offbeat.runtime.worker.worker import Worker
 from tests.support.gate import Gate
 
 TOKEN = "only these know it"
-several_machines = pytest.mark.skipif(torch.__version__ < "2.10", reason="runs on several machines need PyTorch 2.10")
 ENDLESS = 10**8
 """A number of gradients that no run of a test reaches."""
 TEST_TIMEOUT = 400.0
@@ -478,7 +475,7 @@ def state_of(pid: int) -> str:
     """The kernel's letter for the state of a process or thread: T if it is stopped, Z a zombie, X if it is gone."""
     try:
         return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0]
-    except (FileNotFoundError, ProcessLookupError):
+    except FileNotFoundError, ProcessLookupError:
         return "X"
 
 

@@ -1,7 +1,5 @@
 """`Setbacks`: how much training a run has had to repeat, as seen from outside. All virtual hosts report to one."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 LONGEST_STEP = 5.0

@@ -1,7 +1,5 @@
 """Simulated scripts in the test's own process."""
 
-from __future__ import annotations
-
 import tempfile
 from pathlib import Path
 

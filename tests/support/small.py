@@ -1,7 +1,5 @@
 """A small problem, a small model, methods and run settings that several test files share."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import fields
 from typing import Any

@@ -1,7 +1,5 @@
 """Which cases of a test with the marker ``sweep`` belong to the matrix."""
 
-from __future__ import annotations
-
 import re
 import zlib
 from collections import defaultdict

@@ -1,7 +1,5 @@
 """Commands as a user types them: in a new interpreter, on any system, with a Ctrl-C key."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import re

@@ -1,7 +1,5 @@
 """Traces with known figures."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 

@@ -1,7 +1,5 @@
 """Real hosts and replicas on the virtual clock of a `World`. The test drives its replicas directly, or in `together`."""
 
-from __future__ import annotations
-
 import logging
 import random
 from collections import defaultdict

@@ -6,8 +6,6 @@ when the condition that it waits for holds. So all events have one order, which 
 wait too, and so drive a replica directly. `virtual_runs` has whole runs.
 """
 
-from __future__ import annotations
-
 import contextlib
 import heapq
 import math

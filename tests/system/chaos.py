@@ -8,8 +8,6 @@ prints one line for each check. Its exit status is 1 if a check fails. The seed 
 but not the exact moments.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import hashlib

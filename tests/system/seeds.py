@@ -1,7 +1,5 @@
 """Plays a range of seeded schedules on all cores, for the commands of `disaster` and `home`."""
 
-from __future__ import annotations
-
 import gc
 import time
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """Nothing that a host or a worker keeps grows with the age of a run. The runs are on a virtual clock."""
 
-from __future__ import annotations
-
 import gc
 from collections import Counter, deque
 from dataclasses import replace

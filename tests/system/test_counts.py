@@ -3,8 +3,6 @@
 Workers and host are threads. The model is small, and so are its blocks: `BLOCKS` of them make one M.
 """
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Callable

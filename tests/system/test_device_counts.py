@@ -1,7 +1,5 @@
 """What a worker asks of its device in a step with an exchange: counted at two small sizes, and scaled to a billion."""
 
-from __future__ import annotations
-
 import threading
 from collections import Counter
 from dataclasses import replace

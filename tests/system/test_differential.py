@@ -3,8 +3,6 @@
 A test that fails names its seeds. ``python -m tests.system.differential SEED`` repeats one.
 """
 
-from __future__ import annotations
-
 import pytest
 
 from tests.support.cases import matrix_except

@@ -3,8 +3,6 @@
 A test that fails names the seeds of its schedules. ``python -m tests.system.disaster SEED`` repeats one.
 """
 
-from __future__ import annotations
-
 import logging
 import math
 from collections.abc import Callable

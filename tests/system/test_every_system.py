@@ -1,7 +1,5 @@
 """Real runs, as on Linux, so on macOS and Windows. Nothing here needs a fork or a signal."""
 
-from __future__ import annotations
-
 import sys
 import urllib.request
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The examples under each launcher: `offbeat launch`, torchrun, SLURM's variables, Fabric and accelerate."""
 
-from __future__ import annotations
-
 import importlib.util
 import io
 import os

@@ -1,7 +1,5 @@
 """The examples run, and the script for many workers differs from the plain one in a few lines only."""
 
-from __future__ import annotations
-
 import difflib
 import os
 import re

@@ -1,7 +1,5 @@
 """The example that fine-tunes a pretrained model, with a tiny random model of the same class."""
 
-from __future__ import annotations
-
 import re
 import runpy
 import sys

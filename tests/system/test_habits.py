@@ -1,7 +1,5 @@
 """Scripts with ordinary habits, alone and with shared steps. ``python -m tests.system.habits SEED`` repeats a drawn one."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.support.cases import matrix_except_every

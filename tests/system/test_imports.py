@@ -1,7 +1,5 @@
 """A worker imports what it uses. Each test starts new interpreters, because those of the fork server have everything."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from pathlib import Path

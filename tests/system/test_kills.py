@@ -1,7 +1,5 @@
 """Processes that are killed, stopped or terminated: the run continues, and its log says what is lost."""
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

@@ -3,8 +3,6 @@
 `tests.system.ledger` explains how, and has the commands that repeat a seed.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """Peers as real processes that are killed, suspended or terminated: the others continue, and nothing hangs."""
 
-from __future__ import annotations
-
 import os
 import signal
 from collections import Counter

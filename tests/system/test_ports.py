@@ -1,7 +1,5 @@
 """Ports of plain training scripts: they differ by a few lines, and learn the same on several workers."""
 
-from __future__ import annotations
-
 import difflib
 import importlib.util
 import os
@@ -15,7 +13,7 @@ import torch
 import offbeat as ob
 from tests import ROOT
 from tests.support.cases import matrix_except
-from tests.support.runs import Processes, several_machines, wait_until
+from tests.support.runs import Processes, wait_until
 
 PORTS = ROOT / "examples" / "ports"
 LIMIT = 300.0
@@ -121,7 +119,6 @@ def test_three_workers_learn_the_same_although_one_is_killed(processes: Processe
 @pytest.mark.parametrize(
     ("port", "steps"), [(TEXT, [0, 200, 400, 599]), (DIFFUSION, [300, 600, 900, 1000])], ids=["text", "diffusion"]
 )
-@several_machines
 def test_a_port_saves_the_checkpoints_of_its_plain_script_although_the_main_worker_is_killed_and_a_guest_is_late(
     processes: Processes, port: Port, steps: list[int]
 ) -> None:

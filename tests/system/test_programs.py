@@ -1,7 +1,5 @@
 """Programs that people run, on real processes: TRL's command without a change, and a script for accelerate."""
 
-from __future__ import annotations
-
 import json
 import signal
 

@@ -7,7 +7,7 @@ import pytest
 
 from offbeat.cli.invitation import Invitation
 from tests import ROOT
-from tests.support.runs import several_machines, wait_until
+from tests.support.runs import wait_until
 
 peft, transformers = pytest.importorskip("peft"), pytest.importorskip("transformers")
 MODEL = "distilbert/distilgpt2"
@@ -23,7 +23,6 @@ def script(title):
     return re.search(rf'```python title="{title}"\n(.*?)```', (ROOT / "README.md").read_text("utf-8"), re.S)[1]
 
 
-@several_machines
 def test_two_pcs_fine_tune_a_pretrained_model_and_the_result_loads(processes, monkeypatch, capsys):
     try:
         transformers.AutoTokenizer.from_pretrained(MODEL)

@@ -1,7 +1,5 @@
 """The schedule of a launched script runs once, and a cut at worker 0 reaches all processes."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Runs on two machines, simulated by network namespaces: methods of all kinds survive a broken connection."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os
@@ -17,9 +15,8 @@ import offbeat as ob
 from offbeat.runtime.host import snapshot
 from tests.support.cases import matrix_except
 from tests.support.gate import Gate
-from tests.support.runs import TOKEN, Processes, Run, make_logger, several_machines, wait_until
+from tests.support.runs import TOKEN, Processes, Run, make_logger, wait_until
 
-pytestmark = several_machines
 METHODS = {
     "server": ob.methods.DanaZero(lr=0.05),
     "rounds": ob.methods.SGP(ob.SGD(0.2)),

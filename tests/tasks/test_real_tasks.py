@@ -1,7 +1,5 @@
 """Image, language and translation tasks: networks as in the papers, checked data files, repeatable gradients."""
 
-from __future__ import annotations
-
 import hashlib
 import math
 import pickle

@@ -1,7 +1,5 @@
 """Problems are pure functions, their gradients are those of autograd, and their data files are checked."""
 
-from __future__ import annotations
-
 import gzip
 import hashlib
 import pickle

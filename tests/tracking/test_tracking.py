@@ -1,7 +1,5 @@
 """Trackers get the figures of a run. If one fails, this is logged and does not affect the run or other trackers."""
 
-from __future__ import annotations
-
 import csv
 import json
 import logging

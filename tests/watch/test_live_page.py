@@ -1,7 +1,5 @@
 """The live page of a run, in a real browser."""
 
-from __future__ import annotations
-
 import json
 import os
 import re
@@ -29,7 +27,7 @@ def worker_pid(worker: int, parent: int) -> int:
         try:
             variables = (path / "environ").read_bytes().split(b"\0")
             is_child = int((path / "stat").read_text().rpartition(")")[2].split()[1]) == parent
-        except (OSError, ValueError):
+        except OSError, ValueError:
             continue
         if is_child and b"OFFBEAT_WORKER=%d" % worker in variables:
             return int(path.name)

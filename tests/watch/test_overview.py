@@ -1,7 +1,5 @@
 """A long trace is summed up in bounded memory, and no part of it is read twice."""
 
-from __future__ import annotations
-
 import json
 import os
 import pickle

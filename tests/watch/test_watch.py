@@ -1,7 +1,5 @@
 """Watching a run by the files in its folder: how they are read, what is computed from them, and access to the page."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import math

@@ -1,7 +1,5 @@
 """Keeps a machine from falling asleep while nobody uses it. Its screen may still turn off, and its lid still works."""
 
-from __future__ import annotations
-
 import contextlib
 import ctypes
 import os

@@ -3,8 +3,6 @@
 On Linux and macOS these processes are a process group, and on Windows a job object.
 """
 
-from __future__ import annotations
-
 import contextlib
 import ctypes
 import errno
@@ -105,7 +103,7 @@ class Child:
         try:
             with self._process.stdin as pipe:
                 pipe.write(data)
-        except (OSError, ValueError):  # the latter if the pipe was closed before
+        except OSError, ValueError:  # the latter if the pipe was closed before
             return False
         return True
 

@@ -1,7 +1,5 @@
 """The CPUs and the memory that a process may use, which can be less than those of the machine."""
 
-from __future__ import annotations
-
 import math
 import os
 import sys

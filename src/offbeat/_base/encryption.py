@@ -1,7 +1,5 @@
 """Whether connections to other machines are encrypted, and the settings of TLS for a run and for its page."""
 
-from __future__ import annotations
-
 import os
 import socket
 import ssl

@@ -1,7 +1,5 @@
 """Files that are written completely or not at all, and that survive a power cut."""
 
-from __future__ import annotations
-
 import os
 import stat
 import sys

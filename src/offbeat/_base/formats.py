@@ -4,8 +4,6 @@ The number rises when older versions of offbeat could not read the new format, o
 come first, in the same place in every version, so each version of offbeat can recognise all others.
 """
 
-from __future__ import annotations
-
 import re
 
 from .. import __version__

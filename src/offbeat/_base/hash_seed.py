@@ -3,8 +3,6 @@
 Python reads the variable when a process starts, so whatever starts a worker has to set it.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import re

@@ -1,7 +1,5 @@
 """The addresses of this machine's network interfaces. They are read from the system, so nothing is sent."""
 
-from __future__ import annotations
-
 import contextlib
 import socket
 import sys

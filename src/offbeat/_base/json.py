@@ -1,7 +1,5 @@
 """Standard JSON, which has no nan and no infinities: they are written as null, and read as nan."""
 
-from __future__ import annotations
-
 import json
 import math
 from collections.abc import Callable, Mapping

@@ -4,8 +4,6 @@ Python ends with status 1 after any exception, and so do the commands that may h
 So the script leaves a finer status in a file that its launcher has named.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os
@@ -68,7 +66,7 @@ class LastWords(NamedTuple):
             path.unlink()
             status, refusal = json.loads(content)
             return cls(Status(status), str(refusal))
-        except (OSError, ValueError, TypeError):
+        except OSError, ValueError, TypeError:
             return cls()
 
 

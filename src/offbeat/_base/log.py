@@ -5,8 +5,6 @@ library configure where their lines go. In a user's script, that is up to the us
 lines go to the standard error, by `Unconfigured`.
 """
 
-from __future__ import annotations
-
 import logging
 import re
 import sys

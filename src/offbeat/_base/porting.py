@@ -1,7 +1,5 @@
 """What to change in a script that was written for lockstep, and the errors by which such a script shows."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable
 

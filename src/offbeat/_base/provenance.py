@@ -1,7 +1,5 @@
 """Versions and hardware, to be recorded with measured figures."""
 
-from __future__ import annotations
-
 import os
 import platform
 import subprocess
@@ -29,7 +27,7 @@ def checkout(root: Path = ROOT) -> dict[str, str]:
         return {}
     try:
         commit, changes = git("rev-parse", "--short=8", "HEAD").strip(), git("status", "--porcelain", "src")
-    except (OSError, subprocess.SubprocessError):
+    except OSError, subprocess.SubprocessError:
         return {}
     return {"commit": f"{commit} with changes" if changes else commit}
 

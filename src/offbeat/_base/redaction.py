@@ -3,8 +3,6 @@
 Any argument of a script may be a key or a password, and its name does not tell. So no value of any argument is kept.
 """
 
-from __future__ import annotations
-
 import hashlib
 import re
 from collections.abc import Sequence

@@ -4,8 +4,6 @@ Many programs shuffle or split their data before a Trainer seeds anything. Each 
 prepare the same data, also after a restart.
 """
 
-from __future__ import annotations
-
 import contextlib
 import secrets
 from pathlib import Path

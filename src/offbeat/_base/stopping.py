@@ -6,8 +6,6 @@ connection as a request too, so it does not outlive its parent. Handlers of sign
 A child first sends a random word from its environment, so that no other program on the machine passes for it.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import secrets

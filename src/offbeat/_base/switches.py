@@ -1,7 +1,5 @@
 """Environment variables that turn something on or off."""
 
-from __future__ import annotations
-
 import os
 
 

@@ -4,8 +4,6 @@ The terminal, the pages and the summary all get these figures here. They are sum
 memory that does not grow with the length of the run.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field

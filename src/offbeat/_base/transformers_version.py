@@ -1,7 +1,5 @@
 """Which versions of transformers have a Trainer that offbeat can distribute. A launcher asks without importing it."""
 
-from __future__ import annotations
-
 import re
 
 OLDEST = (5, 6)

@@ -1,7 +1,5 @@
 """What offbeat needs of Windows beyond Python's library: job objects, pipes that do not block, and private files."""
 
-from __future__ import annotations
-
 import sys
 
 assert sys.platform == "win32"

@@ -1,7 +1,5 @@
 """Tells whether this Linux runs inside of Windows, whose driver then has the GPUs."""
 
-from __future__ import annotations
-
 import platform
 import sys
 

@@ -1,18 +1,13 @@
 """`BestModel`: which of the models that an engine has kept is the best one to return to."""
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass
-from typing import Generic, TypeVar
 
 from .watchdog import Watchdog
 
-T = TypeVar("T")
-
 
 @dataclass
-class BestModel(Generic[T]):
+class BestModel[T]:
     """Tracks the best model for a rollback. An engine names its models by a ``T``, such as the number of a snapshot,
     and must keep `best` and `candidate`.
 

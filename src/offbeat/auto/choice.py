@@ -1,7 +1,5 @@
 """`Automatic`: what a run does if no method is named."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
 
 from ..core.descent import Rule

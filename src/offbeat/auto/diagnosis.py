@@ -1,7 +1,5 @@
 """What to tell a user about a `Symptom` of the watchdog: what has happened, its likely cause, and the cure."""
 
-from __future__ import annotations
-
 from dataclasses import fields
 
 from ..core.groups import has_momentum

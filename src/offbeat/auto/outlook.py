@@ -4,8 +4,6 @@ It names no speed-up at the same loss. That depends on the recipe, and an estima
 too high. The planner's estimate serves only as a bound, to say that there will be none.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping
 

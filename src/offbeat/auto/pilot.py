@@ -1,7 +1,5 @@
 """`Pilot`: follows the gradients of a run, raises the alarm, and decides when an automatic run rolls back."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping
 from dataclasses import replace

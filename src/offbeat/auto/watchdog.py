@@ -11,8 +11,6 @@ trouble depends on what a healthy run may show, and the alarm comes only if the 
 - Weights that explode always count.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass, field

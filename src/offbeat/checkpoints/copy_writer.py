@@ -1,7 +1,5 @@
 """`CopyWriter`: writes a `RunCopy` into a folder from which ``offbeat launch --resume`` continues the run."""
 
-from __future__ import annotations
-
 import errno
 import logging
 import math

@@ -11,8 +11,6 @@ optimizer's step changes it, so it has no checksum, and is read once. Each tenso
 main memory need not have room for the whole state.
 """
 
-from __future__ import annotations
-
 import io
 import math
 import pickle
@@ -149,7 +147,7 @@ class CheckpointDraft:
         try:
             torch.save(tree_map(described, state, is_leaf=_is_long), file)
             torch.load(io.BytesIO(file.getbuffer()), "meta", weights_only=True)
-        except (pickle.PickleError, AttributeError, TypeError, RuntimeError):
+        except pickle.PickleError, AttributeError, TypeError, RuntimeError:
             raise ValueError("it has other things than numbers, text, tensors, and lists and dictionaries") from None
         self._tensors, self._paged, self._states[name] = tensors, paged, _as_tensor(file.getvalue())
 

@@ -5,8 +5,6 @@ a *line*, and the run may go back to any of them. A line ends with a step that i
 the main worker is done. Its checkpoints are of no use from then on.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Annotated, Literal
 

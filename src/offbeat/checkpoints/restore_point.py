@@ -4,8 +4,6 @@ That is the newest intact checkpoint, however old, since only a checkpoint has t
 host's model.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any, NamedTuple
 

@@ -6,8 +6,6 @@ momentum, begin anew when a copy is resumed. A peer adds what it has in common w
 momentum, but not the state of an optimizer: each step overwrites that, so it would have to be copied.
 """
 
-from __future__ import annotations
-
 import math
 import weakref
 from collections import deque

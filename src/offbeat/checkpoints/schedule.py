@@ -1,7 +1,5 @@
 """When snapshots, checkpoints, moving averages and guests' copies are saved. All times are in seconds."""
 
-from __future__ import annotations
-
 import math
 from collections import deque
 from statistics import median

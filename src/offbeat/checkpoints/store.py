@@ -1,7 +1,5 @@
 """`CheckpointStore`: the main worker's checkpoints, as its host goes back to them, and reads them for its guests."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Collection
 from contextlib import suppress

@@ -4,8 +4,6 @@ A checkpoint must not delay a step. So parts leave only while the helpers comput
 has one part under way, which is so small that a move behind it would hardly wait.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """The command line. Modules that import torch are imported only with a command that needs them."""
 
-from __future__ import annotations
-
 import errno
 import gc
 import re

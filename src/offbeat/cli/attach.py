@@ -1,7 +1,5 @@
 """The command that watches a run from its folder."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass

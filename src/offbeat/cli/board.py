@@ -1,7 +1,5 @@
 """The status of a real run in the terminal: a headline, and one table with a line for each worker."""
 
-from __future__ import annotations
-
 import math
 import os
 import time

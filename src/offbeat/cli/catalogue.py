@@ -1,7 +1,5 @@
 """Commands that list what the library has: methods and tasks."""
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Sequence
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """The base class of commands, their exit statuses, and errors for bad input."""
 
-from __future__ import annotations
-
 import errno
 import signal
 import tempfile
@@ -28,9 +26,9 @@ OPTIONAL = {
 }
 """What pip must install for each optional package that a command imports."""
 
-T = TypeVar("T")
 POSITIONAL = "positional"
-Positional = Annotated[T, POSITIONAL]
+T = TypeVar("T")
+Positional = Annotated[T, POSITIONAL]  # the parser would not look into a `type` statement
 """A field of a command that is given by its place, without a flag."""
 
 

@@ -1,7 +1,5 @@
 """The command that compares methods, on a task or on a user's script."""
 
-from __future__ import annotations
-
 import math
 import os
 import re
@@ -11,7 +9,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
-from typing import Annotated, Any, ClassVar, Literal, Self, TypeVar
+from typing import Annotated, Any, ClassVar, Literal, Self
 
 from cyclopts import Parameter
 
@@ -56,7 +54,6 @@ SCRIPT_METHODS = "auto", "dana-zero", "gem", "slowmo", "pull-gossip", "all-reduc
 LINE_EVERY = 15.0
 """Seconds between two lines about the progress of a script's cell."""
 
-C = TypeVar("C", bound=Comparison)
 Keep = Callable[[Cell], int]
 """Stores a finished cell, and returns the number of cells that are done."""
 
@@ -235,7 +232,7 @@ def _as_begun(grid: Grid, folder: Path, argv: Sequence[str]) -> Grid:
     return replace(grid, methods=methods, lr=None, momentum=None, weight_decay=None)
 
 
-def _continued(planned: C, folder: Path) -> C:
+def _continued[C: Comparison](planned: C, folder: Path) -> C:
     """The ``planned`` comparison with the cells in ``folder``. Raises ``ValueError`` if that holds any other run."""
     if not holds_run(folder):
         return planned
@@ -250,7 +247,7 @@ def _continued(planned: C, folder: Path) -> C:
     return replace(planned, header=header, cells=earlier.cells)
 
 
-def _completed(comparison: C, folder: Path, run_missing: Callable[[Keep], None], cure: str) -> C:
+def _completed[C: Comparison](comparison: C, folder: Path, run_missing: Callable[[Keep], None], cure: str) -> C:
     """Run the cells that a ``comparison`` lacks, store each in ``folder``, and show the results. Returns them.
 
     After an interruption, the ``cure`` says how to go on.

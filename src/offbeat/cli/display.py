@@ -1,7 +1,5 @@
 """Output in the terminal: tables, progress, and the lines of scripts. Also writes the page of a run."""
 
-from __future__ import annotations
-
 import math
 import os
 import re

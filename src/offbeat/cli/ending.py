@@ -1,7 +1,5 @@
 """The last lines of a real run in the terminal, and the summary and the page that have its other figures."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Sequence
 from datetime import timedelta

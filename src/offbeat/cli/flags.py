@@ -1,7 +1,5 @@
 """The flags that several commands have, and the line between the flags of a command and those of a script."""
 
-from __future__ import annotations
-
 import re
 import sys
 from collections.abc import Callable, Sequence
@@ -93,7 +91,7 @@ def _script(command: Any, argv: Sequence[str]) -> tuple[Sequence[str], Sequence[
     ``python`` before it, which other launchers require, is dropped. It may also be an installed command, or after
     ``--trainer`` one that the user has yet to install.
     """
-    parts = (command, *all_methods(), *TASKS.values())
+    parts: tuple[Any, ...] = (command, *all_methods(), *TASKS.values())
     switches = {f.name.replace("_", "-") for part in parts for f in fields(part) if f.type in (bool, "bool")}
     before = flag = ""
     for i, word in enumerate(argv):

@@ -1,7 +1,5 @@
 """Runs the cells of a comparison or a study, and shows their progress."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Sequence
 
 from ..experiment import Cell, Grid, Key, run_grids

@@ -1,7 +1,5 @@
 """What a server prints when it starts: how others can join."""
 
-from __future__ import annotations
-
 import base64
 import contextlib
 import ipaddress

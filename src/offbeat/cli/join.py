@@ -1,7 +1,5 @@
 """The command that adds this machine to a run, by an invitation."""
 
-from __future__ import annotations
-
 import getpass
 import math
 import os
@@ -124,13 +122,11 @@ class JoinCommand(Command):
         from ..launcher.guest import GuestLauncher, HostFinder
         from ..launcher.local_run import LocalRun
         from ..launcher.supervisor import RunOutcome
-        from ..runtime.io.network import require_safe_loader
 
         with usage_errors():
             if not self.script:
                 raise ValueError("no script: give the one that the host trains, as in offbeat join train.py")
             _refuse_invitation_in(self.script)
-            require_safe_loader()
             own = [flag.strip().lstrip("-") for flag in self.may_differ.split(",")]
             command, variables = worker_command(self.script, self.trainer), {"OFFBEAT_PATIENCE": "inf"}
             variables["OFFBEAT_MAY_DIFFER"] = ",".join(own)

@@ -1,7 +1,5 @@
 """The command that starts all processes of a run."""
 
-from __future__ import annotations
-
 import os
 import sys
 from collections.abc import Sequence
@@ -23,7 +21,6 @@ from ..names import load, method_of, read
 from ..runtime.host import snapshot
 from ..runtime.host.archive import SNAPSHOTS
 from ..runtime.host.model_file import MODEL, unite_files
-from ..runtime.io.network import require_safe_loader
 from ..runtime.rendezvous import refuse_on_windows
 from ..runtime.shutdown import grace
 from ..shared_steps.choice import Wish
@@ -469,7 +466,6 @@ class LaunchCommand(Command):
             raise ValueError(
                 "--invite: give a script, as in offbeat launch --invite train.py; a task runs on this machine only"
             )
-        require_safe_loader()
         worker_command(self.script, self.trainer)
         Invitation.new(self.advertise, self.port)  # raises errors before any process starts
         resident = msgspec.json.encode(introduce(self.name, self.workers, self.script)).decode()

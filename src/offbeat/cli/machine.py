@@ -1,7 +1,5 @@
 """This machine in a run: the GPUs and the cores of each worker, and with an invitation its name and its program."""
 
-from __future__ import annotations
-
 import hashlib
 import math
 import os

@@ -1,7 +1,5 @@
 """``--on ray``: scripts and comparisons on a Ray cluster."""
 
-from __future__ import annotations
-
 import os
 import runpy
 import sys

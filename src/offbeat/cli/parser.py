@@ -5,8 +5,6 @@ as ``--method``. Their fields are flags without a prefix, unless two have the sa
 signature, which is made for each command line.
 """
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import MISSING, fields, is_dataclass

@@ -1,7 +1,5 @@
 """The commands by which the owner of a machine takes its GPUs back from a run, and returns them."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Sequence
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Commands that predict runs from the record of one: predict, advise."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from dataclasses import asdict, dataclass, fields

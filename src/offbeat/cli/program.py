@@ -1,7 +1,5 @@
 """The program of a worker: a script, a module, or with ``--trainer`` also an installed command."""
 
-from __future__ import annotations
-
 import contextlib
 import importlib.metadata
 import importlib.util

@@ -1,7 +1,5 @@
 """Commands that a user pastes into a shell on another machine, whose system is not known."""
 
-from __future__ import annotations
-
 import re
 import shlex
 import subprocess

@@ -1,7 +1,5 @@
 """The command that tests the claims of papers."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

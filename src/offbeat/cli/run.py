@@ -1,7 +1,5 @@
 """Commands that start a single process of a run: server and worker."""
 
-from __future__ import annotations
-
 import contextlib
 import gc
 import math

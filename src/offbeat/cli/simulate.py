@@ -1,7 +1,5 @@
 """Commands that start no real run: simulate, compare, replay, report."""
 
-from __future__ import annotations
-
 import math
 import os
 from collections.abc import Callable, Sequence

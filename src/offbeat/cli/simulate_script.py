@@ -1,7 +1,5 @@
 """Starts a user's script in a simulation, and tells whether a folder has the results of that same simulation."""
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 import importlib

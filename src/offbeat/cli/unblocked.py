@@ -1,7 +1,5 @@
 """Output that never blocks. A server must keep running if its terminal is paused, or its log's disk hangs."""
 
-from __future__ import annotations
-
 import io
 import os
 import sys
@@ -121,6 +119,6 @@ def _unblocked(stream: TextIO) -> TextIO:
     try:
         stream.flush()
         raw = Unblocked(stream.fileno())
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return stream
     return io.TextIOWrapper(raw, stream.encoding, "backslashreplace", line_buffering=True)  # type: ignore[type-var]

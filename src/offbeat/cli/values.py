@@ -1,7 +1,5 @@
 """Makes the value of a flag from its words. Values other than numbers and text are written as in Python."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from contextlib import suppress
 from enum import Enum

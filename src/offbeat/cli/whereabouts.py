@@ -1,7 +1,5 @@
 """`Whereabouts`: lets the guests of a run find its host after the host's address has changed."""
 
-from __future__ import annotations
-
 import contextlib
 import time
 from typing import TYPE_CHECKING, Self

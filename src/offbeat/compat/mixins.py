@@ -1,14 +1,9 @@
 """`extend`: overrides methods of one object of another library, such as a script's trainer."""
 
-from __future__ import annotations
-
 import sys
-from typing import TypeVar
-
-T = TypeVar("T")
 
 
-def extend(instance: T, mixin: type) -> T:
+def extend[T](instance: T, mixin: type) -> T:
     """Put the class ``mixin`` before that of ``instance``, unless it is there, as ``fully_shard`` does with a module.
 
     Each name in the mixin must override one of that class, unless it is listed in the mixin's ``__added__``. Otherwise this

@@ -1,7 +1,5 @@
 """All attributes of other libraries that offbeat replaces for a whole process. Only `replace` does so."""
 
-from __future__ import annotations
-
 import pkgutil
 import sys
 from collections.abc import Callable
@@ -18,9 +16,10 @@ class Patch(NamedTuple):
     versions: str  # of the library, from the oldest that is supported to the newest that is tested
     purpose: str  # follows "so that"
     is_undone: bool = False  # when the worker leaves; else it lasts as long as the process
+    is_optional: bool = False  # later versions have neither the attributes nor others in their place
 
 
-TORCH, ACCELERATE, TRANSFORMERS, PYTHON = "2.6 to 2.13", "1.10 to 1.15", "5.6 to 5.24", "3.11 to 3.13"
+TORCH, ACCELERATE, TRANSFORMERS, PYTHON = "2.10 to 2.16", "1.10 to 1.16", "5.6 to 5.27", "3.14 to 3.15"
 
 COLLECTIVES = Patch(
     "torch.distributed:ProcessGroup",
@@ -72,7 +71,7 @@ TRAINER = Patch(
 EXIT = Patch("sys", ("exit",), PYTHON, "the run learns the status with which a script ends", is_undone=True)
 QUIT = Patch("_sitebuiltins:Quitter", ("__call__",), PYTHON, "it does so for `exit()` and `quit()`", is_undone=True)
 
-SAFETENSORS, OWN_FILES = "0.4 to 0.8", "the user's files are the main worker's"
+SAFETENSORS, OWN_FILES = "0.5 to 0.8", "the user's files are the main worker's"
 OS_CALLS = (
     "open stat lstat access chmod utime truncate link symlink remove unlink rename replace mkdir rmdir listdir scandir"
 )
@@ -86,7 +85,7 @@ FILES = (
     Patch("tarfile", ("bltn_open",), PYTHON, OWN_FILES),
     Patch("bz2", ("_builtin_open",), PYTHON, OWN_FILES),
     Patch("torch", ("save", "load"), TORCH, OWN_FILES),
-    Patch("torch.jit", ("load",), TORCH, OWN_FILES),
+    Patch("torch.jit", ("load",), "2.10 to 2.15", OWN_FILES, is_optional=True),
     Patch("torch.jit:RecursiveScriptModule", ("save",), TORCH, OWN_FILES),
     Patch("safetensors", ("safe_open",), SAFETENSORS, OWN_FILES),
     Patch("safetensors.torch", ("serialize_file", "safe_open"), SAFETENSORS, OWN_FILES),
@@ -120,12 +119,12 @@ def replace(patch: Patch, replacement_for: Callable[[str, Any], Any]) -> list[Re
     assert patch in PATCHES
     try:
         owner = pkgutil.resolve_name(patch.target)
-    except (ImportError, AttributeError):
+    except ImportError, AttributeError:
         owner = None
     done = []
     for entry in patch.names:
         names = [name for name in entry.split("|") if owner is not None and hasattr(owner, name)]
-        if not names:
+        if not names and not patch.is_optional:
             _warn(patch, entry.partition("|")[0])
         for name in names:
             original = getattr(owner, name)

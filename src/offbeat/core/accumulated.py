@@ -1,7 +1,5 @@
 """`Accumulated`: a problem whose steps consist of several micro-batches."""
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass
 from typing import Any

@@ -17,8 +17,6 @@ That is the *full* rule, of ``--adapt``. With a server it can harm a script that
 method that damps only squares beta1, and one that adds the steps only lowers the rate. `benchmarks/adapt.py` measures both.
 """
 
-from __future__ import annotations
-
 import math
 from typing import Literal
 

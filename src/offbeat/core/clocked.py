@@ -1,7 +1,5 @@
 """The kind of server method whose workers decide by their own clock when a round ends."""
 
-from __future__ import annotations
-
 import math
 from abc import abstractmethod
 from collections.abc import Callable, Mapping

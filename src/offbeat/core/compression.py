@@ -1,7 +1,5 @@
 """Codecs that compress vectors for messages, and their use on large vectors, one chunk after the other."""
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass

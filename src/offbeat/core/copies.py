@@ -1,22 +1,19 @@
 """`copy_of`: a minibatch for a pass that does not count, since a script may change its input."""
 
-from __future__ import annotations
-
 import sys
 from collections import OrderedDict, defaultdict, deque
 from contextlib import suppress
 from enum import Enum
 from types import MemberDescriptorType, SimpleNamespace
-from typing import Any, TypeVar
+from typing import Any
 
 import torch
 from torch import Tensor, nn
 
-T = TypeVar("T")
 BASES: tuple[Any, ...] = OrderedDict, defaultdict, dict, list, deque, set, SimpleNamespace, object
 
 
-def copy_of(data: T) -> T:
+def copy_of[T](data: T) -> T:
     """A deep copy of a loader's ``data``, in which a tensor has only its own elements. It calls no code of the script's
     classes, and never fails: what it cannot copy, such as a file, is shared."""
     with torch._C.DisableTorchFunctionSubclass():

@@ -5,8 +5,6 @@ is pure: it returns the new state and the new parameters, and never changes its 
 rate counts the steps that this state has taken, from 0.
 """
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from dataclasses import KW_ONLY, dataclass, replace
 from typing import Any, NamedTuple, Self

@@ -5,8 +5,6 @@ ones. Tensors go by their place in the state, as in ``slow.u``, because the stat
 fields than that of the method's rule. Nothing here copies a tensor.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from itertools import count
 from typing import Any

@@ -8,8 +8,6 @@ A server method declares the number of its ``fragments``, and whether its worker
 default fragmentation is `Contiguous`, because it fits every model.
 """
 
-from __future__ import annotations
-
 import math
 from abc import ABC, abstractmethod
 from collections.abc import Iterable, Sequence

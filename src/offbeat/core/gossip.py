@@ -7,8 +7,6 @@ topology from the next round on. A new worker starts from the model of a running
 left, new ones start from the model of the last one, also through `welcome`; the rest of its state may be lost.
 """
 
-from __future__ import annotations
-
 from abc import abstractmethod
 from collections.abc import Mapping, Sequence
 from dataclasses import KW_ONLY, dataclass

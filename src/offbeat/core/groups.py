@@ -1,7 +1,5 @@
 """Parameter groups: a descent rule whose settings differ between parts of the model, and its settings as numbers."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from typing import Any, NamedTuple, Self

@@ -1,8 +1,6 @@
 """The largest value of each size that a user can give, far above real use. A slip of the finger is then refused at once,
 before it takes memory or time. The manual has the same table, in ``docs/guide/resources.md``."""
 
-from __future__ import annotations
-
 LIMITS = {
     1_000: ("layers", "heads", "jobs", "seeds", "processes"),
     10_000: (

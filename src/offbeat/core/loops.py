@@ -6,8 +6,6 @@ nodes may change a node's state. A loop therefore reads the state after the answ
 a gradient, none of its variables refers to an earlier gradient or message, whose memory is then free.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Generator, Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from functools import singledispatch
@@ -111,7 +109,7 @@ class EndRound(NamedTuple):
 
 
 Request = Gradient | Begin | Ask | Post | Collect | Send | Recv | Inbox | Reduce | StepFits | EndRound
-Loop = Generator[Request, Any, None]
+Loop = Generator[Request, Any]
 
 
 @dataclass

@@ -6,8 +6,6 @@ which parameters it sends to workers (ASGD, NAG-ASGD, LWP, DANA, Adam): each of 
 correction works with every `Master`. The combinations that appear in papers have the papers' names.
 """
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from collections.abc import Callable
 from dataclasses import KW_ONLY, dataclass

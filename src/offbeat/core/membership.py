@@ -10,11 +10,9 @@ The simulator and the coordinator of a real run both use this code. It guarantee
   members then no longer count.
 """
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Sequence
-from typing import Generic, Protocol, TypeVar
+from typing import Protocol
 
 from .gossip import PairGossipMethod, PushGossipMethod
 from .method import Method
@@ -33,10 +31,7 @@ class Participant(Protocol):
     """The round that the peer is in."""
 
 
-P = TypeVar("P", bound=Participant)
-
-
-class Membership(ABC, Generic[P]):
+class Membership[P: Participant](ABC):
     """The members and the newcomers of a run. `membership` returns the right kind for a method."""
 
     def __init__(self) -> None:
@@ -110,7 +105,7 @@ class Membership(ABC, Generic[P]):
         return self.participants[min(self.participants)] if self.participants else None
 
 
-class FreeMembership(Membership[P]):
+class FreeMembership[P: Participant](Membership[P]):
     """For peers that never wait for each other. The present members count as the members of every round."""
 
     def __init__(self) -> None:
@@ -151,7 +146,7 @@ class FreeMembership(Membership[P]):
         return newcomers
 
 
-class RoundMembership(Membership[P]):
+class RoundMembership[P: Participant](Membership[P]):
     """For peers that proceed in rounds. The members of a round are fixed as soon as a peer asks for them."""
 
     PAST_VIEWS = 16
@@ -217,7 +212,7 @@ class RoundMembership(Membership[P]):
         del self._views[: max(0, past - self.PAST_VIEWS)]
 
 
-def membership(method: Method) -> Membership[P]:
+def membership[P: Participant](method: Method) -> Membership[P]:
     """A new `RoundMembership` for ``method``, or a `FreeMembership` if its peers never wait for each other."""
     if isinstance(method, PushGossipMethod | PairGossipMethod):
         return FreeMembership()

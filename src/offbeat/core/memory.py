@@ -1,14 +1,10 @@
 """Recognises a device's lack of memory, and reads tensors despite it."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
-from typing import TypeVar
 
 import torch
 from torch import Tensor
 
-T = TypeVar("T")
 Fetch = Callable[[Tensor], Tensor]
 """Returns a tensor on the device where it is to be read."""
 
@@ -19,7 +15,7 @@ def is_out_of_memory(error: BaseException | None) -> bool:
     return is_plain or isinstance(error, torch.OutOfMemoryError)
 
 
-def read_even_if_full(read: Callable[[Fetch], T]) -> T:
+def read_even_if_full[T](read: Callable[[Fetch], T]) -> T:
     """The result of ``read``, which passes each tensor through the function that it gets, and has no side effects.
 
     It runs on the tensors' own devices. If one of those is full, it runs again on copies in main memory. A worker reads its

@@ -1,7 +1,5 @@
 """How a server merges the updates of several workers into one."""
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from dataclasses import dataclass
 from typing import NamedTuple

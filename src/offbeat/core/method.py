@@ -9,8 +9,6 @@ In the signatures ``w`` is a worker's state, ``s`` the state that a server share
 state that it keeps for one worker. [d] marks a vector with one element for each parameter of the model.
 """
 
-from __future__ import annotations
-
 import math
 import re
 from abc import ABC, abstractmethod

@@ -7,8 +7,6 @@ during a period, and a slow state, which changes at each average. The inner meth
 each worker takes as many steps as fit.
 """
 
-from __future__ import annotations
-
 import math
 from abc import abstractmethod
 from dataclasses import KW_ONLY, dataclass, fields

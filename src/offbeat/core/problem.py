@@ -1,7 +1,5 @@
 """The interface of what is trained: first parameters, stochastic gradients and an evaluation, on one flat vector."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from types import MappingProxyType

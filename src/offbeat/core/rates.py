@@ -1,9 +1,6 @@
 """Reading and replacing a method's learning rate and rule, and a learning rate that can change during a run."""
 
-from __future__ import annotations
-
 from dataclasses import fields, replace
-from typing import TypeVar
 
 from torch import Tensor
 
@@ -11,8 +8,6 @@ from .descent import Rule
 from .method import GradientServer, Method
 from .schedule import Rate, Schedule
 from .values import ByWorkers, replaced
-
-M = TypeVar("M", bound=Method)
 
 
 class Dial(Schedule):
@@ -63,7 +58,7 @@ def dial_of(method: Method) -> Dial | None:
     return None if lr is None or isinstance(lr, Schedule) else Dial(lr)
 
 
-def with_rate(method: M, lr: Rate) -> M:
+def with_rate[M: Method](method: M, lr: Rate) -> M:
     """A copy of ``method`` with ``lr`` in place of its `rate_of`."""
     if not (name := _rate_field(method)):
         return method
@@ -96,6 +91,6 @@ def with_rule(method: Method, rule: Rule) -> Method | None:
     return method.for_rule(rule)
 
 
-def among(method: M, workers: int) -> M:
+def among[M: Method](method: M, workers: int) -> M:
     """``method`` with each `ByWorkers` replaced by its value for this number of ``workers``."""
     return replaced(method, ByWorkers, lambda lr: lr.among(workers))

@@ -3,8 +3,6 @@
 The simulator and the coordinator of a real run both use this code. It has no clock: callers pass the time in seconds.
 """
 
-from __future__ import annotations
-
 import math
 from collections import deque
 from collections.abc import Collection

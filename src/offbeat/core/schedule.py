@@ -8,8 +8,6 @@ step.
     0.1 * Warmup(500) * MultiStep((8000, 12000), factor=0.1)
 """
 
-from __future__ import annotations
-
 import math
 from abc import ABC, abstractmethod
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Seeds that depend only on given numbers, such as the worker and the step."""
 
-from __future__ import annotations
-
 _MASK = (1 << 64) - 1
 
 

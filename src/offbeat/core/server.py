@@ -4,8 +4,6 @@ The simulator, the host of a real run, a script that runs alone and the replay o
 makes sure that no two calls overlap.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field

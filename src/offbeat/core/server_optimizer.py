@@ -10,14 +10,12 @@ So every method keeps its own idea: DANA has a first moment for each worker and 
 measures the gap in steps of Adam.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from copy import copy
 from dataclasses import KW_ONLY, dataclass, fields, replace
 from itertools import pairwise
-from typing import Any, NamedTuple, TypeVar, cast
+from typing import Any, NamedTuple, cast
 
 import torch
 from torch import Tensor
@@ -29,7 +27,6 @@ from .method import Combining, GradientServer, Message, Method, only_sends_gradi
 from .schedule import rate
 from .values import require, require_count, require_kind
 
-M = TypeVar("M", bound=Method)
 Numbers = float | Tensor
 """A float for all parameters, or a vector [d] with one for each."""
 Spans = Sequence[tuple[int, int]]
@@ -249,7 +246,7 @@ def server_rule(method: Method) -> Rule | None:
     return next((server_rule(part) for part in parts if isinstance(part, Method)), None)
 
 
-def with_server_rule(method: M, rule: Rule) -> M:
+def with_server_rule[M: Method](method: M, rule: Rule) -> M:
     """``method`` with ``rule`` as its `server_rule`, for which it is put into a `ServerOptimizer` if necessary.
 
     Raises ``ValueError`` if the method cannot use ``rule``; the message names one that can.
@@ -289,7 +286,7 @@ def _require_unset(method: GradientServer, rule: Grouped) -> None:
             )
 
 
-def served_with(method: M, rule: Rule | None) -> M:
+def served_with[M: Method](method: M, rule: Rule | None) -> M:
     """`with_server_rule` if there is a ``rule`` and it fits; else ``method`` as it is. Workers report a mismatch."""
     try:
         return method if rule is None else with_server_rule(method, rule)

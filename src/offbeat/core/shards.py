@@ -1,7 +1,5 @@
 """Server methods for a worker with several ranks, where each rank talks to a server that holds a share of the model."""
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from copy import copy
 from typing import Any, Self

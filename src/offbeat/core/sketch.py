@@ -1,7 +1,5 @@
 """Sketches: short summaries of vectors, by signed sums, which roughly preserve lengths and angles."""
 
-from __future__ import annotations
-
 from functools import lru_cache, singledispatch
 
 import torch

@@ -6,8 +6,6 @@ and `Topology.spectral_gap` measures how fast they mix. Members are the living n
 formed again from the new members, except for a fixed `Graph`, which keeps the edges between living nodes.
 """
 
-from __future__ import annotations
-
 import math
 from abc import ABC, abstractmethod
 from collections.abc import Mapping

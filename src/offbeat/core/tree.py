@@ -1,7 +1,5 @@
 """Trees of tensors. A tree is a tensor, or a tuple, NamedTuple or mapping of trees. States and messages are trees."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable, Iterator, Mapping
 from functools import lru_cache

@@ -3,8 +3,6 @@
 They differ if a script takes one step for several minibatches, or if machines have different batch sizes.
 """
 
-from __future__ import annotations
-
 from typing import NamedTuple, NewType
 
 Minibatches = NewType("Minibatches", int)

@@ -4,8 +4,6 @@ Methods, schedules, problems and clusters are values. Their ``repr`` is a Python
 `parse` reads it without running any other code, so that traces from unknown sources can be opened safely.
 """
 
-from __future__ import annotations
-
 import ast
 import difflib
 import inspect
@@ -15,13 +13,12 @@ import threading
 import warnings
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import fields, is_dataclass, replace
-from typing import Any, NoReturn, TypeVar
+from typing import Any, NoReturn
 
 from .limits import count_defect
+from .signatures import signature_of
 
-T = TypeVar("T")
-
-_PARSER_LOCK = threading.Lock()  # the parser of Python 3.11 sometimes fails if two threads use it at once
+_PARSER_LOCK = threading.Lock()  # `catch_warnings` changes the filters of all threads
 
 
 class ByWorkers(float):
@@ -64,7 +61,7 @@ class ByWorkers(float):
         return ByWorkers, (float(self), self.workers)
 
 
-def replaced(value: T, kind: type, change: Callable[[Any], Any]) -> T:
+def replaced[T](value: T, kind: type, change: Callable[[Any], Any]) -> T:
     """``value`` with ``change(part)`` for each field of class ``kind``, at any depth; itself if it has none."""
     if isinstance(value, kind):
         return change(value)  # type: ignore[no-any-return]
@@ -167,7 +164,7 @@ def parse(text: str, names: Mapping[str, Callable[..., Any]]) -> Any:
         raise ValueError(f"cannot read the value {short!r}: {error.msg}") from None
     except (TypeError, ArithmeticError) as error:  # wrong arguments for a constructor
         raise ValueError(f"cannot read the value {short!r}: {error}") from None
-    except (RecursionError, MemoryError):
+    except RecursionError, MemoryError:
         raise ValueError(f"cannot read the value {text[:40]!r}...: it is nested too deeply") from None
 
 
@@ -183,7 +180,7 @@ def _shortened(text: str) -> str:
 def _check_arguments(name: str, make: Callable[..., Any], args: list[Any], keywords: dict[str, Any]) -> None:
     """Raise a ``TypeError`` that lists the arguments of the constructor ``make``, if these do not fit them."""
     try:
-        signature = inspect.signature(make)
+        signature = signature_of(make)
     except ValueError:  # a built-in type has none
         return
     try:

@@ -1,7 +1,5 @@
 """Base classes for server methods that wrap another one. They delegate all handlers that a subclass does not define."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
 from typing import Any, Self
 

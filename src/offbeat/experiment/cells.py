@@ -1,7 +1,5 @@
 """A cell is one run of a comparison, on a task or on a script."""
 
-from __future__ import annotations
-
 import hashlib
 import re
 from collections import Counter

@@ -1,7 +1,5 @@
 """The results of a comparison: its cells, their metrics over seeds, and whether a stored one can be continued."""
 
-from __future__ import annotations
-
 import json
 import math
 from collections.abc import Mapping, Sequence

@@ -1,7 +1,5 @@
 """`Excerpt`: stands for a trace that is too long for the memory, in the summary and on the page of its run."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from pathlib import Path

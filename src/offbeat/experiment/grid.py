@@ -1,8 +1,5 @@
 """Grids of runs: each method with each number of workers and each seed, on one task, with equally many gradients."""
 
-from __future__ import annotations
-
-import inspect
 from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass, fields, is_dataclass, replace
 from functools import cached_property, wraps
@@ -16,6 +13,7 @@ from ..core.problem import Point, Problem, is_batched
 from ..core.rates import local_rule
 from ..core.schedule import Rate, Warmup
 from ..core.server_optimizer import server_rule
+from ..core.signatures import signature_of
 from ..core.values import refuse, require, require_count
 from ..methods import AsyncAdam, find
 from ..names import constructor, names, read
@@ -263,7 +261,7 @@ def _entry(entry: str | Method | tuple[str, Method]) -> tuple[str, type[Method],
 
     @wraps(constructor(cls), updated=())
     def settings(*args: Any, **kwargs: Any) -> dict[str, Any]:
-        return dict(inspect.signature(settings).bind_partial(*args, **kwargs).arguments)
+        return dict(signature_of(settings).bind_partial(*args, **kwargs).arguments)
 
     given = read(f"{cls.__name__}({rest}", {**names(), cls.__name__: settings}) if bracket else {}
     return cls.name + bracket + rest, cls, given

@@ -1,7 +1,5 @@
 """Runs the cells of grids, in this process or in several."""
 
-from __future__ import annotations
-
 import os
 import signal
 import threading

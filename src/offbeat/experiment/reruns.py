@@ -1,7 +1,5 @@
 """Repeats runs from their traces."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

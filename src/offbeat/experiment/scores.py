@@ -1,7 +1,5 @@
 """How a comparison judges the runs of a script: by its evaluations, by lines of its output, or by its training loss."""
 
-from __future__ import annotations
-
 import math
 import re
 from bisect import bisect_left

@@ -1,7 +1,5 @@
 """Runs the cells that the comparison of a script lacks, each in a process of its own."""
 
-from __future__ import annotations
-
 import math
 import re
 import shutil

@@ -1,7 +1,5 @@
 """The comparison of methods on a user's script: how each row compares with the script alone."""
 
-from __future__ import annotations
-
 import math
 import statistics
 from collections.abc import Mapping

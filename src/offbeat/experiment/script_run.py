@@ -1,7 +1,5 @@
 """The simulation of a user's script, in a process of its own: see `replica.simulated` for what happens in there."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import shutil

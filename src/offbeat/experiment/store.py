@@ -1,7 +1,5 @@
 """The folder of a comparison: ``comparison.json`` with its header and its cells, and a trace for each cell."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """The metrics of a run as text, for tables and messages."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping
 

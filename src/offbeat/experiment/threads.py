@@ -1,7 +1,5 @@
 """Sets the number of threads that torch uses."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 

@@ -1,7 +1,5 @@
 """The search for a learning rate, which is the same for every method and sees only validation data."""
 
-from __future__ import annotations
-
 import contextlib
 import math
 import sys

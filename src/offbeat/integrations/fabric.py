@@ -5,8 +5,6 @@
 It comes from ``lightning``, unless the script has imported or installed only ``lightning_fabric``.
 """
 
-from __future__ import annotations
-
 import sys
 from importlib import import_module
 from importlib.util import find_spec
@@ -44,7 +42,8 @@ class Fabric(FabricBase):
 
     def __init__(self, *, rendezvous: Rendezvous | None = None, **kwargs: Any) -> None:
         self._offbeat = process_of(rendezvous or Rendezvous.read())
-        super().__init__(**{"devices": 1} | kwargs)
+        kwargs.setdefault("devices", 1)
+        super().__init__(**kwargs)
         if hasattr(self.strategy, "parallel_devices"):
             raise ValueError(
                 f"this Fabric has a {type(self.strategy).__name__}, which would keep its processes in lockstep: leave "

@@ -12,8 +12,6 @@
 The training loop creates an `offbeat.Replica`, as a script does.
 """
 
-from __future__ import annotations
-
 import contextlib
 import math
 import os

@@ -1,7 +1,5 @@
 """What the integrations of all Trainers share: how their worker joins, and its steps of an epoch."""
 
-from __future__ import annotations
-
 import math
 import os
 import re

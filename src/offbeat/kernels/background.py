@@ -4,8 +4,6 @@ It does one `BackgroundJob` after the other, each in short steps. Between two st
 change while a step reads them.
 """
 
-from __future__ import annotations
-
 import atexit
 import os
 import threading

@@ -5,11 +5,9 @@ such as an encoder, stays in a few scratch blocks that fit into the processor's 
 computed by torch, after the calls that it depends on.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Sequence
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 import torch
 from torch import Tensor
@@ -23,8 +21,6 @@ from .fusion import TYPES, Loop
 
 ROWS = 8
 """Rows in a batch. More need the GIL less often, but the memory that they write to has left the cache."""
-
-T = TypeVar("T")
 
 
 class BlockRow(NamedTuple):
@@ -44,7 +40,7 @@ def computed(rows: Sequence[BlockRow]) -> list[list[Tensor]]:
     return results
 
 
-def each_row(row: Callable[[int], BlockRow], count: int, use: Callable[..., T]) -> Iterator[T]:
+def each_row[T](row: Callable[[int], BlockRow], count: int, use: Callable[..., T]) -> Iterator[T]:
     """For each k below ``count``, compute ``row(k)``, and yield ``use`` of its wanted numbers. Idle cores take part."""
 
     def of_batch(number: int) -> list[T]:

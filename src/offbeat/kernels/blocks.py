@@ -8,8 +8,6 @@ transit, stays intact.
 Blocks are in main memory, and are computed there (`batch`). `devices` has what an accelerator does instead.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from typing import Any, NamedTuple

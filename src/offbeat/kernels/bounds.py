@@ -4,8 +4,6 @@ A vector that has bounds is finite, so a server can check a new state without co
 the result of an operation that has no rule here, and of any operation that may overflow or give NaN.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any, NamedTuple

@@ -5,8 +5,6 @@ receivers get the bytes of one sender. Quantized numbers are decoded by the loop
 `compiler.codec_kernels` imports this module.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 import numpy as np

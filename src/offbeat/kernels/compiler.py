@@ -8,19 +8,15 @@ own back end, llvmlite. That takes milliseconds where numba takes seconds with t
 the middle of a run does not stall it. Neither library is imported before a model needs it.
 """
 
-from __future__ import annotations
-
 import ctypes
 import importlib
 import logging
 import threading
 from array import array
 from collections.abc import Callable, Sequence
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 from .fusion import Loop, source
-
-T = TypeVar("T")
 
 _RUN = """
 define i64 @run(ptr %calls) {
@@ -175,7 +171,7 @@ def prepare(with_codecs: bool) -> None:
 _results: dict[str, Any] = {}
 
 
-def _loaded(name: str, load: Callable[[], T]) -> T | None:
+def _loaded[T](name: str, load: Callable[[], T]) -> T | None:
     """The result of ``load``, which is called once even if several threads ask. None, with a warning, if it fails."""
     if name in _results:
         return cast("T | None", _results[name])

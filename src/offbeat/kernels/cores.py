@@ -5,14 +5,11 @@ torch releases the GIL during an operation. Threads work in batches. Between two
 a result, no other thread touches a block.
 """
 
-from __future__ import annotations
-
 import contextlib
 import threading
 from collections import deque
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor, wait
-from typing import TypeVar
 
 import torch
 
@@ -24,8 +21,6 @@ BATCH = 2
 """Pieces of work in a batch for each thread. More keep the threads busier, and take more memory."""
 MIN_BLOCK = 1 << 15
 """Elements of the smallest block that is worth another thread."""
-
-T = TypeVar("T")
 
 
 def _one() -> int:
@@ -45,7 +40,7 @@ class _Thread(threading.local):
 _thread = _Thread()
 
 
-def together(work: Callable[[int], T], count: int) -> Iterator[T]:
+def together[T](work: Callable[[int], T], count: int) -> Iterator[T]:
     """Yield ``work(0)``, ..., ``work(count - 1)``, each the work on one block. Other threads may compute ahead."""
     start = 0
     while start < count:
@@ -65,7 +60,7 @@ def _threads() -> int:
     return max(1, min(MAX_THREADS, available() // torch.get_num_threads()))  # an operation may have threads of its own
 
 
-def _batch(work: Callable[[int], T], indices: range, threads: int) -> dict[int, T]:
+def _batch[T](work: Callable[[int], T], indices: range, threads: int) -> dict[int, T]:
     """The results by index. The calling thread takes part, so the batch ends even if no other one begins."""
     due, results = deque(indices), dict[int, T]()
 

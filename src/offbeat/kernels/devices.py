@@ -6,8 +6,6 @@ previous one. torch reuses pinned memory for the next piece, but not before its 
 can be pinned, ordinary memory takes its place, and the copies block.
 """
 
-from __future__ import annotations
-
 import logging
 import threading
 from abc import ABC, abstractmethod

@@ -3,8 +3,6 @@
 The script waits for both in each round. With torch, the Python around each block would take as long as the copy.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections.abc import Callable, Iterator, Sequence
 from itertools import pairwise

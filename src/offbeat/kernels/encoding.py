@@ -1,7 +1,5 @@
 """Codecs and sketches of a `Vector`. Like its other operations, encoding and decoding are recorded and computed later."""
 
-from __future__ import annotations
-
 import math
 from bisect import bisect_right
 from collections.abc import Callable

@@ -8,8 +8,6 @@ different processors.
 A loop also decodes the quantized messages that it uses, so that their numbers never pass through memory.
 """
 
-from __future__ import annotations
-
 import math
 import struct
 from collections.abc import Callable, Mapping, Sequence

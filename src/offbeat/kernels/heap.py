@@ -1,7 +1,5 @@
 """The heap of glibc, which keeps the memory of dropped tensors if smaller objects lie between them."""
 
-from __future__ import annotations
-
 import ctypes
 import sys
 

@@ -5,8 +5,6 @@ The script may change its tensors, but a vector must not change. So the vector o
 Usually there are none. The exception is the *resident* vector, which is an alias of the tensors and changes with them.
 """
 
-from __future__ import annotations
-
 import weakref
 from bisect import bisect_right
 from collections.abc import Callable, Iterable, Iterator, Sequence

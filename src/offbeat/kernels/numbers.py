@@ -1,7 +1,5 @@
 """What the kernels of `codecs` and `tiles` have in common."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable
 from functools import cache

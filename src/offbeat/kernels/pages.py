@@ -7,8 +7,6 @@ On Linux a forked child, such as a worker of a ``DataLoader``, finds zeros in th
 pages of each block that is rewritten, and so a second copy of the state. A script must get only copies of it.
 """
 
-from __future__ import annotations
-
 import contextlib
 import mmap
 import sys

@@ -10,8 +10,6 @@ rounding error, which takes half a copy of the model, and adds it to the next re
 update. The thresholds double the variance of the rounding error in ``model.pt``. Snapshots are not rounded.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator, Sequence
 from functools import cache, partial

@@ -4,8 +4,6 @@ Each call works on one tile, which stays in the processor's cache between its pa
 imports this module.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 import numpy as np

@@ -5,8 +5,6 @@ recorded, and take no memory. The engine then computes all results together, blo
 operations that the handler called, compiled if the vector is large. Sums are taken block by block. For any other operation, a vector is first copied into an ordinary tensor.
 """
 
-from __future__ import annotations
-
 import math
 import operator
 import weakref
@@ -14,7 +12,7 @@ from bisect import bisect_left
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import partial, reduce
 from itertools import accumulate, pairwise
-from typing import Any, TypeVar
+from typing import Any
 
 import torch
 from torch import Tensor
@@ -30,7 +28,6 @@ from .compiler import codec_kernels, compiler
 from .devices import DeviceTensor, Lender, Uploads
 from .fusion import COMPARISONS, TYPES, VECTOR, step_of
 
-T = TypeVar("T")
 aten: Any = torch.ops.aten
 MAX_DEPTH = 100
 """A vector is computed at once if it has more recorded operations in a row, because each costs stack frames."""
@@ -309,12 +306,12 @@ def _rows(vector: Vector) -> list[list[Block]]:
     return rows
 
 
-def peeked(work: Callable[..., T], *parts: Vector) -> Iterator[T]:
+def peeked[T](work: Callable[..., T], *parts: Vector) -> Iterator[T]:
     """For each k, yield ``work`` of the numbers of block k of all ``parts`` that have one. No block is stored."""
     return _peeked(work, [part.blocks for part in parts])
 
 
-def _peeked(work: Callable[..., T], columns: list[list[Block]]) -> Iterator[T]:
+def _peeked[T](work: Callable[..., T], columns: list[list[Block]]) -> Iterator[T]:
     count = max(map(len, columns), default=0)
     return each_row(lambda k: BlockRow(wanted=[blocks[k] for blocks in columns if k < len(blocks)]), count, work)
 
@@ -372,7 +369,7 @@ def _elementwise(func: Any, *args: Any, **kwargs: Any) -> Any:
             function = getattr(torch, func.overloadpacket.__name__)
             function(*nothing, **kwargs, out=like)
             _functions[func] = function, True
-        except (AttributeError, TypeError):
+        except AttributeError, TypeError:
             _functions[func] = func, False
     function, has_out = _functions[func]
     name, operation = func.overloadpacket.__name__, Operation(function, scalars, kwargs, like.dtype, has_out)

@@ -1,7 +1,5 @@
 """Visits to a server whose vectors are in blocks."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

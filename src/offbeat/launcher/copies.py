@@ -1,7 +1,5 @@
 """The copy of a run in a guest's folder, as the launchers see it. The guest's first worker writes it: see `RunCopy`."""
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 import shutil

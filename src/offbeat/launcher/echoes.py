@@ -1,7 +1,5 @@
 """`Echoes`: a worker's warning reaches its own terminal twice, in its output and as a notice of its host."""
 
-from __future__ import annotations
-
 import re
 from collections import deque
 from typing import Literal

@@ -1,7 +1,5 @@
 """The events that a `Supervisor` handles, and the effects that it returns."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any

@@ -1,7 +1,5 @@
 """Chooses and locks the folder of a run. A folder holds one run, and only one process at a time writes to it."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os
@@ -121,7 +119,7 @@ def check_shards(folder: Path, shards: int) -> None:
     with open(path, "rb") as file:
         try:
             _, before = json.loads(file.readline())["shard"]
-        except (ValueError, KeyError, TypeError):  # not the trace of a real run, or a damaged one
+        except ValueError, KeyError, TypeError:  # not the trace of a real run, or a damaged one
             return
     if before != shards:
         raise ValueError(

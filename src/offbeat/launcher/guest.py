@@ -3,8 +3,6 @@
 To `LocalRun` it is the server's process: it prints the status of the run, and ends when it has got the model.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import logging

@@ -5,8 +5,6 @@ starts the process first (`early_server`), and sends it the command later (`take
 import torch.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

@@ -1,7 +1,5 @@
 """Starts the server of a run without ``offbeat launch``: rank 0 of a job of torchrun, SLURM and others does so."""
 
-from __future__ import annotations
-
 import atexit
 import contextlib
 import json

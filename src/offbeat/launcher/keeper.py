@@ -1,7 +1,5 @@
 """Keeps one worker running, for launchers that do not restart processes, such as srun and mpirun."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import signal

@@ -1,7 +1,5 @@
 """Runs servers and workers as processes of this machine. `Supervisor` decides what happens to them."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import logging

@@ -1,7 +1,5 @@
 """`PauseRequest`: how `offbeat pause` and `offbeat unpause` reach a launcher, on any system and without a port."""
 
-from __future__ import annotations
-
 import contextlib
 from dataclasses import dataclass
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Runs one process of a launch. It can be restarted, and its output goes to a log."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import subprocess

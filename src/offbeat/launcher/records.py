@@ -1,7 +1,5 @@
 """What a `Supervisor` remembers about one process of the run, through all its restarts."""
 
-from __future__ import annotations
-
 import math
 import signal
 from collections import Counter

@@ -1,7 +1,5 @@
 """Copies the folder of a run to and from a store such as ``s3://bucket/run``, if machines share no file system."""
 
-from __future__ import annotations
-
 import contextlib
 from pathlib import Path
 from typing import Any

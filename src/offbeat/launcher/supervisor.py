@@ -12,8 +12,6 @@ carries them out. A run goes through these phases:
 At a guest of another machine's run, its connection to the host takes the place of the server: see `guest.GuestLauncher`.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping
 from enum import Enum, auto

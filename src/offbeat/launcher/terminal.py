@@ -1,7 +1,5 @@
 """`VirtualTerminal`: what a terminal would show of a script's output, as finished lines and as progress bars. No input or output."""
 
-from __future__ import annotations
-
 import codecs
 import re
 from dataclasses import dataclass

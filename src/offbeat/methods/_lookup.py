@@ -1,7 +1,5 @@
 """Finds methods by their names."""
 
-from __future__ import annotations
-
 from .. import methods
 from ..core.method import Method
 from ..core.values import concrete_subclasses, unknown

@@ -5,8 +5,6 @@ worker i:  g = gradient at x_i
            x_i <- x_i - eta g
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from torch import Tensor

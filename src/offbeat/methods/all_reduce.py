@@ -3,8 +3,6 @@
 every step:  g <- mean_i g_i by all-reduce;   every worker takes the same step of the rule with g
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Any, NamedTuple, cast
 

@@ -7,8 +7,6 @@ on gradient g from worker i:
     send theta to i
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Any
 

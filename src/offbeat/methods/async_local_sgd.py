@@ -13,8 +13,6 @@ stable on any quadratic if n * gain <= 1.3, because H steps go at most all the w
 learning rates keep this bound for the workers that are present.
 """
 
-from __future__ import annotations
-
 from dataclasses import KW_ONLY, dataclass
 from typing import Any, NamedTuple
 

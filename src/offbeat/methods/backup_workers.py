@@ -3,8 +3,6 @@
 each round:  N + b workers take gradients at theta;   theta <- theta - eta mean of the first N;   the last b are dropped
 """
 
-from __future__ import annotations
-
 from dataclasses import KW_ONLY, dataclass
 from typing import Any, NamedTuple
 

@@ -4,8 +4,6 @@ classic:   S <- BM S + block_lr (G - mean_i W_i);   G <- G - S
 Nesterov:  the same, then  G <- G - BM S
 """
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass
 from typing import Any, NamedTuple

@@ -4,8 +4,6 @@ at each offer:  sum <- sum + w min(1, m / |Delta|) Delta;   m <- 1.1 m if |Delta
 merge:          Delta = sum / sum of w
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 import torch

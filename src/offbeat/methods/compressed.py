@@ -4,8 +4,6 @@ v <- message + e;   send C(v);   e <- v - C(v)
 with compressed replies:   the server sends R(theta - y);   both set y <- y + R(theta - y);   the worker continues from y
 """
 
-from __future__ import annotations
-
 import math
 from dataclasses import KW_ONLY, dataclass
 from typing import Any, NamedTuple

@@ -3,8 +3,6 @@
 x_i <- sum_j W_ij (x_j - eta g_j)        W doubly stochastic, g_j taken at x_j
 """
 
-from __future__ import annotations
-
 from dataclasses import KW_ONLY, dataclass
 
 from ..core.gossip import AveragingGossipMethod

@@ -6,8 +6,6 @@ DANA-Zero, on gradient g from worker i:             DANA-Slim, which sends the s
     send theta - eta gamma sum_j v_j to i
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Any, NamedTuple
 

@@ -5,8 +5,6 @@ DC-ASGD-a:  MS_i <- m MS_i + (1 - m) g^2
             g <- g + lambda0 / sqrt(MS_i + eps) g^2 (theta - w_i)
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Any
 

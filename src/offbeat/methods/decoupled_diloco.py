@@ -6,8 +6,6 @@ weight:  w = tokens^2 / steps of worker m since its last update of p; its steps,
 late:    the last outer step of p is taken again, with the late update among the others
 """
 
-from __future__ import annotations
-
 from dataclasses import KW_ONLY, dataclass
 from typing import NamedTuple
 

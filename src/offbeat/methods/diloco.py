@@ -3,8 +3,6 @@
 Delta <- theta - mean_i theta_i;   v <- momentum v + Delta;   theta <- theta - outer_lr (Delta + momentum v)
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Any, NamedTuple
 

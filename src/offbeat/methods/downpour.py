@@ -4,8 +4,6 @@ worker:  period times  a <- a - eta (g + wd x),  x <- x - eta (g + wd x);   send
 server:  theta <- theta + a;   send theta
 """
 
-from __future__ import annotations
-
 from dataclasses import KW_ONLY, dataclass
 from typing import NamedTuple
 

@@ -5,8 +5,6 @@ local step of EASGD:     x_i <- x_i - eta (g(x_i) + wd x_i)
 local step of EAMSGD:    z = x_i + delta v_i;   v_i <- delta v_i - eta (g(z) + wd z);   x_i <- x_i + v_i
 """
 
-from __future__ import annotations
-
 from dataclasses import KW_ONLY, dataclass
 from typing import Any, NamedTuple
 

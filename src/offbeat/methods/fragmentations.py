@@ -1,7 +1,5 @@
 """Ways to divide a model into fragments of whole tensors, for `StreamingDiLoCo` and `DecoupledDiLoCo`."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 from dataclasses import KW_ONLY, dataclass

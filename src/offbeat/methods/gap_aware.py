@@ -6,8 +6,6 @@ P  = 1 + |theta - w_i| / C                        elementwise; or one number, wi
 d  = (g + wd theta) / P                           the server then applies d
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import NamedTuple
 

@@ -8,8 +8,6 @@ on gradient g from worker i:
     send theta to i
 """
 
-from __future__ import annotations
-
 import math
 from dataclasses import KW_ONLY, dataclass
 from typing import NamedTuple

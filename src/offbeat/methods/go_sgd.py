@@ -4,8 +4,6 @@ on receiving (x_i, w_i):             x_j <- (w_j x_j + w_i x_i) / (w_j + w_i);  
 after a step, with probability p:    w_i <- w_i / 2;   send (x_i, w_i) to a random j
 """
 
-from __future__ import annotations
-
 from dataclasses import KW_ONLY, dataclass
 from typing import Any, NamedTuple
 

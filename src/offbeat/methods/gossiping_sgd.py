@@ -4,8 +4,6 @@ pull:  i draws j;      x_i <- (x_i + s_j) / 2,   where s_j is x_j right after th
 push:  i sends to j;   x_j <- (x_j + x_i) / 2,   or with equal weights the mean of x_j and all that have arrived
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import KW_ONLY, dataclass, fields
 from typing import Any, NamedTuple, cast

@@ -11,8 +11,6 @@ strongly the larger q = |Delta| / (|Delta| + kappa |m|) is:
     otherwise:   it keeps its length, and turns to (1 - l) Delta / |Delta| + l m / |m|, with l = min(k_d (1 - c) q, 1)
 """
 
-from __future__ import annotations
-
 import math
 from dataclasses import KW_ONLY, dataclass
 

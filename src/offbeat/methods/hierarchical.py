@@ -4,8 +4,6 @@ after each ``GroupSGD.period`` steps:                        x_i <- mean of x_j 
 after each ``HierarchicalSGD.period`` of these periods:      x_i <- mean of x_j over all workers
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from ..core.method import Local

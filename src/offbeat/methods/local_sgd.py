@@ -3,8 +3,6 @@
 x_i <- x_i - eta g_i;        after each H-th step:  x_i <- mean_j x_j
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from ..core.periodic import OuterMethod

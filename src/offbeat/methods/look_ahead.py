@@ -6,8 +6,6 @@
 it needs no state of the optimizer. That also holds for Adam, whose weight deltas are its momentum in other units.
 """
 
-from __future__ import annotations
-
 from torch import Tensor
 
 MOMENTUM = 0.9

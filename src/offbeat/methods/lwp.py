@@ -6,8 +6,6 @@ on gradient g from worker i:
     send theta - T eta v to i        T = expected lag
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import NamedTuple
 

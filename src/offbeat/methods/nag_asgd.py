@@ -6,8 +6,6 @@ on gradient g from worker i:
     send theta - eta gamma v to i
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Any
 

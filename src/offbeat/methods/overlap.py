@@ -4,8 +4,6 @@ at the worker, with x_k the reply to its gradient g_k:
     g_{k+1} is taken at x_{k-1}, while g_k is sent and x_k received
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Any, NamedTuple
 

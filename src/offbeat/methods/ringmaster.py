@@ -3,8 +3,6 @@
 on a message from worker i with the lag tau:   if tau < R: serve it;   else: drop it, and send theta to i
 """
 
-from __future__ import annotations
-
 import math
 from dataclasses import KW_ONLY, dataclass
 from typing import Any, NamedTuple

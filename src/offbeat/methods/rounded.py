@@ -1,7 +1,5 @@
 """Rounded messages: both directions use half precision, and so half the bytes. States keep their precision."""
 
-from __future__ import annotations
-
 from dataclasses import KW_ONLY, dataclass
 from typing import Any, Literal, NamedTuple
 

@@ -4,8 +4,6 @@ x_i <- x_i - eta g_i,   g_i taken at z_i;   send (p_ji x_i, p_ji w_i) to the out
 x_i <- sum_j p_ij x_j;   w_i <- sum_j p_ij w_j;   z_i = x_i / w_i
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import KW_ONLY, dataclass
 from typing import Any, NamedTuple

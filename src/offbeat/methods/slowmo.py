@@ -8,8 +8,6 @@ The last line is computed as x_0 - alpha (gamma beta u + x_0 - x_tau), with the 
 divided by gamma and multiplied with it again, and gamma may be 0.
 """
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass
 from typing import Any, Literal, NamedTuple

@@ -5,8 +5,6 @@ server, when all have sent:  theta <- theta - outer_lr merge(s_1, ..., s_N);   r
 worker r:                    the same step, on its own copy of theta
 """
 
-from __future__ import annotations
-
 import math
 from dataclasses import KW_ONLY, dataclass
 from functools import lru_cache, partial

@@ -3,8 +3,6 @@
 worker i continues from clock c_i as soon as c_i - min_j c_j <= s
 """
 
-from __future__ import annotations
-
 import math
 from dataclasses import KW_ONLY, dataclass
 from typing import Any

@@ -3,8 +3,6 @@
 g <- g / max(1, tau)
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Any
 

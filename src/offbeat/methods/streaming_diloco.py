@@ -6,8 +6,6 @@ server, when all have sent p:   Delta <- mean of Delta_m;   v <- momentum v + De
 worker m, tau steps later:      theta_{m,p} <- alpha theta_{m,p} + (1 - alpha) theta_p
 """
 
-from __future__ import annotations
-
 import math
 from dataclasses import KW_ONLY, dataclass
 from typing import Any, NamedTuple

@@ -1,7 +1,5 @@
 """A codec with three levels: each number becomes 0, or plus or minus a magnitude that its group shares."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from functools import lru_cache
 

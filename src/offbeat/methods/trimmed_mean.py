@@ -3,8 +3,6 @@
 merge:  Delta[i] = mean of Delta_1[i], ..., Delta_M[i], without a share t of them at each end
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 import torch

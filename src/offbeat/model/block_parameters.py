@@ -1,7 +1,5 @@
 """The parameters of a module that is large, on an accelerator, or in half precision, as a `Vector` without a copy."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from itertools import compress
 from typing import Any

@@ -1,7 +1,5 @@
 """Flattening: a module's parameters as one vector."""
 
-from __future__ import annotations
-
 import torch
 from torch import Tensor, nn
 from torch.nn.parameter import is_lazy

@@ -1,7 +1,5 @@
 """A method's own `SGD`, `Adam` or `AdamW` as torch's fused kernels, for a model on an accelerator."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field, replace
 from typing import Any, Self
 

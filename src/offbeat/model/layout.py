@@ -1,7 +1,5 @@
 """The layout of a model: which parameters make up its vector, in which order, and under which names."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from torch import Tensor, nn

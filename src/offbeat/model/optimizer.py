@@ -1,7 +1,5 @@
 """Converts an optimizer of ``torch.optim`` to the descent rule with the same settings, for a model as one vector."""
 
-from __future__ import annotations
-
 import warnings
 from collections import defaultdict
 from collections.abc import Sequence

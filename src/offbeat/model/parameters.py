@@ -1,7 +1,5 @@
 """Reads a module's trainable parameters into one vector [d], and writes such vectors back into them."""
 
-from __future__ import annotations
-
 import ctypes
 import math
 import os

@@ -1,7 +1,5 @@
 """Measures the magnitude of a model's weights and gradients for the watchdog, in a few microseconds at any size."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 

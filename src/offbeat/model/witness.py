@@ -1,7 +1,5 @@
 """`Witness`: tells whether a script has changed its parameters, cheaply enough to do so in each step."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Sequence
 from functools import partial

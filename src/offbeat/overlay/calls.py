@@ -4,8 +4,6 @@ An audit hook could only refuse a call, and does not see native code. So the fun
 of `compat.patches` lists them. Each calls its original with the path that the overlay names.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import sys
@@ -214,11 +212,36 @@ class RedirectedCalls:
         if not own or isinstance(path, bytes):
             return original(path)
         with original(path) as real:
-            entries = [entry for entry in real if entry.name not in own or os.path.lexists(own[entry.name])]
-        missing = own.keys() - {entry.name for entry in entries}
-        with contextlib.suppress(OSError), original(os.path.dirname(next(iter(own.values())))) as versions:
-            entries += [entry for entry in versions if entry.name in missing and not entry.is_dir()]
-        return _Entries(entries)
+            entries: list[Any] = [entry for entry in real if entry.name not in own]
+        return _Entries(entries + [_Entry(text or "", name) for name, it in own.items() if os.path.lexists(it)])
+
+
+class _Entry:
+    """An ``os.DirEntry`` for a process's own version of a file. It has the real file's path, and looks it up when asked."""
+
+    def __init__(self, folder: str, name: str) -> None:
+        self.name, self.path = name, os.path.join(folder, name)
+
+    def __fspath__(self) -> str:
+        return self.path
+
+    def stat(self, *, follow_symlinks: bool = True) -> os.stat_result:
+        return os.stat(self.path, follow_symlinks=follow_symlinks)
+
+    def inode(self) -> int:
+        return os.lstat(self.path).st_ino
+
+    def is_dir(self, *, follow_symlinks: bool = True) -> bool:
+        return os.path.isdir(self.path) and (follow_symlinks or not self.is_symlink())
+
+    def is_file(self, *, follow_symlinks: bool = True) -> bool:
+        return os.path.isfile(self.path) and (follow_symlinks or not self.is_symlink())
+
+    def is_symlink(self) -> bool:
+        return os.path.islink(self.path)
+
+    def is_junction(self) -> bool:
+        return False
 
 
 class _Entries:

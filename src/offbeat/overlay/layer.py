@@ -1,7 +1,5 @@
 """`Overlay`: a process's own versions of files, in front of the file system."""
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import os

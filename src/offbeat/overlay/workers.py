@@ -9,8 +9,6 @@ The records lie in the user's home folder, which the machines of a cluster share
 can replace the files of each worker.
 """
 
-from __future__ import annotations
-
 import atexit
 import contextlib
 import hashlib
@@ -53,7 +51,7 @@ class Loans:
         try:
             (folder := state_folder() / "loans").mkdir(0o700, parents=True, exist_ok=True)
             tempfile.TemporaryFile(dir=folder).close()
-        except (OSError, RuntimeError):  # this user has no home to write to
+        except OSError, RuntimeError:  # this user has no home to write to
             folder = private_temporary_folder("loans")
         self._folder = folder
 

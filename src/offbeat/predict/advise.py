@@ -1,7 +1,5 @@
 """A ranking of methods for a recorded cluster. Their speeds are computed; how well they learn is a rule of thumb."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from dataclasses import dataclass

@@ -5,8 +5,6 @@ waiting for a core. The processor times of the processes (`trace.Load`) show how
 gradient whose worker need not share its cores, and the simulator adds the waiting for any number of workers.
 """
 
-from __future__ import annotations
-
 import contextlib
 import math
 from collections import Counter, defaultdict

@@ -1,7 +1,5 @@
 """The speed-up or throughput of the automatic mode on machines like the recorded ones, relative to one of them alone."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Predictions of other runs on a recorded cluster. The simulator computes their times, and no gradients."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 

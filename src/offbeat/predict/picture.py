@@ -1,7 +1,5 @@
 """A picture of predictions: gradients per second and share of waiting over the number of workers."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any

@@ -6,8 +6,6 @@ rate, however small its gradient is, which causes a spike in the loss of a train
 restored from long ago.
 """
 
-from __future__ import annotations
-
 import math
 import sys
 from collections.abc import Callable, Hashable, Iterator

@@ -1,7 +1,5 @@
 """An exponential moving average of the weights whose decay counts the steps of the run: `Replica.moving_average`."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 
 import torch

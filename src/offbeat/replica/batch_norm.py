@@ -9,8 +9,6 @@ The script may call any modules of the model: see `module_calls`. If it computes
 shows that this passes the data on unchanged, and reaches the second one.
 """
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import sys

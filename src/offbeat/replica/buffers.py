@@ -1,7 +1,5 @@
 """Updates the buffers that training changes, such as running statistics, after each pass over the data."""
 
-from __future__ import annotations
-
 from typing import Literal
 
 from torch import nn

@@ -10,8 +10,6 @@ checkpoints of other steps.
 A worker that is done writes a last checkpoint too, from which a run that gets more epochs takes its optimizer.
 """
 
-from __future__ import annotations
-
 import errno
 import math
 import shutil

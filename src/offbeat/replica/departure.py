@@ -1,7 +1,5 @@
 """What the parts of a replica do when its worker leaves. `exit` decides when that is."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from ..core.memory import is_out_of_memory

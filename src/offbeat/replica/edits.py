@@ -1,7 +1,5 @@
 """Detects changes that a script makes to its model besides `Replica.step`."""
 
-from __future__ import annotations
-
 import contextlib
 import operator
 import threading

@@ -3,8 +3,6 @@
 ``torch.cuda.is_bf16_supported()`` is true for such a card too, so libraries choose bfloat16, and the card merely looks slow.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable
 from typing import Any

@@ -19,8 +19,6 @@ worker whose script ends so, with epochs left, sends its last update, but the ru
 decides by the exit status. Without one, the run ends after its `RunConfig.linger`.
 """
 
-from __future__ import annotations
-
 import _thread
 import atexit
 import contextlib

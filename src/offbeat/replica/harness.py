@@ -4,8 +4,6 @@ A library owns its loop, its schedulers and its checkpoints, so it needs more th
 reaches into a replica, and a test keeps the integrations away from its parts.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from functools import partial
 from numbers import Real

@@ -1,7 +1,5 @@
 """Finds the objects of another library's class that a script has made. Those libraries keep no list of them."""
 
-from __future__ import annotations
-
 import gc
 import sys
 from typing import Any

@@ -5,8 +5,6 @@ very last minibatch for that worker, whose loop therefore reaches the end, even 
 wait before they would leave it too far behind: see `Attendance`.
 """
 
-from __future__ import annotations
-
 from ..runtime.protocol.accounts.minibatches import NEAR
 from ..runtime.protocol.accounts.note_table import INTERVALS
 from .data.passes import Passes

@@ -1,7 +1,5 @@
 """How a replica joins a run: which method it asks for, what it says of itself, and that it is its worker's only one."""
 
-from __future__ import annotations
-
 import multiprocessing
 import os
 import sys

@@ -6,8 +6,6 @@ A worker that begins in the middle of an epoch gets states that have the changes
 loss weight. Its script then makes these again. So the main worker notes their outcome, and the latecomer undoes what differs.
 """
 
-from __future__ import annotations
-
 import base64
 import copy
 import hashlib
@@ -202,7 +200,7 @@ def _text_of(kept: Any, known: str = "", state: Any = None) -> str:
                 _state_in(text)
             return text
         problem = f"has {file.tell():,} bytes, and may have {MAX_NOTE * 3 // 4:,}: save it to a file of your own"
-    except (pickle.PickleError, AttributeError, TypeError):
+    except pickle.PickleError, AttributeError, TypeError:
         problem = "has other things than numbers, text, tensors, and lists and dictionaries of them: convert these"
     raise ValueError(f"register_for_checkpointing: the state of the {type(kept).__name__} {problem}")
 

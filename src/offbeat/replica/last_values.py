@@ -5,8 +5,6 @@ a pass, when the script asks for the run's model, and when it leaves. They are e
 with. A model in blocks has none in the middle of a pass, and there a changed tensor counts as set in all its elements.
 """
 
-from __future__ import annotations
-
 import math
 
 import torch

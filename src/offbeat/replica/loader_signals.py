@@ -4,8 +4,6 @@ A scheduler such as SLURM sends SIGTERM to all processes of a job. Loader proces
 loop would fail before it could finish its step and leave.
 """
 
-from __future__ import annotations
-
 import _thread
 import os
 import signal

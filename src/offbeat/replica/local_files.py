@@ -4,8 +4,6 @@ Only a running script shows which these are, since it may extend ``sys.path`` an
 stay on their machine.
 """
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 import os

@@ -9,8 +9,6 @@ Where the method allows it, a model in blocks *is* the field of the worker's sta
 copy, and a step between two exchanges costs what the optimizer costs.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable, Iterator
 

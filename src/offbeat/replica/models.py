@@ -1,7 +1,5 @@
 """The ``model`` argument of `Replica`: one module, or several that are trained as one, such as the two of a GAN."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 

@@ -4,8 +4,6 @@ Only *outermost* calls count: those that no other module of the model makes. An 
 returned is kept as a link to that call. What the script computes between two calls is not seen.
 """
 
-from __future__ import annotations
-
 import contextlib
 import sys
 import weakref

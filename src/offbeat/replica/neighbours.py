@@ -8,8 +8,6 @@ barrier before they read it. So the other workers wait for the first one, which 
 for each barrier that it has passed, and one that shows that it lives.
 """
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 import itertools

@@ -1,7 +1,5 @@
 """`per_worker`: the way out of a refusal, for a script that means a value to cover only its own worker."""
 
-from __future__ import annotations
-
 from typing import Literal, get_args
 
 Kind = Literal["barrier", "broadcast", "counter", "data", "gather", "loader", "metric", "process", "rate", "sum"]

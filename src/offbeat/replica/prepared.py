@@ -1,7 +1,5 @@
 """What a `Replica` says to a script that gives it objects which accelerate has prepared."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Any
 

@@ -5,8 +5,6 @@ means what it means alone, or refuses the run, and says what to write instead. A
 for that, and ``docs/recipes/processes.md`` lists the calls.
 """
 
-from __future__ import annotations
-
 import contextlib
 import weakref
 from collections.abc import Callable, Iterator

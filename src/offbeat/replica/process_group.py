@@ -4,8 +4,6 @@ Workers take different numbers of steps. A collective in the loop would wait for
 process. Scripts import these functions by name, so they are watched where all of them end: in ``ProcessGroup``.
 """
 
-from __future__ import annotations
-
 import functools
 import time
 import weakref

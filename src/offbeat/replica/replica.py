@@ -1,7 +1,5 @@
 """`Replica`, which makes a script's own training loop a worker of a run. It takes the place of the optimizer."""
 
-from __future__ import annotations
-
 import contextlib
 import math
 import operator
@@ -9,7 +7,7 @@ import weakref
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
-from typing import TYPE_CHECKING, Any, Self, SupportsFloat, TypeVar, overload
+from typing import TYPE_CHECKING, Any, Self, SupportsFloat, overload
 
 import torch
 from torch import Tensor, nn
@@ -73,9 +71,6 @@ from .worker_files import WorkerFiles
 
 if TYPE_CHECKING:
     from torch.distributed import ProcessGroup  # missing in a torch built without torch.distributed
-
-T = TypeVar("T")
-S = TypeVar("S")
 
 
 class Replica(Optimizer):
@@ -626,12 +621,12 @@ class Replica(Optimizer):
         self.flat.zero_grad(set_to_none)
 
     @overload
-    def shard(
+    def shard[T](
         self, loader: Iterable[T], epoch: int | None = None, *, accumulate: None = None, skip: int = 0
     ) -> Shard[T]: ...
 
     @overload
-    def shard(
+    def shard[T](
         self, loader: Iterable[T], epoch: int | None = None, *, accumulate: int, skip: int = 0
     ) -> Shard[list[T]]: ...  # or of `MicroBatches`
 
@@ -760,7 +755,7 @@ class Replica(Optimizer):
         """Whether the model is the one that a pass has left."""
         return self._sync.shipped and self.passes.ended and not (self.passes.running or self.worker.left)
 
-    def schedule(self, scheduler: S) -> S:
+    def schedule[S](self, scheduler: S) -> S:
         """Make a ``torch.optim.lr_scheduler`` scheduler follow the progress of the whole run, and return it.
 
         Use this for schedulers that count steps, such as ``OneCycleLR``, or epochs. During a pass over `shard`,

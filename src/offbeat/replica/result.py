@@ -1,7 +1,5 @@
 """Brings the result of the run into the model of a worker whose loop has ended: `Replica.finish`."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable, Iterator
 
@@ -15,8 +13,8 @@ from ..errors import LinkLost
 from ..kernels.home import Home
 from ..model.block_parameters import BlockParameters
 from ..model.layout import layout_of
-from ..runtime.protocol.accounts.notes import Note, T
-from ..runtime.protocol.accounts.requests import A, HostRequest
+from ..runtime.protocol.accounts.notes import Note
+from ..runtime.protocol.accounts.requests import HostRequest, Response
 from ..runtime.protocol.tensors.values import overlaid
 from ..runtime.protocol.wire.frames import StateTensor
 from ..runtime.rendezvous import Rendezvous
@@ -81,7 +79,7 @@ class Result:
         frozen = self.sync.buffers.frozen
         return [] if frozen is None else list(frozen.changed(done=True, only_buffers=True))
 
-    def ask(self, request: HostRequest[A]) -> A:
+    def ask[A: Response](self, request: HostRequest[A]) -> A:
         """The host's answer to a `RequestAtEnd`. Without a connection, it is an empty one."""
         with self._connection("the run does not get its last sums and findings"):
             if self.ending is not None:
@@ -118,7 +116,7 @@ class Result:
                 self.ending.note(name, text)
         return "" if self.worker else text
 
-    def share_note(self, note: Note[T], value: T) -> T | None:
+    def share_note[T](self, note: Note[T], value: T) -> T | None:
         """`share` for the ``value`` of one of offbeat's own notes."""
         if self.worker:
             return note.value(self.share(note.key, ""))

@@ -4,8 +4,6 @@ Apple's MPS crashes the process if two threads use it at once. Leaving reads the
 script that is stopped in a long step or in an evaluation would go on computing meanwhile.
 """
 
-from __future__ import annotations
-
 import signal
 import threading
 from collections.abc import Iterator

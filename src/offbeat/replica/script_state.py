@@ -3,8 +3,6 @@
 Each has a function that returns a copy, and one that goes back to it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator
 from typing import Any
 

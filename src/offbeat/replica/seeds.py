@@ -4,8 +4,6 @@ A script sets the same seed at all workers. If it then draws its minibatches its
 workers would compute the same gradients.
 """
 
-from __future__ import annotations
-
 import random
 import sys
 

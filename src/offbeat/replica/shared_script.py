@@ -1,7 +1,5 @@
 """`SharedScript`: a replica's script, as shared steps know it."""
 
-from __future__ import annotations
-
 from torch import nn
 
 from .checkpoints import CheckpointManager

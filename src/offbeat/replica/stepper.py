@@ -1,7 +1,5 @@
 """The middle of `Replica.step`: from the gradients in the model to the worker, and from there to the next parameters."""
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import math

@@ -17,8 +17,6 @@ One case is not checked. Peers send their model to newcomers and for snapshots w
 `AllReduce` and a large model that can happen between two steps.
 """
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Iterator
 from contextlib import contextmanager

@@ -6,8 +6,6 @@ nearly as well. Nothing can replace an average, so that is also written from tim
 worker's checkpoints have both.
 """
 
-from __future__ import annotations
-
 import os
 import pickle
 from collections.abc import Collection

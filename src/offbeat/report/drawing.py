@@ -1,10 +1,8 @@
 """Curves, histograms, axes and legends that the pictures have in common."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable, Sequence
-from typing import Any, TypeAlias
+from typing import Any
 
 import numpy as np
 from matplotlib.axes import Axes
@@ -17,7 +15,7 @@ from ..experiment import Cell, Comparison
 from ..trace import Trace
 from .theme import Look
 
-Array: TypeAlias = "np.ndarray[Any, np.dtype[np.float64]]"
+type Array = np.ndarray[Any, np.dtype[np.float64]]
 
 POINTS = 200
 """Points of a curve."""

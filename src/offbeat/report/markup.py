@@ -1,7 +1,5 @@
 """Writes a page from one of the templates in this folder, and its pictures."""
 
-from __future__ import annotations
-
 import base64
 from collections.abc import Callable, Mapping
 from pathlib import Path

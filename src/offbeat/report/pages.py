@@ -1,7 +1,5 @@
 """The page of a comparison and the page of a run."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections import Counter

@@ -1,7 +1,5 @@
 """The pictures of a comparison of methods on a user's script."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from functools import partial

@@ -1,7 +1,5 @@
 """Who has computed how much of a run with shared steps. A helper takes no step, so it has no events of its own."""
 
-from __future__ import annotations
-
 import math
 import re
 

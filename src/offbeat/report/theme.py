@@ -1,7 +1,5 @@
 """The colours and line styles of pictures, and pictures as files."""
 
-from __future__ import annotations
-
 import io
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass

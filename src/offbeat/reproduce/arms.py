@@ -1,7 +1,5 @@
 """The arms of a study: a method on a cluster, and the search that chooses its learning rate."""
 
-from __future__ import annotations
-
 import math
 import time
 from collections.abc import Callable, Iterable, Mapping, Sequence

@@ -4,8 +4,6 @@ The constants of whole steps were fitted to these recipes, and their rivals are 
 time. Seeds often differ by a fifth, and for the small transformer by a factor of two.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Sequence
 from dataclasses import replace

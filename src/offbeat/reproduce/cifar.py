@@ -1,7 +1,5 @@
 """The five papers on CIFAR-10, each with its recipe as far as we know it. At laptop scale, net and epochs are smaller."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Collection, Sequence
 from dataclasses import replace

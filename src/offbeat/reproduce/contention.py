@@ -1,7 +1,5 @@
 """Jin et al.: the gradients per second of a cluster, beside the values from a formula."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, ClassVar, NamedTuple
 

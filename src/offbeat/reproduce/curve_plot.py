@@ -1,7 +1,5 @@
 """The picture of a study's learning curves, drawn from `Study.curves`."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping, Sequence
 from typing import Any, cast

@@ -1,7 +1,5 @@
 """Studies that show learning curves for each paper, and give no verdicts."""
 
-from __future__ import annotations
-
 from abc import abstractmethod
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any, ClassVar, NamedTuple

@@ -1,7 +1,5 @@
 """DANA: whether looking ahead lets many workers keep the momentum and the learning rate of one."""
 
-from __future__ import annotations
-
 import math
 from dataclasses import replace
 from typing import ClassVar

@@ -1,7 +1,5 @@
 """How long the runs of a study will take on this machine."""
 
-from __future__ import annotations
-
 import time
 from collections import Counter
 from collections.abc import Iterable

@@ -1,7 +1,5 @@
 """Gap-Aware: whether it is better to divide gradients by their gap than by their lag."""
 
-from __future__ import annotations
-
 from typing import ClassVar
 
 from ..core.descent import Adam

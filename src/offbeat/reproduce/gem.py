@@ -1,7 +1,5 @@
 """GEM: whether it stays stable with 100 workers, and generalises better than the momentum SGD that it matches."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import ClassVar
 

@@ -1,7 +1,5 @@
 """GEM: the paper's own experiments, with its published figures beside ours."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from dataclasses import replace

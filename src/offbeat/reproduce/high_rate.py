@@ -5,8 +5,6 @@ its run. An arm's figure is its mean test loss over the second half of the race,
 rate is noisy.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping, Sequence
 from itertools import pairwise

@@ -4,8 +4,6 @@ The task was chosen by running only the rivals. It shows the problem that each p
 collapses, dividing by the lag is slow, Downpour collapses, and local SGD falls behind all-reduce.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any, ClassVar, cast
 

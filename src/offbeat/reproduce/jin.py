@@ -1,7 +1,5 @@
 """Jin et al.: which method reaches a loss first, by the number of nodes, and with slow or failing ones."""
 
-from __future__ import annotations
-
 import math
 from dataclasses import replace
 from itertools import product

@@ -1,7 +1,5 @@
 """The rules that keep the study of a paper from flattering it: controls, equal tuning, and computed verdicts."""
 
-from __future__ import annotations
-
 import math
 from abc import abstractmethod
 from collections.abc import Callable, Sequence

@@ -1,7 +1,5 @@
 """The five papers that offbeat implements."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 

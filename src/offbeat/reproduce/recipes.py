@@ -1,7 +1,5 @@
 """Seven recipes for one machine: a task, an optimizer with its schedule, and a length."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from functools import cache, partial

@@ -1,7 +1,5 @@
 """The runs of studies, stored as comparisons that are named by their settings. So no run is done twice."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 from collections.abc import Iterable, Mapping
@@ -75,7 +73,7 @@ class Results:
             stored = Comparison.read(self._folder_of(grid, key)).cells
         except OtherVersion:
             raise
-        except (FileNotFoundError, ValueError):
+        except FileNotFoundError, ValueError:
             return {}
         cells = [replace(cell, key=key._replace(seed=cell.key.seed)) for cell in stored]
         return {cell.key: cell for cell in cells if cell.trace.header and not cell.trace.cut}

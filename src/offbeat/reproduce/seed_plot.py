@@ -1,7 +1,5 @@
 """The picture of a paper's study: a line for each arm, with a dot for each seed."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping, Sequence
 from typing import Any

@@ -1,7 +1,5 @@
 """SlowMo: whether a step of slow momentum after each average improves its base method."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any, ClassVar
 

@@ -4,8 +4,6 @@ We know SparseLoCo from its authors' code, and HeLoCo from its abstract and code
 Messages take no time, and all workers have the same kind of data.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from itertools import product

@@ -1,7 +1,5 @@
 """The base class of studies: runs, any published numbers, and a picture."""
 
-from __future__ import annotations
-
 import math
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
@@ -228,7 +226,7 @@ def as_they_are(
         lr=None,
         momentum=None,
         warmup=0.0,
-        **{"evaluations": 1} | settings,
+        **dict[str, Any](evaluations=1) | settings,
     )
 
 

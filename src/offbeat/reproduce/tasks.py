@@ -1,7 +1,5 @@
 """The tasks of the papers' studies. Their networks are tiny, so that each worker can take as many steps as in a paper."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any, ClassVar, cast

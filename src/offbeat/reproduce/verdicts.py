@@ -1,7 +1,5 @@
 """Verdicts: whether the runs of several seeds decide a claim."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping, Sequence
 from statistics import fmean, stdev

@@ -5,8 +5,6 @@ Each function is for one launcher. It returns None if that launcher has not star
 train a model of its own.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import re

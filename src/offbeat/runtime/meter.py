@@ -1,7 +1,5 @@
 """Measures how much processor time a process of a real run gets. `offbeat.predict` needs these figures."""
 
-from __future__ import annotations
-
 import contextlib
 import math
 import multiprocessing

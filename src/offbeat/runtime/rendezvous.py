@@ -1,7 +1,5 @@
 """How a worker finds its run, from environment variables that ``offbeat launch`` or another launcher sets."""
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 import hmac

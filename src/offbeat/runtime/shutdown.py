@@ -1,7 +1,5 @@
 """Time limits and exit statuses for the end of servers, workers and launchers."""
 
-from __future__ import annotations
-
 import math
 import os
 import signal

@@ -1,7 +1,5 @@
 """`Auditor`: when a step is audited, and whose gradients count after that. `audits` explains what is compared."""
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 from collections.abc import Collection, Iterable, Mapping, Sequence

@@ -9,8 +9,6 @@ To tell these apart, a helper is compared with itself. Its job then has *prelude
 first, each list from an empty gradient.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable
 from enum import Enum, auto

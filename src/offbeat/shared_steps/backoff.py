@@ -1,7 +1,5 @@
 """`Backoff`: how long the main worker waits before it tries again what has not paid."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 

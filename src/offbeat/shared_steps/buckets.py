@@ -4,8 +4,6 @@ A *tile* is a tensor, or some rows of a large one. A *bucket* has consecutive ti
 bucket, so that its first pieces can be used, or sent, before the last ones exist.
 """
 
-from __future__ import annotations
-
 import math
 from bisect import bisect_right
 from collections.abc import Iterator, Sequence

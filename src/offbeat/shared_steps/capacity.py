@@ -1,7 +1,5 @@
 """`Capacity`: the largest micro-batches that a helper can compute."""
 
-from __future__ import annotations
-
 import math
 from collections import deque
 from collections.abc import Iterable

@@ -1,7 +1,5 @@
 """Shared steps or whole ones: which are faster at the same loss, what limits them, and the lines that tell the user."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Mapping, Sequence
 from operator import itemgetter

@@ -8,8 +8,6 @@ A job only grows. So a helper never waits for an answer: if none has come when i
 the job. Its report names what the gradient has, and the rest is dealt again.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Annotated, NamedTuple
 

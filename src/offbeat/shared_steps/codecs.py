@@ -14,8 +14,6 @@ Launching a kernel takes longer than coding a tile. So `PieceFormat` fills up ea
 a bucket as one tensor. Only the scales need a few kernels for each shape.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator, Sequence
 from enum import IntEnum

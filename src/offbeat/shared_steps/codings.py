@@ -1,7 +1,5 @@
 """The pairs of codecs that a shared step can use for its gradients and its move."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from .buckets import BucketLayout

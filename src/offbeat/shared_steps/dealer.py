@@ -14,13 +14,11 @@ without a following step.
 A *shadow* is a job whose micro-batches the main worker computes too, so that nobody waits for it: a trial, or an audit.
 """
 
-from __future__ import annotations
-
 import math
 import threading
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import wraps
-from typing import Concatenate, NamedTuple, ParamSpec, TypeVar
+from typing import Concatenate, NamedTuple
 
 from .auditor import Auditor
 from .audits import Audit, AuditResult
@@ -38,8 +36,6 @@ from .review import RunReview
 from .safeguards import Brake, GradientScreen
 from .times import INSTANT, HelperTimes, Timing, total_computing
 
-P = ParamSpec("P")
-T = TypeVar("T")
 LEAST_PATIENCE = 0.05
 """Seconds by which any job may be late, since a process may wait that long for its core."""
 FOLLOWS = 3
@@ -98,7 +94,7 @@ class Wait(NamedTuple):
 Action = Deal | DealAhead | CloseJobs | Compute | Add | Wait
 
 
-def _atomic(method: Callable[Concatenate[Dealer, P], T]) -> Callable[Concatenate[Dealer, P], T]:
+def _atomic[**P, T](method: Callable[Concatenate[Dealer, P], T]) -> Callable[Concatenate[Dealer, P], T]:
     @wraps(method)
     def locked(dealer: Dealer, /, *args: P.args, **kwargs: P.kwargs) -> T:
         with dealer._lock:

@@ -4,8 +4,6 @@ The *gap* is the distance between the two, for the same micro-batch and seed, re
 computes both, so its card, its rounding and its dropout do not count.
 """
 
-from __future__ import annotations
-
 import math
 from collections import deque
 from collections.abc import Sequence

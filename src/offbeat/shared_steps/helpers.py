@@ -1,7 +1,5 @@
 """What the main worker knows of a helper, and which work that gets."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from enum import Enum

@@ -1,7 +1,5 @@
 """`Lag`: whether helpers work one step ahead. Without that, a run is in *lockstep*."""
 
-from __future__ import annotations
-
 from collections import deque
 from statistics import median
 

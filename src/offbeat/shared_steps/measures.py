@@ -1,7 +1,5 @@
 """`Measures`: the times of all workers as the main worker knows them, and what follows from them for the next steps."""
 
-from __future__ import annotations
-
 from collections import defaultdict, deque
 from collections.abc import Callable, Collection, Iterable, Sequence
 from functools import partial

@@ -9,12 +9,10 @@
 Each is a `ModelCopy`, which moves to main memory when its device is full.
 """
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Collection, Mapping, Sequence
 from functools import wraps
-from typing import Concatenate, NamedTuple, ParamSpec, TypeVar
+from typing import Concatenate, NamedTuple
 
 import torch
 from torch import Tensor
@@ -27,10 +25,6 @@ from ..kernels.vector import dense
 from ..methods.look_ahead import look_ahead
 from .codecs import Bits
 from .pieces import PackedPiece, Packer, Tensors, coding_device, scatter
-
-P = ParamSpec("P")
-T = TypeVar("T")
-C = TypeVar("C", bound="ModelCopy")
 
 
 class BucketPiece(NamedTuple):
@@ -78,7 +72,7 @@ class ModelCopy(ABC):
         """Move or drop all that is elsewhere."""
 
 
-def _gives_way(method: Callable[Concatenate[C, P], T]) -> Callable[Concatenate[C, P], T]:
+def _gives_way[C: "ModelCopy", **P, T](method: Callable[Concatenate[C, P], T]) -> Callable[Concatenate[C, P], T]:
     """Lets a ``method`` of a `ModelCopy` begin again in main memory if its device is full. So whatever it changes before its
     last allocation must be safe to do twice, or be dropped by `ModelCopy.move_to`."""
 

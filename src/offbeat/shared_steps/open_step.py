@@ -1,7 +1,5 @@
 """`OpenStep`: where each micro-batch of an unfinished step is."""
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 from collections.abc import Iterable, Sequence

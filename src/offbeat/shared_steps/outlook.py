@@ -1,7 +1,5 @@
 """`StepOutlook`: when each worker will be done with what it has, and the plan that follows for the rest of a step."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import NamedTuple
 

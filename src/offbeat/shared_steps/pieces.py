@@ -4,8 +4,6 @@ Float32 models in main memory use the kernels of `kernels.tiles`, unless they ar
 `codecs`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from functools import partial
 from typing import NamedTuple

@@ -3,8 +3,6 @@
 A plan is a forecast. The dealer acts only on its beginning, and plans again when it knows more: see `claims`.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator, Mapping, Sequence, Set
 from operator import itemgetter

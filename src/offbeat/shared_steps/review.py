@@ -1,7 +1,5 @@
 """`RunReview`: what the main worker concludes between its steps, for the run's way, its terminal and its trace."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator, Mapping
 from functools import partial

@@ -1,7 +1,5 @@
 """What keeps helpers from doing harm that no plan foresees: by a bad gradient, or by costing more than they save."""
 
-from __future__ import annotations
-
 import math
 from collections import deque
 from collections.abc import Callable

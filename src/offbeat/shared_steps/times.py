@@ -1,7 +1,5 @@
 """What the main worker has measured: of computing, of each link in each direction, and of what else delays a job."""
 
-from __future__ import annotations
-
 import math
 from collections import deque
 from collections.abc import Iterable, Sequence

@@ -1,7 +1,5 @@
 """Gradient times of workers with many chips, each of which is interrupted now and then."""
 
-from __future__ import annotations
-
 import math
 from collections import deque
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Visits to the server of a `ClockedMethod`, whose workers hand in their last steps, and may stand by."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from typing import Any, NamedTuple, cast
 

@@ -1,7 +1,5 @@
 """A simulated cluster as a value: its workers, their speed, and when they join and leave."""
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass
 from itertools import pairwise

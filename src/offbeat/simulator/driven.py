@@ -5,8 +5,6 @@ at the virtual time at which it ends. So the workers get the caller's minibatche
 gradient that a crash interrupts uses none up.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from typing import NamedTuple

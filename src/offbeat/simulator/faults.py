@@ -1,7 +1,5 @@
 """Faults of a simulated cluster. Their effects are pure functions of seed, worker and step, or of the time."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Collection, Sequence
 from dataclasses import KW_ONLY, dataclass

@@ -1,7 +1,5 @@
 """The gap between the model and the point at which a gradient was taken."""
 
-from __future__ import annotations
-
 import math
 
 import torch

@@ -6,8 +6,6 @@ for that and too small to use all cores for one gradient. Both give the results 
 neither is the default. Choose a number, or `AUTO`, which measures the fastest way on the first gradients of a run.
 """
 
-from __future__ import annotations
-
 import math
 import time
 import warnings
@@ -16,7 +14,7 @@ from collections.abc import Callable, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor, wait
 from functools import partial
 from threading import Barrier
-from typing import Literal, NamedTuple, TypeAlias, TypeVar, cast
+from typing import Literal, NamedTuple, cast
 
 import torch
 from torch import Tensor
@@ -26,7 +24,7 @@ from ..core.problem import Batched, Point, Problem, is_batched
 
 AUTO: Literal["auto"] = "auto"
 """The number of gradients in one call, or of threads, that is measured to be the fastest."""
-Count: TypeAlias = int | Literal["auto"]
+Count = int | Literal["auto"]
 
 GAIN = 1.1
 """The factor by which batched calls must be faster to be used, and by which threads may be slower in their trial."""
@@ -35,7 +33,6 @@ TRIAL, TIMES, WARM = 1 / 40, 3, 5
 batched call in a trial; repetitions of a gradient until its time no longer falls."""
 WAITING = 1 << 30
 """Bytes of gradients computed in threads that may wait until their virtual time comes."""
-T = TypeVar("T")
 
 
 class GradientResult(NamedTuple):
@@ -47,7 +44,7 @@ class GradientResult(NamedTuple):
     is_malformed: bool = False  # whether that is its shape or type, and not its values
 
 
-PendingGradient: TypeAlias = Callable[[], GradientResult]
+type PendingGradient = Callable[[], GradientResult]
 """Waits for a gradient that a thread computes, and returns it."""
 
 
@@ -237,6 +234,6 @@ def _rounded(n: int) -> int:
     return n - n % (1 << max(0, n.bit_length() - 3))
 
 
-def _timed(act: Callable[[], T]) -> tuple[T, float]:
+def _timed[T](act: Callable[[], T]) -> tuple[T, float]:
     start = time.perf_counter()
     return act(), time.perf_counter() - start

@@ -5,8 +5,6 @@ with separate queues for sending and receiving. It forwards a transfer while it 
 ``latency + bytes / slowest``.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """One-way messages between simulated peers: sending, losing, receiving and returning them."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Mapping
 

@@ -1,7 +1,5 @@
 """Puts a torch optimizer's settings, and its scheduler's learning rates, into a method that is to be simulated."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from ..core.groups import grouped

@@ -4,8 +4,6 @@
 which round on, and with which state a newcomer starts.
 """
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from typing import Any
 

@@ -4,8 +4,6 @@ Each is a function of the number of workers and of the seconds that a worker tak
 model. The result is a plain `Cluster`, which ``dataclasses.replace`` can change further.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 

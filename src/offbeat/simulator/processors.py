@@ -3,8 +3,6 @@
 A machine shares its cores fairly: of ``n`` busy threads on ``c`` cores, each runs at ``min(1, c / n)`` of its speed.
 """
 
-from __future__ import annotations
-
 import math
 from collections import deque
 from collections.abc import Callable, Mapping

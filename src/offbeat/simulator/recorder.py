@@ -1,7 +1,5 @@
 """The record of a simulated run: events, evaluations and divergence."""
 
-from __future__ import annotations
-
 import math
 
 import torch

@@ -1,7 +1,5 @@
 """All-reduces among simulated peers."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 

@@ -1,7 +1,5 @@
 """Replay of a real run in one process, in the recorded order, to examine what happened on a cluster."""
 
-from __future__ import annotations
-
 import math
 from collections import defaultdict, deque
 from collections.abc import Callable, Iterator
@@ -40,7 +38,7 @@ from ..core.loops import (
 )
 from ..core.method import Message, Method, ServerMethod
 from ..core.problem import Problem, shapes_of, widened
-from ..core.rates import Dial, M, dial_of, with_rate
+from ..core.rates import Dial, dial_of, with_rate
 from ..core.server import NotFinite, ParameterServer
 from ..core.tree import leaves, rebuild
 from ..methods.added_moves import AddedMoves
@@ -213,7 +211,7 @@ def _added(trace: Trace, method: Automatic) -> Method:
     return method.adding()
 
 
-def _with_dial(method: M) -> tuple[M, Dial]:
+def _with_dial[M: Method](method: M) -> tuple[M, Dial]:
     """``method`` with a dial for its learning rate, and the dial, which has no effect if the rate is a schedule."""
     dial = dial_of(method)
     return (method, Dial(math.nan)) if dial is None else (with_rate(method, dial), dial)

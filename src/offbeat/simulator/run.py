@@ -1,7 +1,5 @@
 """The result of a run: the model, the trace and the metrics."""
 
-from __future__ import annotations
-
 from collections import Counter
 from dataclasses import dataclass
 

@@ -1,7 +1,5 @@
 """Visits of simulated workers to their server, and its replies."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Mapping
 from typing import Any

@@ -5,8 +5,6 @@ needs those of a move evenly during its first forward pass, and sends those of i
 backward pass. It begins an early job when it is done with the one before. Claims and their answers queue behind the pieces.
 """
 
-from __future__ import annotations
-
 import math
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator

@@ -5,8 +5,6 @@ in the order of (time, priority, serial number), and does not depend on the meth
 bit-identical results.
 """
 
-from __future__ import annotations
-
 import math
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence

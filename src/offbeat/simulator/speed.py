@@ -3,8 +3,6 @@
 The k-th time of a worker is a pure function of (seed, worker, k).
 """
 
-from __future__ import annotations
-
 import math
 from abc import ABC, abstractmethod
 from collections.abc import Iterator

@@ -4,13 +4,11 @@ That machine trains with the same optimizer (the *recipe*) for several lengths, 
 the middle of one long run would not be comparable, because its learning rate has not decayed yet.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 from itertools import islice
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from torch import Tensor
 
@@ -24,8 +22,6 @@ from ..core.values import replaced
 from ..trace import Event
 from .cluster import Cluster
 from .faults import hooks
-
-T = TypeVar("T")
 
 SHARES = (1 / 16, 1 / 8, 1 / 4, 1 / 2, 1, 2)
 """The lengths of the single-machine runs, as multiples of the length of the cluster's run."""
@@ -90,7 +86,7 @@ class Stretched(Schedule):
         return self.schedule.at(((step + 0.5) * self.steps / self.length).floor())
 
 
-def stretched(value: T, steps: int, length: int) -> T:
+def stretched[T](value: T, steps: int, length: int) -> T:
     """A method or a rule whose schedules of ``steps`` steps are stretched or compressed to ``length`` steps."""
     if steps == length:
         return value

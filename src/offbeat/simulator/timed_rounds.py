@@ -1,7 +1,5 @@
 """Timed rounds among simulated peers."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Mapping
 

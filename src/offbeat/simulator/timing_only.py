@@ -4,8 +4,6 @@ In such a run all points are equal and all gradients are 0, so all messages of a
 timing-only method computes with no tensor: its handlers always return the results of their first calls.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping
 from heapq import heapify, heappop, heapreplace
 from typing import Any

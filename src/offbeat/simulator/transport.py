@@ -1,7 +1,5 @@
 """Transport of messages between simulated nodes, with their sizes and costs."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any

@@ -1,7 +1,5 @@
 """The state of one simulated worker, and of the messages on their way to it."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field

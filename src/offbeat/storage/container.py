@@ -6,8 +6,6 @@ bytes, the description as ``torch.save`` writes it, and then the bytes of large 
 by piece, so that neither takes memory for a copy of them.
 """
 
-from __future__ import annotations
-
 import hashlib
 import io
 import os
@@ -86,7 +84,7 @@ def require_intact(file: BinaryIO, path: Path, format: str) -> str:
     if formats.readable(found, format, str(path)) is None:
         raise Damaged(f"{path} is not a {format.split()[1]}")
     algorithm: Any = "sha256" if found in WITH_SHA else xxh3_128
-    if hashlib.file_digest(file, algorithm).hexdigest().encode() + b"\n" != digest:  # type: ignore[arg-type]
+    if hashlib.file_digest(file, algorithm).hexdigest().encode() + b"\n" != digest:  # type: ignore[call-overload]
         raise Damaged(f"{path} does not match its hash: it was cut short or changed")
     file.seek(start)
     return found

@@ -1,7 +1,5 @@
 """Problems to train, with real models and data. Each is a function of one flat parameter vector."""
 
-from __future__ import annotations
-
 import inspect
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """CIFAR-10 and CIFAR-100: 50,000 + 10,000 colour images of 32 x 32 pixels, with a choice of five networks."""
 
-from __future__ import annotations
-
 import io
 import math
 import pickle
@@ -9,7 +7,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import cache, partial
 from pathlib import Path
-from typing import Any, Literal, TypeAlias
+from typing import Any, Literal
 
 import torch
 from torch import Generator, Tensor, nn
@@ -21,7 +19,7 @@ from .recipe import Recipe
 from .resnet import Numbers, convnet, resnet6, resnet18, resnet20, wrn_16_4
 from .supervised import Dtype, Supervised
 
-Model: TypeAlias = Literal["convnet", "resnet6", "resnet20", "resnet18", "wrn-16-4"]
+Model = Literal["convnet", "resnet6", "resnet20", "resnet18", "wrn-16-4"]
 MODELS = {"convnet": convnet, "resnet6": resnet6, "resnet20": resnet20, "resnet18": resnet18, "wrn-16-4": wrn_16_4}
 TRAIN = 50_000
 MARGIN = 4
@@ -256,7 +254,7 @@ def _array(file: File, value: Any) -> Tensor:
             raw = raw.args[0].encode("latin-1")
         valid = isinstance(value, Array) and isinstance(kind, Type) and _plain(kind.args[0]) in ("u1", "|u1")
         valid = valid and isinstance(raw, bytes) and all(type(n) is int and n > 0 for n in shape)
-    except (AttributeError, TypeError, ValueError, IndexError, UnicodeEncodeError):
+    except AttributeError, TypeError, ValueError, IndexError, UnicodeEncodeError:
         valid = False
     if not valid:
         raise file.corrupt("its 'data' are not an array of bytes")

@@ -12,8 +12,6 @@ folder (on Linux ``~/.cache/offbeat``). Each file's content, after decompression
 `Recipe.data` and `Source.where` look for a task's files without reading them.
 """
 
-from __future__ import annotations
-
 import codecs
 import gzip
 import hashlib

@@ -1,7 +1,5 @@
 """Digits: scikit-learn's 1,797 handwritten digits of 8 x 8 pixels, and a small network. Needs no files."""
 
-from __future__ import annotations
-
 import gzip
 from dataclasses import dataclass
 from functools import cache, partial

@@ -1,7 +1,5 @@
 """Downloads of data sets. Only ``offbeat tasks --download`` starts one, and never a task."""
 
-from __future__ import annotations
-
 import gzip
 import hashlib
 import tarfile
@@ -128,7 +126,7 @@ def _damage_as_value_error() -> Iterator[None]:
         raise ValueError(error) from None
 
 
-def _contents(part: Path, is_archive: bool, checksums: dict[str, str]) -> Generator[tuple[str, IO[bytes]], None, None]:
+def _contents(part: Path, is_archive: bool, checksums: dict[str, str]) -> Generator[tuple[str, IO[bytes]]]:
     """The files in a download, by name. An archive is only read, so its own paths never reach the disk."""
     with open(part, "rb") as received:
         start = received.peek(512)  # some servers unpack a .gz

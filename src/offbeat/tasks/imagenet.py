@@ -1,13 +1,11 @@
 """ImageNet: 1.28 million photographs in 1,000 classes, one folder for each, and ResNet-50."""
 
-from __future__ import annotations
-
 import math
 import warnings
 from dataclasses import dataclass
 from functools import cache, partial
 from pathlib import Path
-from typing import Any, Literal, NamedTuple, TypeAlias
+from typing import Any, Literal, NamedTuple
 
 import torch
 from torch import Generator, Tensor, nn
@@ -20,7 +18,7 @@ from .recipe import Recipe
 from .resnet import resnet18, resnet20, resnet50
 from .supervised import Dtype, Supervised
 
-Model: TypeAlias = Literal["resnet50", "resnet18", "resnet20"]
+Model = Literal["resnet50", "resnet18", "resnet20"]
 MODELS = {"resnet50": resnet50, "resnet18": resnet18, "resnet20": resnet20}
 TITLE = "ImageNet (ILSVRC 2012)"
 PUBLISHER = (

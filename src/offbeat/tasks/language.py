@@ -6,8 +6,6 @@ windows spread evenly over the test text. Each starts without the text before it
 than those of an evaluation with a sliding window.
 """
 
-from __future__ import annotations
-
 import math
 from array import array
 from collections.abc import Iterable

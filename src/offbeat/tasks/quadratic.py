@@ -1,7 +1,5 @@
 """A noisy quadratic bowl, whose optimum is known: for exact checks, tests and first experiments."""
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass, fields
 from functools import cached_property

@@ -1,7 +1,5 @@
 """The base class of the library's tasks, which are given by a few plain values."""
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace

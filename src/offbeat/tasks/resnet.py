@@ -1,7 +1,5 @@
 """Convolutional networks for images, with residual ones as in their papers. They get bytes and normalise them."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import torch

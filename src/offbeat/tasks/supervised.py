@@ -1,13 +1,11 @@
 """Supervised problems: a module, a loss and a data set, seen as a function of one flat vector."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field, fields, replace
 from functools import cached_property
-from typing import Any, Literal, Self, TypeAlias
+from typing import Any, Literal, Self
 
 import torch
 from torch import Generator, Tensor, nn
@@ -23,7 +21,7 @@ from .gradients.minibatches import DatasetExamples, Examples, Minibatches, Tenso
 from .gradients.recorded_graph import Pair
 from .gradients.task_module import TaskModule
 
-Dtype: TypeAlias = Literal["float32", "float64"]
+Dtype = Literal["float32", "float64"]
 
 CHUNK = 250
 """Examples per forward pass of an evaluation, if the problem does not set them."""

@@ -1,7 +1,5 @@
 """A problem that takes time but learns nothing, for questions about clusters."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 import torch

@@ -1,7 +1,5 @@
 """Fetches one file over HTTP. What has arrived stays on the disk, so that a broken transfer continues from there."""
 
-from __future__ import annotations
-
 import os
 import re
 import ssl

@@ -5,8 +5,6 @@ weights are those of GPT-2 (Radford et al. 2019): Gaussian with deviation 0.02, 
 branch.
 """
 
-from __future__ import annotations
-
 import math
 
 import torch

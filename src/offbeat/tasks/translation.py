@@ -5,8 +5,6 @@ cross-entropy of its next token. Sentences are padded to the longest of the mini
 greedy translations.
 """
 
-from __future__ import annotations
-
 import re
 from array import array
 from collections import Counter

@@ -1,7 +1,5 @@
 """A faster 3 x 3 convolution for images of 4 x 4 pixels, on which `resnet6` would spend half of its time."""
 
-from __future__ import annotations
-
 import torch
 from torch import Tensor, nn
 

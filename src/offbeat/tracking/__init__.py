@@ -4,8 +4,6 @@
 run and passes them to the trackers.
 """
 
-from __future__ import annotations
-
 import importlib
 import importlib.util
 import os

@@ -1,7 +1,5 @@
 """The tracker for TensorBoard."""
 
-from __future__ import annotations
-
 import re
 import shutil
 from collections.abc import Mapping

@@ -1,7 +1,5 @@
 """The tracker for Weights & Biases."""
 
-from __future__ import annotations
-
 import inspect
 import os
 from collections.abc import Mapping

@@ -3,8 +3,6 @@
 The run continues if the watcher fails. The watcher ends with the process that has started it.
 """
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import subprocess

@@ -1,7 +1,5 @@
 """Sums over the gradients of a run, and curves of them with a bounded number of points, however long the run is."""
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass
 

@@ -1,7 +1,5 @@
 """Makes rows of figures from the trace of a run, and passes them to trackers. No tracker can delay or end the run."""
 
-from __future__ import annotations
-
 import logging
 import math
 import queue

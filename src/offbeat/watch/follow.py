@@ -1,7 +1,5 @@
 """Reads files that grow: the trace of a run, and the log of its launcher."""
 
-from __future__ import annotations
-
 import contextlib
 from pathlib import Path
 

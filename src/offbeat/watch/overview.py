@@ -4,8 +4,6 @@ An `OverviewReader` stores it now and then, so that nobody has to read the same 
 a cache: one that is missing, damaged, or of another version or another trace is ignored.
 """
 
-from __future__ import annotations
-
 import contextlib
 import pickle
 import threading

@@ -1,7 +1,5 @@
 """The main program of the process that `background` starts."""
 
-from __future__ import annotations
-
 import json
 import logging
 import os

@@ -1,7 +1,5 @@
 """The status of a run: a file in its folder, which the server writes once a second and watchers read."""
 
-from __future__ import annotations
-
 import json
 import time
 from dataclasses import dataclass, field
@@ -43,7 +41,7 @@ class RunStatus:
         try:
             content = json.loads(path.read_text(encoding="utf-8"))
             age = max(0.0, time.time() - path.stat().st_mtime)
-        except (OSError, ValueError):
+        except OSError, ValueError:
             content = None
         return cls(content, recorded, age) if isinstance(content, dict) else cls({}, recorded)
 

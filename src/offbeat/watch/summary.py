@@ -1,7 +1,5 @@
 """The data that the page of a run draws, and its metrics. Their size is bounded, however long the run is."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator, Sequence
 from pathlib import Path

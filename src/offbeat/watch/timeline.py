@@ -1,7 +1,5 @@
 """Who computed and who waited when, in a bounded number of bins, however long the run is."""
 
-from __future__ import annotations
-
 import math
 
 from .curve import BINS, FINEST

@@ -4,8 +4,6 @@ Its size is bounded, however long the run is: curves have a limited number of po
 incidents are kept.
 """
 
-from __future__ import annotations
-
 import math
 from collections import Counter, deque
 from dataclasses import dataclass, field

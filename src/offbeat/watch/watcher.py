@@ -1,7 +1,5 @@
 """Watches one run: reads its folder a few times a second, serves its page, and feeds trackers."""
 
-from __future__ import annotations
-
 import socket
 import threading
 import time

@@ -4,8 +4,6 @@ There are three paths, and no files: ``/`` is the page, ``/state`` the data that
 Prometheus.
 """
 
-from __future__ import annotations
-
 import base64
 import contextlib
 import hashlib

@@ -5,8 +5,6 @@ long round for a newcomer, tells workers whether to stand by, sends replies in `
 the end of a round. Its method can also measure a compressed update for the `Screen`.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Sequence
 from typing import Any, cast

@@ -10,8 +10,6 @@ too late for its next file:
 Nobody waits for a main worker that is away, or that waits for the others itself.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Sequence
 

@@ -1,7 +1,5 @@
 """`Rounds`: the engine of a worker that takes whole steps."""
 
-from __future__ import annotations
-
 import weakref
 from typing import cast
 

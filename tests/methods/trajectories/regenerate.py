@@ -6,8 +6,6 @@ It takes the start, the workers' order, the learning rates and the gradients fro
 the program, which it imports from CHECKOUT. It uses nothing of offbeat, and fails if a reply differs from the stored one.
 """
 
-from __future__ import annotations
-
 import argparse
 import importlib.util
 import json

@@ -1,7 +1,5 @@
 """A script's own checkpoint knows which minibatches its model has. Here minibatch k of the run moves weight k alone."""
 
-from __future__ import annotations
-
 import json
 from itertools import islice
 

@@ -1,7 +1,5 @@
 """The items of a stream go to whichever worker is free, also to one that joins late."""
 
-from __future__ import annotations
-
 from itertools import count, islice
 
 import pytest

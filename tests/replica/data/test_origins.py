@@ -1,7 +1,6 @@
 """The main worker's generators decide the order of the data. `tests/system/twins` has the kinds of samplers."""
 
 # ruff: noqa: F811 (the fixture pcs)
-from __future__ import annotations
 
 import random
 from itertools import islice

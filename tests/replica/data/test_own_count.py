@@ -1,7 +1,5 @@
 """A learning rate that follows a worker's own count of steps is refused, and one that follows the run is not."""
 
-from __future__ import annotations
-
 import contextlib
 import math
 

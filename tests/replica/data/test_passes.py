@@ -1,7 +1,5 @@
 """Passes over data in training loops: each takes every example once, or is refused with the cure."""
 
-from __future__ import annotations
-
 import itertools
 import random
 import sys

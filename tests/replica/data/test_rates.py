@@ -1,7 +1,5 @@
 """A learning rate that a script sets by hand or by a metric is that of all workers."""
 
-from __future__ import annotations
-
 import copy
 from collections.abc import Callable, Iterator
 from itertools import islice

@@ -1,7 +1,5 @@
 """Workers of a run with an invitation may have their own batch size: each example is used once, and counts the same."""
 
-from __future__ import annotations
-
 import itertools
 
 import pytest

@@ -1,7 +1,5 @@
 """Workers whose data differ are noticed by a sample of the content, and random augmentation raises no alarm."""
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import os

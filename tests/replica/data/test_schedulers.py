@@ -1,7 +1,5 @@
 """Learning-rate schedulers follow the progress of the run: all workers together take the steps of one plain script."""
 
-from __future__ import annotations
-
 import copy
 import io
 import pickle

@@ -1,7 +1,5 @@
 """A minibatch without a step goes to the other workers, or is counted. Other ways to use minibatches are no skips."""
 
-from __future__ import annotations
-
 import itertools
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator

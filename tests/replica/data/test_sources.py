@@ -1,7 +1,5 @@
 """What `shard` can iterate over: loaders of all kinds, sequences, data sets and streams."""
 
-from __future__ import annotations
-
 import itertools
 import random
 import resource

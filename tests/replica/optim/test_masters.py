@@ -1,7 +1,5 @@
 """An optimizer with master weights of its own does not undo what the method writes into the model."""
 
-from __future__ import annotations
-
 import copy
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The optimizer of a script as text, and its way into the header of the trace."""
 
-from __future__ import annotations
-
 from functools import partial
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The learning rate that a script sets in the ``param_groups`` of its `Replica`, by hand or with a scheduler."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -101,7 +99,6 @@ SCHEDULES: dict[str, Callable[[Any], Any]] = {
     ],
     ids=lambda value: type(value).__name__ if isinstance(value, ob.Method) else "",
 )
-@pytest.mark.filterwarnings("ignore:The epoch parameter")  # SequentialLR causes it up to torch 2.6
 def test_schedulers_work_as_with_a_plain_optimizer(
     schedule: Callable[[Any], Any], method: ob.Method, momentum: float, nesterov: bool
 ) -> None:

@@ -1,7 +1,5 @@
 """A method can take its local steps with the user's own optimizer and learning rate scheduler."""
 
-from __future__ import annotations
-
 import copy
 from collections.abc import Callable
 from dataclasses import dataclass

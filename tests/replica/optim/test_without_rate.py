@@ -1,7 +1,5 @@
 """An optimizer may find its learning rate itself, and have None in its groups."""
 
-from __future__ import annotations
-
 import copy
 from typing import Any
 

@@ -7,7 +7,7 @@ def methods_for(workers):
     def runs(kind):
         try:
             kind().check(workers)
-        except (TypeError, ValueError):
+        except TypeError, ValueError:
             return False
         return True
 

@@ -1,7 +1,5 @@
 """What a host survives: full disks, power cuts, failed evaluations, silent connections and duplicate workers."""
 
-from __future__ import annotations
-
 import builtins
 import contextlib
 import errno

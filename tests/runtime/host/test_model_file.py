@@ -1,7 +1,5 @@
 """The files of a run's result: ``model.pt``, and the safetensors that the libraries themselves load."""
 
-from __future__ import annotations
-
 import errno
 import json
 import mmap

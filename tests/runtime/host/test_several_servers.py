@@ -1,7 +1,5 @@
 """Servers that each have a part of the model. They do not communicate, and workers wait for the replies of all."""
 
-from __future__ import annotations
-
 import math
 import random
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Damaged snapshots are refused, and a run that resumes from a snapshot continues exactly."""
 
-from __future__ import annotations
-
 import random
 import shutil
 from collections.abc import Callable

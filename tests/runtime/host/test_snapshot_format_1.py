@@ -1,7 +1,5 @@
 """Snapshots of format 1, in the cases that the finished runs of `releases/d8dfdd4` do not have."""
 
-from __future__ import annotations
-
 import shutil
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """All payloads of a run are in its trace, real or simulated."""
 
-from __future__ import annotations
-
 import json
 import threading
 from collections import Counter

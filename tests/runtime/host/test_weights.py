@@ -1,7 +1,5 @@
 """A host that has the pretrained weights: the first worker uploads only what differs from them."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Large payloads on real connections: chunks, the limit on staging, signs of life, and what a worker has already."""
 
-from __future__ import annotations
-
 import copy
 
 import pytest

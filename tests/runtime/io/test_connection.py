@@ -1,7 +1,5 @@
 """Connections and the loop that serves them, with real sockets and mostly in one thread."""
 
-from __future__ import annotations
-
 import errno
 import math
 import os

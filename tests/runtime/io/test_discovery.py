@@ -1,7 +1,5 @@
 """A guest finds a host whose address has changed. Nothing here leaves the loopback interface."""
 
-from __future__ import annotations
-
 import contextlib
 import socket
 from ipaddress import IPv4Network

@@ -1,7 +1,5 @@
 """The selector of each system follows changes during a wait. That of Windows is tested on all systems."""
 
-from __future__ import annotations
-
 import socket
 import time
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Nothing that happens on a connection before its proof ends more than that connection, or fills the log."""
 
-from __future__ import annotations
-
 import errno
 import os
 import random

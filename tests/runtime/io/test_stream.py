@@ -1,7 +1,5 @@
 """Streams: a transfer outlives its TCP connections and uses several, but a dead process is noticed as before."""
 
-from __future__ import annotations
-
 import errno
 import random
 import socket

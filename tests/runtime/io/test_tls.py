@@ -1,7 +1,5 @@
 """Encrypted connections transfer frames unchanged, and the token excludes a man in the middle."""
 
-from __future__ import annotations
-
 import os
 import random
 import socket
@@ -28,7 +26,7 @@ from offbeat.runtime.protocol.wire.frames import Model
 from offbeat.runtime.protocol.wire.handshake import NONCE, Handshake
 from tests.support.endpoints import Endpoint, serve_until
 from tests.support.peer_runs import PROBLEM, Run, start_run
-from tests.support.runs import several_machines, wait_until
+from tests.support.runs import wait_until
 
 __all__ = ["start_run"]
 TOKEN = "only these two know it"
@@ -120,25 +118,12 @@ def far_apart(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("offbeat.runtime.io.network.is_loopback", lambda host: False)
 
 
-@several_machines
 @pytest.mark.parametrize(("off", "is_encrypted"), [("", True), ("host", True), ("host and worker", False)])
 def test_other_machines_get_tls_unless_it_is_turned_off(off: str, is_encrypted: bool, far_apart: None) -> None:
     with connected("", off=off) as (_, _, worker_owner):
         assert isinstance(worker_owner.events[0].link.stream.lanes[0], TlsSocket) == is_encrypted
 
 
-def test_an_old_pytorch_reaches_no_other_machine(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(torch, "__version__", "2.9.1+cu128")
-    with connected("") as (_, worker, worker_owner):
-        assert isinstance(worker_owner.events[0], Opened)
-        monkeypatch.setattr("offbeat.runtime.io.network.is_loopback", lambda host: False)
-        with pytest.raises(ValueError, match=r"PyTorch is 2\.9\.1.*pip install 'torch>=2\.10'"):
-            worker.listen("127.0.0.1", 0, worker_owner)
-        with pytest.raises(ValueError, match=r"torch>=2\.10"):
-            worker.dial("127.0.0.1:1", "the host", worker_owner)
-
-
-@several_machines
 @pytest.mark.parametrize(
     ("off", "token", "reason"),
     [("worker", TOKEN, "unset OFFBEAT_NO_TLS here"), ("", "another token, as long", "token")],
@@ -161,7 +146,6 @@ def test_a_man_in_the_middle_cannot_forward_the_proofs() -> None:
         host.receive(proof)
 
 
-@several_machines
 @pytest.mark.parametrize("relay", [False, True])
 def test_all_connections_of_peers_are_encrypted(
     relay: bool, start_run: Callable[..., Run], far_apart: None, monkeypatch: pytest.MonkeyPatch
@@ -225,7 +209,6 @@ def test_sending_to_a_closed_connection_is_an_error() -> None:
         pytest.fail("all data was sent")
 
 
-@several_machines
 def test_a_system_without_any_of_the_suites_is_refused_at_the_start(
     far_apart: None, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -1,7 +1,5 @@
 """The coordinator's bookkeeping of averages that members could not take in their last group."""
 
-from __future__ import annotations
-
 import pytest
 import torch
 

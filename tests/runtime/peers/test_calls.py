@@ -1,7 +1,5 @@
 """`Calls`: whom a coordinator relays to whom, with frames made by hand."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

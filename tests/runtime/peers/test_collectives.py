@@ -3,8 +3,6 @@
 These tests use gloo and the fake device. With ``OFFBEAT_DEVICE=cuda``, those about devices use NCCL and real streams.
 """
 
-from __future__ import annotations
-
 import os
 import threading
 from collections.abc import Callable

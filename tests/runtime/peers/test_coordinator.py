@@ -1,7 +1,5 @@
 """The machines of a coordinator and its peers, with events in any order, and without sockets, threads or a clock."""
 
-from __future__ import annotations
-
 import math
 from random import Random
 

@@ -1,7 +1,5 @@
 """`Delivery`: connections between peers, with events made by hand."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

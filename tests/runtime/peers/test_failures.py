@@ -1,7 +1,5 @@
 """Errors inside a peer: its script gets the exception at once, and the other peers continue."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable
 from typing import Any

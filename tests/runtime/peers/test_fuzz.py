@@ -1,7 +1,5 @@
 """Invalid data sent to coordinators and peers: the connection is refused with the reason, and other peers continue."""
 
-from __future__ import annotations
-
 import math
 from random import Random
 from typing import Any

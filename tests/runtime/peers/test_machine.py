@@ -1,7 +1,5 @@
 """`PeerMachine` under orders of events that are rare in real runs: what it keeps, reports and takes back."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable
 from random import Random

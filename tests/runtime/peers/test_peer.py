@@ -1,7 +1,5 @@
 """Peers over real connections: methods with rounds give the model of a simulation, and others that of a replay."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable
 from pathlib import Path

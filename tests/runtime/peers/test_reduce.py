@@ -1,7 +1,5 @@
 """Averages among peers, without sockets: all members get the same bits, in whatever order frames arrive."""
 
-from __future__ import annotations
-
 from collections import deque
 from random import Random
 from typing import Any

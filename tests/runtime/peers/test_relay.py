@@ -1,7 +1,5 @@
 """`Relay`: bytes pass unchanged, a receiver that does not read stops its sender, and all sockets get closed."""
 
-from __future__ import annotations
-
 import contextlib
 import random
 import socket

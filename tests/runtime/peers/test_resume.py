@@ -1,7 +1,5 @@
 """A run without a server that is stopped and resumed goes on with its method's state."""
 
-from __future__ import annotations
-
 import shutil
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """Peers that reach each other through their host, by the run's setting or because a direct dial has failed."""
 
-from __future__ import annotations
-
 import re
 import socket
 import threading

@@ -1,7 +1,5 @@
 """The weights of peers are neither lost nor doubled, whatever breaks. This is checked after each single event."""
 
-from __future__ import annotations
-
 from collections import Counter, deque
 from collections.abc import Iterator
 from random import Random

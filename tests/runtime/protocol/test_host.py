@@ -1,7 +1,5 @@
 """What a host records of a worker that joins, and when it takes its run for over if more have joined than were launched."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

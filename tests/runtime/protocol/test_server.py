@@ -1,7 +1,5 @@
 """`ServerMachine` with events made by hand: no sockets, and a simulated clock."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from typing import Any
 

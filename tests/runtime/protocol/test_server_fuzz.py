@@ -1,7 +1,5 @@
 """Invalid data on connections of a server: it is refused with a reason, and changes nothing."""
 
-from __future__ import annotations
-
 import math
 import zlib
 from collections.abc import Callable
@@ -56,7 +54,7 @@ def test_an_end_without_the_token_is_never_accepted() -> None:
         assert len(greeting) == host.due
         try:
             host.receive(forged_proof(rng, host.receive(greeting)))
-        except (f.Corrupt, PermissionError, OtherVersion):
+        except f.Corrupt, PermissionError, OtherVersion:
             assert not host.done
         else:
             raise AssertionError(f"an end without the token was accepted: seed {seed}")

@@ -1,7 +1,5 @@
 """Replies as differences on real connections: what travels, and what a worker gets when it joins."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

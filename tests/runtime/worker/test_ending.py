@@ -1,7 +1,5 @@
 """The end of a run: its result has every step, and `Replica.finish` gives it to each worker."""
 
-from __future__ import annotations
-
 import threading
 from concurrent.futures import ThreadPoolExecutor, as_completed
 from typing import Any

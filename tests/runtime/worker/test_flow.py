@@ -1,7 +1,5 @@
 """The exchange of a large model flows: other threads compute it, piece by piece, and a fault merges no part of it."""
 
-from __future__ import annotations
-
 import math
 import threading
 import time

@@ -1,7 +1,5 @@
 """Frozen parameters and buffers: all workers get those of the first one, and the saved model contains them."""
 
-from __future__ import annotations
-
 import copy
 import math
 import threading

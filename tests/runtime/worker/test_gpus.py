@@ -1,7 +1,5 @@
 """Which GPUs count as usable, what they are called, and the warning about a model on the CPU beside one."""
 
-from __future__ import annotations
-
 import subprocess
 from pathlib import Path
 from types import SimpleNamespace

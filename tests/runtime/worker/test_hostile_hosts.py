@@ -1,7 +1,5 @@
 """A hostile host or a bad network: a worker joins again, or its script gets an error that it can handle."""
 
-from __future__ import annotations
-
 import os
 from collections import Counter
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Workers and settings that do not fit a run are refused at once, with a message that names the cause and the cure."""
 
-from __future__ import annotations
-
 import socket
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Frozen weights may be float16 at one worker and bfloat16 at another, if they are roundings of the same numbers."""
 
-from __future__ import annotations
-
 import pytest
 import torch
 from torch import nn

@@ -1,7 +1,5 @@
 """A worker compares its need of main memory with what it has when it joins, and keeps no copy of a reply."""
 
-from __future__ import annotations
-
 import pytest
 import torch
 from torch import nn

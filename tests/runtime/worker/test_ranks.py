@@ -1,7 +1,5 @@
 """Workers of several ranks, which use DDP or FSDP2, give the same results as workers of one rank."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

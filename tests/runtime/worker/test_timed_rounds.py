@@ -1,7 +1,5 @@
 """Rounds by the clock among real peers, which are threads."""
 
-from __future__ import annotations
-
 import logging
 import threading
 from collections import Counter

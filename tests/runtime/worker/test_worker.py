@@ -1,7 +1,5 @@
 """Runs with real servers: their traces replay to the same model, over any transport and with any membership."""
 
-from __future__ import annotations
-
 import json
 import math
 import threading

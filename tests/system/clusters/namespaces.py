@@ -4,8 +4,6 @@ Each machine has its own network address, host name, processes and shared memory
 bridge connects all machines. This needs root, iproute2 and util-linux.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import shutil

@@ -1,7 +1,5 @@
 """A real SLURM cluster on `Machines`, from Debian's packages."""
 
-from __future__ import annotations
-
 import os
 import re
 import subprocess

@@ -1,7 +1,5 @@
 """The Kubernetes manifests of the examples are valid. Their commands work on simulated machines instead of pods."""
 
-from __future__ import annotations
-
 import importlib.util
 import json
 import os

@@ -1,7 +1,5 @@
 """Runs that ``mpirun`` starts, with Open MPI and MPICH."""
 
-from __future__ import annotations
-
 import os
 import re
 import subprocess

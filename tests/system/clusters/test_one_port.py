@@ -1,7 +1,5 @@
 """Workers on machines that accept no connection train through the one port of their host."""
 
-from __future__ import annotations
-
 import re
 import sys
 from pathlib import Path

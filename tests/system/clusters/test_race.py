@@ -1,7 +1,5 @@
 """The benchmark `race`, at a tiny size."""
 
-from __future__ import annotations
-
 import math
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Runs on a real Ray cluster of three nodes on this machine."""
 
-from __future__ import annotations
-
 import importlib.util
 import os
 import runpy

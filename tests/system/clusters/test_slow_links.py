@@ -1,7 +1,5 @@
 """Workers on machines with slow connections. One worker is slow, and another is lost and restarted."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from collections import Counter

@@ -1,7 +1,5 @@
 """Runs on a real SLURM cluster. Whatever happens to a job, each minibatch must be used once."""
 
-from __future__ import annotations
-
 import importlib.util
 import os
 import re

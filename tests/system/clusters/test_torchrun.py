@@ -1,7 +1,5 @@
 """Workers that torchrun starts, with one agent for each or for all, and workers that ``offbeat worker`` starts."""
 
-from __future__ import annotations
-
 import os
 import re
 import signal

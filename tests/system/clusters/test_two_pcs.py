@@ -1,7 +1,5 @@
 """The page "Two PCs", with its script and its commands, on three machines of which only the first accepts connections."""
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import re

@@ -4,8 +4,6 @@
 tests.system.differential FIRST LAST`` runs those from ``FIRST`` to ``LAST`` - 1, and prints what does not hold.
 """
 
-from __future__ import annotations
-
 import gc
 import sys
 import time

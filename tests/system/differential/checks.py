@@ -1,7 +1,5 @@
 """Runs a draw on its path, and returns what does not hold."""
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import re

@@ -1,7 +1,5 @@
 """The traits of a script and the path on which it runs, drawn from a seed."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable
 from dataclasses import dataclass, fields, replace

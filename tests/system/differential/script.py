@@ -1,7 +1,5 @@
 """One training script with all traits. It is the plain loop, or with a rendezvous its port to a `Replica`."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from itertools import pairwise
 from typing import Any

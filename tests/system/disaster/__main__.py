@@ -6,8 +6,6 @@ runs those from ``FIRST`` to ``LAST`` - 1 on all cores, and prints the violated 
 the schedules of `accounted` instead.
 """
 
-from __future__ import annotations
-
 import sys
 from functools import partial
 

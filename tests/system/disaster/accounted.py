@@ -1,7 +1,5 @@
 """Schedules of the automatic mode in which each minibatch has weights of its own: see `tests.system.ledger`."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import nullcontext
 from dataclasses import replace

@@ -8,8 +8,6 @@ delivery, it can also count in none, or in two, of which one is dead. So this ho
         = 1 for each founder + weights that were created for newcomers
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import Any

@@ -1,7 +1,5 @@
 """Deliberate faults of the protocol. The schedules must find each of them."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import Any, NamedTuple

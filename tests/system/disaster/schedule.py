@@ -3,8 +3,6 @@
 `play` returns the violations of the guarantees in ``docs/protocol.md``.
 """
 
-from __future__ import annotations
-
 import logging
 import re
 from collections.abc import Callable, Iterator, Sequence

@@ -1,8 +1,6 @@
 """``python -m tests.system.habits SEED`` runs one script, and prints its habits and its terminal. ``python -m
 tests.system.habits FIRST LAST`` runs those from ``FIRST`` to ``LAST`` - 1, and prints what does not hold."""
 
-from __future__ import annotations
-
 import gc
 import logging
 import os

@@ -1,7 +1,5 @@
 """The rule: the result is the lone one within the mode's tolerance, and each warning names a true cause."""
 
-from __future__ import annotations
-
 import math
 import re
 from collections.abc import Iterator

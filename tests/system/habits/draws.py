@@ -1,7 +1,5 @@
 """The modes of a run, and the script that a seed stands for."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from random import Random
 from typing import Any

@@ -1,7 +1,5 @@
 """What ordinary scripts do with their inputs, weights and gradients, and with what a pass leaves behind."""
 
-from __future__ import annotations
-
 import copy
 from typing import TYPE_CHECKING, Any
 

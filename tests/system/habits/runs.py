@@ -1,7 +1,5 @@
 """Runs a drawn script alone, and on virtual PCs that share its steps."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pathlib import Path
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """What all ways in have in common: a small regression, and the places at which its habits act."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Callable
 from dataclasses import dataclass, field

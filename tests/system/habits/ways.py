@@ -1,7 +1,5 @@
 """The ways in. Each trains a `Script` as the manual says, or without offbeat if that has no rendezvous."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import accelerate

@@ -2,8 +2,6 @@
 LAST`` plays those from ``FIRST`` to ``LAST`` - 1 on all cores, and prints how they differ from the script alone. With
 ``shared`` as a last word, the schedules are those with shared steps, and with ``ahead`` their helpers work ahead."""
 
-from __future__ import annotations
-
 import sys
 
 import torch

@@ -1,7 +1,5 @@
 """Compares a run with the same script alone: minibatches, learning rates, sums and files."""
 
-from __future__ import annotations
-
 import re
 import tempfile
 import traceback

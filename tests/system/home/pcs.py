@@ -1,7 +1,5 @@
 """The PCs of a home in the simulated world. One has the real `Host` and `Supervisor`, and the others are its guests."""
 
-from __future__ import annotations
-
 import logging
 import math
 import signal

@@ -1,7 +1,5 @@
 """A `Schedule`: a script's traits, the PCs, and events at certain points of the run's progress, in any order."""
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import tempfile

@@ -1,8 +1,6 @@
 """A training script with `Traits`. Each gradient that it computes moves a weight of its own, its *mark*, so any model
 tells which gradients it has. The script writes all that it sees into a `Diary`."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass, field

@@ -5,8 +5,6 @@ The terminal must then say so, and each example must still be in the model exact
 If helpers work ahead, the weights differ. Each example still counts once, at the weights of its step or at their estimate.
 In half of the schedules, claims and their answers also get lost or come late."""
 
-from __future__ import annotations
-
 import math
 import tempfile
 from dataclasses import dataclass, field, replace

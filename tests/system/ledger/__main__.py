@@ -3,8 +3,6 @@
 It keeps the folder of each run that fails.
 """
 
-from __future__ import annotations
-
 import logging
 import shutil
 import sys

@@ -1,7 +1,5 @@
 """Which weights belong to a minibatch, and how a trace names it."""
 
-from __future__ import annotations
-
 import torch
 from torch import Tensor
 

@@ -8,8 +8,6 @@ So without momentum, as with one worker or a gain of at most 1.5, the law is an 
 which all minibatches of a message have the same place.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, field

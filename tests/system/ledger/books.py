@@ -1,7 +1,5 @@
 """Audits a run of `training.Script` by the files that the run and its scripts have written."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

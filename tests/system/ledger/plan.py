@@ -1,7 +1,5 @@
 """What a run of the ledger does, and what happens to it. A seed determines both, but not the timing."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
 from random import Random
 

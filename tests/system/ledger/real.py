@@ -1,7 +1,5 @@
 """A run of `script` on real processes, with the disturbances of its plan."""
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

@@ -15,5 +15,5 @@ while worker in plan.late and not Path(f"join-{worker}").exists():
     time.sleep(0.005)
 try:
     Script(plan, worker, Path(), wait=lambda: Gate().wait(worker)).train()
-except (Accident, SystemExit):  # after SIGTERM; with a status of 0 the launcher would not start the worker again
+except Accident, SystemExit:  # after SIGTERM; with a status of 0 the launcher would not start the worker again
     sys.exit(3)

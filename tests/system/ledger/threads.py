@@ -1,7 +1,5 @@
 """A run of `training.Script` in the threads of this process, which takes about a second."""
 
-from __future__ import annotations
-
 import contextlib
 import threading
 from concurrent.futures import ThreadPoolExecutor

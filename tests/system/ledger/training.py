@@ -1,7 +1,5 @@
 """The training script of the ledger, with the habits of real ones. It notes each step in a file before the run can have it."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import sys

@@ -1,7 +1,5 @@
 """Two PCs on the virtual clock. Their scripts run in one process, so each gets its own copy of what is global there."""
 
-from __future__ import annotations
-
 import copy
 import random
 import sys

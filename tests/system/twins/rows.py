@@ -1,7 +1,5 @@
 """A row of a table of twin runs, and the comparison of its two runs."""
 
-from __future__ import annotations
-
 import csv
 import json
 import random

@@ -1,7 +1,5 @@
 """Twins of a script for accelerate."""
 
-from __future__ import annotations
-
 from random import Random
 
 import pytest

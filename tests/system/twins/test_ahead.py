@@ -1,7 +1,5 @@
 """The libraries' loops with helpers that work ahead. They are close to their twins, and see the same events."""
 
-from __future__ import annotations
-
 import pytest
 import torch
 

@@ -1,7 +1,5 @@
 """Twins whose guest is short of memory, comes late, or must not get a step's last micro-batch."""
 
-from __future__ import annotations
-
 from itertools import count
 
 import pytest

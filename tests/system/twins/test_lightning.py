@@ -1,7 +1,5 @@
 """Twins of Lightning's Trainer."""
 
-from __future__ import annotations
-
 from random import Random
 
 import pytest

@@ -1,7 +1,5 @@
 """Twins of a script's own loop. Alone, it is plain PyTorch."""
 
-from __future__ import annotations
-
 import random
 from itertools import islice
 

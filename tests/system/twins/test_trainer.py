@@ -1,7 +1,5 @@
 """Twins of Hugging Face's Trainer, and of TRL's and PEFT's where these are installed."""
 
-from __future__ import annotations
-
 from functools import partial
 from itertools import count
 

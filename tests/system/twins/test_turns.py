@@ -1,7 +1,5 @@
 """What a Trainer without accumulation logs, and what its run reports, when two PCs take turns."""
 
-from __future__ import annotations
-
 from unittest.mock import Mock
 
 import pytest

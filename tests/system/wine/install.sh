@@ -4,7 +4,7 @@
 set -euo pipefail
 folder=$(realpath -m "${1:?name a folder}")
 cd "$(dirname "$0")/../../.."
-version=3.11
+version=$(cat .python-version)
 
 if ! command -v micromamba >/dev/null; then
     echo "micromamba was not found: it fetches Python for Windows from conda-forge" >&2

@@ -1,7 +1,5 @@
 """The page "Two PCs" with one PC that runs Linux and one that runs Windows, here under Wine: see `make test-windows`."""
 
-from __future__ import annotations
-
 import shutil
 import sys
 from contextlib import ExitStack

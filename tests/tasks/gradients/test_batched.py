@@ -1,7 +1,5 @@
 """Gradients that are computed in batches or in threads equal single ones, and runs side by side equal runs alone."""
 
-from __future__ import annotations
-
 import itertools
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Modules with state in Python, or with random numbers that torch does not draw: a simulation is right, or it warns."""
 
-from __future__ import annotations
-
 import random
 import warnings
 from collections.abc import Callable

@@ -10,8 +10,6 @@ The script sees one process, so it keeps the batch size, the schedule and the le
 loops over the training loader get this worker's minibatches: see `training`.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

@@ -1,7 +1,5 @@
 """`StepCount`: the steps of an `Accelerator`, as it counts them without a run."""
 
-from __future__ import annotations
-
 import contextlib
 import math
 from collections import defaultdict

@@ -8,8 +8,6 @@ That needs one ``backward`` for each micro-batch, inside of ``accumulate``. So t
 before it has seen that in one micro-batch, and the run keeps whole steps if the script does anything else.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any
 

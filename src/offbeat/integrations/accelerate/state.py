@@ -4,8 +4,6 @@ accelerate derives all from the index of the process, which is 0 at every worker
 ask a new ``PartialState`` each time, so that class is changed. It answers as always in a script that was not launched.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import os

@@ -5,8 +5,6 @@ checkpoint. After each step the worker asks whether another one follows. If none
 of the pass, so that each script sees the run's last step, and leaves its loop as it does alone.
 """
 
-from __future__ import annotations
-
 import contextlib
 import copy
 import json

@@ -4,8 +4,6 @@ A folder may have checkpoints of another experiment, and own ones of steps that 
 The best one may be on a machine that is gone. Only the run knows, so its notes decide, and never the folder.
 """
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 import json
@@ -286,7 +284,7 @@ def saved_step(checkpoint: Path) -> int | None:
     """The step of a checkpoint; None if it is incomplete. Its state is written last."""
     try:
         return int(json.loads((checkpoint / STATE).read_bytes())["global_step"])
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return None
 
 

@@ -3,8 +3,6 @@
 The program's own callbacks decide when to log, evaluate, save and stop. The trainer acts after its next step.
 """
 
-from __future__ import annotations
-
 import contextlib
 import copy
 from collections.abc import Callable, Iterator

@@ -4,8 +4,6 @@ Each reply of the host has the others' totals. So a logged loss covers the steps
 log, and no worker waits for it. The figures at the end cover all steps.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 from ...replica.harness import Harness

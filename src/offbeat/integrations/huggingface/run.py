@@ -3,8 +3,6 @@
 The trainer has it in one attribute, because a subclass may use any other name for itself.
 """
 
-from __future__ import annotations
-
 import contextlib
 import shutil
 from collections.abc import Callable, Iterator

@@ -5,8 +5,6 @@ they are alone. Only ``training_step`` differs. A call computes the worker's nex
 come to that yet, and the last call completes the step. Meanwhile ``sync_gradients`` is what it is for that micro-batch alone.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Callable, Mapping
 from typing import Any

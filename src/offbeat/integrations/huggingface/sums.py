@@ -8,8 +8,6 @@ A sum that is read more often than it is changed may steer the training, and is 
 not carried but reported, as `StateWatch` reports other state.
 """
 
-from __future__ import annotations
-
 import ast
 import time
 from collections import Counter, defaultdict

@@ -11,8 +11,6 @@ Scripts prepare their data before they have a trainer. So importing this module 
 ``TrainingArguments.main_process_first`` and accelerate's state know of the other workers of a machine.
 """
 
-from __future__ import annotations
-
 import contextlib
 import copy
 import functools
@@ -21,7 +19,7 @@ import sys
 from collections.abc import Callable, Iterator
 from itertools import chain, islice
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 import torch
 import transformers
@@ -61,7 +59,6 @@ if TYPE_CHECKING:
 else:
     TrainerBase = object  # see `extend`
 
-T = TypeVar("T", bound=transformers.Trainer)
 SHORT_STEP = (5, 27, 1)
 """The first version that takes a step on the last minibatches of a stream. Earlier ones add them to the next step."""
 BEST = "best_metric", "best_global_step", "best_model_checkpoint"
@@ -71,7 +68,7 @@ FILLER: Any = object()
 """Stands for a minibatch that a short step lacks. The trainer steps after a fixed number of them."""
 
 
-def distribute(
+def distribute[T: transformers.Trainer](
     trainer: T,
     method: Method | None = None,
     *,

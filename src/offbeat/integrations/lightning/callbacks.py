@@ -4,8 +4,6 @@ Only worker 0 keeps them true. It needs them after a restart, and all other work
 those of another machine, where any file may have their names. So a path counts only if its file belongs to the run.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

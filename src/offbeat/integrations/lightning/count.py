@@ -5,8 +5,6 @@ file name has the run's number. Hooks act at multiples of that number, which may
 own, the main worker also calls ``on_train_batch_end`` and logs for the steps that the others have taken before it.
 """
 
-from __future__ import annotations
-
 import sys
 from typing import Any
 

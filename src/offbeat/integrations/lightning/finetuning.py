@@ -4,8 +4,6 @@ A run's model has the same parameters from its start to its end. So with such a 
 stay as they are until the callback gives them to the optimizer.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 from torch import nn

@@ -5,8 +5,6 @@ After an epoch in which others have taken whole steps, the main worker waits for
 mean cannot be completed, so the run is refused.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections import Counter, defaultdict
 from collections.abc import Iterator

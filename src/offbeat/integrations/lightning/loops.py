@@ -4,8 +4,6 @@ The Trainer keeps its loops and its loader. Mixins for the loops answer the ques
 depend on the other workers: which minibatch is next, whether it ends a step or an epoch, and when to validate and end.
 """
 
-from __future__ import annotations
-
 import contextlib
 import math
 import operator

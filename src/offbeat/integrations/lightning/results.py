@@ -1,7 +1,5 @@
 """What a Lightning Trainer produces: the metrics of its evaluations, and its files."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from ...runtime.rendezvous import Rendezvous

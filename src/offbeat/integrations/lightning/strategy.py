@@ -7,8 +7,6 @@ Use `OffbeatStrategy` in place of ``"ddp"``. Each process then trains at its own
 package the script imports, before this one or after it: ``lightning`` or ``pytorch_lightning``.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import sys

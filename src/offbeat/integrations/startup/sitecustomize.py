@@ -10,8 +10,6 @@ script without ``--trainer``, it does only that.
 A launched worker also gets its `overlay` here, because a script may open a file before it imports offbeat.
 """
 
-from __future__ import annotations
-
 import contextlib
 import importlib
 import os
@@ -21,7 +19,8 @@ from importlib.machinery import PathFinder
 from importlib.util import module_from_spec
 
 SEED = os.environ.get("OFFBEAT_START_SEED", "")
-IS_SEEDED = SEED.isdecimal() and "--multiprocessing-fork" not in sys.orig_argv  # a pool's processes must differ
+IS_POOLED = any(word == "--multiprocessing-fork" or "multiprocessing.forkserver" in word for word in sys.orig_argv)
+IS_SEEDED = SEED.isdecimal() and not IS_POOLED  # a pool's processes must differ
 
 
 def hook_into_imports() -> None:

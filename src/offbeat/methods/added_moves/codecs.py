@@ -1,7 +1,5 @@
 """The codecs that a run can choose from, by number. A higher number has fewer bytes and larger errors."""
 
-from __future__ import annotations
-
 from functools import lru_cache
 from typing import NamedTuple
 

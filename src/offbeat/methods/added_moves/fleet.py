@@ -7,8 +7,6 @@ That estimate is too hopeful for a short run, which cannot make up for the late 
 limits its workers.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from functools import cached_property

@@ -16,8 +16,6 @@ rises to 1 if all workers correct the same overshoot.
 `docs/decisions/automatic.md` has the reasons for each part.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from typing import NamedTuple

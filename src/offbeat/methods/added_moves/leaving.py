@@ -4,8 +4,6 @@ A codec sends only most of a move, and the rest stays in the worker's model for 
 round, the worker sends that rest in one dense message, or where that would take long, in two *refinements* of 4 bits.
 """
 
-from __future__ import annotations
-
 from .codecs import DENSE, FOUR_BITS
 from .messages import Orders, Report
 

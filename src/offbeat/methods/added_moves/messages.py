@@ -3,11 +3,9 @@
 Engines carry only tensors. So a report and orders travel as a `Header`, and are plain numbers again when they arrive.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 import torch
 from torch import Tensor
@@ -60,14 +58,13 @@ class Report(NamedTuple):
 
 Header = tuple[Tensor, ...]
 """The fields of a `Report` or of `Orders`; float64 and 0-dim each."""
-Record = TypeVar("Record", Orders, Report)
 
 
 def header_of(numbers: Sequence[float]) -> Header:
     return torch.tensor(numbers, dtype=torch.float64, device="cpu").unbind()
 
 
-def _parsed(kind: type[Record], header: Header) -> Record:
+def _parsed[Record: (Orders, Report)](kind: type[Record], header: Header) -> Record:
     """The record in ``header``. Each field gets the type of its default. Raises `Malformed`."""
     numbers = [float(t) for t in header]
     if not all(map(math.isfinite, numbers)):

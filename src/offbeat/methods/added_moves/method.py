@@ -1,7 +1,5 @@
 """`AddedMoves`: the settings of the default method, and the hooks through which engines run it."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Mapping
 from dataclasses import KW_ONLY, dataclass

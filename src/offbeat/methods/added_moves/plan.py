@@ -5,8 +5,6 @@ many more steps training then needs. It needs more because workers learn late wh
 (`delay_cost`), and because of the errors of compression. `docs/decisions/automatic.md` has the reasons for the constants.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from statistics import fmean, median_low

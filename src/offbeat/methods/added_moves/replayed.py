@@ -1,7 +1,5 @@
 """`AddedMoves` for the replay of a real run: it follows the plans in the trace, and makes none of its own."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, field, fields
 from typing import Any

@@ -10,8 +10,6 @@ server:                 Delta = sum_i Delta_i / m;   mu = 1 - r n / (G m)
 Moves arrive one by one, so the server collects the change of theta in `Descent.owed` until the round ends.
 """
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 import torch

@@ -4,8 +4,6 @@ A *lone* worker gets special care, so that a run with one worker ends with exact
 messages contain the model itself, which replaces the server's, and its replies leave its parameters alone.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import replace
 from typing import Any, NamedTuple

@@ -4,8 +4,6 @@
 other codec or number of workers, so no round is spent on a trial.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from enum import IntEnum

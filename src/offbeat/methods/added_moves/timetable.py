@@ -3,8 +3,6 @@
 It never changes: each method returns a new one. Points in time are seconds since the start of the run.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace

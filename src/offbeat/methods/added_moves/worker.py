@@ -1,7 +1,5 @@
 """`ClockedWorkerState`: the state of a worker, and what a step, a message and a reply do to it."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from typing import Any, NamedTuple

@@ -4,8 +4,6 @@ A script with intervals asks its host to keep the other workers near: see `proto
 its model is as close to each step as the rounds allow, so it misses none.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 

@@ -1,7 +1,5 @@
 """A pass at a helper with other data, in which it cannot help: an evaluation, for example."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Generator
 from typing import Any
 

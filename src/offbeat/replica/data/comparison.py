@@ -1,7 +1,5 @@
 """`DataComparison`: finds out whether this worker has the run's data, and what it may do if it has not."""
 
-from __future__ import annotations
-
 import contextlib
 import weakref
 from collections.abc import Callable

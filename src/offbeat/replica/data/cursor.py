@@ -3,8 +3,6 @@
 A *position* counts the minibatches of all passes and all workers, from 1 on. With accumulation, it counts their lists.
 """
 
-from __future__ import annotations
-
 from ...runtime.protocol.accounts.minibatches import EPOCHS, NEAR, PassKey
 
 

@@ -3,8 +3,6 @@
 Workers take their minibatches at their own pace, so no single number says which ones are done. The host knows the set.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 
@@ -44,7 +42,7 @@ def load_data_state(passes: Passes, state: Mapping[str, Any]) -> None:
         rests = [Rest(**rest) for rest in rests_without_partitions(state.get("rests", []))]
         done = Done(state["series"], state["passes"], state.get("length", 0), rests, state["pass"])
         positions = int(state["first"]), int(state["step"]), int(state.get("start", 0))
-    except (AttributeError, KeyError, TypeError, ValueError):
+    except AttributeError, KeyError, TypeError, ValueError:
         raise ValueError(f"load_data_state: state = {excerpt(state)}: must be what data_state() has returned") from None
     if passes.cursor.has_stepped:
         raise ValueError("load_data_state: this worker has trained already: call it before the loop")

@@ -1,7 +1,5 @@
 """Compares the data from which a script draws its own minibatches: see `Replica.steps`."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

@@ -5,17 +5,13 @@ loader, until it looks at ``global_step`` again. In a run, other workers may hav
 gets a *filler*: the first minibatch of its data, for which no step is taken.
 """
 
-from __future__ import annotations
-
 import inspect
 import weakref
 from collections.abc import Callable, Generator, Iterable, Iterator
-from typing import Any, TypeVar
+from typing import Any
 
 from .cursor import Cursor
 from .run_length import MAX_EMPTY
-
-T = TypeVar("T")
 
 CYCLING = 100
 """The number of empty passes in a row after which a script that cycles over its loader gets a filler."""
@@ -50,7 +46,7 @@ class Fillers:
             return False
         return self._is_remade or self._empty >= CYCLING
 
-    def hand_out(self, items: Iterable[T]) -> Iterator[T]:
+    def hand_out[T](self, items: Iterable[T]) -> Iterator[T]:
         self._is_in_use = True
         try:
             yield from items

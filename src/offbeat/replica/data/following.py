@@ -4,15 +4,14 @@ The object gets a subclass of its own class. An attribute ``step`` would be simp
 are its ``state_dict()``. Copies and pickles have the original class, and follow nothing.
 """
 
-from __future__ import annotations
-
-import inspect
 import warnings
 from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext
 from typing import Any, NamedTuple
 
 from torch.optim.lr_scheduler import ChainedScheduler, OneCycleLR, SequentialLR
+
+from ...core.signatures import signature_of
 
 
 class _Lead(NamedTuple):
@@ -104,7 +103,7 @@ def rewind(scheduler: Any) -> None:
     with lead.around(), warnings.catch_warnings(action="ignore"):
         if isinstance(scheduler, SequentialLR):
             scheduler.last_epoch = 0
-        elif not parts and "epoch" in inspect.signature(lead.kind.step).parameters:
+        elif not parts and "epoch" in signature_of(lead.kind.step).parameters:
             lead.kind.step(scheduler, 0)
 
 

@@ -1,7 +1,5 @@
 """The random generators from which samplers and streams draw, and their states as texts that a run can keep."""
 
-from __future__ import annotations
-
 import base64
 import json
 import random

@@ -9,8 +9,6 @@ job, a helper that began to load only for its job would stay behind for ever. So
 step after it.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Iterator
 from contextlib import suppress

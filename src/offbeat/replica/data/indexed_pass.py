@@ -4,8 +4,6 @@ Each worker lists the order of a pass from the same origin. It then gets its min
 between them within the pass: `leased_pass` leases them, and `helped_pass` has those of the main worker's jobs.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import Any

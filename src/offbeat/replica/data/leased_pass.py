@@ -4,8 +4,6 @@ A lease is an index into the order of a pass. The run gives each to one worker, 
 `offbeat.runtime.protocol.accounts.leases`.
 """
 
-from __future__ import annotations
-
 import math
 import sys
 from collections import deque

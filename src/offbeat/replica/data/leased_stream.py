@@ -6,8 +6,6 @@ worker has returned it. So it keeps the last items that it has passed over, and 
 again. Of an iterator, which allows no second reading, it also keeps the last ones that it has used.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Generator, Iterable, Iterator
 from contextlib import closing, contextmanager
 from itertools import count

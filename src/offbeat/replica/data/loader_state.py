@@ -1,7 +1,5 @@
 """Keeps the ``state_dict`` of torchdata's ``StatefulDataLoader`` correct, although `Replica.shard` uses a copy."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from typing import Any

@@ -1,7 +1,5 @@
 """The order of a pass over the data. All workers list it from the same random states, and compare a digest."""
 
-from __future__ import annotations
-
 import hashlib
 import operator
 from collections import deque

@@ -13,8 +13,6 @@ In a run with ``--seed``, and in those of earlier releases, each pass is listed 
 A script that skips the beginning of a pass continues an earlier run, and takes its origin from `past_origins`.
 """
 
-from __future__ import annotations
-
 import zlib
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """The order of one pass at one worker, as the run's `origins` decide it."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from functools import partial
 from typing import Any

@@ -3,8 +3,6 @@
 Passes are numbered in the order in which a script begins them, so that all workers name the same one by the same `PassKey`.
 """
 
-from __future__ import annotations
-
 import math
 import weakref
 from collections.abc import Callable, Iterator
@@ -18,15 +16,7 @@ from ...runtime.protocol.accounts.done import Done
 from ...runtime.protocol.accounts.minibatches import COUNTED, Lease, Opening, PassKey
 from ...runtime.protocol.accounts.note_table import LOADED, MAIN_EPOCH
 from ...runtime.protocol.accounts.note_values import LoadMarks
-from ...runtime.protocol.accounts.requests import (
-    A,
-    AddPart,
-    AskEpoch,
-    HostRequest,
-    KeepLast,
-    RefuseRun,
-    Tell,
-)
+from ...runtime.protocol.accounts.requests import AddPart, AskEpoch, HostRequest, KeepLast, RefuseRun, Response, Tell
 from ...runtime.rendezvous import Rendezvous
 from ...runtime.worker.driver import Driver, raise_refusal
 from ...runtime.worker.lease_book import Share
@@ -492,7 +482,7 @@ class Passes:
         if self.skips.per_step > 1 and (counts_steps or self.worker.terms.has_several):
             self.warn_host("accumulates", ACCUMULATES.format(self.skips.per_step))
 
-    def request(self, request: HostRequest[A]) -> A:
+    def request[A: Response](self, request: HostRequest[A]) -> A:
         """The host's answer to a request. Raises ``ValueError`` if it refuses."""
         answer: A
         if self.ask_at_end is not None and isinstance(request, Tell | AddPart):

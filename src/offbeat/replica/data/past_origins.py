@@ -4,8 +4,6 @@ Such a script tells a new run only an epoch and a count. The order of that epoch
 dropout and evaluations may have drawn from the same generator, and many scripts set no seed.
 """
 
-from __future__ import annotations
-
 import hashlib
 import os
 import sys

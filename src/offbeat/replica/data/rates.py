@@ -12,8 +12,6 @@ A scheduler that counts steps sets a different learning rate at each position. I
 factors instead of values.
 """
 
-from __future__ import annotations
-
 import contextlib
 import math
 from collections import deque

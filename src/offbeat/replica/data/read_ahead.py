@@ -1,14 +1,9 @@
 """`ReadAhead`: an iterator whose next item can be seen before it is taken."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
-from typing import Generic, TypeVar
-
-T = TypeVar("T")
 
 
-class ReadAhead(Generic[T]):
+class ReadAhead[T]:
     """Yields the ``items``. It reads one early only for `peek`, and keeps an error of that until its turn."""
 
     def __init__(self, items: Iterator[T]) -> None:

@@ -4,8 +4,6 @@ A sum that a script adds up in a variable has each micro-batch as often as it wa
 and nothing can take those out of the variable, so the run is refused. `StepTotals` have each one once.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping
 from numbers import Integral
@@ -106,7 +104,7 @@ def _checked(value: Any, reduction: str, wait: float | None) -> Tensor:
         return torch.tensor(int(value))
     try:
         return torch.tensor(float(value), dtype=torch.float64)
-    except (TypeError, ValueError, RuntimeError):
+    except TypeError, ValueError, RuntimeError:
         raise ValueError(
             f"reduce: value = {excerpt(value)}: must be a number, or a tensor of at most {MAX_NUMBERS:,} numbers"
         ) from None

@@ -8,8 +8,6 @@ A smaller step than worker 0's has a `Passes.weight` below 1, so that an example
 step keeps the weight 1, because a higher learning rate than the script's might diverge.
 """
 
-from __future__ import annotations
-
 import math
 from collections import deque
 from collections.abc import Iterator

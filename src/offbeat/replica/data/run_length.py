@@ -4,8 +4,6 @@ Machines may disagree, as when a program derives its ``max_steps`` from a shuffl
 phases, so only the first limit that it sets is compared.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from ...runtime.protocol.accounts.note_table import EPOCH_RANGE, MAX_STEPS

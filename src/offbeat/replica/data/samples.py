@@ -1,7 +1,5 @@
 """Reads a sample of a data set, which the run compares among its workers: see `offbeat.runtime.protocol.accounts.samples`."""
 
-from __future__ import annotations
-
 import math
 import sys
 import time

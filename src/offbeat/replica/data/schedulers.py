@@ -8,9 +8,6 @@ A scheduler of torch or timm that the script has not passed on is *adopted*. Not
 run is refused unless that is after each step or between passes.
 """
 
-from __future__ import annotations
-
-import inspect
 from collections import Counter
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -20,6 +17,7 @@ from typing import Any
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import CosineAnnealingWarmRestarts, CyclicLR, ReduceLROnPlateau
 
+from ...core.signatures import signature_of
 from ...runtime.protocol.accounts.note_table import SCHEDULER_PASSES, SCHEDULER_UNIT
 from ...runtime.protocol.accounts.note_values import PassLine, Per
 from ..instances import instances
@@ -79,7 +77,7 @@ def require_scheduler(scheduler: Any) -> None:
 def _takes_argument(scheduler: Any) -> bool:
     """Whether ``step`` needs an argument, such as a metric."""
     try:
-        inspect.signature(scheduler.step).bind()
+        signature_of(scheduler.step).bind()
     except TypeError:
         return True
     return False

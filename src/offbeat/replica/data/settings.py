@@ -5,8 +5,6 @@ Worker 0 writes them into a note before its first minibatch. Each other process 
 exists, which in a script with passes is before its first minibatch.
 """
 
-from __future__ import annotations
-
 import math
 from typing import Any, cast
 

@@ -1,12 +1,10 @@
 """Iterating over data that all workers share: `Replica.shard`."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Generator, Iterable, Iterator, Mapping
 from contextlib import closing, nullcontext
 from itertools import islice
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 import torch
 from torch.utils.data import DataLoader, IterableDataset
@@ -29,10 +27,8 @@ from .passes import Passes, PassPlan
 from .resized_pass import ResizedPass, sized_pass
 from .sources import AccumulatedSource, DataSource, LoaderSource, SequenceSource, StreamSource
 
-T = TypeVar("T")
 
-
-class Shard(Generic[T]):
+class Shard[T]:
     """This worker's part of the data: see `Replica.shard`. Each iteration over it is one pass.
 
     Its length is that of the whole pass. Other attributes are those of the data.

@@ -5,8 +5,6 @@ this worker. A `DataLoader` keeps making minibatches in its own way: only its ba
 yields the leased indices. Data without indices are a `StreamSource`.
 """
 
-from __future__ import annotations
-
 import math
 import weakref
 from abc import ABC, abstractmethod
@@ -250,7 +248,8 @@ class LoaderSource(DataSource):
         rank, size = self.ranks.rank, self.ranks.size
         sampler.leased = iter(indices[rank::size] if self.batched else indices[0] for indices in leased)
         if self.most is None:
-            return iter(clone)
+            batches: Iterator[Any] = iter(clone)
+            return batches
         kept = [name for name, it in vars(clone).items() if isinstance(it, _BaseDataLoaderIter) and name != "_iterator"]
         for name in kept:  # such a loader keeps one iterator for all passes, but that over the leases ends with each
             setattr(clone, name, DataLoader.__iter__(clone))
@@ -405,7 +404,7 @@ def _seed_process(initialize: WorkerInit, seed: int, worker: int) -> None:
 def _length(sized: Any) -> int | None:
     try:
         return len(sized)
-    except (TypeError, NotImplementedError):
+    except TypeError, NotImplementedError:
         return None
 
 

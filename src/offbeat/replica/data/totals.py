@@ -1,7 +1,5 @@
 """`StepTotals`: what a script has recorded in the steps of one pass that its worker has taken."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Objects of other libraries that a script gives to no replica, and that take its worker for the only process."""
 
-from __future__ import annotations
-
 import weakref
 from collections.abc import Iterator
 from typing import Any

@@ -5,8 +5,6 @@ epochs on passes that are over, and end too early. Its calls are those of a scri
 optimizer show that something was loaded into them which the run's first process did not load.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from torch import Tensor

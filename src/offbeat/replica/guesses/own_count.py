@@ -5,8 +5,6 @@ may do so just for its log. But a worker's position in the run advances by uneve
 changes in proportion to each. One that follows the worker's own count changes by the same amount.
 """
 
-from __future__ import annotations
-
 import math
 
 OWN_COUNT = (

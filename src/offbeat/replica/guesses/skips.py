@@ -6,8 +6,6 @@ So an idle minibatch is judged by the `Habit` that the script has shown with the
 next step. Whether a pass without any step is an evaluation, only the host knows: see `offbeat.runtime.protocol.accounts.leases`.
 """
 
-from __future__ import annotations
-
 import threading
 import weakref
 from collections import defaultdict

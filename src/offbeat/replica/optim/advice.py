@@ -1,7 +1,5 @@
 """What a script's user must know when a named method meets its optimizer: what is in force, and what is not."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Collection, Iterator
 from dataclasses import fields

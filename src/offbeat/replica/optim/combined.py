@@ -1,7 +1,5 @@
 """Several optimizers of one model as one, such as those of the two modules of a GAN."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from itertools import chain
 from typing import Any

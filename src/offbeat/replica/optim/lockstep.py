@@ -5,8 +5,6 @@ every step. All take the step with the mean. A common step count would not do, b
 in any way.
 """
 
-from __future__ import annotations
-
 import io
 import math
 import pickle

@@ -4,8 +4,6 @@ Their next step would undo whatever the method has written into the model, such 
 with the model. They are found by their values. An optimizer that hides them is detected by its steps, and refused.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator, Mapping
 from typing import Any

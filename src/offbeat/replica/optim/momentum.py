@@ -4,8 +4,6 @@ The automatic mode shortens a momentum. That leaves the length of a step as it i
 if the step is normalized, as in Muon. If it sums them, as in SGD, the learning rate has to make up for it.
 """
 
-from __future__ import annotations
-
 import operator
 import re
 from collections.abc import Mapping

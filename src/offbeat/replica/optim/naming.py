@@ -1,12 +1,10 @@
 """The optimizer of a script as a short text for people."""
 
-from __future__ import annotations
-
-import inspect
 from typing import Any
 
 from torch import Tensor
 
+from ...core.signatures import signature_of
 from .combined import CombinedOptimizer
 
 IMPLEMENTATION = ("foreach", "fused", "capturable", "differentiable")
@@ -42,8 +40,8 @@ def unwrapped(optimizer: Any) -> Any:
 def _name(optimizer: Any) -> str:
     optimizer = unwrapped(optimizer)
     try:
-        defaults = {name: p.default for name, p in inspect.signature(type(optimizer)).parameters.items()}
-    except (TypeError, ValueError):  # a compiled class
+        defaults = {name: p.default for name, p in signature_of(type(optimizer)).parameters.items()}
+    except TypeError, ValueError:  # a compiled class
         defaults = {}
     settings = []
     for name, default in ({"lr": None} | defaults).items():

@@ -1,7 +1,5 @@
 """Puts the optimizer of a script, or only its learning rate, into the method of the run."""
 
-from __future__ import annotations
-
 import contextlib
 import math
 from collections.abc import Callable, Sequence

@@ -5,8 +5,6 @@ A scaler records by optimizer whether it has unscaled the gradients. The script 
 ``grad_scaler``. Other scalers set the attributes ``grad_scale`` and ``found_inf``, as for a fused optimizer.
 """
 
-from __future__ import annotations
-
 import warnings
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Sequence

@@ -1,7 +1,5 @@
 """Loads a state into an optimizer, without changing the settings that its script has given it."""
 
-from __future__ import annotations
-
 import copy
 from collections.abc import Iterable
 from typing import Any

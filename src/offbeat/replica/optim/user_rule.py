@@ -1,14 +1,11 @@
 """The user's own ``torch.optim`` optimizer as the descent rule by which a method takes its local steps."""
 
-from __future__ import annotations
-
 import contextlib
-import inspect
 import math
 from collections import OrderedDict, defaultdict
 from collections.abc import Callable, Hashable, Iterator, Sequence
 from dataclasses import dataclass, field
-from typing import Any, NamedTuple, Self, TypeVar
+from typing import Any, NamedTuple, Self
 
 import torch
 from torch import Tensor
@@ -17,6 +14,7 @@ from ...core.descent import Rule, Tempo, count
 from ...core.method import Method, ServerMethod
 from ...core.rates import local_rule, with_rule
 from ...core.server import ParameterServer
+from ...core.signatures import signature_of
 from ...core.tree import leaves
 from ...kernels import heap
 from ...kernels.vector import dense, is_large
@@ -26,8 +24,6 @@ from ...model.parameters import Parameters
 from ..edits import StepMonitor
 from .combined import CombinedOptimizer
 from .naming import is_torchs
-
-S = TypeVar("S")
 
 IN_MODEL = torch.empty(0)
 """Stands for a gradient that stays in the model: see `UserRule.direct`."""
@@ -265,7 +261,7 @@ def _needs_closure(optimizer: Any) -> bool:
     """Whether ``step`` has a required argument, as that of LBFGS has."""
     if isinstance(optimizer, CombinedOptimizer):
         return any(map(_needs_closure, optimizer.optimizers))
-    _, *rest = inspect.signature(type(optimizer).step).parameters.values()
+    _, *rest = signature_of(type(optimizer).step).parameters.values()
     return any(p.default is p.empty and p.kind in (p.POSITIONAL_ONLY, p.POSITIONAL_OR_KEYWORD) for p in rest)
 
 
@@ -274,7 +270,7 @@ def has_rates(optimizer: Any) -> bool:
     return all(group.get("lr") is not None for group in optimizer.param_groups)
 
 
-def rule_state(w: Any, kind: type[S]) -> S:
+def rule_state[S](w: Any, kind: type[S]) -> S:
     """The part of a worker's state that belongs to its `UserRule`, whose states are of this ``kind``."""
     if isinstance(w, kind):
         return w

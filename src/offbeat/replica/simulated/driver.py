@@ -1,7 +1,5 @@
 """`SimulatedWorkers`: the driver behind the replica of a simulated script."""
 
-from __future__ import annotations
-
 import contextlib
 import math
 from collections.abc import Hashable, Iterator, Mapping

@@ -3,8 +3,6 @@
 Both have the same version of offbeat, and the command deletes these files at the end. So they are no stored format.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import math

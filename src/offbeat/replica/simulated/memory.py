@@ -1,7 +1,5 @@
 """The main memory that the simulated workers of a script need."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 import torch

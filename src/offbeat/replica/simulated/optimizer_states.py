@@ -1,7 +1,5 @@
 """Lets the one optimizer of a script hold the state of one simulated worker after the other."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from copy import copy
 from dataclasses import dataclass

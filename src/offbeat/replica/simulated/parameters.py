@@ -1,7 +1,5 @@
 """The parameters of a simulated script. Their vectors are copies in main memory, whatever the model's device and dtype."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import torch

@@ -1,7 +1,5 @@
 """The progress and the results of a simulated script: on the terminal, and in its folder."""
 
-from __future__ import annotations
-
 import logging
 import math
 import os

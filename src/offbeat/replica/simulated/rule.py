@@ -1,7 +1,5 @@
 """The script's one optimizer as the descent rule of many simulated workers."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 

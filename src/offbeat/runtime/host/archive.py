@@ -1,7 +1,5 @@
 """The trace and the snapshots of a run, as its host writes them. Failed writes are retried and do not stop training."""
 
-from __future__ import annotations
-
 import logging
 import pickle
 import threading

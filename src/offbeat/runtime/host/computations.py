@@ -1,7 +1,5 @@
 """`Computations`: what other threads compute for a host, while its own one serves connections."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable
 from typing import Any

@@ -3,8 +3,6 @@
 The worker has described them (`describe`), so the host imports none of these libraries.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Mapping
 from pathlib import Path

@@ -3,8 +3,6 @@
 One thread serves all connections. Meanwhile the thread that calls `Host.run` writes files and starts evaluations.
 """
 
-from __future__ import annotations
-
 import logging
 import math
 import threading

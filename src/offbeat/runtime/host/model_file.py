@@ -4,8 +4,6 @@ A host's vector is read a slice at a time, and a large model is put together in 
 the launcher needs memory for a copy of the model.
 """
 
-from __future__ import annotations
-
 import json
 import logging
 import math

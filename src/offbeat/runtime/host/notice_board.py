@@ -1,7 +1,5 @@
 """`NoticeBoard`: what a host has to tell the people at all terminals of its run."""
 
-from __future__ import annotations
-
 import logging
 import secrets
 import time

@@ -4,8 +4,6 @@ It has each connection until the first frame. That of a guest stays here, and al
 machines of a run know nothing of guests.
 """
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import math

@@ -4,8 +4,6 @@ The package of that name only reads them here. Its writer needs all tensors of a
 for all that it converts. A file is the length of a header, the header in JSON, and the bytes of the tensors.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Callable, Mapping

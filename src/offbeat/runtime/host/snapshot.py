@@ -4,8 +4,6 @@ The description is the content with a tensor on the meta device in the place of 
 model and some numbers in the place of a server's state: see `RunCopy`.
 """
 
-from __future__ import annotations
-
 import io
 import logging
 from collections.abc import Callable, Collection

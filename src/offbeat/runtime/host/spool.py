@@ -4,8 +4,6 @@
 in memory as it has room for, so a host can write a model that it could not hold a second time.
 """
 
-from __future__ import annotations
-
 import math
 import mmap
 import tempfile

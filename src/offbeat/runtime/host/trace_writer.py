@@ -1,7 +1,5 @@
 """The trace of a real run while it is written. Entries wait in memory, so that recording does not delay training."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import logging

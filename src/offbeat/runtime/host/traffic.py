@@ -1,7 +1,5 @@
 """Counts the payloads on a host's connections that are in no gradient's `Event.sent`."""
 
-from __future__ import annotations
-
 from collections import Counter
 from functools import partial
 

@@ -1,7 +1,5 @@
 """The files in which a host keeps large frozen parameters and buffers, so that they need none of its memory."""
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import shutil

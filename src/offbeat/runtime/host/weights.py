@@ -1,7 +1,5 @@
 """`Weights`: a host's own copy of the pretrained model, so that the first worker need not upload it."""
 
-from __future__ import annotations
-
 import math
 import pickle
 from collections.abc import Sequence

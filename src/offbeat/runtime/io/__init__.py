@@ -19,8 +19,8 @@ a killed process looks like a broken lane, and the others should not wait for it
 3 MB in flight, which is 250 Mbit/s at a round trip of 100 ms. Larger buffers need system settings, so a distant
 transfer uses several lanes. The slowest one sets the pace.
 
-**Encryption** (`tls`) covers all connections beyond the loopback interface. It is bound to the run's token, because real certificates would need an authority, and Python has
-pre-shared keys only from 3.13 on. It uses TLS 1.2, because TLS 1.3 has no ``tls-unique`` and Python offers no other
+**Encryption** (`tls`) covers all connections beyond the loopback interface. It is bound to the run's token, because real certificates would need an
+authority. It uses TLS 1.2, because TLS 1.3 has no ``tls-unique`` and Python offers no other
 channel binding. The certificate is a placeholder, because some builds of OpenSSL lack the anonymous suites with
 AES-GCM. A token that leaks later does not decrypt recorded traffic.
 

@@ -1,11 +1,9 @@
 """Runs a machine of the protocol on a network: passes events to it, and carries out its effects."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Iterable
 from functools import partial
-from typing import Any, Generic, Protocol, TypeVar
+from typing import Any, Protocol
 
 from ...kernels import background
 from ...kernels.vector import evaluate
@@ -40,10 +38,7 @@ class StateMachine(Protocol):
     def admit(self, link: Link, frame: Frame, length: int) -> None: ...
 
 
-M = TypeVar("M", bound=StateMachine)
-
-
-class Actor(Generic[M]):
+class Actor[M: StateMachine]:
     """Owns the connections of a machine. All methods are called under the network's lock."""
 
     machine: M | None = None

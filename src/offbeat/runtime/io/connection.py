@@ -1,8 +1,6 @@
 """Connections: sockets that carry frames. No call blocks: data that a socket does not take yet is queued until it is
 ready. Over a network, the socket becomes a `Stream` after the handshake."""
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import math

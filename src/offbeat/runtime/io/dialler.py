@@ -1,7 +1,5 @@
 """`Dialler`: the dialling end of a stream opens its lanes, since the other end may be the only one with an open port."""
 
-from __future__ import annotations
-
 import math
 import socket
 import struct

@@ -4,8 +4,6 @@ A guest broadcasts a question to the run's port, by UDP, and the host answers it
 and neither reveals it. An answer only names an address to dial: the handshake there decides whom the guest trusts.
 """
 
-from __future__ import annotations
-
 import contextlib
 import hmac
 import secrets

@@ -1,7 +1,5 @@
 """`ChunkFeed`: gives a connection the chunks of a parcel as another thread computes them."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from ...kernels import background

@@ -1,7 +1,5 @@
 """`Incoming`: a large message or reply that a thread unpacks while it arrives."""
 
-from __future__ import annotations
-
 import contextlib
 import threading
 import time

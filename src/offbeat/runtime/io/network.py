@@ -1,8 +1,6 @@
 """The network of a process: connections, waiting and a clock. A simulation replaces it by another one with the same
 methods."""
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import ipaddress
@@ -19,7 +17,6 @@ from selectors import EVENT_READ
 from typing import Any
 
 import torch
-from torch.torch_version import TorchVersion
 
 from ..._base import encryption
 from ..._base.token import is_loopback, users_token
@@ -35,8 +32,6 @@ from .strangers import Strangers
 
 TLS = "tls://"
 """The prefix of an address whose connections are encrypted even on the loopback interface, where a port may be forwarded."""
-SAFE_LOADER = "2.10"
-"""The first version of PyTorch in which no known flaw lets a file run code in ``torch.load(weights_only=True)``."""
 ACCEPT_AT_ONCE = 16
 """Connections that a socket accepts before the others are served, also those in the handshake."""
 ACCEPT_PAUSE = 0.1
@@ -146,15 +141,6 @@ class Listener:
         self.close()
 
 
-def require_safe_loader() -> None:
-    """Raise ``ValueError`` unless this PyTorch can be trusted with the models and checkpoints of another machine."""
-    if TorchVersion(torch.__version__) < SAFE_LOADER:
-        raise ValueError(
-            f"PyTorch is {torch.__version__}, in which a file from another machine can run code when it is loaded. For a "
-            f"run on several machines, pip install 'torch>={SAFE_LOADER}'"
-        )
-
-
 def any_host() -> str:
     """The host at which a listener is reached by all addresses of this machine, of IPv4 and IPv6."""
     return "::" if socket.has_dualstack_ipv6() else "0.0.0.0"
@@ -213,7 +199,6 @@ class ProcessNetwork(Reactor):
 
     def _prepare_for_other_machines(self) -> None:
         """Raise ``ValueError`` now for what would fail or be unsafe once another machine has answered."""
-        require_safe_loader()
         if self.encrypted:
             encryption.tls_context(True)
 

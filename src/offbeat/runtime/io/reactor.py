@@ -8,8 +8,6 @@ No thread computes while it serves connections. Large payloads are computed by `
 become ready (`feed`). A thread that must compute under the lock first hands the connections over (`Reactor.computing`).
 """
 
-from __future__ import annotations
-
 import heapq
 import math
 import os

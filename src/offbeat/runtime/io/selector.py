@@ -4,8 +4,6 @@ Any thread may change what is watched while another one waits. ``epoll`` and ``k
 other. Windows has only ``select``, for which `SocketSelector` makes up for both.
 """
 
-from __future__ import annotations
-
 import contextlib
 import select
 import selectors

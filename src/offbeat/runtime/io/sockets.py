@@ -1,7 +1,5 @@
 """The calls and options of sockets that differ between systems."""
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import math

@@ -1,7 +1,5 @@
 """`Staging`: a limit on the memory of the large payloads that a host has under way, whatever the number of workers."""
 
-from __future__ import annotations
-
 import math
 import time
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """`StandIn`: the thread that takes over the connections while the thread with the reactor's lock computes."""
 
-from __future__ import annotations
-
 import contextlib
 import threading
 import time

@@ -3,8 +3,6 @@
 Anybody can open one, and a public port is probed all day. So their number is limited, and so are their lines in the log.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable
 

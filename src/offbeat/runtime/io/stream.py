@@ -4,8 +4,6 @@ They travel in segments. The header of each names the lane of the next one, and 
 end writes to one lane at a time and reads from one, and what arrives early waits in the kernel.
 """
 
-from __future__ import annotations
-
 import contextlib
 import socket
 import struct

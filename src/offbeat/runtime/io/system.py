@@ -1,7 +1,5 @@
 """`System`: what hosts and workers take from the operating system. Tests pass one with a virtual clock and network."""
 
-from __future__ import annotations
-
 import atexit
 import threading
 import time

@@ -5,8 +5,6 @@ include the channel binding ``tls-unique`` (RFC 5929), which differs between any
 the middle.
 """
 
-from __future__ import annotations
-
 import contextlib
 import socket
 import ssl

@@ -4,8 +4,6 @@ With shared steps, the method's server has no workers. The main worker owns the 
 takes each complete move. `StepFrameHandler` handles the frames of such a run.
 """
 
-from __future__ import annotations
-
 import math
 
 from ...checkpoints.line import name_of

@@ -5,15 +5,13 @@ The machine has no socket, thread, lock, file or clock. Its subclasses handle th
 `server.ServerMachine` holds the model, `coordinator.CoordinatorMachine` coordinates the peers that hold it.
 """
 
-from __future__ import annotations
-
 import math
 import operator
 from abc import ABC, abstractmethod
 from collections.abc import Callable
 from dataclasses import asdict, replace
 from functools import partial
-from typing import Any, ClassVar, Generic
+from typing import Any, ClassVar
 
 import torch
 from torch import Tensor
@@ -39,7 +37,7 @@ from .hosting.admission import Admission, NumberInUse, OtherKind, Parse, Refusal
 from .hosting.needs import Needs
 from .hosting.outlines import Entries, encode_changes, entries_of
 from .hosting.records import Records
-from .hosting.sessions import DUE, S, State
+from .hosting.sessions import DUE, Session, State
 from .hosting.state_transfers import StateTransfers
 from .tensors.description import ModelDescription
 from .tensors.model_state import ModelState
@@ -82,7 +80,7 @@ class RestartRefusal(Refusal):
     code = "restart"
 
 
-class HostMachine(ABC, Generic[S]):
+class HostMachine[S: Session](ABC):
     """The common part of all hosts. ``parse`` makes a method from its ``repr``.
 
     Incarnations are numbered from ``epoch`` + 1 on. Each new host process of a run needs an ``epoch`` above all earlier

@@ -11,8 +11,6 @@ part, and is SUMMING until it sends the totals. Only one worker at a time is, so
 that the message meets.
 """
 
-from __future__ import annotations
-
 import math
 import sys
 from collections import deque

@@ -5,8 +5,6 @@ run: there is one for whole steps, one that leads shared steps, and one that hel
 method. Under the other two, the worker is *detached*: it has dropped the method's state, and steps as it would alone.
 """
 
-from __future__ import annotations
-
 import logging
 import math
 from abc import ABC, abstractmethod

@@ -4,8 +4,6 @@ transformers and PEFT are asked which files they would save, and how the tensors
 work on stand-ins without numbers for that. Neither is imported here: if the model is of one of their classes, the script has imported it.
 """
 
-from __future__ import annotations
-
 import contextlib
 import copy
 import os

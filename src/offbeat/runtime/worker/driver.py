@@ -1,14 +1,12 @@
 """The driver of a worker: through it, `Replica` and the workers of a task take part in a run."""
 
-from __future__ import annotations
-
 import logging
 import math
 import threading
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Hashable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
-from typing import NamedTuple, SupportsFloat, TypeVar
+from typing import NamedTuple, SupportsFloat
 
 import torch
 from torch import Tensor
@@ -26,14 +24,12 @@ from ..io.system import SYSTEM, System
 from ..peers.protocol.lockstep import Lockstep
 from ..protocol.accounts.done import Tally
 from ..protocol.accounts.minibatches import TASK, Lease, Opening, RunRound, remedy
-from ..protocol.accounts.requests import A, Bulletin, CheckIn, Grant, HostRequest, LeaseRequest
+from ..protocol.accounts.requests import Bulletin, CheckIn, Grant, HostRequest, LeaseRequest, Response
 from ..protocol.accounts.shared_rates import SharedRates, newer
 from ..protocol.tensors.values import Values
 from ..protocol.wire.frames import Progress
 from .host_link import HostLink
 from .lease_book import LeaseBook, Stage, Ticket
-
-T = TypeVar("T")
 
 
 class Terms(NamedTuple):
@@ -274,7 +270,7 @@ class Driver(ABC):
         """Let the next step use a minibatch that was drawn."""
         self.book.begin(ticket)
 
-    def patiently(self, ask: Callable[[], A]) -> A:
+    def patiently[A: Response](self, ask: Callable[[], A]) -> A:
         """The first answer of ``ask`` that does not say `Bulletin.waits`. Raises `LinkLost` if the worker is asked to
         stop before."""
         pause = FIRST_PAUSE
@@ -388,11 +384,11 @@ class Driver(ABC):
         """`_rejoin`, and return whether that has succeeded."""
         try:
             self._rejoin(lost)
-        except (LinkLost, ValueError):
+        except LinkLost, ValueError:
             return False
         return True
 
-    def _retry(self, call: Callable[[], T]) -> T:
+    def _retry[T](self, call: Callable[[], T]) -> T:
         """The result of ``call``. Whenever the connection is lost, the worker joins again and repeats the call."""
         while True:
             try:
@@ -475,7 +471,7 @@ class Driver(ABC):
         return False
 
     @abstractmethod
-    def ask(self, request: HostRequest[A]) -> A:
+    def ask[A: Response](self, request: HostRequest[A]) -> A:
         """The host's answer to a request, which takes this worker's `Handback` along."""
 
     def _lease(self, request: LeaseRequest) -> Grant:

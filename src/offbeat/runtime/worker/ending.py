@@ -4,11 +4,9 @@ They are opened before the worker leaves, so the hosts stay until they are close
 save the result, and tell the others by a note what it has saved.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable, Sequence
-from typing import Literal, TypeVar
+from typing import Literal
 
 import torch
 from torch import Tensor
@@ -24,7 +22,6 @@ from .driver import Driver
 from .host_link import HostLink
 from .own_model import OwnModel
 
-T = TypeVar("T")
 Stage = Literal["now", "trained", "saved"]
 PAUSES = 0.1, 0.4
 """Seconds between attempts to connect. A link that fails for a moment must not cost the script the run's result."""
@@ -45,7 +42,7 @@ class Ending:
             raise
         self.network.background()
 
-    def _connected(self, action: Callable[[], T]) -> T:
+    def _connected[T](self, action: Callable[[], T]) -> T:
         """The result of ``action``, which needs the `hosts`. It is repeated with new connections if one fails."""
         for pause in PAUSES:
             with contextlib.suppress(LinkLost):

@@ -1,7 +1,5 @@
 """How a process joins a run: as a worker of a server, as a peer, or alone."""
 
-from __future__ import annotations
-
 import contextlib
 import logging
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """A worker's exchange with its server, or with all servers if each has a share of the model."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager
@@ -22,7 +20,7 @@ from ...kernels import blocks, compiler
 from ...kernels.home import Home
 from ...kernels.vector import Vector, dense, evaluate, is_large
 from ..io.incoming import Incoming
-from ..protocol.accounts.requests import A, Grant, HostRequest, LeaseRequest
+from ..protocol.accounts.requests import Grant, HostRequest, LeaseRequest, Response
 from ..protocol.server import VisitForms, forms, vector_lengths
 from ..protocol.tensors.description import ModelDescription
 from ..protocol.tensors.parcel import Parcel, Payload, block_digests
@@ -87,7 +85,7 @@ class Exchange(Protocol):
         """Whether `reply` would have to wait now."""
         return False
 
-    def ask(self, request: HostRequest[A]) -> A:
+    def ask[A: Response](self, request: HostRequest[A]) -> A:
         """The host's answer to a request, while no reply is awaited. Raises `LinkLost`."""
         ...
 
@@ -376,7 +374,7 @@ class RemoteServer(Exchange):
         if not self.servers:
             raise LinkLost("this worker has not been able to join again")
 
-    def ask(self, request: HostRequest[A]) -> A:
+    def ask[A: Response](self, request: HostRequest[A]) -> A:
         with self._translated_errors():
             return self.host.ask(request)
 
@@ -559,7 +557,7 @@ class RankExchange(Exchange):
     def exclusive(self) -> AbstractContextManager[None]:
         return self.remote.exclusive()
 
-    def ask(self, request: HostRequest[A]) -> A:
+    def ask[A: Response](self, request: HostRequest[A]) -> A:
         with self.ranks:
             answer = request.answer_kind() if self.ranks.rank else self.remote.ask(request)
         return self.ranks.broadcast(answer)

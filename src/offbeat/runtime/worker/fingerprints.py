@@ -4,8 +4,6 @@ An example, a micro-batch or a whole data set may be of any class. `contents_of`
 texts, keys and shapes must be equal. Floats and pixels may differ by rounding, and a file may be in another folder.
 """
 
-from __future__ import annotations
-
 import math
 import os
 import re

@@ -10,8 +10,6 @@ They are compared by digests, and a worker receives those that differ from the f
 - A tensor in float16 that the run has in bfloat16, or the reverse, does not travel either. It is compared up to rounding.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from typing import Any, NamedTuple
 

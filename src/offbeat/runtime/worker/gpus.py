@@ -1,7 +1,5 @@
 """The GPUs of this machine: those that torch can use, their names, and why a model beside one is on the CPU."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import platform
@@ -142,7 +140,7 @@ def _nvidia_card() -> tuple[str, int] | None:
     query = [program, "--query-gpu=name,driver_version", "--format=csv,noheader"]
     try:
         text = subprocess.run(query, stdin=subprocess.DEVNULL, capture_output=True, timeout=10, check=True).stdout
-    except (OSError, subprocess.SubprocessError):
+    except OSError, subprocess.SubprocessError:
         return None
     found = re.match(r"(?:NVIDIA )?(.+), (\d+)\.", text.decode(errors="replace"))
     return (f"NVIDIA {found[1]}", int(found[2])) if found else None

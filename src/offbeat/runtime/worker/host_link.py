@@ -1,7 +1,5 @@
 """A worker's connection to a host, and the frozen parameters and buffers that travel over it, a part at a time."""
 
-from __future__ import annotations
-
 import atexit
 import contextlib
 import math
@@ -10,7 +8,7 @@ from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager
 from functools import partial
-from typing import Any, NamedTuple, Protocol, TypeVar
+from typing import Any, NamedTuple, Protocol
 
 from torch import Tensor
 
@@ -22,7 +20,7 @@ from ..io.network import ProcessNetwork
 from ..io.reactor import Owner
 from ..io.system import SYSTEM, System
 from ..protocol.accounts.jobs import HelperJob
-from ..protocol.accounts.requests import A, HostRequest, Response
+from ..protocol.accounts.requests import HostRequest, Response
 from ..protocol.tensors.description import StateAccount
 from ..protocol.tensors.parcel import Payload
 from ..protocol.tensors.tensor_bytes import PART, offsets, part_size
@@ -32,7 +30,6 @@ from ..protocol.wire.progress import INTERVAL, TransferProgress
 from ..rendezvous import Address, Rendezvous, resolve
 from .frozen import FrozenState
 
-F = TypeVar("F", bound=f.Frame)
 MAX_QUEUED = 8
 """The most frames, beside frozen parameters and buffers, that may wait for `HostLink.receive`."""
 MAX_NEWS = 10_000
@@ -248,7 +245,7 @@ class HostLink:
         """Whether `receive` would return or raise at once."""
         return bool(self.frames) or self.lost is not None
 
-    def receive(self, kind: type[F], what: str, length: int = 0) -> tuple[F, Payload]:
+    def receive[F: f.Frame](self, kind: type[F], what: str, length: int = 0) -> tuple[F, Payload]:
         """Wait for the next frame, which must be a ``kind`` with ``length`` bytes of payload. Returns the frame and the
         payload.
 
@@ -260,7 +257,7 @@ class HostLink:
             raise LinkLost(f"{self.name} sent {type(frame).__name__} with {payload.numel():,} bytes (expected: {what})")
         return frame, payload
 
-    def ask(self, request: HostRequest[A]) -> A:
+    def ask[A: Response](self, request: HostRequest[A]) -> A:
         """Send a request, and return its answer. Raises as `receive`."""
         self.send(f.AskHost.of(request))
         return checked_answer(request, self.receive(f.HostAnswer, "its answer")[0].answer, self.name)
@@ -360,7 +357,7 @@ def _connected(system: System, server: Address, token: str, name: str, timeout: 
         network.close()
 
 
-def checked_answer(request: HostRequest[A], answer: Response, name: str) -> A:
+def checked_answer[A: Response](request: HostRequest[A], answer: Response, name: str) -> A:
     """The ``answer`` of the host ``name``. Raises `LinkLost` unless it is of the kind that ``request`` needs."""
     if not isinstance(answer, request.answer_kind):
         raise LinkLost(f"{name} has answered {type(request).__name__} with {type(answer).__name__}")

@@ -1,14 +1,12 @@
 """How a process joins a run: it dials the host, again and again if necessary, and agrees with it on the terms."""
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import math
 import secrets
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
-from typing import Any, TypeVar
+from typing import Any
 
 import torch
 from torch import Tensor
@@ -30,8 +28,6 @@ from .describe import Introduction
 from .frozen import FrozenState
 from .host_link import HostLink, exclusive, receive_entries, send_entries
 from .own_model import OwnModel
-
-T = TypeVar("T")
 
 
 @dataclass(eq=False)
@@ -96,7 +92,7 @@ class Applicant:
         """What to send before leaving: see `FrozenState.changed`."""
         return () if self.frozen is None else self.frozen.changed(done)
 
-    def join_with_retries(
+    def join_with_retries[T](
         self,
         join: Callable[[], T],
         clean_up: Callable[[], None],

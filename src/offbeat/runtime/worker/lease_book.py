@@ -1,7 +1,5 @@
 """A worker's record of each of its minibatches, from the arrival of its lease until it is committed or void."""
 
-from __future__ import annotations
-
 from collections import Counter, OrderedDict, deque
 from collections.abc import Iterable
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """`OwnModel`: the parameters that a process has when it joins a run."""
 
-from __future__ import annotations
-
 import torch
 from torch import Tensor
 

@@ -22,11 +22,8 @@ Under DDP, most of the state of a worker is not divided among its ranks. Gossip 
 reach only some ranks, and so are messages that cannot be split.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from itertools import pairwise
-from typing import TypeVar
 
 import torch
 import torch.distributed as dist
@@ -40,8 +37,6 @@ from ...kernels import blocks, pages
 from ...kernels.batch import peek
 from ...kernels.vector import Vector
 from ..protocol.wire.frames import Corrupt
-
-T = TypeVar("T")
 
 
 class Agreed(LinkLost):
@@ -134,7 +129,7 @@ class RankGroup:
             return pages.empty(size, dtype)
         return torch.empty(size, dtype=dtype, device=self.device)
 
-    def broadcast(self, value: T) -> T:
+    def broadcast[T](self, value: T) -> T:
         """The first rank's value, broadcast to all ranks. It must be picklable."""
         if self.size == 1:
             return value

@@ -1,7 +1,5 @@
 """`CopyRecorder`: learns how a library cuts and joins tensors, by watching it do so with tensors that have no numbers."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import torch

@@ -1,7 +1,5 @@
 """A run inside its only worker, for a script that was started without a launcher."""
 
-from __future__ import annotations
-
 import logging
 import time
 from typing import SupportsFloat
@@ -21,7 +19,7 @@ from ...kernels.visits import transaction
 from ..protocol.accounts.dispatcher import Dispatcher
 from ..protocol.accounts.leases import Leases
 from ..protocol.accounts.minibatches import remedy
-from ..protocol.accounts.requests import A, Grant, HostRequest, LeaseRequest
+from ..protocol.accounts.requests import Grant, HostRequest, LeaseRequest, Response
 from ..protocol.server import set_numbers
 from ..protocol.tensors.values import Values
 from ..protocol.wire.frames import Progress
@@ -74,7 +72,7 @@ class StandaloneServer(Exchange):
         reply, self.last_reply = self.last_reply, ()
         return reply, self.last_grant
 
-    def ask(self, request: HostRequest[A]) -> A:
+    def ask[A: Response](self, request: HostRequest[A]) -> A:
         self.leases.fail(0, request.handback.failed)
         return self.dispatcher.answer(0, request)
 
@@ -103,7 +101,7 @@ class Standalone(Driver):
             self.log.warning(f"set aside, because its gradient was not finite twice: {', '.join(map(str, aside))}")
         return g
 
-    def ask(self, request: HostRequest[A]) -> A:
+    def ask[A: Response](self, request: HostRequest[A]) -> A:
         return self.dispatcher.answer(0, request.carrying(self.book.take_handback()))
 
 

@@ -1,7 +1,5 @@
 """The worker of a method with a server: it runs the method's loop, and exchanges messages with the server."""
 
-from __future__ import annotations
-
 import logging
 import math
 from collections.abc import Callable
@@ -15,9 +13,9 @@ from ...core.loops import Ask, Collect, Gradient, Loop, Node, Post, Request, loo
 from ...core.method import GradientServer, Message, Method, ServerMethod
 from ...core.tree import finite
 from ...errors import LinkLost, UpdateRefused
-from ..protocol.accounts.requests import A, Grant, Handback, HostRequest, LeaseRequest, NoteText, WriteNote
+from ..protocol.accounts.requests import Grant, Handback, HostRequest, LeaseRequest, NoteText, Response, WriteNote
 from ..protocol.wire.frames import Progress
-from .driver import NO_REMARKS, PLAIN, Conduct, Driver, Farewell, Remarks, T, Terms
+from .driver import NO_REMARKS, PLAIN, Conduct, Driver, Farewell, Remarks, Terms
 from .exchange import Exchange, own_copy
 from .host_link import HostLink
 from .lease_book import Stage
@@ -94,7 +92,7 @@ class Worker(Driver):
             self._start_loop(reply)
         return reply is not None
 
-    def ask(self, request: HostRequest[A]) -> A:
+    def ask[A: Response](self, request: HostRequest[A]) -> A:
         if isinstance(request, WriteNote) and not request.keeps_earlier and self.unanswered is not None:
             self._notes.append(request)  # the worker is to compute during the exchange, and needs no answer
             return cast(A, NoteText(request.text))
@@ -107,10 +105,10 @@ class Worker(Driver):
         """`_lease`, once it is certain that none is on its way."""
         return self.ask_now(request)
 
-    def ask_now(self, request: HostRequest[A]) -> A:
+    def ask_now[A: Response](self, request: HostRequest[A]) -> A:
         return self.exchange.ask(request.carrying(self.book.take_handback()))
 
-    def after_reply(self, call: Callable[[], T]) -> T:
+    def after_reply[T](self, call: Callable[[], T]) -> T:
         """The result of ``call``, once no reply is awaited. See `_retry`."""
 
         def attempt() -> T:

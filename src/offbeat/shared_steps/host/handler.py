@@ -4,8 +4,6 @@ A helper's `AskJob` is answered when there is something to do. The main worker *
 the model, and its moves reach the helpers by the `MoveRelay`. The host's own copy follows afterwards.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field

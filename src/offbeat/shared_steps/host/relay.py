@@ -5,8 +5,6 @@ So until it has its job, a helper has only a few pieces under way, each of which
 some moves gets them with its next job, as long as they are shorter than the model.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 

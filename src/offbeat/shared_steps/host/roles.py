@@ -5,8 +5,6 @@ to each job: the helper's `JobDone`, or a `JobDropped`, or a `HelperLeft`. No jo
 lease of its step stays with the main worker.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field

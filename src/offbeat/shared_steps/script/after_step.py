@@ -4,8 +4,6 @@ It may update a teacher there, or merge an adapter, and so needs the weights aft
 them in each step would keep a helper from loading the next one meanwhile. So it waits only if its script reads a weight.
 """
 
-from __future__ import annotations
-
 import os
 import threading
 from collections import defaultdict

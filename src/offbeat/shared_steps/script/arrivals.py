@@ -12,8 +12,6 @@ A job looks for those signs with the weight in place, before a later one relies 
 later, that job is given up. A weight that was given up is tried again after a while, unless compiled code uses it.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Callable, Sequence
 from enum import IntEnum

@@ -7,8 +7,6 @@ An ``autograd.Function`` takes its arguments without such a call. For its weight
 the script gets one from its module.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable, Sequence
 from typing import Any

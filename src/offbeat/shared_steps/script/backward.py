@@ -5,8 +5,6 @@ several times. So a bucket leaves in the job's last micro-batch, once each of it
 of the last ones. That is a guess, which `HelperEngine.send_rest` checks: a bucket that has changed since is sent again.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Sequence
 from functools import partial

@@ -3,8 +3,6 @@
 They carry their micro-batches, so its loader runs one step ahead. They count only if that step comes as expected.
 """
 
-from __future__ import annotations
-
 from typing import Any, NamedTuple
 
 from ...runtime.protocol.accounts.jobs import HelperJob

@@ -1,7 +1,5 @@
 """`FindingsKeeper`: makes the findings of shared steps outlast the main worker's process, and undoes the steps that they affect."""
 
-from __future__ import annotations
-
 import math
 from copy import deepcopy
 

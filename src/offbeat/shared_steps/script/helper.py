@@ -1,7 +1,5 @@
 """The loop of a helper: `HelperLoop.job` is one job, from the request for it to the script's code after the step."""
 
-from __future__ import annotations
-
 from contextlib import closing
 from functools import partial
 from typing import Any

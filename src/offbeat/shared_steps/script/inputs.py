@@ -8,8 +8,6 @@ Random masks or crops differ too. So both workers then load that step again with
 that have differed count as random. From then on only audits compare those: their steps are loaded with a seed.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Any
 

@@ -1,7 +1,5 @@
 """All that shared steps know of a script and of its data. `replica` implements these protocols."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import AbstractContextManager
 from dataclasses import dataclass
@@ -12,7 +10,7 @@ from torch import nn
 from ...model.parameters import Parameters
 from ...runtime.protocol.accounts.jobs import HelperJob, InputProblem
 from ...runtime.protocol.accounts.minibatches import Lease, Opening
-from ...runtime.protocol.accounts.requests import A, HostRequest
+from ...runtime.protocol.accounts.requests import HostRequest, Response
 from ...runtime.worker.lease_book import Share
 from ...runtime.worker.run_notes import RunNotes
 from ..open_step import First
@@ -60,7 +58,7 @@ class Script(Protocol):
     def refuse(self, text: str) -> NoReturn:
         """End the run at all workers, and raise `RunRefused`. The ``text`` says what to change."""
 
-    def request(self, request: HostRequest[A]) -> A:
+    def request[A: Response](self, request: HostRequest[A]) -> A:
         """The host's answer to a request. Raises ``ValueError`` if it refuses."""
 
     def driving(self) -> AbstractContextManager[None]:

@@ -1,7 +1,5 @@
 """`JobWork`: a helper's account of one job: which passes have counted, how long they took, and what the answer says."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from functools import partial
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """The loop of the main worker: `LeaderLoop.step` is one shared step, from its micro-batches to its move."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Mapping, Sequence
 from functools import cache, cached_property, partial

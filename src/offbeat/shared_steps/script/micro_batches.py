@@ -1,18 +1,14 @@
 """`MicroBatches`: one step of a script that shares its steps."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 from torch import Tensor
 
 from .part import StepPart
 
-T = TypeVar("T")
 
-
-class MicroBatches(Generic[T]):
+class MicroBatches[T]:
     """The micro-batches of one step, which `Replica.shard` yields after `Replica.share_steps`.
 
     Loop over it once, and call ``backward()`` for each item. The loop gets only this worker's micro-batches. After it,

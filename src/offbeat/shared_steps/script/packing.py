@@ -5,8 +5,6 @@ Beyond those it makes only the classes that its own micro-batches have, with the
 no module, and calls no code of such a class.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import math
 import sys

@@ -9,17 +9,14 @@ Each role has a generator that goes through a step from top to bottom, and stops
 A script may leave a step anywhere. The generator is then closed where it stands.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Callable, Generator, Sequence
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 from torch import Tensor
 
 from ...core.copies import copy_of
 
-T = TypeVar("T")
 BROKEN_OFF = "an exception has ended this shared step, so its gradient is incomplete: go on with the next step"
 
 
@@ -115,7 +112,7 @@ class StepPart:
             self.audited += 0 if self._present.counts else 1
         return index
 
-    def input_of(self, micro_batch: T) -> T:
+    def input_of[T](self, micro_batch: T) -> T:
         """What the script gets of the present ``micro_batch``. It may change that, so only the pass that counts gets the
         loader's own object."""
         return copy_of(micro_batch) if self.is_audit else micro_batch
@@ -143,7 +140,7 @@ class StepPart:
             self._loop.close()
 
 
-StepLoop = Generator[StepPart | MicroPass | None, None, None]
+StepLoop = Generator[StepPart | MicroPass | None]
 
 
 def in_order(indices: Sequence[int]) -> StepLoop:

@@ -1,7 +1,5 @@
 """`AuditProbe`: a worker's part in an audit. `shared_steps.audits` has the idea."""
 
-from __future__ import annotations
-
 import math
 import random
 import sys

@@ -5,8 +5,6 @@ and without one a helper would never come there. So a helper gets a *rehearsal* 
 for long: it computes one micro-batch, and sends nothing. So does a script that may fail after a pass without any step.
 """
 
-from __future__ import annotations
-
 from ...runtime.protocol.accounts.jobs import HelperJob
 from ...runtime.protocol.accounts.minibatches import Lease, Opening
 from ...runtime.protocol.accounts.requests import Assignment

@@ -10,8 +10,6 @@ of each audit. A buffer with ``persistent=False`` may be a cache that grows now 
 every micro-batch changes it.
 """
 
-from __future__ import annotations
-
 import inspect
 import sys
 import time

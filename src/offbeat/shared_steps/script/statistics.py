@@ -4,8 +4,6 @@ A micro-batch turns a statistic r into (a r + c) / b. The factors a and b follow
 a worker can tell the *trace* c from the statistic before and after. The main worker then applies all traces in order.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from typing import Any

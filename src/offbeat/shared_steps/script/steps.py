@@ -1,7 +1,5 @@
 """`SharedSteps`: gives a script the loop of its role, and tells the host whether steps are shared."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from functools import cached_property
 from typing import Any

@@ -1,19 +1,14 @@
 """`CodingThread`: the thread that makes and reads the pieces of shared steps, while the script computes."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable, Iterable
 from functools import partial
-from typing import TypeVar
 
 import torch
 
 from ...kernels.devices import Fence, beside_script
 from ...runtime.io.system import System
 from ..pieces import Tensors
-
-T = TypeVar("T")
 
 
 class CodingThread:
@@ -46,7 +41,7 @@ class CodingThread:
         """Have its thread do ``work``, on the devices ``after`` that fence. Any thread may call this, and none waits."""
         self._submit(partial(self._run, work, after))
 
-    def call(self, work: Callable[[], T]) -> T:
+    def call[T](self, work: Callable[[], T]) -> T:
         """Do ``work`` in the calling thread and on its streams, after all earlier work. Raises the `error`."""
         self.drain()
         with self._lock:

@@ -1,16 +1,14 @@
 """`MirrorEngine`: what the engines of a main worker and of a helper have in common."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable
 from contextlib import AbstractContextManager
-from typing import Protocol, TypeVar
+from typing import Protocol
 
 import torch
 from torch import Tensor
 
-from ...runtime.protocol.accounts.requests import A, Grant, HostRequest
+from ...runtime.protocol.accounts.requests import Grant, HostRequest, Response
 from ...runtime.protocol.wire.frames import Progress
 from ...runtime.worker.clocked import Engine
 from ...runtime.worker.driver import Conduct
@@ -21,8 +19,6 @@ from ..codings import PackerPair
 from ..messages import Mirror, ModelCopy
 from .coder import CodingThread
 from .placement import Placement
-
-T = TypeVar("T")
 
 
 class WorkerConnection(Protocol):
@@ -36,8 +32,8 @@ class WorkerConnection(Protocol):
 
     @property
     def host(self) -> HostLink: ...
-    def ask_now(self, request: HostRequest[A]) -> A: ...
-    def after_reply(self, call: Callable[[], T]) -> T: ...
+    def ask_now[A: Response](self, request: HostRequest[A]) -> A: ...
+    def after_reply[T](self, call: Callable[[], T]) -> T: ...
     def await_reply(self) -> None: ...
     def grant(self) -> Grant: ...
     def waiting(self) -> AbstractContextManager[None]: ...

@@ -7,8 +7,6 @@ that job's step, because the script may read the weights as they are then.
 An early job gets an estimate of its weights, unless the true ones have come. The mirror never has that estimate.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from contextlib import suppress

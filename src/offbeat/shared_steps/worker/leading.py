@@ -1,7 +1,5 @@
 """`LeaderEngine`: the engine of a main worker that owns the run's model. It publishes moves, and collects gradients."""
 
-from __future__ import annotations
-
 import math
 import threading
 from collections import defaultdict

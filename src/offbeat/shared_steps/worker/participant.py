@@ -1,7 +1,5 @@
 """`SharingParticipant`: gives a worker the engine of its role in shared steps, and takes it away again."""
 
-from __future__ import annotations
-
 import weakref
 from collections.abc import Callable
 from functools import cached_property, partial

@@ -5,8 +5,6 @@ script's peak leaves room for them. They leave once it does not, or once any all
 only when other programs have freed as much memory as they take.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Sequence
 from typing import NamedTuple

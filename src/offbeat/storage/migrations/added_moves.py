@@ -1,7 +1,5 @@
 """The server's state of `AddedMoves` in snapshots of formats 4 to 6."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from typing import Any

@@ -1,7 +1,5 @@
 """Checkpoints of earlier formats. The outline in one is a snapshot without its vectors, and has that chain of upgrades."""
 
-from __future__ import annotations
-
 from typing import Any
 
 Description = dict[str, Any]

@@ -1,7 +1,5 @@
 """Earlier formats of ``comparison.json``. Scripts and studies have had formats of their own."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from ..._base import formats

@@ -1,7 +1,5 @@
 """`RunContext`: what an old snapshot lacks, and other files of its run have. It is read before the upgrades run."""
 
-from __future__ import annotations
-
 import json
 import pickle
 from collections.abc import Callable, Mapping, Sequence

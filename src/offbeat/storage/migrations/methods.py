@@ -1,7 +1,5 @@
 """The text of a method, by which a stored run recognises it."""
 
-from __future__ import annotations
-
 import re
 
 DEFAULTS = (

@@ -4,8 +4,6 @@ The content may be that of a guest's copy or the outline in a checkpoint, which 
 Its large vectors may be on the meta device.
 """
 
-from __future__ import annotations
-
 import math
 from typing import Any
 

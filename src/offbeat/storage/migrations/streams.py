@@ -3,8 +3,6 @@
 Partition i of n had the items i, i + n, ..., and a stored pass has the index after the last one that it has used.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

@@ -4,8 +4,6 @@ A resumed run appends lines of the present format to a trace whose header names 
 as it is if that is already in the later format.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from typing import Any

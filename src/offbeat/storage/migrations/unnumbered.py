@@ -1,7 +1,5 @@
 """Files whose content has changed without a new number, so that only the content shows its age."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Seeded random numbers: a call starts all generators of the process from its seed, and restores them afterwards."""
 
-from __future__ import annotations
-
 import random
 import sys
 from collections.abc import Iterator, Sequence

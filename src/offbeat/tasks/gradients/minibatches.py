@@ -1,7 +1,5 @@
 """The examples of a supervised problem, and the minibatches of its workers."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from contextlib import nullcontext
 from typing import Any

@@ -5,8 +5,6 @@ gradient from the buffers that the module was built with, and replays recordings
 another model.
 """
 
-from __future__ import annotations
-
 import random
 import warnings
 from collections import Counter, deque

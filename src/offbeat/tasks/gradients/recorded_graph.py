@@ -5,20 +5,18 @@ autograd. The tensor operations themselves are the same at each call with tensor
 the same bits.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable
-from typing import Any, NamedTuple, TypeAlias
+from typing import Any, NamedTuple
 
 import torch
 from torch import Generator, Tensor
 from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils.weak import WeakTensorKeyDictionary
 
-Pair: TypeAlias = tuple[Tensor, Tensor]
-Function: TypeAlias = Callable[..., tuple[Tensor, ...]]
-Replay: TypeAlias = Callable[..., tuple[Tensor, ...]]
+type Pair = tuple[Tensor, Tensor]
+type Function = Callable[..., tuple[Tensor, ...]]
+type Replay = Callable[..., tuple[Tensor, ...]]
 """``replay(generator, *inputs)``: the results of the recorded function."""
 
 aten = torch.ops.aten

@@ -1,7 +1,5 @@
 """The module of a supervised problem and its gradients. A process has one module for all workers and seeds."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any, cast

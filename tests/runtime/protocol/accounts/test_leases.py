@@ -1,7 +1,5 @@
 """Leases: each minibatch of each pass is used once, even if workers stop, crash, break off a pass or join late."""
 
-from __future__ import annotations
-
 import random
 from collections import Counter
 

@@ -1,7 +1,5 @@
 """Each request has a class of its own, reaches the host as it was sent, and gets the answer of its class."""
 
-from __future__ import annotations
-
 import pickle
 from typing import Any, get_args
 from unittest.mock import Mock

@@ -1,7 +1,5 @@
 """Machines are compared by their programs, and keep the numbers of their workers."""
 
-from __future__ import annotations
-
 import pytest
 
 from offbeat.runtime.protocol.accounts.seats import Program, Seats, options_of

@@ -1,7 +1,5 @@
 """A run keeps the newest learning rates that a script has set, and each answer has them."""
 
-from __future__ import annotations
-
 import math
 
 import pytest

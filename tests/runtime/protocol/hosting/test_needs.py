@@ -1,7 +1,5 @@
 """A host says how much memory it needs, and refuses a run that needs more than it has."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Which updates are absurd, and whose fault a bad one is."""
 
-from __future__ import annotations
-
 import math
 
 import pytest

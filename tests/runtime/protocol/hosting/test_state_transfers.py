@@ -1,7 +1,5 @@
 """Large frozen parameters travel only if they differ or cost no network, and a host keeps them on its disk."""
 
-from __future__ import annotations
-
 import errno
 import sys
 from collections.abc import Callable

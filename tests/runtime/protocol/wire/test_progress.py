@@ -1,7 +1,5 @@
 """The lines that a log shows of a long transfer."""
 
-from __future__ import annotations
-
 import pytest
 
 from offbeat.runtime.protocol.wire.progress import INTERVAL, TransferProgress, describe

@@ -6,8 +6,6 @@ that average in a new group as soon as all living ones have asked. If a member a
 it from there.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 
 from ....core.membership import Membership

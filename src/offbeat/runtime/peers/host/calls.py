@@ -4,8 +4,6 @@ The *caller* dials the coordinator and sends `AskRelay`. The *callee* gets a `Ca
 The coordinator then splices the two connections. It dials nobody itself.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import Any

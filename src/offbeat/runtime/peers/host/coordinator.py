@@ -17,8 +17,6 @@ FOUNDING ends at its deadline: the run then begins without the missing workers. 
 because they wait for living peers, which either act or time out themselves. The log names the cause of long waits.
 """
 
-from __future__ import annotations
-
 import ipaddress
 import math
 from collections.abc import Callable

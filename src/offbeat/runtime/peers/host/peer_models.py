@@ -1,7 +1,5 @@
 """`PeerModels`: the mean of the models that a coordinator has received. It keeps sums, not a model for each peer."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from torch import Tensor

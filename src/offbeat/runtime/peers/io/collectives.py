@@ -4,8 +4,6 @@ The groups are not registered with ``torch.distributed``, so they do not affect 
 may block, so they run in threads of their own, while the reactor sends heartbeats and notices lost members.
 """
 
-from __future__ import annotations
-
 import contextlib
 import math
 import os
@@ -78,7 +76,9 @@ class Nccl(Backend):
         if device.type != "cuda":
             raise ValueError(f"OFFBEAT_BACKEND = 'nccl', and the model is on {device}: move it to a GPU, or unset this")
         if not dist.is_nccl_available() or torch.cuda.nccl.version() < (2, 27):  # type: ignore[no-untyped-call]
-            raise ValueError("OFFBEAT_BACKEND = 'nccl' needs NCCL 2.27 to survive a lost worker: install torch>=2.8")
+            raise ValueError(
+                "OFFBEAT_BACKEND = 'nccl' needs NCCL 2.27 to survive a lost worker: install a build of torch that has it"
+            )
         self.exclusive = str(torch.cuda.get_device_properties(device).uuid)
 
     def create(self, store: Any, rank: int, size: int, timeout: timedelta) -> Any:

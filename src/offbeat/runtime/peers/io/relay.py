@@ -1,7 +1,5 @@
 """`Relay`: a host passes bytes between two peers that have both dialled it. It neither decodes nor stores them."""
 
-from __future__ import annotations
-
 import contextlib
 import socket
 from functools import cached_property

@@ -1,7 +1,5 @@
 """`Common`: what peers have in common beside the model, as it travels and as snapshots have it."""
 
-from __future__ import annotations
-
 import math
 from typing import Any, NamedTuple, Self
 

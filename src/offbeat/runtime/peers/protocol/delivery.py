@@ -6,8 +6,6 @@ frames again, in order, and the receiver recognises numbers that it has handled.
 the receiver, the content of the kept frames returns to the sender.
 """
 
-from __future__ import annotations
-
 import math
 from collections import deque
 from collections.abc import Callable, Iterable

@@ -1,7 +1,5 @@
 """`Lockstep`: what the peers of all-reduce must have in common, beyond the method's state."""
 
-from __future__ import annotations
-
 from typing import Protocol
 
 from torch import Tensor

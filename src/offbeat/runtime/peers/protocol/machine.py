@@ -13,13 +13,11 @@ States:
     GONE        has left cleanly, or has ended for the reason in `end_reason`
 """
 
-from __future__ import annotations
-
 import math
 import weakref
 from collections.abc import Callable
 from enum import Enum
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 import msgspec
 from torch import Tensor
@@ -72,8 +70,6 @@ from .delivery import Delivery, Identity
 from .lockstep import Lockstep
 from .mailbox import Forms, Mailbox
 from .reduce import IncarnationLost, Reducer
-
-T = TypeVar("T")
 
 MAX_OPERATIONS = 10_000
 """The most operations in one `Progress` frame. A peer that is visited while it computes may have more to report."""
@@ -506,7 +502,7 @@ class PeerMachine:
         whole, self._joined_average, self.average_part = self._joined_average, None, None
         return whole
 
-    def _agreed(self, answer: T) -> Steps[T]:
+    def _agreed[T](self, answer: T) -> Steps[T]:
         """Returns the ``answer`` of the worker's first rank."""
         if self.cut is None:
             return answer

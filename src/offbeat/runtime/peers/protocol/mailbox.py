@@ -1,7 +1,5 @@
 """What a peer exchanges with other peers: it sends their frames, and answers theirs at once, whatever it is doing."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any, NamedTuple
 

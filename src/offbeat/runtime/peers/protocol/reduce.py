@@ -10,8 +10,6 @@ If all members have an `Endpoint`, a process group sums their vectors on their d
 none waits in the backend for a slow member, and after it, so that all use its result or none does.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections import deque
 from collections.abc import Callable

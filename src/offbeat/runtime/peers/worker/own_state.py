@@ -4,8 +4,6 @@ That is the momentum of the method's rule, and with gossip the peer's model. A c
 memory for each worker.
 """
 
-from __future__ import annotations
-
 import logging
 import shutil
 from pathlib import Path

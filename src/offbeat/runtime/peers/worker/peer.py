@@ -1,7 +1,5 @@
 """One peer of a run without a server. Each of its incarnations is a `PeerMachine` on a network."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import AbstractContextManager
 from functools import partial
@@ -21,7 +19,7 @@ from ....kernels.vector import Vector, sample
 from ....trace import Trace
 from ...io.network import Listener
 from ...protocol.accounts.minibatches import remedy
-from ...protocol.accounts.requests import A, Bulletin, Grant, Handback, HostRequest, LeaseRequest
+from ...protocol.accounts.requests import Bulletin, Grant, Handback, HostRequest, LeaseRequest, Response
 from ...protocol.tensors.parcel import block_digests
 from ...protocol.wire import frames as f
 from ...protocol.wire.events import Effect
@@ -356,10 +354,10 @@ class Peer(Driver):
         message = f"worker {machine.worker}, step {self.node.gradient}: {reason}; {remedy(leases)}"
         raise Diverged(message, Trace(), machine.worker, self.node.gradient)
 
-    def ask(self, request: HostRequest[A]) -> A:
+    def ask[A: Response](self, request: HostRequest[A]) -> A:
         return self._retry(lambda: self._ask(request))
 
-    def _ask(self, request: HostRequest[A]) -> A:
+    def _ask[A: Response](self, request: HostRequest[A]) -> A:
         machine, answer = self.machine, request.answer_kind()
         with self.ranks:
             self._wait(lambda: machine.may_proceed)

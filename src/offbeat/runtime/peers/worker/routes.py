@@ -1,7 +1,5 @@
 """How a peer reaches another one: directly, or through the coordinator. Its machine does not notice the difference."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Hashable
 from functools import partial

@@ -1,7 +1,5 @@
 """Answers the `requests` of workers: each goes to the part of the host that owns its job. No input or output."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from dataclasses import astuple
 from typing import Any, assert_never, cast
@@ -67,7 +65,7 @@ class Dispatcher:
         """Keep the learning rates that a worker reports, unless the run has newer ones."""
         self.shared_rates = newer(self.shared_rates, rates)
 
-    def answer(self, worker: int, request: r.HostRequest[r.A]) -> r.A:
+    def answer[A: r.Response](self, worker: int, request: r.HostRequest[A]) -> A:
         """Carry out the request of a worker that has joined, and return the answer."""
         try:
             self.leases.take_back(worker, request.handback)
@@ -92,7 +90,7 @@ class Dispatcher:
                 wants_more = isinstance(request, r.LeaseRequest)
                 if wants_more and self.lead_limit.holds_within(worker, opening):
                     return request.answer_kind(bulletin=r.Bulletin(waits=True))
-            answer = cast(r.A, self._carry_out(worker, cast(r.AnyRequest, request)))
+            answer = cast(A, self._carry_out(worker, cast(r.AnyRequest, request)))
         except ValueError as error:
             answer = request.answer_kind(bulletin=r.Bulletin(refused=str(error)))
         self.complete(answer.bulletin, worker)

@@ -1,7 +1,5 @@
 """What a run has done: the minibatches that are in its model, and the totals of its workers."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Annotated, NamedTuple

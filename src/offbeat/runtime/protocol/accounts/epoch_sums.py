@@ -1,7 +1,5 @@
 """Numbers that workers have added up over their shares of a pass, for `Replica.reduce`."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable, Sequence
 from typing import Annotated, NamedTuple

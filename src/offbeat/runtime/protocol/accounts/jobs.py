@@ -1,7 +1,5 @@
 """How workers and their host name the parts of a shared step. `shared_steps.host.roles` has the rules."""
 
-from __future__ import annotations
-
 from enum import Enum
 from typing import Annotated, Literal, NamedTuple
 

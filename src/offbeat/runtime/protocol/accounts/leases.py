@@ -35,8 +35,6 @@ Memory: a few numbers for each unfinished pass, one for each pass that is over b
 and offers.
 """
 
-from __future__ import annotations
-
 import heapq
 import math
 from collections import deque

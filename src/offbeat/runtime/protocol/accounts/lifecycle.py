@@ -5,8 +5,6 @@ Worker 0 is the *main* worker of a run of scripts. Its script gives the run its 
 Once it has begun, `ContinueFrom` and a `SkipFirst` with ``is_start`` change nothing.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Collection
 from enum import StrEnum, auto

@@ -1,7 +1,5 @@
 """`MainPasses`: the main worker's last passes, whose lengths and orders its helpers take in the place of their own."""
 
-from __future__ import annotations
-
 from .minibatches import Opening, PassKey
 from .pass_table import KEPT
 from .requests import MainPass

@@ -1,7 +1,5 @@
 """How workers and their host name passes over the data, and the minibatches in them. `leases` has the rules."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import NamedTuple
 

@@ -3,8 +3,6 @@
 Snapshots have the keys and the spellings, so neither may change. A test lists them.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 from . import note_values as v

@@ -1,7 +1,5 @@
 """The types of the values in the `note_table`. Snapshots have the names of a dataclass's fields, and the order of a tuple's."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from enum import StrEnum
 from typing import Any, Literal, NamedTuple, NotRequired, TypedDict

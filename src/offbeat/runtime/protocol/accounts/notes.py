@@ -3,20 +3,17 @@
 They travel and are stored as texts. `note_table` declares each one.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterable
 from dataclasses import asdict, dataclass, is_dataclass, replace
 from enum import Enum, auto
 from types import UnionType
-from typing import Any, Generic, TypeVar, cast
+from typing import Any, cast
 
 import msgspec
 
 from ...._base.json import dumps_note
 
-T = TypeVar("T")
 MAX_NOTES = 64
 """How many notes a run keeps."""
 MAX_NOTE = 1 << 18
@@ -48,7 +45,7 @@ class Spelling(Enum):
 
 
 @dataclass(frozen=True)
-class Note(Generic[T]):
+class Note[T]:
     """The declaration of a note. A ``key`` with ``{}`` declares a family: see `of`."""
 
     key: str
@@ -115,10 +112,10 @@ class Notes:
         self.texts[key] = text
         return ""
 
-    def value(self, note: Note[T]) -> T | None:
+    def value[T](self, note: Note[T]) -> T | None:
         return note.value(self.read(note.key))
 
-    def set(self, note: Note[T], value: T) -> None:
+    def set[T](self, note: Note[T], value: T) -> None:
         """Set one of the host's own notes."""
         self.texts[note.key] = note.text(value)
 

@@ -3,8 +3,6 @@
 The first origin that a worker offers for a pass counts. To the host it is only a text: see `replica.data.origins`.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 from .minibatches import PassKey

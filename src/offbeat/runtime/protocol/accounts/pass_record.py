@@ -1,7 +1,5 @@
 """`Pass`: what a host knows of one unfinished pass, and which of its minibatches comes next."""
 
-from __future__ import annotations
-
 import heapq
 import math
 from collections import deque

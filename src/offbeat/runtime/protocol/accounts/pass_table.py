@@ -1,7 +1,5 @@
 """`PassTable`: which passes of a run are unfinished, which are over, and which are for training."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Container
 

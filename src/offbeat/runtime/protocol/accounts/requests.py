@@ -5,10 +5,8 @@ travel with a message and its reply. Whatever their job, each request takes a `H
 `Bulletin`. `dispatcher` passes each request to the part of the host that owns its job.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
-from typing import Annotated, Generic, Literal, NamedTuple, Self, TypeVar, get_args
+from typing import Annotated, Literal, NamedTuple, Self, get_args
 
 import msgspec
 
@@ -80,10 +78,7 @@ class Response(msgspec.Struct, array_like=True, kw_only=True, tag=True):
     bulletin: Bulletin = msgspec.field(default_factory=Bulletin)
 
 
-A = TypeVar("A", bound=Response)
-
-
-class HostRequest(msgspec.Struct, Generic[A], array_like=True, kw_only=True, tag=True):
+class HostRequest[A: Response](msgspec.Struct, array_like=True, kw_only=True, tag=True):
     """The base of all requests. ``A`` is the class of the answer."""
 
     handback: Handback = Handback()
@@ -145,7 +140,7 @@ class AskStandby(HostRequest[Noted]):
 # passes
 
 
-class PassRequest(HostRequest[A]):
+class PassRequest[A: Response](HostRequest[A]):
     """The base of the requests about one pass. Each also opens it: the worker takes minibatches from it from now on."""
 
     opening: Opening

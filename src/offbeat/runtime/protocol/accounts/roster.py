@@ -1,7 +1,5 @@
 """`Roster`: one record for each worker of a run. Its `Stay` ends when the worker leaves, and the rest lasts."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Container
 from dataclasses import dataclass, field

@@ -10,8 +10,6 @@ for a sample of their present data. They count as other data if those have not c
 A worker with other data is refused, unless it is a helper: its jobs have the main worker's micro-batches.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any, NamedTuple

@@ -1,7 +1,5 @@
 """The machines of a run with an invitation: whether they have started the same program, and their workers' numbers."""
 
-from __future__ import annotations
-
 import hashlib
 import re
 from collections.abc import Collection, Sequence

@@ -4,8 +4,6 @@ Reports and grants carry the newest rates that their sender knows, and each rece
 own. So a lost frame, or a host that has resumed from an older snapshot, needs no further care.
 """
 
-from __future__ import annotations
-
 from typing import Annotated, NamedTuple
 
 from msgspec import Meta

@@ -3,8 +3,6 @@
 All workers must train the same model with the same method. The first one determines what the launcher has left open.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Mapping
 from typing import Any
 

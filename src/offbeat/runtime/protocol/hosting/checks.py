@@ -4,8 +4,6 @@ The other checks are made at once, where they apply: `samples` compares the work
 tensors that are not trained.
 """
 
-from __future__ import annotations
-
 import math
 from collections import OrderedDict
 from typing import NamedTuple

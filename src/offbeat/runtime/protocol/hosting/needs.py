@@ -1,7 +1,5 @@
 """The main memory that a host and a worker need for a model and a method, known before the model has arrived."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable
 from typing import NamedTuple

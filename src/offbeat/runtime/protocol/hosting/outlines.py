@@ -3,8 +3,6 @@
 An outline is sent again and again, so it travels as the entries that differ from those of the last one.
 """
 
-from __future__ import annotations
-
 import io
 import pickle
 from collections.abc import Sequence

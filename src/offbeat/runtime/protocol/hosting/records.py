@@ -1,7 +1,5 @@
 """What a host records about its workers: gradients, incidents such as crashes, and the use of minibatches."""
 
-from __future__ import annotations
-
 import math
 from collections import OrderedDict, defaultdict
 from collections.abc import Callable, Hashable, Sequence
@@ -23,7 +21,7 @@ from ..accounts.done import Tally
 from ..accounts.jobs import Role
 from ..accounts.lifecycle import RunLifecycle
 from ..accounts.minibatches import MAIN, Lease, remedy
-from ..accounts.requests import A, CompareData, HostRequest, LeaseRequest, Tell
+from ..accounts.requests import CompareData, HostRequest, LeaseRequest, Response, Tell
 from ..wire import frames as f
 from ..wire.events import INFO, WARNING, Effect, Log, Record
 from .checks import Checks
@@ -118,7 +116,7 @@ class Records:
             self._warnings.update(() if self.config.has_invitation else [text])
             self.tell(session, text)
 
-    def answer(self, session: Session, request: HostRequest[A]) -> A:
+    def answer[A: Response](self, session: Session, request: HostRequest[A]) -> A:
         """Carry out a worker's request, and return the answer.
 
         If a run has several servers, the first one answers for all.

@@ -6,8 +6,6 @@ enough alone: a warm-up makes updates jump, but they stay short beside the model
 A fault of hardware is one worker's. Whatever comes back after a reload, and at all workers, is the run's.
 """
 
-from __future__ import annotations
-
 import math
 from collections import defaultdict, deque
 from collections.abc import Callable, Iterable

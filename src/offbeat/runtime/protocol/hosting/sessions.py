@@ -1,12 +1,10 @@
 """The states that a worker has at its host, and the frames that it may send in each."""
 
-from __future__ import annotations
-
 import math
 from collections import deque
 from dataclasses import dataclass, field
 from enum import Enum
-from typing import Any, TypeVar
+from typing import Any
 
 from torch import Tensor
 
@@ -167,9 +165,6 @@ class Session:
         """The `Progress` that belongs to the present frame; an empty one if none was sent."""
         report, self.report = self.report, None
         return report or f.Progress()
-
-
-S = TypeVar("S", bound=Session)
 
 
 def is_near(session: Session, config: RunConfig) -> bool:

@@ -11,13 +11,10 @@ takes them. The trainable parameters travel as one `Parcel` instead, which leave
 parcel would not do here, because the state machine receives it only when it is complete.
 """
 
-from __future__ import annotations
-
 import math
 from collections import deque
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
-from typing import Generic
 
 import torch
 from torch import Tensor
@@ -32,7 +29,7 @@ from ..wire import frames as f
 from ..wire.events import INFO, Effect, Link, Save, Transmit
 from ..wire.progress import TransferProgress
 from .records import Records
-from .sessions import ArrivingTensor, S, Session, State
+from .sessions import ArrivingTensor, Session, State
 
 WINDOW = 8
 """The most parts that are sent to a newcomer and that it has not taken yet."""
@@ -59,7 +56,7 @@ def _base_of(hello: f.Hello, account: StateAccount) -> set[int]:
     return {k for k, entry in enumerate(account.entries) if not (entry.buffer or entry.name in saved)}
 
 
-class StateTransfers(Generic[S]):
+class StateTransfers[S: Session]:
     """The transfers of frozen parameters and buffers between a host and its workers.
 
     It reads the host's open ``links`` and joined ``sessions``, and its time by ``clock``. ``emit`` takes effects. The

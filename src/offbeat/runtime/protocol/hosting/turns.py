@@ -6,8 +6,6 @@ That holds only if the host's link is the narrow one. If each guest has a slow l
 So now and then, one round goes without turns and the next one with them, and their downloads are compared.
 """
 
-from __future__ import annotations
-
 from statistics import median
 
 LARGE = 1 << 18

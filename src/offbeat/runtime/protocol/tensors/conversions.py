@@ -4,8 +4,6 @@ A worker learns the steps from the library (`worker.describe`). A host takes the
 backwards to read pretrained weights. So it needs neither the library nor the model's class.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from functools import lru_cache
 from typing import NamedTuple

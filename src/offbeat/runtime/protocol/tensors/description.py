@@ -1,7 +1,5 @@
 """Descriptions of a worker's model. By them a host checks that all workers have the same one, and writes its files."""
 
-from __future__ import annotations
-
 import contextlib
 import math
 import re

@@ -4,8 +4,6 @@ Trainable parameters in half precision are hashed as float32, because that is ho
 hashed as it is. Snapshots store its digest, so that definition cannot change.
 """
 
-from __future__ import annotations
-
 import hashlib
 from functools import cache
 

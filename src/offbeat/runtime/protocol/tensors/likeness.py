@@ -8,8 +8,6 @@ likeness does miss a change of a few elements that keeps their signs. A worker w
 does not get the tensor of the run.
 """
 
-from __future__ import annotations
-
 import math
 import struct
 

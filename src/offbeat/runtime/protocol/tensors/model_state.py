@@ -7,8 +7,6 @@ A script may change these tensors, such as running statistics, or an average of 
 and sends them when it leaves. The host keeps one `Changed` version of each, for the result and for newcomers.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, NamedTuple, Protocol, Self
 

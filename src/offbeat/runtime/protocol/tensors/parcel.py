@@ -1,7 +1,5 @@
 """`Parcel`: a large payload, which is computed, checked and sent one chunk at a time."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator, Mapping
 
 from torch import Tensor

@@ -1,7 +1,5 @@
 """The bytes of a tensor, whole or in parts, for hashing, sending and writing."""
 
-from __future__ import annotations
-
 import ctypes
 from collections.abc import Iterator
 

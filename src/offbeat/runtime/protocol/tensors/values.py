@@ -7,8 +7,6 @@ Only weights that a script has changed count. Those that are merely equal at all
 them has received yet.
 """
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass
 from typing import Any, NamedTuple, Self

@@ -4,10 +4,8 @@ A *link* is the object that stands for one connection. A machine only stores it,
 the same machine runs on sockets and in a simulation.
 """
 
-from __future__ import annotations
-
 from collections.abc import Generator, Hashable
-from typing import Any, TypeVar
+from typing import Any
 
 from msgspec import Struct
 from torch import Tensor
@@ -22,8 +20,7 @@ INFO, WARNING = 20, 30
 Link = Any
 """A connection: any hashable object that equals only itself."""
 
-T = TypeVar("T")
-Steps = Generator[None, None, T]
+type Steps[T] = Generator[None, None, T]
 """A procedure of a machine that may have to wait: each ``yield`` waits for an event."""
 
 # events

@@ -1,7 +1,5 @@
 """`Form`: how a message becomes a payload, and a payload a message."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from functools import cached_property, partial

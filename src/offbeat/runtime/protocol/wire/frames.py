@@ -15,8 +15,6 @@ These fields have the same meaning in all frames:
   frame that is sent again keeps its own.
 """
 
-from __future__ import annotations
-
 from functools import cache
 from typing import Annotated, Any, Literal, NamedTuple, Union, cast
 

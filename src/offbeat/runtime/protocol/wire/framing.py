@@ -1,8 +1,6 @@
 """The format of frames and payloads on a connection, which docs/protocol.md specifies, and a decoder for a stream of
 them."""
 
-from __future__ import annotations
-
 import struct
 import zlib
 from collections.abc import Callable, Iterator

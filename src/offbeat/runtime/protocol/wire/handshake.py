@@ -7,8 +7,6 @@ proof, lane                 ->
                             <-     proof, or `REFUSAL`
 """
 
-from __future__ import annotations
-
 import hashlib
 import hmac
 import struct

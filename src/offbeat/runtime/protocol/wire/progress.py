@@ -1,7 +1,5 @@
 """The lines that a log shows of a long transfer: megabytes, rate and time left. The caller passes the time in."""
 
-from __future__ import annotations
-
 INTERVAL = 5.0
 """Seconds between two lines about one transfer, and before the first one."""
 
