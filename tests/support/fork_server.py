@@ -26,6 +26,7 @@ import weakref
 from pathlib import Path
 from typing import Any
 
+PIDFD_OPEN = 434  # portable builds of Python lack `os.pidfd_open`
 STUB = """#!{python} -SE
 import marshal, os, signal, socket, sys
 def forward(number, frame):
@@ -120,7 +121,7 @@ def main(folder: Path, modules: list[str]) -> list[str] | None:
                     return prepare_child(folder, argv, environment, directory, files)
                 for file in files:
                     os.close(file)
-                pidfd = os.pidfd_open(pid)
+                pidfd = ctypes.CDLL(None).syscall(PIDFD_OPEN, pid, 0)
                 children[pid] = pidfd, stub_link
                 selector.register(pidfd, selectors.EVENT_READ, pid)
                 selector.register(stub_link, selectors.EVENT_READ, -pid)
