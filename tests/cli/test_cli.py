@@ -143,7 +143,6 @@ def test_help_of_simulate_names_every_method_and_task_and_the_flags_of_the_defau
         assert cls.name in text
     for part in (*ob.tasks.TASKS, "--workers", "--momentum", "--hidden", "--speed", "--seed"):
         assert part in text
-    assert "[default: auto for a script, dana-zero for a task]" in text
     assert "--task.seed" not in text  # one seed for all
 
 
@@ -160,6 +159,30 @@ def test_help_of_compare_has_the_flags_of_a_grid(capsys: pytest.CaptureFixture[s
     text = output(capsys, "compare", "--help")
     for part in ("`offbeat methods`", "--workers", "--seeds", "--weight-decay", "--jobs", "asgd nag-asgd multi-asgd"):
         assert part.strip("`") in text
+
+
+@pytest.mark.parametrize(
+    ("command", "defaults", "of_tasks"),
+    [
+        (
+            "compare",
+            {"methods": "auto dana-zero gem slowmo pull-gossip all-reduce", "workers": "4"},
+            "--workers 1 8 32",
+        ),
+        ("simulate", {"method": "auto"}, "--method dana-zero"),
+    ],
+)
+def test_help_begins_with_the_flags_and_defaults_of_a_script_and_ends_with_those_of_a_task(
+    capsys: pytest.CaptureFixture[str], command: str, defaults: dict[str, str], of_tasks: str
+) -> None:
+    text = " ".join(re.sub("[│|]", " ", output(capsys, command, "--help")).split())
+    _, *parts = re.split(r"(\w*) ?options [─-]+", text)
+    assert (parts[0], parts[-2]) == ("script", "task")
+    for flag, default in (defaults | {"gradients": "until the script ends"}).items():
+        assert re.search(rf"--{flag} [A-Z][^[]*\[default: {default}]", parts[1])
+    for flag in "--task ", "--evaluations ", "--hidden ", "--batched INT", of_tasks:
+        assert flag in parts[-1]
+        assert flag not in "".join(parts[:-1])
 
 
 def test_help_of_launch_begins_with_the_default_route_and_ends_with_a_method_and_a_task(

@@ -27,7 +27,7 @@ FULL = OSError(errno.ENOSPC, "No space left on device")
 @pytest.fixture(autouse=True)
 def _in_a_folder_without_pictures(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr("offbeat.report.pages.write_pictures", lambda folder, drawings: [])
+    monkeypatch.setattr("offbeat.report.pages.write_pictures", lambda *arguments: [])
     monkeypatch.setattr("offbeat.predict.picture.draw", lambda *arguments: "picture")
 
 

@@ -48,16 +48,18 @@ TRAINER = """
 import torch, transformers
 class Net(torch.nn.Linear):
     def forward(self, x, labels):
-        return {"loss": (super().forward(x) - labels).square().mean()}
+        return {"loss": (super().forward(x) - labels).square().mean(), "logits": x}
 data = [{"x": x, "labels": x.sum(0, keepdim=True)} for x in torch.randn(64, 4)]
 args = transformers.TrainingArguments(
     "output", max_steps=20, learning_rate=0.05, eval_strategy="steps", eval_steps=5, save_steps=10, report_to="none",
-    gradient_accumulation_steps=2, use_cpu=True,
+    gradient_accumulation_steps=2, use_cpu=True, load_best_model_at_end=True, metric_for_best_model="fit",
 )
-trainer = transformers.Trainer(Net(4, 1), args, train_dataset=data, eval_dataset=data)
+fits = {5: 1.0, 10: 2.0, 15: 3.0, 20: 0.0}  # step 15 has no checkpoint
+measure = lambda _: {"fit": fits[trainer.state.global_step]}
+trainer = transformers.Trainer(Net(4, 1), args, train_dataset=data, eval_dataset=data, compute_metrics=measure)
 trainer.train()
 trainer.save_model("final")
-print("last", trainer.evaluate()["eval_loss"])
+print("last", fits[int(trainer.state.best_model_checkpoint[-2:])])
 """
 LIGHTNING = """
 import lightning as L, torch
@@ -74,12 +76,12 @@ class Net(L.LightningModule):
     def configure_optimizers(self):
         return torch.optim.AdamW(self.parameters(), 0.05)
 loader = torch.utils.data.DataLoader(torch.randn(64, 4), 8)
-best = L.pytorch.callbacks.ModelCheckpoint("output", monitor="fit", mode="max")
+best = L.pytorch.callbacks.ModelCheckpoint("output", monitor="fit", mode="min")  # the first
 logger = L.pytorch.loggers.CSVLogger("logs")
 trainer = L.Trainer(strategy=OffbeatStrategy(), max_epochs=4, callbacks=[best], logger=logger, accelerator="cpu")
 trainer.fit(Net(), loader, loader)
 trainer.save_checkpoint("final/last.ckpt")
-print("last", trainer.callback_metrics["fit"].item())
+print("last", best.best_model_score.item())
 """
 
 
@@ -227,11 +229,15 @@ def test_a_comparison_begins_with_the_script_alone_and_goes_on_after_an_interrup
         assert curve_of(row) == [(int(step), float(value)) for step, value in printed]
         assert len(printed) == 6
     assert score_of(tuned) < score_of(faster) < score_of(plain)
-    assert comparison.payoff(plain).verdict == "no faster than one machine"
-    assert "only an upper bound" in text
+    assert [standing.arrival is None for standing in comparison.standings()[1:]] == [False, True, False]
+    assert "The script alone did better than every method" in text
     assert "offbeat launch --method all-reduce --workers 4 --gain 4 train.py" in text
     assert {"index.html", "score.png", "loss.png"} <= {path.name for path in folder.iterdir()}
     assert main(["report", str(folder)]) == 0
+    assert main([*command[:-1], "--target", "0.125", "train.py"]) == 0
+    text = said(capfd)
+    assert "4 of 4 runs are kept" in text
+    assert "The target is 0.125." in text
 
     Path("train.py").write_text(LOOP + "\n# edited", "utf-8")
     assert main([*command[:-1], "--out", str(folder), "train.py"]) == 2
@@ -240,7 +246,7 @@ def test_a_comparison_begins_with_the_script_alone_and_goes_on_after_an_interrup
 
 @pytest.mark.parametrize(
     ("library", "text", "flags", "name"),
-    [("transformers", TRAINER, ["--trainer"], "eval_loss"), ("lightning", LIGHTNING, [], "fit")],
+    [("transformers", TRAINER, ["--trainer"], "eval_fit"), ("lightning", LIGHTNING, [], "fit")],
     ids=["trainer", "lightning"],
 )
 def test_a_librarys_evaluation_is_the_score_and_its_files_go_to_the_cell(capfd, library, text, flags, name):
@@ -249,14 +255,26 @@ def test_a_librarys_evaluation_is_the_score_and_its_files_go_to_the_cell(capfd, 
     for folder in map(Path, ("output", "final")):
         folder.mkdir()
     assert main(["compare", "--methods", "slowmo", "--workers", "2", "--out", "result", *flags, "program.py"]) == 0
-    assert f"The score is {name} of the program's last evaluation" in said(capfd)
+    assert f"The score is {name} of the best checkpoint" in said(capfd)
     comparison = ScriptComparison.read(Path("result"))
-    assert comparison.score.is_higher_better == (name == "fit")
+    assert comparison.score.is_higher_better == (name == "eval_fit")
     for cell in comparison.cells:
         folder = Path("result", cell.file).parent
         assert cell.figures["score"] == float(re.search(r"last (\S+)", (folder / "output.txt").read_text("utf-8"))[1])
-        assert len(dict(cell.curve)) == 4
+        assert len(cell.curve) == 4
+        assert cell.figures["score"] != cell.curve[-1][1]
         assert all(list((folder / "files" / part).iterdir()) for part in ("output", "final"))
         assert json.loads((folder / "summary.json").read_text("utf-8"))["figures"][name] == cell.figures["score"]
     assert len(comparison.cells) == 2
     assert not [*Path("output").iterdir(), *Path("final").iterdir(), *Path().glob("*logs")]
+
+
+def test_a_method_that_cannot_take_the_optimizer_says_so_in_its_row_and_the_others_go_on(capfd):
+    Path("train.py").write_text(
+        LOOP.replace("SGD(model.parameters(), 0.005, momentum=0.5)", "Adadelta(model.parameters())"), "utf-8"
+    )
+    assert main(["compare", "--methods", "dana-zero", "slowmo", "--out", "result", "train.py"]) == 0
+    _, _, refused, other = ScriptComparison.read(Path("result")).table()
+    assert refused[-1] == "refused: cannot take Adadelta"
+    assert float(other[2]) > 0
+    assert "a server takes only the settings of SGD, Adam and AdamW" in said(capfd)

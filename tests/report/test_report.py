@@ -1,6 +1,7 @@
 """Report pages: one file that loads nothing else, equal when drawn again, and available for every result of a run."""
 
 import base64
+import csv
 import html
 import json
 import math
@@ -80,6 +81,17 @@ def test_the_page_of_a_comparison_is_complete_and_can_be_drawn_again(comparison:
     assert page(load(tmp_path), tmp_path).read_text() == text
     files = {path.name: path.read_bytes() for path in tmp_path.glob("*.png")}
     assert files.keys() == {"accuracy-over-workers.png", "accuracy-over-time.png", "loss.png", "staleness.png"}
+    assert {path.stem for path in tmp_path.glob("*.svg")} == {Path(name).stem for name in files}
+    table, curves = ([*csv.DictReader((tmp_path / f"{n}.csv").read_text().splitlines())] for n in ("table", "curves"))
+    first, *_, diverged = comparison.rows()
+    assert (float(table[0]["loss"]), float(table[0]["loss_spread"])) == (first.mean["loss"], first.spread["loss"])
+    assert (table[-1]["method"], table[-1]["loss"], table[-1]["failed"]) == (
+        diverged.label,
+        "",
+        comparison.table()[-1][-1],
+    )
+    drawn = [(float(one["seconds"]), float(one["value"])) for one in curves if one["metric"] == "accuracy"]
+    assert drawn == [(e.seconds, e.figures["accuracy"]) for cell in comparison.cells for e in cell.trace.evaluations]
     embedded = pictures(text)
     assert all(picture.startswith(PNG) for picture in embedded)
     assert sorted(embedded) == sorted(files.values())

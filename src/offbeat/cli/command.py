@@ -40,7 +40,12 @@ class Command(ABC):
     """A command, such as ``offbeat launch``. Its fields are its flags."""
 
     GROUPS: ClassVar[dict[str, str]] = {}
-    """The headings of ``--help``, each with the names of the fields that are listed under it."""
+    """The headings of ``--help`` in order, each with the fields that are listed under it, also those of a part. A heading
+    with the name of a part has its other fields too."""
+    GROUP_NOTES: ClassVar[dict[str, str]] = {}
+    """What ``--help`` says below a heading."""
+    SHOWN: ClassVar[dict[str, Any]] = {}
+    """For a part's field, a ``Parameter`` of cyclopts with what ``--help`` says in place of its docstring or default."""
     YIELDING: ClassVar[tuple[str, ...]] = ("gain", "gains", "adapt")
     """Flags that belong to the method or the task instead, if that has a setting of the same name."""
     IMPORTS_SEVERAL_FILES: ClassVar[bool] = False

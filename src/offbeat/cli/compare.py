@@ -28,12 +28,14 @@ from ..names import load, method_of, read
 from ..replica.simulated.folder import SimulationOrder, SimulationStatus
 from ..simulator.gradients import AUTO, Count
 from .command import FAILED, USAGE, Command, require_counts, sigterm_as_ctrl_c, usage_errors, writable
-from .display import command_line, err, out, page, shown, stored_command, table
+from .display import command_line, err, out, page, show_table, shown, stored_command
 from .flags import (
     Adapt,
+    KeepsBest,
     MemoryLimit,
     ModuleNames,
     PresetName,
+    Target,
     TaskName,
     given_flags,
     preset_of,
@@ -49,10 +51,16 @@ from .on_ray import executor
 from .quoting import for_sh
 from .simulate_script import CURE, NO_REPLICA_YET, PATIENCE, has_entries, identity_of, program_of
 
-SCRIPT_METHODS = "auto", "dana-zero", "gem", "slowmo", "pull-gossip", "all-reduce"
+SCRIPT_GRID: dict[str, Any] = {
+    "methods": ("auto", "dana-zero", "gem", "slowmo", "pull-gossip", "all-reduce"),
+    "workers": (4,),
+    "seeds": (0,),
+}
 """What a script is compared with by default: whole steps, and the five papers."""
 LINE_EVERY = 15.0
 """Seconds between two lines about the progress of a script's cell."""
+NEEDS_PORT = "{} needs a port first (docs/recipes/index.md), or --trainer if it has a Hugging Face Trainer. Then run"
+"""What precedes the command that launches a script which does not use offbeat."""
 
 Keep = Callable[[Cell], int]
 """Stores a finished cell, and returns the number of cells that are done."""
@@ -65,13 +73,32 @@ class Compare(Command):
     DETAILS: ClassVar = (
         "It simulates every combination of method, number of workers and seed, and writes a table and a page. Try "
         "offbeat compare --methods dana-ga gem slowmo --workers 4 16 train.py.\n\n"
-        "A script is any program that offbeat launch takes. It runs once for each combination, and once alone. Its "
-        f"defaults are --methods {' '.join(SCRIPT_METHODS)} --workers 4 --seeds 0. The same command continues an "
-        "interrupted comparison."
+        "A script runs once for each combination, and once alone. The same command continues an interrupted comparison."
     )
     YIELDING: ClassVar = (*Command.YIELDING, "trainer", "memory", "score")
     IMPORTS_SEVERAL_FILES: ClassVar = True
-    GROUPS: ClassVar = {"script": "trainer score higher_is_better adapt gains memory", "execution": "jobs on batched"}
+    GROUPS: ClassVar = {
+        "script": "methods workers score higher_is_better keeps_best target seeds gains adapt gradients jobs memory out "
+        "resume imports trainer",
+        "cluster": "preset speed faults",
+        "network": "",
+        "task": "task lr momentum weight_decay warmup evaluations on batched",
+    }
+    GROUP_NOTES: ClassVar = {
+        "task": "Only for a built-in task, in place of a script. It also takes the options above that are not about a "
+        f"script, with the defaults --methods {' '.join(map(str, Grid.methods))} --workers "
+        f"{' '.join(map(str, Grid.workers))} --seeds {' '.join(map(str, Grid.seeds))} --gradients {Grid.gradients}, and a "
+        "job for each CPU."
+    }
+    SHOWN: ClassVar = {
+        name: Parameter(help=about, show_default=" ".join(map(str, SCRIPT_GRID.get(name, ["until the script ends"]))))
+        for name, about in {
+            "methods": 'Methods by name (offbeat methods lists them), optionally with settings, as in "gem(kappa=2)".',
+            "workers": "Numbers of simulated workers.",
+            "seeds": "Repeat each run with these seeds. 0 leaves a script its own.",
+            "gradients": "End each run after this many steps of all workers together.",
+        }.items()
+    }
 
     grid: Grid
     """The methods, numbers of workers and seeds to compare, and the settings that they share."""
@@ -79,14 +106,14 @@ class Compare(Command):
     """Settings of the task chosen with --task."""
     task: TaskName = "digits"
     preset: PresetName = None
-    jobs: Annotated[int | None, Parameter(show_default="one per CPU; 1 for a script")] = None
-    """Number of simulations to run in parallel. It does not affect the results of a task."""
+    jobs: Annotated[int | None, Parameter(show_default="1")] = None
+    """Number of simulations to run in parallel."""
     on: Literal["here", "ray"] = "here"
     """Where to run the simulations: on this machine, or on the Ray cluster that it belongs to."""
     batched: Count = 1
     """Compute this many gradients in one call, across all seeds. Results are reproducible bit for bit with the same
     number. auto finds the fastest number for each number of workers, and prints it."""
-    out: Annotated[Path | None, Parameter(metavar="FOLDER", show_default="runs/compare-TASK")] = None
+    out: Annotated[Path | None, Parameter(metavar="FOLDER", show_default="runs/compare-SCRIPT")] = None
     """The folder for the results, traces and report."""
     resume: bool = False
     """Continue an interrupted comparison of the same grid: keep its finished runs, and do only the remaining ones."""
@@ -94,12 +121,17 @@ class Compare(Command):
     trainer: bool = False
     """Run an unchanged program that uses a Hugging Face Trainer, as offbeat launch does."""
     score: Annotated[
-        str | None, Parameter(metavar="PATTERN", show_default="the last evaluation, or else the training loss")
+        str | None,
+        Parameter(
+            metavar="PATTERN", show_default="the evaluation of a Trainer or Lightning, or else the training loss"
+        ),
     ] = None
     """Take the score from the last line of the script's output that matches this regular expression: the number in its
     first group, or else the one that follows, as in --score "val loss"."""
     higher_is_better: bool = False
     """With --score: the higher number wins, as for an accuracy."""
+    keeps_best: KeepsBest = False
+    target: Target = None
     adapt: Adapt = False
     gains: tuple[float, ...] = (1.0,)
     """Factors of the script's learning rate to try, with each method and for the script alone. They take the place of the
@@ -110,6 +142,7 @@ class Compare(Command):
     def __post_init__(self) -> None:
         is_valid = len(set(self.gains)) == len(self.gains) > 0 and all(0 < gain < math.inf for gain in self.gains)
         require(self, "gains", is_valid, "must be different finite numbers above 0")
+        require(self, "target", self.target is None or math.isfinite(self.target), "must be a finite number")
         require(self, "memory", self.memory is None or self.memory > 0, "must be above 0 GB")
         try:
             re.compile(self.score or "")
@@ -131,7 +164,9 @@ class Compare(Command):
 
     def _compare_on_task(self, argv: Sequence[str]) -> int:
         with usage_errors():
-            require_script(self, "trainer", "score", "higher_is_better", "adapt", "gains", "memory")
+            require_script(
+                self, "trainer", "score", "higher_is_better", "keeps_best", "target", "adapt", "gains", "memory"
+            )
             grid, command = replace(self.grid, task=self.data), stored_command(argv)
             is_same = partial(has_entries, store.FILE, {"command": command, "methods": grid.settings})
             folder = choose(self.out, Path("runs") / f"compare-{self.task}", self.resume, is_same, CURE)
@@ -156,9 +191,9 @@ class Compare(Command):
         given, jobs = given_flags(argv, self.script), self.jobs or 1
         with usage_errors():
             refuse_beside_script(self, argv, True, "task lr momentum weight_decay warmup evaluations batched on")
-            require(self, "higher_is_better", self.score is not None or not self.higher_is_better, "needs --score")
-            defaults: dict[str, Any] = {"methods": SCRIPT_METHODS, "workers": (4,), "seeds": (0,)}
-            grid = replace(self.grid, **{name: value for name, value in defaults.items() if name not in given})
+            for name in "higher_is_better", "keeps_best":
+                require(self, name, self.score is not None or not getattr(self, name), "needs --score")
+            grid = replace(self.grid, **{name: value for name, value in SCRIPT_GRID.items() if name not in given})
             program = program_of(self.script, self.trainer, self.imports, self.memory)
             if jobs > 1 and "OMP_NUM_THREADS" not in os.environ:
                 program = program.with_variables({"OMP_NUM_THREADS": str(max(1, cpus() // jobs))})
@@ -169,8 +204,11 @@ class Compare(Command):
             planned = ScriptComparison(self._script_header(argv, program, methods, grid), [])
 
             def goes_on(folder: Path) -> bool:
-                """A complete comparison is run anew, unless the user has named it: the script's data may have changed."""
-                return not planned.difference(folder) and bool(_continued(planned, folder).missing)
+                """A complete comparison is run anew, since the script's data may have changed. That is not so if the user
+                has named it, or only judges it in another way."""
+                if planned.difference(folder):
+                    return False
+                return planned.is_judged_otherwise(folder) or bool(_continued(planned, folder).missing)
 
             default, is_asked = Path("runs") / f"compare-{Path(program.name).stem}", self.resume or self.out is not None
             folder, lock = claim(self.out, default, "compare", writable, is_asked, goes_on, CURE)
@@ -209,6 +247,8 @@ class Compare(Command):
             "pattern": self.score,
             "is_higher_better": self.higher_is_better,
             "score": None,
+            "keeps_best": self.keeps_best,
+            "target": self.target,
             "adapts": self.adapt if {"adapt", "gains"} & given.keys() else None,
             "gradients": grid.gradients if "gradients" in given else None,
             "methods": {label: repr(method) for label, method in methods.items()},
@@ -270,10 +310,7 @@ def _completed[C: Comparison](comparison: C, folder: Path, run_missing: Callable
             report = f"offbeat report {shlex.quote(str(folder))}"
             err.print(f"{kept} of {total} runs are kept: {shown(report)} shows them, and {cure}")
         raise
-    titles, *lines = comparison.table()
-    out.print(table(titles, lines, right=[k for k, title in enumerate(titles) if k and title]))
-    for text in *comparison.notes(), *comparison.explanations():
-        out.print(shown(text), soft_wrap=True)
+    show_table(comparison)
     comparison.write(folder, [])  # its header may have changed, even if no cell was missing
     return comparison
 
@@ -290,7 +327,7 @@ def _run_script(cells: ScriptCells, jobs: int, keep: Keep) -> None:
 
     def on_cell(cell: Cell) -> None:
         nonlocal last_line
-        last_line, result = time.perf_counter(), cell.failure.lower() or f"{cell.figures['score']:.4g}"
+        last_line, result = time.perf_counter(), cell.failure.lower() or f"{cells.comparison.score_in(cell):.4g}"
         err.print(f"{keep(cell)} of {total} runs; {shown(cell.key)}: {result}")
 
     def on_wait(key: Key, status: SimulationStatus | None) -> None:
@@ -306,14 +343,28 @@ def _run_script(cells: ScriptCells, jobs: int, keep: Keep) -> None:
 
 
 def _show_best(comparison: ScriptComparison, program: UserProgram) -> None:
-    """Print the command that launches the ``program`` with the best method."""
-    header, best = comparison.header, comparison.best([row for row in comparison.rows() if row.label != ALONE])
-    if best is None:
+    """Print the command that launches the ``program`` with the best method, and all that speaks against it.
+
+    That is the first at the user's target, or else the one with the best score.
+    """
+    header, standings, winner = comparison.header, comparison.standings(), comparison.winner
+    if winner is None:
         return
+    timed = [(each.arrival.seconds, each) for each in standings if each.arrival and each.row.label != ALONE]
+    if timed and header["target"] is not None:
+        title, standing = "first method at the target", min(timed, key=lambda pair: pair[0])[1]
+    else:
+        title, standing = "best score", next(each for each in standings if each.row.cells[0] is winner.cells[0])
+    best, remarks = standing.row, list(standing.remarks)
+    if lead := comparison.lead_of_alone(best):
+        title = title.replace("score", "method")
+        remarks.insert(0, f"the script alone did better, {lead}")
+    remarks += ["never reaches the target"] * (header["target"] is not None and not timed)
     flags = ["--import", *header["imports"]] if header["imports"] else []
     flags += ["--method", best.label, "--workers", str(best.workers)]
     flags += ["--gain", f"{best.gain:g}"] if best.gain != 1 else ["--no-adapt"] * (header["adapts"] is False)
     flags += ["--adapt"] * bool(header["adapts"]) + ["--trainer"] * header["is_trainer"]
-    verdict = comparison.payoff(best).verdict
     command = command_line(["launch", *flags, *program.words], program.words, out)
-    out.print(f"best score{f' ({verdict})' if verdict else ''}: {shown(command)}", soft_wrap=True)
+    if best.cells[0].trace.header.get("unchanged") and not header["is_trainer"]:
+        command = f"{NEEDS_PORT.format(program.name)} {command}"
+    out.print(shown(f"{title}{f' ({"; ".join(remarks)})' if remarks else ''}: {command}"), soft_wrap=True)

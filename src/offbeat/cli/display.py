@@ -88,6 +88,14 @@ def page(result: Any, folder: Path) -> None:
         out.print(f"page: {shown(report.page(result, folder))}", soft_wrap=True)
 
 
+def show_table(comparison: Any) -> None:
+    """Print the table of a ``comparison``, and below it what a reader must know."""
+    titles, *lines = comparison.table()
+    out.print(table(titles, lines, right=[k for k, title in enumerate(titles) if k and title]))
+    for text in *comparison.notes(), *comparison.explanations():
+        out.print(shown(text), soft_wrap=True)
+
+
 def read_for_page(path: Path) -> Trace:
     """The trace in the file ``path``, or an excerpt of a long one. Shows its progress, and what is damaged."""
     from ..experiment.excerpt import read_bounded  # imports torch

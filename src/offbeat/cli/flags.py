@@ -65,6 +65,18 @@ MemoryLimit = Annotated[
         help="Main memory that the script and its workers may use. A simulation that needs more is refused.",
     ),
 ]
+Target = Annotated[
+    float | None,
+    Parameter(
+        metavar="SCORE",
+        show_default="one that the script alone and the best method both reach",
+        help="Show when each run of a script first reached this score, and how many times sooner than the script alone.",
+    ),
+]
+KeepsBest = Annotated[
+    bool,
+    Parameter(help="With --score: the script keeps its best model, so the best line counts, and not the last one."),
+]
 Trackers = Annotated[tuple[str, ...], Parameter(metavar="TRACKER...")]
 
 

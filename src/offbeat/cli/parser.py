@@ -73,25 +73,26 @@ class _Flags:
         """One for each field of the command, except its script."""
         self._parameters: list[inspect.Parameter] = []
         self._wants_help = wants_help
-        arguments, options = Group.create_ordered("arguments"), Group.create_ordered("options")
-        groups: dict[str, Group] = {}
-        for heading, names in command.GROUPS.items():
-            groups |= dict.fromkeys(names.split(), Group.create_ordered(f"{heading} options"))
+        self._command, self._groups = command, dict[str, Group]()
         hints, helps = get_type_hints(command, include_extras=True), self._helps(command)
         values = {f.name: getattr(default, f.name, f.default) for f in fields(command) if f.name != "script"}
         of_parts = {f.name for value in values.values() if is_dataclass(value) for f in fields(value)}
         yielded = of_parts.intersection(command.YIELDING)
         self._taken = values.keys() - yielded
+        listed = ((name, heading) for heading, names in command.GROUPS.items() for name in names.split())
+        self._headings = {name: heading for name, heading in listed if name not in yielded}
+        self._places: dict[str, int] = {}  # of the parameters in ``--help``
+        arguments, options = Group("arguments", sort_key=-2), Group("options", sort_key=-1)
         for name, value in values.items():
             hint, *extras = get_args(hints[name]) if get_origin(hints[name]) is Annotated else [hints[name]]
             is_positional = POSITIONAL in extras
-            group = arguments if is_positional else groups.get(name, options)
+            group = arguments if is_positional else self._listed(name) or options
             plain = Parameter(name=name.upper() if is_positional else _flag(name), help=helps.get(name), group=group)
             settings = Parameter.combine(plain, *(extra for extra in extras if isinstance(extra, Parameter)))
             if is_dataclass(value) and not is_one_word(hint):
                 self.getters[name] = self._part(_name(settings).lstrip("-"), value, helps.get(name), is_nested=False)
             elif name not in yielded:
-                self.getters[name] = self._add(hint, value, settings, is_positional)
+                self.getters[name] = self._add(name, hint, value, settings, is_positional)
 
     def function(self) -> Callable[..., None]:
         """A function whose signature has all flags, since that is what cyclopts reads."""
@@ -99,19 +100,31 @@ class _Flags:
         def flags() -> None:
             pass
 
-        ordered = sorted(self._parameters, key=lambda parameter: parameter.kind)
+        ordered = sorted(self._parameters, key=lambda parameter: (parameter.kind, self._places[parameter.name]))
         flags.__signature__ = inspect.Signature(ordered)  # type: ignore[attr-defined]
         return flags
 
+    def _group(self, heading: str, about: str | None = None) -> Group:
+        """The box of ``--help`` with this ``heading``. Those that the command does not list come last."""
+        if heading not in self._groups:
+            place = [*self._command.GROUPS, *self._groups, heading].index(heading)
+            about = self._command.GROUP_NOTES.get(heading, about or "")
+            self._groups[heading] = Group(f"{heading} options", about, sort_key=place)
+        return self._groups[heading]
+
+    def _listed(self, name: str) -> Group | None:
+        """The box in which the command lists the field ``name``, if it does."""
+        return self._group(self._headings[name]) if name in self._headings else None
+
     def _part(self, prefix: str, default: Any, about: str | None, is_nested: bool) -> Getter:
         """Add the flags of a part. They have its ``prefix`` if it ``is_nested`` in another, or their names are taken."""
-        cls, group = type(default), Group.create_ordered(f"{prefix} options", about or "")
+        cls, group = type(default), self._group(prefix, about)
         hints, helps, getters = get_type_hints(cls), self._helps(cls), {}
         make: Callable[..., Any] = cls
         if isinstance(default, Method) and "lr" not in hints and (lr := rate_of(default)) is not None:
             about = "Learning rate of the method's rule or inner method, a number or a schedule."
             settings = Parameter(name="--lr", help=about, group=group, show_default=repr(lr))
-            make, getters["lr"] = constructor(cls), self._add(Rate, None, settings)
+            make, getters["lr"] = constructor(cls), self._add("lr", Rate, None, settings)
         for f in fields(cls):
             name = f"{prefix}.{f.name}" if is_nested or f.name in self._taken else f.name
             if not is_nested:
@@ -122,10 +135,13 @@ class _Flags:
             if is_dataclass(value) and not is_one_word(hint):
                 getters[f.name] = self._part(name, value, about, is_nested=True)
             else:
-                getters[f.name] = self._add(hint, value, Parameter(name=_flag(name), help=about, group=group))
+                settings = Parameter(name=_flag(name), help=about, group=self._listed(name) or group)
+                getters[f.name] = self._add(
+                    name, hint, value, Parameter.combine(settings, self._command.SHOWN.get(name))
+                )
         return lambda words: make(**{name: get(words) for name, get in getters.items()})
 
-    def _add(self, hint: Any, default: Any, settings: Parameter, is_positional: bool = False) -> Getter:
+    def _add(self, name: str, hint: Any, default: Any, settings: Parameter, is_positional: bool = False) -> Getter:
         """Add one flag. cyclopts sees only how many words it takes: its own conversion would round 2.5 to a count."""
         key, entries = f"flag_{len(self._parameters)}", entries_of(hint)
         shape: Any = bool if hint is bool else str
@@ -145,6 +161,7 @@ class _Flags:
             annotation=Annotated[shape if default is MISSING else shape | None, Parameter.combine(usual, settings)],
         )
         self._parameters.append(parameter)
+        self._places[key] = [*self._headings, name].index(name)
 
         def get(found: Mapping[str, Any]) -> Any:
             if (given := found.get(key)) is None or hint is bool:

@@ -20,6 +20,7 @@ from ..auto.choice import Automatic
 from ..core.values import require, require_count
 from ..errors import Failure
 from ..experiment import rerun, warmed
+from ..experiment.script_comparison import ScriptComparison
 from ..experiment.script_run import SUMMARY
 from ..experiment.summaries import WATCHDOG, entries
 from ..launcher.folder import choose, claim
@@ -42,6 +43,7 @@ from .display import (
     page,
     progress,
     read_for_page,
+    show_table,
     show_throughput,
     shown,
     stored_command,
@@ -51,10 +53,12 @@ from .display import (
 from .flags import (
     Adapt,
     Gain,
+    KeepsBest,
     MemoryLimit,
     MethodName,
     ModuleNames,
     PresetName,
+    Target,
     TaskName,
     Trackers,
     given_flags,
@@ -63,6 +67,7 @@ from .flags import (
     require_script,
     task_class,
     task_of,
+    typed,
     typed_variables,
     value_of,
     words_after,
@@ -83,10 +88,17 @@ class Simulate(Command):
     YIELDING: ClassVar = (*Command.YIELDING, "trainer", "memory")
     IMPORTS_SEVERAL_FILES: ClassVar = True
     GROUPS: ClassVar = {
-        "script": "trainer adapt gain memory",
-        "training": "method task gradients warmup evaluations seed imports",
-        "preset": "preset chips",
-        "simulation speed": "batched threaded",
+        "script": "method workers gradients seed adapt gain memory track out imports trainer",
+        "method": "warmup",
+        "cluster": "preset chips",
+        "network": "",
+        "task": "task evaluations speedup batched threaded",
+    }
+    GROUP_NOTES: ClassVar = {
+        "method": "For a script, only with --method. Name one before --help to see its own settings in place of those of "
+        "dana-zero.",
+        "task": "Only for a built-in task, in place of a script. It also takes the options above that are not about a "
+        "script, with the defaults --method dana-zero --gradients 4000.",
     }
 
     settings: Annotated[Any, Parameter(name="method")]
@@ -95,12 +107,12 @@ class Simulate(Command):
     """The simulated cluster."""
     data: Annotated[Any, Parameter(name="task")]
     """Settings of the task chosen with --task."""
-    method: Annotated[MethodName, Parameter(show_default="auto for a script, dana-zero for a task")] = "dana-zero"
+    method: Annotated[MethodName, Parameter(show_default="auto")] = "dana-zero"
     task: TaskName = "digits"
     preset: PresetName = None
     chips: Annotated[int | None, Parameter(show_default="the preset's")] = None
     """With --preset chips: the number of accelerators, which are divided equally among the workers."""
-    gradients: Annotated[int, Parameter(show_default="until the script's loop ends; 4000 for a task")] = 4000
+    gradients: Annotated[int, Parameter(show_default="until the script ends")] = 4000
     """Length of the run: the total number of minibatch gradients of all workers."""
     evaluations: int = 20
     """Number of times to evaluate the model, evenly spaced over the run."""
@@ -125,7 +137,7 @@ class Simulate(Command):
     track: Trackers = ()
     """At the end, log metrics to these trackers: csv, tensorboard, wandb, mlflow, or your own MODULE:CLASS."""
     imports: ModuleNames = ()
-    out: Annotated[Path | None, Parameter(metavar="FOLDER", show_default="runs/METHOD-TASK-WORKERSw")] = None
+    out: Annotated[Path | None, Parameter(metavar="FOLDER", show_default="runs/METHOD-SCRIPT-WORKERSw")] = None
     """The folder for the trace, summary and report."""
     script: tuple[str, ...] = ()
 
@@ -189,7 +201,7 @@ class Simulate(Command):
             if method is not None:
                 method.check(workers)
             program = program_of(self.script, self.trainer, self.imports, self.memory)
-            typed = typed_variables(self.method, argv, self.script)
+            variables = typed_variables(self.method, argv, self.script)
             gradients = self.gradients if "gradients" in given else None
             adapts = self.adapt if {"adapt", "gain"} & given.keys() else None
             order = SimulationOrder(
@@ -203,7 +215,7 @@ class Simulate(Command):
                 self.out, default, "simulate", writable, False, partial(has_entries, SUMMARY, about), CURE
             )
         with lock:
-            result, status = simulate_script(program.with_variables(typed), method, order, folder, about)
+            result, status = simulate_script(program.with_variables(variables), method, order, folder, about)
             if len(result.trace):
                 name = result.trace.header["method"].partition("(")[0] if method is None else name
                 _show_run(name, workers, result.trace, summary := about | result.summary())
@@ -338,11 +350,24 @@ class ReportCommand(Command):
 
     folder: Positional[Path]
     """The folder of a run, or of a comparison made by `offbeat compare`."""
+    target: Annotated[Target, Parameter(show_default="that of the comparison")] = None
+    keeps_best: Annotated[KeepsBest, Parameter(show_default="as in the comparison")] = False
+
+    def __post_init__(self) -> None:
+        require(self, "target", self.target is None or math.isfinite(self.target), "must be a finite number")
 
     def run(self, argv: Sequence[str]) -> int:
         with usage_errors():
             from .. import report
 
             result = report.load(self.folder, read_for_page)
+            if isinstance(result, ScriptComparison):
+                result = result.judged(self.target, typed(self, "keeps_best", argv))
+            elif flags := given_flags(argv, ()):
+                raise ValueError(
+                    f"{min(flags.values())} is only for the comparison of a script, and {self.folder} has none: leave it out"
+                )
+        if isinstance(result, ScriptComparison):
+            show_table(result)
         out.print(f"page: {shown(report.page(result, writable(self.folder)))}", soft_wrap=True)
         return 0

@@ -13,7 +13,7 @@ ALONE = "alone"
 """The label of a script as it runs on one machine."""
 
 Curve = list[tuple[int, float]]
-"""Scores, each with the steps that the script had taken. The last one is the result."""
+"""Scores, each with the steps that the script had taken."""
 
 
 class Key(NamedTuple):
@@ -37,8 +37,7 @@ class Cell:
 
     key: Key
     figures: dict[str, float]
-    """For a task: `Run.summary`, or nothing if the run failed. For a script: its ``score``, its simulated ``seconds``,
-    and as ``lone_step`` the seconds of a step on the fastest machine."""
+    """For a task: `Run.summary`, or nothing if the run failed. For a script: its ``score`` and simulated ``seconds``."""
     failure: str
     """The name of the `Failure` that ended it; empty if none did."""
     message: str

@@ -31,6 +31,9 @@ TITLES = {
 }
 """Column titles of figures, if they differ from the figure's name."""
 
+Record = dict[str, str | float]
+"""A line of a CSV file, by the names of its columns. A number that is not known is nan."""
+
 
 class ComparisonRow(NamedTuple):
     """The cells of one method with one number of workers, over all seeds."""
@@ -147,10 +150,19 @@ class Comparison:
         for row in rows:
             spread = {name: row.spread[name] for name in (*self.figures, "train_loss") if name in row.spread}
             texts = [show(name, row.mean[name], spread.get(name)) if row.mean else "-" for name in columns]
-            failures = [cell.failure or "Collapsed" for cell in row.collapsed]
-            failed = f"{' '.join(sorted(set(failures)))} {len(failures)} of {len(row.cells)}" if failures else ""
-            lines.append([row.label, str(row.workers), *texts, failed])
+            lines.append([row.label, str(row.workers), *texts, _failures_of(row)])
         return lines if any(line[-1] for line in lines[1:]) else [line[:-1] for line in lines]
+
+    def records(self) -> list[Record]:
+        """The `table` for other programs: with all figures and all digits, and each spread in a column of its own."""
+        rows, records = self.rows(), []
+        names = dict.fromkeys(name for row in rows for name in row.mean)
+        for row in rows:
+            record: Record = {"method": row.label, "workers": row.workers, "runs": len(row.cells)}
+            for name in names:
+                record |= {name: row.mean.get(name, math.nan), f"{name}_spread": row.spread.get(name, math.nan)}
+            records.append(record | {"failed": _failures_of(row)})
+        return records
 
     def notes(self) -> list[str]:
         """What a reader of the `table` must know."""
@@ -209,6 +221,11 @@ class Comparison:
             if theirs != ours[name] and not (name in VALUES and as_written_now(theirs) == ours[name]):
                 return f"a comparison with {name} = {theirs}, not {ours[name]}"
         return ""
+
+
+def _failures_of(row: ComparisonRow) -> str:
+    failures = [cell.failure or "Collapsed" for cell in row.collapsed]
+    return f"{' '.join(sorted(set(failures)))} {len(failures)} of {len(row.cells)}" if failures else ""
 
 
 def as_written_now(stored: Any) -> Any:

@@ -3,7 +3,7 @@
 import math
 import re
 from bisect import bisect_left
-from collections.abc import Iterator
+from collections.abc import Iterable
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Literal
@@ -11,43 +11,56 @@ from typing import Literal
 import torch
 
 from .cells import Curve
+from .printed import ScoreReader, Unreadable, value_of, without_colours
 from .script_run import OUTPUT, ScriptResult, is_own_line
 
-NUMBER = re.compile(r"(?<![\w.])[-+]?(?:(?:\d+\.?\d*|\.\d+)(?:e[-+]?\d+)?|nan\b|inf\b)", re.IGNORECASE)
-COLOUR = re.compile(r"\x1b\[[0-9;]*[A-Za-z]")
 POINTS = 1000
 """The most points in the curve of a training loss."""
 NO_LOSS = (
-    "the script reports neither an evaluation nor a loss, so its runs cannot be compared. Pass the loss to its step, as "
-    'in replica.step(loss), or name a number that it prints, as in --score "accuracy (\\S+)"'
+    "the script reports neither an evaluation nor a loss, so its runs cannot be compared. Name a number that it prints, as "
+    'in --score "accuracy (\\S+)". A script with a replica can also pass the loss to its step'
 )
+
+
+class NoScore(ValueError):
+    """A run has no score. The message says why, and what to change."""
 
 
 @dataclass(frozen=True)
 class Score:
-    """The figure by which the runs of a script are compared."""
+    """The figure by which the runs of a script are compared: that of the model which the program keeps."""
 
     source: Literal["evaluation", "output", "loss"]
     name: str  # of the evaluation's metric, or the pattern of the lines
     is_higher_better: bool = False
+    keeps_best: bool = False  # whether the program keeps its best model, and not its last one
 
     @classmethod
     def of(cls, alone: ScriptResult, pattern: str | None, is_higher_better: bool) -> Score:
         """The score for a script that has this result ``alone``, with the user's flags."""
         if pattern is not None:
             return cls("output", pattern, is_higher_better)
-        if alone.status.score:
-            return cls("evaluation", alone.status.score, alone.status.is_higher_better)
+        if (status := alone.status).score:
+            return cls("evaluation", status.score, status.is_higher_better, status.kept is not None)
         return cls("loss", "training loss")
 
     @property
     def title(self) -> str:
-        return "score" if self.source == "output" else self.name
+        """The name for a column or an axis. That of a pattern is its last words before the number."""
+        if self.source != "output":
+            return self.name
+        text = re.sub(r"\\s[*+]?|\\([^\w(])", lambda match: match[1] or " ", self.name).partition("(")[0]
+        text = re.sub(r"\\\w|\[[^]]*]|\{[\d,]*}|\.?[*+?]|\|", "\n", text)
+        names = re.findall(r"[^\W\d_][\w@/ -]*", text)
+        return names[-1].strip(" -/") if names and len(names[-1]) <= 30 else "score"
 
     def __str__(self) -> str:
         what = {
-            "evaluation": f"{self.name} of the program's last evaluation",
-            "output": f"the number in the last line of output that matches {self.name}",
+            "evaluation": f"{self.name} of the "
+            + ("best checkpoint, which the program keeps" if self.keeps_best else "program's last evaluation"),
+            "output": f"the best number in the lines of output that match {self.name}"
+            if self.keeps_best
+            else f"the number in the last line of output that matches {self.name}",
             "loss": "the training loss over the last tenth of the steps, since the script has no evaluation that offbeat "
             "knows of (see --score)",
         }
@@ -56,37 +69,46 @@ class Score:
     def is_as_good(self, value: float, other: float) -> bool:
         return value >= other if self.is_higher_better else value <= other
 
-    def curve(self, result: ScriptResult, folder: Path) -> Curve:
-        """The scores of the run in ``folder``; none if it has none."""
+    def best(self, values: Iterable[float]) -> float:
+        """The best of the finite ``values``; nan if there is none."""
+        return (max if self.is_higher_better else min)(filter(math.isfinite, values), default=math.nan)
+
+    def read(self, result: ScriptResult, folder: Path) -> tuple[Curve, float]:
+        """The scores of the run in ``folder``, and the one that counts. Raises `NoScore`."""
+        status = result.status
         if self.source == "evaluation":
-            return [(e.gradients, e.figures[self.name]) for e in result.trace.evaluations if self.name in e.figures]
-        return list(self._printed(result, folder)) if self.source == "output" else _losses(result)
+            kept = status.kept if status.score == self.name else None
+            evaluations = result.trace.evaluations[: None if kept is None else status.kept_among]
+            if curve := [(e.gradients, e.figures[self.name]) for e in evaluations if self.name in e.figures]:
+                return curve, curve[-1][1] if kept is None else kept
+            raise NoScore(f"it has not evaluated {self.name}")
+        if curve := self._printed(result, folder / OUTPUT) if self.source == "output" else _losses(result):
+            return curve, curve[-1][1]
+        raise NoScore(NO_LOSS)
 
-    def lack(self, folder: Path) -> str:
-        """The message for a run in ``folder`` that has no `curve`."""
-        if self.source == "output":
-            return f"--score {self.name}: no line of {folder / OUTPUT} has that, with a number in it or after it"
-        return NO_LOSS if self.source == "loss" else f"it has not evaluated {self.name}"
-
-    def _printed(self, result: ScriptResult, folder: Path) -> Iterator[tuple[int, float]]:
-        pattern, marks = re.compile(self.name), result.status.output
-        sizes = [size for size, _ in marks]
-        for found in re.finditer(rb"[^\r\n]+", (folder / OUTPUT).read_bytes()):
-            line = COLOUR.sub("", found[0].decode("utf-8", "replace"))
-            if not is_own_line(line) and (value := number_in(line, pattern)) is not None:
-                mark = bisect_left(sizes, found.end())
-                yield marks[mark][1] if mark < len(marks) else result.status.steps, value
-
-
-def number_in(line: str, pattern: re.Pattern[str]) -> float | None:
-    """The number that ``pattern`` finds in a ``line``: in its first group, or else at the end of its match, or after it."""
-    if (match := pattern.search(line)) is None:
-        return None
-    if pattern.groups:
-        number = NUMBER.search(match[1] or "")
-    else:
-        number = next((each for each in NUMBER.finditer(line) if each.end() >= match.end()), None)
-    return None if number is None else float(number[0])
+    def _printed(self, result: ScriptResult, file: Path) -> Curve:
+        reader, marks, curve = ScoreReader(self.name), result.status.output, Curve()
+        sizes, lacking = [size for size, _ in marks], f"no line of {file} matches"
+        for found in re.finditer(rb"[^\r\n]+", content := file.read_bytes()):
+            line = without_colours(found[0].decode("utf-8", "replace"))
+            try:
+                if is_own_line(line) or (text := reader.find(line)) is None:
+                    continue
+                value = value_of(text)
+            except Unreadable as error:
+                number = content.count(b"\n", 0, found.start()) + 1
+                raise NoScore(f"the score is unreadable: in line {number} of {file}, {error}") from None
+            if value is None:
+                lacking = f"the last line that matches in {file} has {text or 'no number'} in its place"
+            else:
+                mark, lacking = bisect_left(sizes, found.end()), ""
+                curve.append((marks[mark][1] if mark < len(marks) else result.status.steps, value))
+        if lacking:
+            raise NoScore(
+                f"the score is missing: --score is {self.name}, and {lacking}. Give a pattern that "
+                "matches only the lines with the score"
+            )
+        return curve
 
 
 def _losses(result: ScriptResult) -> Curve:

@@ -15,8 +15,8 @@ from ..replica.simulated.folder import TRACE, SimulationOrder, SimulationStatus
 from ..simulator.cluster import Cluster
 from ..simulator.speed import Fixed
 from ..simulator.speedup import fastest_step
-from .cells import ALONE, Cell, Key, stems_of
-from .scores import Score
+from .cells import ALONE, Cell, Curve, Key, stems_of
+from .scores import NoScore, Score
 from .script_comparison import UNFINISHED, ScriptComparison
 from .script_run import REFUSED, ScriptProcess, UserProgram
 
@@ -86,11 +86,12 @@ class ScriptCells:
         header = self.comparison.header
         result = process.result(command=header["command"])
         score = self.comparison.score or Score.of(result, header["pattern"], header["is_higher_better"])
-        curve, failure, message = score.curve(result, process.folder), result.failure, result.message
-        if not (curve or failure):
-            failure, message = REFUSED, score.lack(process.folder)
-        figures = {"seconds": result.status.figures.get("seconds", math.nan), "lone_step": self._lone_step(key)}
-        figures |= {"score": curve[-1][1]} if curve else {}
+        curve, failure, message = Curve(), result.failure, result.message
+        figures = {"seconds": result.status.figures.get("seconds", math.nan)}
+        try:
+            curve, figures["score"] = score.read(result, process.folder)
+        except NoScore as lack:
+            failure, message = (failure, message) if failure else (REFUSED, str(lack))
         warnings, file = _without_numbers(result.status.warnings), f"{self._name(key)}/{TRACE}"
         cell = Cell(key, figures, failure, message, result.trace, curve, warnings, file)
         if self.comparison.score is None and failure in UNFINISHED:

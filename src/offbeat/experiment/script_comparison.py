@@ -1,12 +1,19 @@
 """The comparison of methods on a user's script: how each row compares with the script alone."""
 
+import decimal
 import math
+import re
 import statistics
+import textwrap
 from collections.abc import Mapping
-from typing import Any, NamedTuple
+from dataclasses import replace
+from pathlib import Path
+from typing import Any, NamedTuple, Self
 
+from . import store
+from .arrival import Arrival, arrival_of, telling_scores
 from .cells import ALONE, Cell, Curve, Key
-from .comparison import NEEDED, Comparison, ComparisonRow, as_written_now
+from .comparison import NEEDED, Comparison, ComparisonRow, Record, as_written_now
 from .scores import Score
 from .script_run import CRASHED, REFUSED
 
@@ -14,17 +21,21 @@ UNFINISHED = CRASHED, REFUSED
 """The failures of cells that are tried again when a comparison goes on. Any other one is a result."""
 UNSHOWN = {"digest": "of another version of the script", "arguments": "with other arguments for the script"}
 """The settings that are only digests, and what a difference in each means."""
+FAR = 0.1
+"""A run has fallen back if its score is worse than its own best one by more than this share of that."""
 NO_FASTER = "no faster than one machine"
-UPPER_BOUND = (
-    "The speed-up is only an upper bound. It takes the step at which the script alone{} first did as well, but there its "
-    "learning rate had not decayed yet, so a shorter run would get there sooner."
+TOO_FEW = "too few evaluations"
+BETWEEN = (
+    "Times to the target are interpolated between evaluations, and 'at least' holds wherever between two the runs got "
+    "there. A shorter run alone, whose learning rate decays earlier, may get there sooner."
 )
+EVALUATE_MORE = (
+    "A row with too few evaluations has no speed-up, since the script alone may have reached the target as soon. Let the "
+    "script evaluate more often during its training, or give a harder --target."
+)
+KEEPS_BEST = "If the script keeps its best model, --keeps-best takes the score of that."
 AS_IT_IS = (
     "All methods have the settings of the script. Most do better if these are adapted, as they are without --no-adapt."
-)
-ONE_SCORE = (
-    "The script has a score only at its end, so the step at which it first did as well alone is not known. To see that, "
-    "let it evaluate during the training too."
 )
 
 
@@ -41,16 +52,21 @@ def curve_of(row: ComparisonRow) -> Curve:
     return [(step, statistics.fmean(curve[step] for curve in (first, *others))) for step in steps]
 
 
-class Payoff(NamedTuple):
+class Standing(NamedTuple):
     """How a row compares with the script alone."""
 
-    step: int | None  # at which that first did as well; None if it never did, or if that is not known
-    bound: float  # of the speed-up; nan: unknown
-    verdict: str
+    row: ComparisonRow
+    remarks: list[str]
+    arrival: Arrival | None = None  # at the target, as a mean; None unless each of its runs got there
+    speedup: float = math.nan  # nan: it has none, or the evaluations cannot tell
+    least_speedup: float = math.nan  # wherever between their evaluations the runs got there
 
 
 class ScriptComparison(Comparison):
-    """The comparison of methods on a script. It also has rows of the script alone, and one for each gain."""
+    """The comparison of methods on a script. It also has rows of the script alone, and one for each gain.
+
+    Its header's ``target`` and ``keeps_best`` only say how the cells are judged, so they can change without a new run.
+    """
 
     _KIND = "script"
     _NEEDED = (*NEEDED, "script", "name", "gains", "score")
@@ -69,7 +85,32 @@ class ScriptComparison(Comparison):
     @property
     def score(self) -> Score | None:
         """The figure by which the runs are compared. It is None until the script has run alone."""
-        return Score(**self.header["score"]) if self.header["score"] else None
+        if not self.header["score"]:
+            return None
+        score = Score(**self.header["score"])
+        return replace(score, keeps_best=True) if self.header.get("keeps_best") else score
+
+    def judged(self, target: float | None, keeps_best: bool | None) -> Self:
+        """This comparison with the values of ``--target`` and ``--keeps-best``, where they are not None."""
+        if keeps_best and (self.score is None or self.score.source != "output"):
+            raise ValueError("--keeps-best is only for a comparison with --score: leave it out")
+        given = {"target": target, "keeps_best": keeps_best}
+        return replace(self, header=self.header | {name: value for name, value in given.items() if value is not None})
+
+    def is_judged_otherwise(self, folder: Path) -> bool:
+        """Whether the comparison in ``folder`` has another ``target`` or ``keeps_best``."""
+        theirs, ours = (
+            (header.get("target"), bool(header.get("keeps_best"))) for header in (store.content_of(folder), self.header)
+        )
+        return theirs != ours
+
+    def score_in(self, cell: Cell) -> float:
+        """The score of the model that the run of a ``cell`` keeps; nan if it has none, or has failed."""
+        if cell.failure or (score := self.score) is None:
+            return math.nan
+        if score.source == "output" and score.keeps_best:
+            return score.best(value for _, value in cell.curve)
+        return cell.figures.get("score", math.nan)
 
     @property
     def main_figure(self) -> str:
@@ -93,7 +134,7 @@ class ScriptComparison(Comparison):
         return [key for key in self.keys if key not in done]
 
     def _figures_of(self, cell: Cell, done: Mapping[Key, Cell]) -> dict[str, float]:
-        return cell.figures
+        return cell.figures | {"score": self.score_in(cell)}
 
     def _difference(self, stored: Mapping[str, Any]) -> str:
         """Methods, workers, gains and seeds may differ, so that they can be added to a comparison."""
@@ -115,51 +156,138 @@ class ScriptComparison(Comparison):
 
     @property
     def alone(self) -> ComparisonRow | None:
-        """The script alone at its best gain, with which all other rows are compared."""
+        """The script alone at its best gain, with which the scores of all other rows are compared."""
         return self.best([row for row in self.rows() if row.label == ALONE])
 
-    def payoff(self, row: ComparisonRow) -> Payoff:
-        alone, score = self.alone, self.score
-        scores = [math.nan if cell.failure else cell.figures.get("score", math.nan) for cell in row.cells]
-        if failed := [
-            cell.failure or "No score"
-            for cell, value in zip(row.cells, scores, strict=True)
-            if not math.isfinite(value)
-        ]:
-            count = f" in {len(failed)} of {len(row.cells)} runs" if len(row.cells) > 1 else ""
-            return Payoff(None, math.nan, f"{failed[0].lower()}{count}")
-        if alone is None or score is None or row.label == ALONE:
-            return Payoff(None, math.nan, "")
-        curve, is_sooner = curve_of(alone), row.mean["seconds"] < alone.mean["seconds"]
-        step = next((step for step, value in curve if score.is_as_good(value, score_of(row))), None)
-        if step is None and not score.is_as_good(score_of(alone), score_of(row)):
-            return Payoff(None, math.nan, "better than alone" if is_sooner else f"better, but {NO_FASTER}")
-        if step is None or len(curve) < 2:
-            return Payoff(None, math.nan, "" if is_sooner else NO_FASTER)
-        bound = step * row.mean["lone_step"] / row.mean["seconds"]
-        return Payoff(step, bound, NO_FASTER if round(bound, 1) <= 1 else "")
+    @property
+    def winner(self) -> ComparisonRow | None:
+        """The row of a method that has the best score."""
+        return self.best([row for row in self.rows() if row.label != ALONE])
+
+    @property
+    def target(self) -> float | None:
+        """The score to which the runs are timed: the user's, or else the worst one among the runs of `alone` and the
+        `winner`. That is rounded as the table is, to the side that they have reached."""
+        if (target := self.header.get("target")) is not None:
+            return float(target)
+        if (alone := self.alone) is None or (winner := self.winner) is None:
+            return None
+        worst, rounding = (min, decimal.ROUND_FLOOR) if self._is_higher_better else (max, decimal.ROUND_CEILING)
+        reached = worst(map(self.score_in, [*alone.cells, *winner.cells]))
+        return float(decimal.Context(4, rounding).create_decimal(repr(reached)))
+
+    def standings(self) -> list[Standing]:
+        """How each row compares with the script alone. Times are compared with the soonest of its gains."""
+        score, target, alone, rows = self.score, self.target, self.alone, self.rows()
+        arrivals = [
+            [None if score is None or target is None else arrival_of(cell, score, target) for cell in row.cells]
+            for row in rows
+        ]
+        means = [None if None in each else Arrival.mean([*filter(None, each)]) for each in arrivals]
+        lone = [mean for row, mean in zip(rows, means, strict=True) if row.label == ALONE and mean is not None]
+        soonest = Arrival(*map(min, zip(*lone, strict=True))) if lone else None
+        standings = []
+        for row, each, mean in zip(rows, arrivals, means, strict=True):
+            if score is None or math.isnan(score_of(row)):
+                standings.append(Standing(row, [self._failure_of(row)]))
+                continue
+            standing = Standing(row, self._setback_of(row, score), mean)
+            if mean is None and any(each):
+                standing.remarks.append(f"reaches the target{_share(len([*filter(None, each)]), row)}")
+            if row.label != ALONE and alone is not None:
+                if not score.is_as_good(score_of(alone), score_of(row)):
+                    standing.remarks.append("better than alone")
+                standing = _timed(standing, soonest, row.mean["seconds"] < alone.mean["seconds"])
+            standings.append(standing)
+        return standings
+
+    def _failure_of(self, row: ComparisonRow) -> str:
+        """Why a row has no score, in a few words. Those of a refusal are the beginning of its message."""
+        first, *others = (cell for cell in row.cells if not math.isfinite(self.score_in(cell)))
+        reason = (first.failure or "No score").lower()
+        if first.failure == REFUSED and first.message:
+            fact = re.split(r"[:.] ", first.message.partition(" is refused: ")[2] or first.message)[0]
+            reason = textwrap.shorten(f"refused: {re.sub(r'^\S+ (?=cannot take )', '', fact)}", 45, placeholder="...")
+        return reason + _share(1 + len(others), row)
+
+    def _setback_of(self, row: ComparisonRow, score: Score) -> list[str]:
+        """The remark for a row with runs that have ended `FAR` from their own best scores."""
+        bests = ((cell, score.best(value for _, value in telling_scores(cell, score))) for cell in row.cells)
+        lost = [best for cell, best in bests if abs(self.score_in(cell) - best) > FAR * abs(best)]
+        return [f"fell back from {_text(score.best(lost))}{_share(len(lost), row)}"] if lost else []
 
     def table(self) -> list[list[str]]:
         """The rows as text, the titles first. A spread over the seeds follows a plus-minus sign."""
-        title = "score" if self.score is None else self.score.title
-        lines = [["method", "workers", "gain", title, "simulated seconds", "alone as good at step", "speed-up", ""]]
-        for row in self.rows():
-            step, bound, verdict = self.payoff(row)
-            figures = ["-", "-"] if math.isnan(score_of(row)) else _figure_texts(row)
-            known = ["", ""] if step is None else [f"{step:,}", f"at most {bound:.1f}"]
-            lines.append([row.label, str(row.workers), f"{row.gain:g}", *figures, *known, verdict])
+        title, is_timed = "score" if self.score is None else self.score.title, self.target is not None
+        lines = [["method", "workers", "gain", title, "simulated seconds", "to target", "speed-up", "at least", ""]]
+        for row, remarks, arrival, speedup, least in self.standings():
+            figures = ["-", "-", "-" * is_timed]
+            if not math.isnan(score := score_of(row)):
+                spread = f" ± {row.spread['score']:.2g}" if "score" in row.spread else ""
+                figures = [_text(score) + spread, _seconds_text(row.mean["seconds"]), _arrival_text(arrival) * is_timed]
+            ratios = ["" if math.isnan(speedup) else f"{speedup:.1f}"]
+            ratios += ["" if math.isnan(least) else f"{math.floor(10 * least + 1e-9) / 10:.1f}"]
+            lines.append([row.label, str(row.workers), f"{row.gain:g}", *figures, *ratios, "; ".join(remarks)])
         has_gains = any(row.gain != 1 for row in self.rows())
         shown = [k for k, column in enumerate(zip(*lines, strict=True)) if any(column[1:]) and (k != 2 or has_gains)]
         return [[line[k] for k in shown] for line in lines]
 
+    def records(self) -> list[Record]:
+        target = self.target
+        return [
+            {
+                "method": row.label,
+                "workers": row.workers,
+                "gain": row.gain,
+                "runs": len(row.cells),
+                "score": score_of(row),
+                "score_spread": math.nan if row.failed else row.spread.get("score", math.nan),
+                "seconds": math.nan if row.failed else row.mean["seconds"],
+                "target": math.nan if target is None else target,
+                "seconds_to_target": math.nan if arrival is None else arrival.seconds,
+                "earliest": math.nan if arrival is None else arrival.earliest,
+                "latest": math.nan if arrival is None else arrival.latest,
+                "speedup": speedup,
+                "least_speedup": least,
+                "remarks": "; ".join(remarks),
+            }
+            for row, remarks, arrival, speedup, least in self.standings()
+        ]
+
     def notes(self) -> list[str]:
         """What a reader of the `table` must know."""
-        if self.score is None or (alone := self.alone) is None:
+        if (score := self.score) is None:
             return []
-        tuned = f", at its best gain of {alone.gain:g}," if len({1.0, *self.header["gains"]}) > 1 else ""
-        notes = [str(self.score), *([ONE_SCORE] if len(curve_of(alone)) < 2 else [])]
-        notes += [UPPER_BOUND.format(tuned)] if any(self.payoff(row).step for row in self.rows()) else []
-        return notes + ([] if tuned or self.header.get("adapts") is not False else [AS_IT_IS])
+        standings, is_tuned = self.standings(), len({1.0, *self.header["gains"]}) > 1
+        remarks = [remark for standing in standings for remark in standing.remarks]
+        notes = [str(score)]
+        if score.source == "output" and not score.keeps_best and any(text.startswith("fell back") for text in remarks):
+            notes.append(KEEPS_BEST)
+        if lead := self.lead_of_alone(self.winner):
+            notes.append(f"The script alone did better than every method: {lead}.")
+        if (target := self.target) is not None:
+            notes.append(self._about_target(target, standings, is_tuned))
+        notes += [BETWEEN] * any(math.isfinite(standing.speedup) for standing in standings)
+        notes += [EVALUATE_MORE] * (TOO_FEW in remarks)
+        return notes + ([] if is_tuned or self.header.get("adapts") is not False else [AS_IT_IS])
+
+    def _about_target(self, target: float, standings: list[Standing], is_tuned: bool) -> str:
+        text = f"The target is {target:.12g}"
+        if self.header.get("target") is None and (winner := self.winner) is not None:
+            workers = f"{winner.workers} worker{'s' * (winner.workers > 1)}"
+            text += f", which the script alone and the best method, {winner.label} with {workers}, both reach"
+            text += " (see --target)"
+        if not any(standing.arrival for standing in standings if standing.row.label == ALONE):
+            return f"{text}. The script alone does not reach it, so no row has a speed-up."
+        return f"{text}. The script alone counts with the gain that reaches it first." if is_tuned else f"{text}."
+
+    def lead_of_alone(self, row: ComparisonRow | None) -> str:
+        """Both scores, if that of the script alone is better than that of a ``row``; else empty."""
+        score, alone = self.score, self.alone
+        if score is None or alone is None or row is None or score.is_as_good(score_of(row), score_of(alone)):
+            return ""
+        digits = next(n for n in range(4, 18) if _text(score_of(alone), n) != _text(score_of(row), n))
+        return f"{_text(score_of(alone), digits)} against {_text(score_of(row), digits)}"
 
     def explanations(self) -> list[str]:
         """What has happened in the first failed run of each row, and each warning of any run, once."""
@@ -169,7 +297,33 @@ class ScriptComparison(Comparison):
         return texts + list(dict.fromkeys(text for cell in self.cells for text in cell.warnings))
 
 
-def _figure_texts(row: ComparisonRow) -> list[str]:
-    """The score of a row, with its spread, and its simulated seconds."""
-    spread, seconds = f" ± {row.spread['score']:.2g}" if "score" in row.spread else "", row.mean["seconds"]
-    return [f"{score_of(row):#.4g}".rstrip(".") + spread, f"{seconds:,.0f}" if seconds >= 100 else f"{seconds:,.4g}"]
+def _timed(standing: Standing, lone: Arrival | None, ends_sooner: bool) -> Standing:
+    """``standing`` with its speed-up over the ``lone`` run. One that the evaluations do not bear out is left out."""
+    if (own := standing.arrival) is None or lone is None or not own.latest:
+        return standing._replace(remarks=standing.remarks + [NO_FASTER] * (not ends_sooner))
+    speedup, least = lone.seconds / own.seconds, lone.earliest / own.latest
+    if least > 1:
+        return standing._replace(speedup=speedup, least_speedup=least)
+    if own.earliest and lone.earliest and round(speedup, 1) <= 1:
+        return standing._replace(speedup=speedup, remarks=[*standing.remarks, NO_FASTER])
+    is_slower = own.earliest >= lone.latest or (not ends_sooner and own.latest >= lone.latest)
+    return standing._replace(remarks=[*standing.remarks, NO_FASTER if is_slower else TOO_FEW])
+
+
+def _share(count: int, row: ComparisonRow) -> str:
+    return f" in {count} of {len(row.cells)} runs" if len(row.cells) > 1 else ""
+
+
+def _text(score: float, digits: int = 4) -> str:
+    return f"{score:#.{digits}g}".rstrip(".")
+
+
+def _seconds_text(seconds: float) -> str:
+    return f"{seconds:,.0f}" if seconds >= 100 else f"{seconds:,.3g}"
+
+
+def _arrival_text(arrival: Arrival | None) -> str:
+    """A run that met the target at its first evaluation got there at some time before."""
+    if arrival is None:
+        return "never"
+    return _seconds_text(arrival.seconds) if arrival.earliest else f"by {_seconds_text(arrival.latest)}"

@@ -359,6 +359,10 @@ class Harness:
                 judged_by, is_higher_better = next((name for name in figures if "loss" in name.lower()), ""), False
             self._worker.note_evaluation(figures, judged_by, is_higher_better)
 
+    def report_kept_model(self, metric: str, value: float, is_higher_better: bool) -> None:
+        """Tell the run that the program keeps its best model, whose evaluation had this ``value`` of the ``metric``."""
+        self._worker.note_kept_model(metric, value, is_higher_better)
+
     # metrics of torchmetrics
 
     def advise_on_metrics(self, cure: str) -> None:

@@ -10,7 +10,7 @@ from matplotlib.figure import Figure
 
 from .._base.files import replace_text
 from .._base.log import printable
-from .theme import png
+from .theme import images
 
 DPI = 200
 """Pixels in an inch of a picture. The page shows it at half that size, so it is sharp on dense screens too."""
@@ -30,12 +30,14 @@ class Picture(NamedTuple):
     caption: str
 
 
-def write_pictures(folder: Path, drawings: Drawings) -> list[Picture]:
-    """Draw the pictures, and write each into ``folder``."""
+def write_pictures(folder: Path, drawings: Drawings, *also: str) -> list[Picture]:
+    """Draw the pictures, and write each into ``folder``: as a PNG file, and ``also`` in these formats."""
     pictures = []
     for name, (caption, draw) in drawings.items():
-        image = png(draw, DPI)
-        (folder / f"{name}.png").write_bytes(image)
+        files = images(draw, ["png", *also], DPI)
+        for format, content in files.items():
+            (folder / f"{name}.{format}").write_bytes(content)
+        image = files["png"]
         width = int.from_bytes(image[16:20]) // 2  # in the header of a PNG file
         pictures.append(Picture(base64.b64encode(image).decode(), width, caption))
     return pictures

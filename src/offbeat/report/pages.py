@@ -22,6 +22,7 @@ from . import comparison_pictures, run_pictures, script_pictures
 from .drawing import Array, finite_values, workers_text
 from .markup import Drawings, write_page, write_pictures
 from .shares import is_about_sharing, shares_of, shares_over_time
+from .sheets import write_sheets
 
 INCIDENTS = {
     "crashed": ("crash", "crashes"),
@@ -70,13 +71,17 @@ def load(folder: str | Path, read: Callable[[Path], Trace] = Trace.read) -> Comp
 
 
 def page(result: Comparison | Single, folder: str | Path) -> Path:
-    """Write ``index.html`` and its pictures into ``folder``. Returns the path of the page."""
+    """Write ``index.html`` and its pictures into ``folder``. Returns the path of the page.
+
+    A comparison also gets its pictures as SVG files, and ``table.csv`` and ``curves.csv``.
+    """
     (folder := Path(folder)).mkdir(parents=True, exist_ok=True)
     return _comparison_page(result, folder) if isinstance(result, Comparison) else _run_page(*result, folder)
 
 
 def _comparison_page(comparison: Comparison, folder: Path) -> Path:
     header, rows = comparison.header, comparison.rows()
+    write_sheets(comparison, folder)
     if isinstance(comparison, ScriptComparison):
         subject, drawings = header["name"], script_pictures.drawings_of(comparison)
         setting = {"script": " ".join(header["script"]), "seconds per step": header["speed"]}
@@ -108,7 +113,7 @@ def _comparison_page(comparison: Comparison, folder: Path) -> Path:
         lines=comparison.table(),
         bold=[index for index, row in enumerate(rows) if any(row is each for each in best)],
         legend=comparison.notes(),
-        pictures=write_pictures(folder, drawings),
+        pictures=write_pictures(folder, drawings, "svg"),
         explanations=comparison.explanations(),
         setting=setting,
         methods=list(header["methods"].values()),

@@ -63,6 +63,7 @@ STYLE: dict[Any, Any] = {
     "grid.color": LINE,
     "legend.labelcolor": INK,
     "savefig.facecolor": PAPER,
+    "svg.hashsalt": "offbeat",  # so that the same picture gives the same file
     "text.color": INK,
     "xtick.color": FAINT,
     "xtick.labelcolor": INK,
@@ -73,7 +74,14 @@ STYLE: dict[Any, Any] = {
 
 def png(draw: Callable[[], Figure], dpi: int = 150) -> bytes:
     """The picture that ``draw`` makes, as a PNG file."""
+    return images(draw, ["png"], dpi)["png"]
+
+
+def images(draw: Callable[[], Figure], formats: Iterable[str], dpi: int) -> dict[str, bytes]:
+    """The picture that ``draw`` makes, as a file of each of the ``formats``, which are png or svg."""
+    files = {format: io.BytesIO() for format in formats}
     with matplotlib.rc_context(STYLE):
-        target = io.BytesIO()
-        draw().savefig(target, format="png", dpi=dpi)
-    return target.getvalue()
+        figure = draw()
+        for format, file in files.items():
+            figure.savefig(file, format=format, dpi=dpi, metadata={"Date": None})
+    return {format: file.getvalue() for format, file in files.items()}

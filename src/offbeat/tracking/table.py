@@ -16,12 +16,12 @@ class CSV(Tracker):
         self._path, self._columns = folder / "metrics.csv", ["gradients", "seconds"]
         with open(folder / "parameters.csv", "w", newline="", encoding="utf-8") as file:
             csv.writer(file).writerows(
-                map(_cell, row) for row in [("parameter", "value"), ("name", name), *parameters.items()]
+                map(csv_cell, row) for row in [("parameter", "value"), ("name", name), *parameters.items()]
             )
         self._write([])
 
     def log(self, figures: Mapping[str, float], gradients: int, seconds: float) -> None:
-        row = {"gradients": gradients, "seconds": seconds} | {_cell(name): value for name, value in figures.items()}
+        row = {"gradients": gradients, "seconds": seconds} | {csv_cell(name): value for name, value in figures.items()}
         if new := [name for name in row if name not in self._columns]:  # for example at the first evaluation
             with open(self._path, newline="", encoding="utf-8") as file:
                 before = list(csv.DictReader(file))
@@ -37,7 +37,7 @@ class CSV(Tracker):
             writer.writerows(rows)
 
 
-def _cell(value: Any) -> Any:
+def csv_cell(value: Any) -> Any:
     """``value`` for a cell. Text that a spreadsheet would compute gets an apostrophe before it, as users type it there."""
     if not isinstance(value, str):
         return value

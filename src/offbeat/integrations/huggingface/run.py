@@ -211,9 +211,21 @@ class TrainerRun(LibraryWorker):
     def report_evaluation(self, metrics: Any) -> None:
         """Tell the run the result of ``evaluate``, without its times."""
         if self._harness is not None and isinstance(metrics, dict):
-            args, best = self.trainer.args, self.trainer.args.metric_for_best_model or ""
             kept = {name: value for name, value in metrics.items() if not name.endswith(NO_RESULTS)}
-            self._harness.report_evaluation(kept, f"eval_{best.removeprefix('eval_')}", bool(args.greater_is_better))
+            self._harness.report_evaluation(kept, self._best_metric, bool(self.trainer.args.greater_is_better))
+
+    def report_best_model(self) -> None:
+        """Tell the run that the trainer has loaded its best checkpoint. ``best_metric`` may be of a step that has none."""
+        state, name = self.trainer.state, self._best_metric
+        step = str(state.best_model_checkpoint).rpartition("-")[2]
+        logged = (entry[name] for entry in state.log_history if name in entry and str(entry.get("step")) == step)
+        if self._harness is not None and (value := next(logged, state.best_metric)) is not None:
+            self._harness.report_kept_model(name, float(value), bool(self.trainer.args.greater_is_better))
+
+    @property
+    def _best_metric(self) -> str:
+        """The name of the metric by which the trainer chooses its best model."""
+        return f"eval_{(self.trainer.args.metric_for_best_model or '').removeprefix('eval_')}"
 
     def note_unsaved(self, folder: str) -> None:
         """Say that this worker has left out a save to ``folder``. Its program may claim that the model is there."""
@@ -359,7 +371,7 @@ class TrainerRun(LibraryWorker):
         args, state, best, copies = self.trainer.args, self.trainer.state, checkpoints.progress.best, self.copies
         if not best.place:
             return
-        name, saved = f"eval_{args.metric_for_best_model.removeprefix('eval_')}", checkpoints.complete()
+        name, saved = self._best_metric, checkpoints.complete()
         lines = (line for line in state.log_history if name in line and line["step"] in saved)
         found = {saved[line["step"]]: (line[name], line["step"]) for line in lines}
         step = copies and copies.nearest(best.step)

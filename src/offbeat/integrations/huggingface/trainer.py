@@ -492,6 +492,7 @@ class _Distributed(TrainerBase):
             super()._load_best_model()
         if run.result is not None:
             run.result.share_model()
+        run.report_best_model()
 
     # tasks of worker 0
 

@@ -13,6 +13,12 @@ def last_evaluation(trainer: Any) -> tuple[dict[str, Any], str, bool]:
     return metrics, "" if judge is None else judge.monitor, getattr(judge, "mode", "") == "max"
 
 
+def best_checkpoints(trainer: Any) -> list[tuple[str, float, bool]]:
+    """For each callback that keeps a best checkpoint: the metric that it monitors, its value, and whether it is to rise."""
+    callbacks = (one for one in trainer.checkpoint_callbacks if getattr(one, "best_model_score", None) is not None)
+    return [(one.monitor, float(one.best_model_score), one.mode == "max") for one in callbacks]
+
+
 def redirect_folders(trainer: Any, rendezvous: Rendezvous) -> None:
     """Let the trainer, its loggers and its checkpoints write into the `Rendezvous.output_folder`, if there is one."""
     places = [(trainer, "_default_root_dir")]

@@ -31,7 +31,7 @@ from .callbacks import KEY, CallbackStates
 from .finetuning import Unfreezing
 from .logs import LOG_SUMS, STATE_CURE, USE_SUMS, syncs_at_end
 from .loops import LightningFit, attach, is_setting_up, stand_in
-from .results import last_evaluation, redirect_folders
+from .results import best_checkpoints, last_evaluation, redirect_folders
 
 UNITED, SEPARATE = "lightning.pytorch", "pytorch_lightning"
 """Both packages have the same classes, but each accepts only its own."""
@@ -300,6 +300,11 @@ class OffbeatStrategy(SingleDeviceStrategy):
     def on_validation_end(self) -> None:
         if self._harness is not None and not self._trainer.sanity_checking:
             self._harness.report_evaluation(*last_evaluation(self._trainer))
+
+    def on_train_end(self) -> None:
+        if self._harness is not None:
+            for best in reversed(best_checkpoints(self._trainer)):  # the first one counts, as for ckpt_path="best"
+                self._harness.report_kept_model(*best)
 
     def on_test_end(self) -> None:
         self.on_validation_end()

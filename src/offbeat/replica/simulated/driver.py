@@ -2,6 +2,7 @@
 
 import contextlib
 import math
+import re
 from collections.abc import Hashable, Iterator, Mapping
 from functools import partial
 from pathlib import Path
@@ -82,7 +83,11 @@ class SimulatedWorkers(Standalone):
         self._states = OptimizerStates(binding.given)
         binding.make_rule = partial(SimulatedRule, states=self._states)
         method.check(self._cluster.workers)
-        binding(method)
+        try:
+            binding(method)
+        except ValueError as error:  # a comparison shows the words before the colon in the method's row
+            optimizer = re.sub(r"\(.*?\)(?= \+|$)", "", hello["optimizer_name"]) or "the script's settings"
+            raise ValueError(f"{name} cannot take {optimizer}: {error}") from None
         needs = SimulatedNeeds.of(method, binding, len({*range(self.size), *(e.worker for e in self._cluster.events)}))
         needs.require(rendezvous.memory)
         self._record = ScriptRecord(folder, order)
@@ -229,6 +234,9 @@ class SimulatedWorkers(Standalone):
 
     def note_evaluation(self, figures: Mapping[str, float], score: str, is_higher_better: bool) -> None:
         self._record.add_evaluation(figures, score, is_higher_better)
+
+    def note_kept_model(self, score: str, value: float, is_higher_better: bool) -> None:
+        self._record.keep_model(score, value, is_higher_better)
 
     def note_result(self) -> None:
         if self._result is not None:

@@ -60,6 +60,8 @@ class SimulationStatus:
     figures: dict[str, float] = field(default_factory=dict)  # see `Run.summary`
     score: str = ""  # the figure by which the program judges its last evaluation
     is_higher_better: bool = False
+    kept: float | None = None  # the score of its best model, if it keeps that
+    kept_among: int = 0  # evaluations in the trace until then; later ones are of that model, perhaps on other data
     output: list[tuple[int, int]] = field(default_factory=list)
     """Of a cell: sizes of its output, each with the steps that had been taken when it was printed up to there."""
 

@@ -34,6 +34,7 @@ class ScriptRecord(logging.Handler):
         self.trace = Trace()
         self._written = self._shown = time.perf_counter()
         self._tenths = 0  # of the run, at the last line of progress
+        self._figures: dict[str, float] = {}  # of the last evaluation, or of the model that the program keeps
         self.status.write(folder)
         WORKER.addHandler(self)
 
@@ -72,10 +73,26 @@ class ScriptRecord(logging.Handler):
         trace, status = self.trace, self.status
         ends = [event.seconds for event in trace[-1:]] + [each.seconds for each in trace.evaluations[-1:]]
         trace.note(evaluation := Evaluation(max(ends, default=0.0), status.steps, dict(figures)))
-        status.score, status.is_higher_better = score, is_higher_better
         if status.has_ended:
             with (self.folder / TRACE).open("a", encoding="utf-8") as file:
                 file.write(line(evaluation) + "\n")
+        if status.kept is None:
+            status.score, status.is_higher_better = score, is_higher_better
+        self._summarise(figures)
+
+    def keep_model(self, score: str, value: float, is_higher_better: bool) -> None:
+        """Record that the program keeps the model whose evaluation had this ``value`` as its ``score``. A figure that is
+        of no evaluation, such as the number of the step, says nothing about the model."""
+        found = [each.figures for each in self.trace.evaluations if score in each.figures]
+        if found:
+            self.status.score, self.status.is_higher_better = score, is_higher_better
+            self.status.kept, self.status.kept_among = value, len(self.trace.evaluations)
+            self._summarise(next((figures for figures in found if figures[score] == value), {score: value}))
+
+    def _summarise(self, figures: Mapping[str, float]) -> None:
+        """Let these ``figures`` be those of the run's result."""
+        self._figures, status = dict(figures), self.status
+        if status.has_ended:
             status.figures = dict(figures) | {k: v for k, v in status.figures.items() if k not in figures}
             status.write(self.folder)
 
@@ -98,8 +115,7 @@ class ScriptRecord(logging.Handler):
         """Write the results. There is no ``run`` if it has failed, or has had no step."""
         status = self.status
         if run is not None:
-            evaluations = [each.figures for each in self.trace.evaluations if each.figures]
-            status.figures = (evaluations[-1] if evaluations else {}) | run.summary()
+            status.figures = self._figures | run.summary()
         status.has_ended = True
         WORKER.removeHandler(self)
         self.trace.write(self.folder / TRACE)

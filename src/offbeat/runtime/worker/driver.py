@@ -494,6 +494,10 @@ class Driver(ABC):
         """Record a library's evaluation of the run's model. ``score`` is the figure by which the program judges it."""
         return
 
+    def note_kept_model(self, score: str, value: float, is_higher_better: bool) -> None:
+        """Record that the program keeps the model whose evaluation had this ``value`` as its figure ``score``."""
+        return
+
     def note_result(self) -> None:
         """Record that the script's model is the run's result, now that the worker has left."""
         return
