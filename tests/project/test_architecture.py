@@ -87,6 +87,7 @@ ALLOWED_IMPORTS: dict[str, tuple[set[str], set[str] | None]] = {
         },
         {"filelock", "msgspec", "torch"},
     ),
+    "unchanged": ({"_base", "compat", "core", "errors", "replica", "runtime", "unchanged"}, {"torch", "wrapt"}),
     "experiment": (ALL_PARTS, ANY_PACKAGE),
     "reproduce": (ALL_PARTS, {"matplotlib", "torch"}),
     "report": (ALL_PARTS, ANY_PACKAGE),

@@ -1,7 +1,7 @@
 """What to change in a script that was written for lockstep, and the errors by which such a script shows."""
 
 import re
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 
 FROM_DDP = (
     "To port a DDP script, remove init_process_group, mp.spawn, DistributedDataParallel, SyncBatchNorm, "
@@ -22,6 +22,9 @@ ADVICE = {
     r"^StopIteration$": OWN_SHARE,
 }
 """By a pattern for the line of an error. A script may fail so before it has imported offbeat."""
+
+before_replica: list[Callable[[], None]] = []
+"""What is called when this process begins to make a replica, and so turns out to be ported."""
 
 
 def advice(lines: Iterable[str]) -> list[str]:

@@ -70,7 +70,7 @@ from .flags import (
 )
 from .invitation import Invitation
 from .machine import CrowdedGpu, default_workers, gpu_variables, introduce, worker_variables
-from .program import checked, import_variables, script_variables, worker_command
+from .program import checked, import_variables, mentions_offbeat, script_variables, worker_command
 from .unblocked import unblocked_output
 
 
@@ -396,6 +396,7 @@ class LaunchCommand(Command):
                 each_worker=each_worker,
                 invited=partial(self._show_invitation, folder) if self.invite else None,
                 is_trainer=self.trainer,
+                may_be_unported=bool(self.script) and not (self.trainer or mentions_offbeat(self.script)),
             )
             end = run.run()
         if end.why:

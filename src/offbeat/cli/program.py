@@ -38,6 +38,13 @@ def checked(script: Sequence[str]) -> Sequence[str]:
     return script
 
 
+def mentions_offbeat(script: Sequence[str]) -> bool:
+    """Whether the first file of ``script`` has that word. If it has not, the script may still be ported elsewhere."""
+    module = Path(*script[1].split(".")) if script[0] == "-m" else None
+    files = [Path(script[0])] if module is None else [module.with_suffix(".py"), module / "__main__.py"]
+    return any(file.is_file() and b"offbeat" in file.read_bytes() for file in files)
+
+
 def worker_command(script: Sequence[str], is_trainer: bool) -> list[str]:
     """The command that runs ``script``. Raises ``ValueError`` if there is no such program."""
     if is_trainer:

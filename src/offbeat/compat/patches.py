@@ -71,6 +71,32 @@ TRAINER = Patch(
 EXIT = Patch("sys", ("exit",), PYTHON, "the run learns the status with which a script ends", is_undone=True)
 QUIT = Patch("_sitebuiltins:Quitter", ("__call__",), PYTHON, "it does so for `exit()` and `quit()`", is_undone=True)
 
+RUN_MODEL = "a simulated script evaluates and saves the run's model"
+EVALUATIONS = (
+    Patch(
+        "torch.nn:Module",
+        ("__call__", "train", "state_dict", "load_state_dict", "__getstate__", "_apply"),
+        TORCH,
+        RUN_MODEL,
+        is_undone=True,
+    ),
+    Patch("torch.autograd", ("backward",), TORCH, RUN_MODEL, is_undone=True),
+    Patch("torch", ("save",), TORCH, RUN_MODEL, is_undone=True),
+    Patch("torch.utils.data.dataloader:_BaseDataLoaderIter", ("__next__",), TORCH, RUN_MODEL, is_undone=True),
+)
+UNCHANGED = "a script without a port can be simulated"
+TRAINING = (
+    Patch("torch.optim:Optimizer", ("_patch_step_function",), TORCH, UNCHANGED),
+    Patch("torch.nn:Module", ("__setstate__",), TORCH, UNCHANGED),
+    Patch("torch.autograd", ("backward",), TORCH, UNCHANGED),
+    Patch("torch.amp:GradScaler", ("scale", "step"), TORCH, UNCHANGED),
+)
+ONLY_RANK = Patch("torch.distributed", ("init_process_group",), TORCH, "a simulated script for DDP is its only rank")
+LIGHTNING = (
+    Patch("lightning.pytorch:Trainer", ("__init__",), "2.5 to 2.6", UNCHANGED),
+    Patch("pytorch_lightning:Trainer", ("__init__",), "2.5 to 2.6", UNCHANGED),
+)
+
 SAFETENSORS, OWN_FILES = "0.5 to 0.8", "the user's files are the main worker's"
 OS_CALLS = (
     "open stat lstat access chmod utime truncate link symlink remove unlink rename replace mkdir rmdir listdir scandir"
@@ -93,7 +119,8 @@ FILES = (
 )
 """Those of `offbeat.overlay`."""
 
-PATCHES = COLLECTIVES, DDP, PROCESS_STATE, OPERATIONS, MAIN_FIRST, TRAINER, EXIT, QUIT, *FILES
+PATCHES: tuple[Patch, ...] = COLLECTIVES, DDP, PROCESS_STATE, OPERATIONS, MAIN_FIRST, TRAINER, EXIT, QUIT, *FILES
+PATCHES += *EVALUATIONS, *TRAINING, ONLY_RANK, *LIGHTNING
 
 
 class Replaced(NamedTuple):

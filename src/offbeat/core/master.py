@@ -12,7 +12,7 @@ from dataclasses import KW_ONLY, dataclass
 from functools import partial
 from typing import Any, ClassVar, NamedTuple
 
-from torch import Tensor
+from torch import Tensor, zeros_like
 
 from .descent import count
 from .groups import Grouped, has_momentum
@@ -189,7 +189,7 @@ class Master(GradientServer):
         if hasattr(self, "momentum") and not has_momentum(rule):
             raise ValueError(f"{name} acts on momentum, and SGD has none: give it momentum=0.9, or take GapAware")
         if has_momentum(rule) and not hasattr(self, "momentum"):
-            raise ValueError(f"{name} has no momentum, and the optimizer has: take SGD without it, or take DanaGA")
+            return _WithMomentum(self.lr, correction=self.correction, inner=self)
         return self
 
     # the server's handlers
@@ -262,3 +262,34 @@ class Master(GradientServer):
 
     def master(self, s: MasterState) -> Tensor:
         return s.x
+
+
+@dataclass(frozen=True, kw_only=True)
+class _WithMomentum(Master):
+    """Lets a method without a field ``momentum`` run with an optimizer that has one. The server keeps one momentum for all
+    workers, and `move` gets that in place of the gradient."""
+
+    inner: Master
+    momentum: float = 0.0
+
+    def begin(self, x: Tensor) -> tuple[Tensor, Any]:
+        return zeros_like(x), self.inner.begin(x)
+
+    def add_worker(self, x: Tensor, shared: Any) -> tuple[Any, Any]:
+        rest, mine = self.inner.add_worker(x, shared[1])
+        return (shared[0], rest), mine
+
+    def remove_worker(self, shared: Any, mine: Any) -> Any:
+        return shared[0], self.inner.remove_worker(shared[1], mine)
+
+    def move(self, x: Tensor, shared: Any, mine: Any, d: Tensor, lr: Number) -> tuple[Tensor, Any, Any]:
+        v = self.momentum * shared[0] + d
+        x, rest, mine = self.inner.move(x, shared[1], mine, v, lr)
+        return x, (v, rest), mine
+
+    def sends(self, x: Tensor, shared: Any, lr: Number) -> Tensor:
+        return self.inner.sends(x, shared[1], lr)
+
+    def velocity(self, shared: Any, mine: Any, g: Tensor) -> Tensor:
+        v: Tensor = shared[0]
+        return v

@@ -91,6 +91,7 @@ class LocalRun:
     first_worker: int = 0
     """The number of the first worker."""
     is_trainer: bool = False
+    may_be_unported: bool = False
     """Whether the workers run under ``--trainer``."""
     _echoes: Echoes = field(default_factory=Echoes, init=False)
     _announced: set[str] | None = field(default=None, init=False)  # the names of the notices in the last status
@@ -116,6 +117,7 @@ class LocalRun:
             self.first_worker,
             self.guest is not None,
             self.is_trainer,
+            self.may_be_unported,
         )
         self._supervisor = supervisor
         self._processes = {

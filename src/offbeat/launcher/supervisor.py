@@ -58,7 +58,7 @@ anything, and shows its own progress while it loads its model."""
 HOW_TO_JOIN = (
     "A program joins by ob.Replica in a loop of its own (docs/tutorial.md), by the flag --trainer if it has a Hugging Face "
     "Trainer, by offbeat's Accelerator (both in docs/recipes/programs.md), or by OffbeatStrategy in Lightning "
-    "(docs/recipes/lightning.md). Without that, each copy trains alone, and all write the same files"
+    "(docs/recipes/lightning.md)"
 )
 NO_TRAINER = (
     "No Trainer of transformers has begun to train, which is when a program joins under --trainer. One with another "
@@ -97,10 +97,12 @@ class Supervisor:
         first_worker: int = 0,
         is_guest: bool = False,
         is_trainer: bool = False,
+        may_be_unported: bool = False,
     ) -> None:
         """``logs`` is the folder of the processes' logs. ``grace``: seconds that workers have to leave when asked to.
         ``first_worker`` is the number of the first one. ``is_guest``: whether another machine hosts the run.
-        ``is_trainer``: whether the workers run under ``--trainer``."""
+        ``is_trainer``: whether the workers run under ``--trainer``. If their script ``may_be_unported``, the others start
+        only when the first has joined: such a script is refused, and must not have written its files several times."""
 
         def record(kind: str, number: int) -> ProcessRecord:
             return ProcessRecord(f"{kind} {number}", number, kind == "server", f"{logs}/{kind}-{number}.log")
@@ -129,6 +131,7 @@ class Supervisor:
         self._joined = set[int]()  # workers, in any of their processes
         self._signals = 0
         self._is_paused = False  # whether the owner has taken the machine back, so that no worker is started
+        self._untried = self.workers[1:] if may_be_unported else []  # those that wait for the first one
         self._is_main_due = False  # whether worker 0 runs once more, also during a pause, because the others are done
         self._began = 0.0
         self._idle: float | None = None  # since when no worker is left
@@ -232,7 +235,8 @@ class Supervisor:
         elif all(server.listening for server in self.servers):
             self.phase = Phase.RUNNING
             for worker in self.workers:
-                self._start(worker, now)
+                if worker not in self._untried:
+                    self._start(worker, now)
 
     def _on_status(self, status: ServerStatus) -> None:
         if self._status.made <= self.servers[0].started:
@@ -291,6 +295,8 @@ class Supervisor:
                 self._start(p, now)
             if p.state is ProcessState.RUNNING and now >= p.deadline:
                 self._enforce(p, now)
+        if self._untried and self.phase is not Phase.STARTING:
+            self._start_untried(now)
         if self.phase is Phase.RUNNING and not self.is_guest:
             self._look_after_main(now)
         if self.phase is Phase.STARTING:
@@ -307,6 +313,18 @@ class Supervisor:
     def _is_held(self, p: ProcessRecord) -> bool:
         """Whether a pause keeps a process from running."""
         return self._is_paused and not p.is_server and not (p.number == 0 and self._is_main_due)
+
+    def _start_untried(self, now: float) -> None:
+        """Start the other workers once the first has joined, or has taken so long that it may be waiting for them."""
+        first = self.workers[0]
+        is_late = first.state is ProcessState.RUNNING and now > first.started + TRAINER_JOIN_TIME
+        if self.phase is not Phase.RUNNING or (first.state is ProcessState.ENDED and not self._joined):
+            for worker in self._untried:
+                worker.state, worker.code = ProcessState.ENDED, 0
+            self._untried = []
+        elif (self._joined or is_late) and not self._is_paused:
+            while self._untried:
+                self._start(self._untried.pop(0), now)
 
     def _look_after_main(self, now: float) -> None:
         """Start worker 0 if the run waits for it, or stop a run that cannot begin without it."""

@@ -37,6 +37,10 @@ def rule_of(optimizer: Any, parameters: Sequence[Tensor]) -> Rule:
 
     Raises ``ValueError`` if no rule has its equations, or if it has other parameters.
     """
+    if several := getattr(optimizer, "optimizers", ()):
+        raise ValueError(
+            f"the script has {len(several)} optimizers, and a server takes the settings of one: take {ANY}"
+        )
     if type(optimizer) not in (torch.optim.SGD, torch.optim.Adam, torch.optim.AdamW):
         name = type(optimizer).__name__
         raise ValueError(f"{name} is code, and a server takes only the settings of SGD, Adam and AdamW: take {ANY}")

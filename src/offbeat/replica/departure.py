@@ -12,6 +12,7 @@ from .exit import Duties
 from .intervals import Intervals
 from .kept import KeptObjects
 from .model_sync import ModelSync
+from .simulated.evaluations import EvaluationWatch
 from .stepper import Stepper
 from .weights_state import Contents
 from .worker_files import WorkerFiles
@@ -34,6 +35,7 @@ class Departure(Duties):
     files: WorkerFiles | None
     checkpoints: CheckpointManager
     sharing: SharedSteps
+    evaluations: EvaluationWatch | None
 
     @property
     def needs_still_script(self) -> bool:
@@ -86,3 +88,5 @@ class Departure(Duties):
     def close(self) -> None:
         self.stepper.close()
         self.checkpoints.close()
+        if self.evaluations is not None:
+            self.evaluations.close()

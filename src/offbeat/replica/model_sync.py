@@ -332,8 +332,8 @@ class ModelSync:
             self.show_flushed()
         return self.master()
 
-    def show_shipped(self, ends_pass: bool = False, has_trained: bool = False) -> None:
-        """Write the run's current parameters into the model, and apply the policy for its buffers.
+    def show_shipped(self, ends_pass: bool = False, has_trained: bool = False, has_buffers: bool = True) -> None:
+        """Write the run's current parameters into the model. If it ``has_buffers``, apply the policy for those.
 
         ``has_trained``: the model comes from a step, or from a pass with steps. Else it may only be borrowed.
         """
@@ -346,7 +346,8 @@ class ModelSync:
             self.weights_state.record_edits(are_training=True)
         with self.exchanging():
             moved = self._show_master(ends_pass)
-        self.buffers.apply(self.worker.terms.worker, moved)
+        if has_buffers:
+            self.buffers.apply(self.worker.terms.worker, moved)
 
     def _show_master(self, ends_pass: bool) -> bool:
         """Returns whether the run's parameters differ from the worker's."""

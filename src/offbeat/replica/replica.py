@@ -14,6 +14,7 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 from torch.optim.swa_utils import AveragedModel
 
+from .._base import porting
 from .._base.log import WORKER
 from ..core.method import Method, ServerMethod
 from ..errors import LinkLost
@@ -66,6 +67,7 @@ from .process_group import GroupGuard, has_process_group, refuse_ranks
 from .result import Result
 from .script_state import ScheduleState
 from .shared_script import SharedScript
+from .simulated.evaluations import EvaluationWatch
 from .stepper import Closure, Loss, Stepper
 from .worker_files import WorkerFiles
 
@@ -170,6 +172,8 @@ class Replica(Optimizer):
         max_steps: int | None = None,
         adapt: bool | None = None,
     ) -> None:
+        for call in list(porting.before_replica):
+            call()
         _check_options(buffers, max_steps)
         self.model = module = one_module(model, ranks=group is not None)
         self._rendezvous = rendezvous = rendezvous or Rendezvous.read(launchers=group is None)
@@ -237,9 +241,9 @@ class Replica(Optimizer):
         if self._files is not None and self._files.has_had_full_device:
             sharing.spare_device("its last process has run out of memory")
         self._stepper = stepper = Stepper(passes, self._sync, self._rates, watchdog, restored, sharing.figures)
-        guard.take_on(
-            Departure(self._sync, passes, stepper, self._kept, self._intervals, self._files, checkpoints, sharing)
-        )
+        self._evaluations = EvaluationWatch(passes) if worker.is_simulated else None
+        parts = self._kept, self._intervals, self._files, checkpoints, sharing, self._evaluations
+        guard.take_on(Departure(self._sync, passes, stepper, *parts))
 
         register(worker, rendezvous)
         if self._frozen is not None and self.main and hello["description"].library == "peft":
@@ -334,7 +338,9 @@ class Replica(Optimizer):
         ``max_steps``, `epochs` or `steps`. A multiple that the run has left far behind, as while the main worker was away,
         is left out, and the terminal names it: a file with its number would have a later model.
         """
-        return self._intervals.due(steps)
+        if (due := self._intervals.due(steps)) and self._evaluations is not None:
+            self._evaluations.expect()
+        return due
 
     def new_steps(self) -> range:
         """The steps of the run since the last call, or since its beginning: this worker's last one, and the others'.
@@ -486,6 +492,13 @@ class Replica(Optimizer):
         """
         if callable(loss):
             loss, closure = None, loss
+        with self._stepping():
+            return self._step(loss, closure, grad_scaler)
+
+    def _stepping(self) -> contextlib.AbstractContextManager[None]:
+        return contextlib.nullcontext() if self._evaluations is None else self._evaluations.stepping()
+
+    def _step(self, loss: Loss | None, closure: Closure | None, grad_scaler: Any) -> Loss | None:
         require_step(self._binding.all_given)
         self._checkpoints.before_step()
         is_void = self._sync.recover()
@@ -563,6 +576,10 @@ class Replica(Optimizer):
 
         Raises ``RuntimeError`` in the same cases as `step`, and if the method needs gradients.
         """
+        with self._stepping():
+            self._exchange(loss)
+
+    def _exchange(self, loss: Loss | None) -> None:
         self._checkpoints.before_step()
         self._check()
         if self._sync.recover():
@@ -730,6 +747,8 @@ class Replica(Optimizer):
 
         On exit, it restores this worker's own parameters and gradients, and the optimizer's train or eval mode.
         """
+        if self._evaluations is not None:
+            self._evaluations.withdraw()
         sync, was_evaluating = self._sync, self._evaluating or self._shippings > 0  # only the outermost one restores it
         gradients, shows = [p.grad for p in self.flat.tensors], not (self.worker.left or sync.shipped)
         if shows:
@@ -811,6 +830,8 @@ class Replica(Optimizer):
         did not interrupt its last pass over `shard`. If it has no passes, it must have taken a step. If it ends before
         the last of its `epochs`, the run stays open for a restart, unless the launcher sees exit status 0.
         """
+        if done and self._evaluations is not None and self._evaluations.is_concerned(None):
+            self._evaluations.before_access()  # it cannot see the evaluations that follow
         if done and self._lacks_steps_of_peers() and self.ranks.size == 1 and not self.flat.touched():
             self.finish()
         else:

@@ -165,7 +165,8 @@ class Stepper:
                 loss = closure()
             remarks = self._with_present_numbers(remarks)
         self.sync.pass_edits()
-        self.binding.absent = absent = [k for k, p in enumerate(self.flat.tensors) if p.grad is None]
+        is_skipped = scaling.has_overflowed and self.binding.rule is not None  # if it is at all workers, none steps
+        self.binding.absent = absent = [k for k, p in enumerate(self.flat.tensors) if p.grad is None or is_skipped]
         if absent and self.binding.served is not None:
             remarks = remarks._replace(absent=self.flat.spans_of(absent))
         if self.binding.rule is not None and not self._has_run:  # in a run, the workers agree on them

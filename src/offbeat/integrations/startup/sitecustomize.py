@@ -4,8 +4,8 @@ Python imports a module of this name when it starts. That also reaches the proce
 ``trl sft`` starts its script. Little else is imported until the program itself imports the Trainer or
 accelerate.
 
-It also gives the global random generators the run's seed, as each is imported: see `_base.start_seed`. For a
-script without ``--trainer``, it does only that.
+It also gives the global random generators the run's seed, as each is imported: see `_base.start_seed`. And it
+prepares for a script that is not ported: see `offbeat.unchanged`.
 
 A launched worker also gets its `overlay` here, because a script may open a file before it imports offbeat.
 """
@@ -30,6 +30,10 @@ def hook_into_imports() -> None:
     if IS_SEEDED:
         register_post_import_hook(lambda torch: torch.manual_seed(int(SEED)), "torch")
         register_post_import_hook(lambda numpy_random: numpy_random.seed(int(SEED)), "numpy.random")
+    if "OFFBEAT_SIMULATION" in os.environ:
+        importlib.import_module("offbeat.unchanged.hooks").prepare_simulation()
+    elif "OFFBEAT_LOCAL_WORKER" in os.environ:
+        importlib.import_module("offbeat.unchanged.hooks").prepare_worker()
     if not os.environ.get("OFFBEAT_ONLY_SEED"):
         register_post_import_hook(
             lambda _: importlib.import_module("offbeat.integrations.accelerate.state"), "accelerate"

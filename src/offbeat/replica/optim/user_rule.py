@@ -121,6 +121,10 @@ class UserRule(Rule):
         clips, cache.clips, cache.absent = cache.clips, {}, ()
         for clip in clips.values():
             clip()
+        for one in self._optimizers():
+            if isinstance(one, torch.optim.SparseAdam):  # it steps the rows that any worker has looked up
+                for p in (p for group in one.param_groups for p in group["params"] if p.grad is not None):
+                    p.grad = p.grad.to_sparse(1)
         self.take()
 
     def step(self, state: UserRuleState, x: Tensor, g: Tensor) -> tuple[UserRuleState, Tensor]:
@@ -176,7 +180,7 @@ class UserRule(Rule):
     def slot_count(self) -> int:
         """How many vectors the optimizer's state will have at most. One that cannot be tried is taken for an Adam."""
         counts = [0]
-        for one in self.optimizer.optimizers if isinstance(self.optimizer, CombinedOptimizer) else (self.optimizer,):
+        for one in self._optimizers():
             for group in filter(lambda group: group["params"], one.param_groups):
                 p = min(group["params"], key=Tensor.numel)
                 counts.append(len([*_shaped_entries(p, _first_state(one, group, p))]) if is_torchs(one) else 2)
@@ -187,6 +191,9 @@ class UserRule(Rule):
 
     def restart(self, state: UserRuleState) -> UserRuleState:
         return state._replace(resets=state.resets + 1, loaded=())
+
+    def _optimizers(self) -> Sequence[Any]:
+        return self.optimizer.optimizers if isinstance(self.optimizer, CombinedOptimizer) else (self.optimizer,)
 
     def _parameters(self) -> list[Tensor]:
         """The model's parameters in the optimizer's order, with frozen ones, so that messages keep their length."""
@@ -221,8 +228,7 @@ class UserRule(Rule):
         if self.cache.names is None:
             found: set[str] = set()
             ours = set(self.flat.tensors)
-            combined = isinstance(self.optimizer, CombinedOptimizer)
-            for optimizer in self.optimizer.optimizers if combined else (self.optimizer,):
+            for optimizer in self._optimizers():
                 for group in optimizer.param_groups:
                     for p in filter(ours.__contains__, group["params"]):
                         state = optimizer.state.get(p) or _first_state(optimizer, group, p)

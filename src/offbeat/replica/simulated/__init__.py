@@ -1,4 +1,4 @@
-"""Runs an unchanged script on simulated workers: ``offbeat simulate train.py``.
+"""Runs a script on simulated workers: ``offbeat simulate train.py``.
 
 The script believes that it is alone. It has one model, one optimizer and one loader, and takes every step, so its
 schedule and its counters run as they do alone. Behind its `Replica`, a `driver` gives each step to the simulated worker
@@ -8,6 +8,7 @@ that is due. It then puts the next worker's parameters into the model, and that 
 |---|---|
 | `driver` | connects the replica to a `DrivenSimulation` |
 | `rule`, `optimizer_states` | the script's one optimizer as the rule of many workers, each with its own state |
+| `evaluations` | loads the run's model whenever the script evaluates or saves |
 | `parameters` | keeps the vectors of all workers in main memory, wherever the model is |
 | `memory` | how much of it that takes |
 | `folder` | the files through which the command and the script's process talk |

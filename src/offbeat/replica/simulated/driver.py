@@ -10,6 +10,7 @@ from typing import Any, SupportsFloat, cast
 
 import torch
 from torch import Tensor, nn
+from torch.optim import Optimizer
 
 from ..._base.log import WORKER
 from ..._base.throughput import tuning_header
@@ -226,6 +227,15 @@ class SimulatedWorkers(Standalone):
         return True
 
     # what the script tells
+
+    def note_unchanged(self) -> bool:
+        """Record that the script is not ported. Returns False if the command has asked for what only a port can do."""
+        self._record.trace.header["unchanged"] = True
+        return self._order.gradients is None
+
+    def renew(self, optimizer: Optimizer) -> None:
+        """Let all workers go on from the state that the script has given one of its optimizers."""
+        self._states.renew(optimizer)
 
     def note_shareable(self) -> None:
         if isinstance(self.terms.method, Automatic | ClockedMethod) and self.size > 1 and not self._has_told_of_sharing:

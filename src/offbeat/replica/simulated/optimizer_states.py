@@ -28,6 +28,7 @@ class WorkerOptimizerState:
 
     states: list[dict[Any, Any]]  # the ``state`` of each optimizer, with `_Parked` for its tensors
     counters: dict[Key, Any]  # the entries of groups that steps change
+    renewals: tuple[int, ...] = ()  # see `OptimizerStates.renew`: how many each optimizer has had
 
 
 class OptimizerStates:
@@ -42,6 +43,8 @@ class OptimizerStates:
         self._firsts: dict[Key, Any] = {}  # the entries that steps change, as they were before the first such step
         self._before: dict[int, list[dict[str, Any]]] = {}  # the groups of each optimizer that is in a step
         self._unstepped = set(range(len(self._optimizers)))
+        self._renewals = [0] * len(self._optimizers)
+        self._renewed: dict[int, dict[Any, Any]] = {}  # by optimizer: its state after its last renewal
         self.start = self.present = self.save()
         """The state with which each worker begins; and the one that the optimizer has, unless it has stepped since."""
         for one in filter(lambda one: isinstance(one, Optimizer), self._optimizers):
@@ -59,7 +62,8 @@ class OptimizerStates:
     def save(self) -> WorkerOptimizerState:
         """Copy the optimizer's state into main memory."""
         counters = {key: _park(self._group(key)[key[2]]) for key in self._firsts if key[2] in self._group(key)}
-        self.present = WorkerOptimizerState([_park(dict(one.state)) for one in self._optimizers], counters)
+        states = [_park(dict(one.state)) for one in self._optimizers]
+        self.present = WorkerOptimizerState(states, counters, tuple(self._renewals))
         return self.present
 
     @torch.no_grad()
@@ -67,17 +71,29 @@ class OptimizerStates:
         """Give the optimizer a copy of a state. Its tensors are reused, since a compiled step may refer to them."""
         if saved is self.present:
             return
-        for optimizer, state in zip(self._optimizers, saved.states, strict=True):
-            restored = _restore(state, optimizer.state)
+        # a state may refer to a setting, as that of LBFGS does to a rate that is a tensor
+        taken = {id(value) for one in self._optimizers for group in one.param_groups for value in group.values()}
+        for number, (optimizer, state) in enumerate(zip(self._optimizers, saved.states, strict=True)):
+            is_current = saved.renewals[number] == self._renewals[number]
+            restored = _restore(state if is_current else self._renewed[number], optimizer.state, taken)
             optimizer.state.clear()
             optimizer.state.update(restored)
         for key, value in (self._firsts | saved.counters).items():
             group, name = self._group(key), key[2]
+            if saved.renewals[key[0]] != self._renewals[key[0]]:
+                value = self._firsts[key]
             if value is _ABSENT:
                 group.pop(name, None)
             else:
-                group[name] = _restore(value, group.get(name))
+                group[name] = _restore(value, group.get(name), set())
         self.present = saved
+
+    def renew(self, optimizer: Any) -> None:
+        """Let the present state of an ``optimizer`` take the place of its state at each worker, as when it is made anew."""
+        for number, one in enumerate(self._optimizers):
+            if one is optimizer:
+                self._renewals[number] += 1
+                self._renewed[number] = _park(dict(one.state))
 
     def note_change(self) -> None:
         """Record that the optimizer's state is none that was saved."""
@@ -152,12 +168,16 @@ def _park(value: Any) -> Any:
     return type(value)(map(_park, value)) if type(value) in (list, tuple) else value
 
 
-def _restore(parked: Any, old: Any) -> Any:
-    """The reverse of `_park`. It overwrites the tensors of ``old`` that fit."""
+def _restore(parked: Any, old: Any, taken: set[int]) -> Any:
+    """The reverse of `_park`. It overwrites the tensors of ``old`` that fit, unless their ids are ``taken``, and adds those."""
     if isinstance(parked, _Parked):
         value, device = parked
         fits = isinstance(old, Tensor) and (old.shape, old.dtype, old.device) == (value.shape, value.dtype, device)
-        return old.copy_(value) if fits and old.layout is value.layout is torch.strided else value.to(device, copy=True)
+        if not (fits and old.layout is value.layout is torch.strided) or id(old) in taken:
+            return value.to(device, copy=True)
+        taken.add(id(old))
+        return old.copy_(value)
     if isinstance(parked, dict):
-        return {key: _restore(part, old.get(key) if isinstance(old, dict) else None) for key, part in parked.items()}
-    return type(parked)(_restore(part, None) for part in parked) if type(parked) in (list, tuple) else parked
+        olds = old if isinstance(old, dict) else {}
+        return {key: _restore(part, olds.get(key), taken) for key, part in parked.items()}
+    return type(parked)(_restore(part, None, taken) for part in parked) if type(parked) in (list, tuple) else parked

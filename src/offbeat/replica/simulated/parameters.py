@@ -12,10 +12,21 @@ def copied_parameters(module: nn.Module, keeps_gradients: bool) -> Parameters:
     """The trainable parameters of ``module``. No vector borrows their memory, because the workers take turns in it."""
     places = {(p.dtype, p.is_cpu) for p in module.parameters() if p.requires_grad}
     is_plain = places in ({(torch.float32, True)}, {(torch.float64, True)})
-    return (Parameters if is_plain else ConvertedParameters)(module, keeps_gradients)
+    return (SwappedParameters if is_plain else ConvertedParameters)(module, keeps_gradients)
 
 
-class ConvertedParameters(Parameters):
+class SwappedParameters(Parameters):
+    """`Parameters` whose writes autograd does not count. An evaluation may come between a forward and a backward pass."""
+
+    def write(self, x: Tensor) -> None:
+        with torch.autograd._unsafe_preserve_version_counter(tuple(self.tensors)):
+            self._write(x)
+
+    def _write(self, x: Tensor) -> None:
+        super().write(x)
+
+
+class ConvertedParameters(SwappedParameters):
     """`Parameters` on an accelerator or in half precision. They are converted one by one, so that their device needs no
     room for a vector."""
 
@@ -24,7 +35,7 @@ class ConvertedParameters(Parameters):
         return self.held
 
     @torch.no_grad()
-    def write(self, x: Tensor) -> None:
+    def _write(self, x: Tensor) -> None:
         for p, part in zip(self.tensors, self.views(x), strict=True):
             p.copy_(part)
         self.held = x
