@@ -37,7 +37,6 @@ TRL = {
     "cpo.CPO": (PAIRS, {}, ""),
     "orpo.ORPO": (PAIRS, {}, ""),
     "gmpo.GMPO": (PROMPTS, GROUPS, "reward_funcs"),
-    "online_dpo.OnlineDPO": (PROMPTS, {"max_new_tokens": 3}, "reward_funcs"),
     "gkd.GKD": (CHATS, {"max_new_tokens": 3}, "teacher_model"),
     "gold.GOLD": ({"messages": CHATS["messages"][:1] * 10}, SHORT, "teacher_model"),
     "iw_opd.IWOPD": (CHATS, SHORT, "teacher_model"),

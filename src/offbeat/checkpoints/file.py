@@ -146,7 +146,7 @@ class CheckpointDraft:
         file = io.BytesIO()
         try:
             torch.save(tree_map(described, state, is_leaf=_is_long), file)
-            torch.load(io.BytesIO(file.getbuffer()), "meta", weights_only=True)
+            torch.load(io.BytesIO(file.getbuffer()), "cpu", weights_only=True)
         except pickle.PickleError, AttributeError, TypeError, RuntimeError:
             raise ValueError("it has other things than numbers, text, tensors, and lists and dictionaries") from None
         self._tensors, self._paged, self._states[name] = tensors, paged, _as_tensor(file.getvalue())
