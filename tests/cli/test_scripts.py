@@ -187,7 +187,7 @@ def test_a_script_is_simulated_with_a_method_of_the_users_and_repeats_itself(tmp
         ("simulate train.py fail", 3, "train.py has failed with status 1 after 30 steps"),
         ("simulate --memory 0.01 train.py", 2, "train.py is refused: 8 workers need about"),
         ("compare train.py fail", 3, "after 30 steps: AssertionError: the disk is on fire"),
-        ("compare --score accuracy train.py", 2, "--score accuracy: no line of"),
+        ("compare --score accuracy train.py", 2, "--score is accuracy, and no line of"),
     ],
 )
 def test_a_script_that_fails_gets_one_message(capfd, line, status, message):
