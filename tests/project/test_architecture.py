@@ -36,7 +36,7 @@ ALLOWED_IMPORTS: dict[str, tuple[set[str], set[str] | None]] = {
     "tasks": ({"_base", "core", "model", "tasks"}, ANY_PACKAGE),
     "watch": ({"_base", "trace", "tracking", "watch"}, set()),
     "integrations": (
-        {"_base", "compat", "core", "integrations", "ray", "replica", "runtime"},
+        {"_base", "compat", "core", "integrations", "overlay", "ray", "replica", "runtime"},
         {"accelerate", "lightning", "ray", "torch", "transformers", "wrapt"},
     ),
     "ray": (

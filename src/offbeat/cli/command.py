@@ -1,8 +1,11 @@
 """The base class of commands, their exit statuses, and errors for bad input."""
 
+import _thread
 import errno
 import signal
+import sys
 import tempfile
+import threading
 from abc import ABC, abstractmethod
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
@@ -103,11 +106,26 @@ def usage_errors() -> Iterator[None]:
 
 @contextmanager
 def sigterm_as_ctrl_c() -> Iterator[None]:
-    """Inside ``with``, SIGTERM raises ``KeyboardInterrupt``. Batch systems send it when a job's time is over."""
-    before = signal.signal(signal.SIGTERM, signal.default_int_handler)
+    """Inside ``with``, SIGTERM raises ``KeyboardInterrupt``. Batch systems send it when a job's time is over.
+
+    Python drops an exception that arises in a destructor, or while it starts a process. The interruption is then repeated.
+    """
+    before, report, timers = signal.signal(signal.SIGTERM, signal.default_int_handler), sys.unraisablehook, []
+
+    def repeat(dropped: sys.UnraisableHookArgs) -> None:
+        if isinstance(dropped.exc_value, KeyboardInterrupt):
+            timers.append(threading.Timer(0.01, _thread.interrupt_main, [signal.SIGTERM]))  # or it would arise in here
+            timers[-1].start()
+        else:
+            report(dropped)
+
+    sys.unraisablehook = repeat
     try:
         yield
     finally:
+        sys.unraisablehook = report
+        for timer in timers:
+            timer.cancel()
         signal.signal(signal.SIGTERM, before)
 
 

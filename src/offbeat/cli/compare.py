@@ -20,7 +20,7 @@ from ..core.method import Method
 from ..core.values import require
 from ..experiment import Cell, Comparison, Grid, Key, store
 from ..experiment.cells import ALONE
-from ..experiment.script_cells import AloneFailed, ScriptCells
+from ..experiment.script_cells import AloneFailed, InputChanged, ScriptCells
 from ..experiment.script_comparison import ScriptComparison
 from ..experiment.script_run import OUTPUT, REFUSED, UserProgram
 from ..launcher.folder import choose, claim, holds_run
@@ -230,6 +230,9 @@ class Compare(Command):
                 where = f"The output of the script alone is in {(folder / failed.cell.file).with_name(OUTPUT)}"
                 err.print(f"offbeat: {shown(failed)}\n{shown(where)}")
                 return USAGE if failed.cell.failure == REFUSED else FAILED
+            except InputChanged as changed:
+                err.print(f"offbeat: {shown(changed)}")
+                return USAGE
             _show_best(comparison, program)
             page(comparison, folder)
         return 0
@@ -319,10 +322,7 @@ def _run_script(cells: ScriptCells, jobs: int, keep: Keep) -> None:
     """Run the missing ``cells`` of a script, with a line for each, and now and then one about a running cell."""
     total, name = len(cells.comparison.keys), cells.programs[ALONE].name
     if count := len(cells.comparison.missing):
-        err.print(
-            f"offbeat: {shown(name)} will run {count} time{'s' * (count > 1)}, and write its own files each time, "
-            f"over any that exist. Only the folders of a Trainer or of Lightning go to {shown(cells.folder / 'cells')}"
-        )
+        err.print(f"offbeat: {shown(name)} will run {count} time{'s' * (count > 1)}")
     began = last_line = time.perf_counter()
 
     def on_cell(cell: Cell) -> None:

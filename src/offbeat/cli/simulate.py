@@ -4,7 +4,6 @@ import math
 import os
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
-from functools import partial
 from pathlib import Path
 from typing import Annotated, Any, ClassVar, Self
 
@@ -211,9 +210,7 @@ class Simulate(Command):
             about = identity_of(argv, program, self.imports)
             name = "auto" if method is None else method.name
             default = Path("runs") / f"{name}-{Path(program.name).stem}-{workers}w"
-            folder, lock = claim(
-                self.out, default, "simulate", writable, False, partial(has_entries, SUMMARY, about), CURE
-            )
+            folder, lock = claim(self.out, default, "simulate", writable, cure=CURE)
         with lock:
             result, status = simulate_script(program.with_variables(variables), method, order, folder, about)
             if len(result.trace):
@@ -246,7 +243,11 @@ class Simulate(Command):
                 measure = against_alone(recipe, task, self.gradients, alone)
             trackers = {tracker: tracking.find(tracker) for tracker in self.track}
             default = Path("runs") / f"{name}-{self.task}-{workers}w"
-            is_same = partial(has_entries, SUMMARY, {"command": stored_command(argv)})
+
+            def is_same(folder: Path) -> bool:
+                """The user's own methods and tasks may have changed since."""
+                return not self.imports and has_entries(SUMMARY, {"command": stored_command(argv)}, folder)
+
             folder = writable(choose(self.out, default, same=is_same, cure=CURE))
         figures: dict[str, float] = {}
         failure, message, status, speedup = "", "", 0, None

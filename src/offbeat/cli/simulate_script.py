@@ -1,4 +1,4 @@
-"""Starts a user's script in a simulation, and tells whether a folder has the results of that same simulation."""
+"""Starts a user's script in a simulation, and says what has become of the files that it has written."""
 
 import contextlib
 import hashlib
@@ -9,14 +9,16 @@ from pathlib import Path
 
 from .._base.redaction import arguments_digest
 from ..core.method import Method
-from ..experiment.script_run import REFUSED, ScriptProcess, ScriptResult, UserProgram
+from ..experiment.script_run import REFUSED, STOPPED, ScriptProcess, ScriptResult, UserProgram
 from ..replica.simulated.folder import SimulationOrder
 from ..runtime.shutdown import grace
-from .command import FAILED, INTERRUPTED, USAGE
+from .command import FAILED, INTERRUPTED, USAGE, usage_errors
 from .display import err, shown, stored_command
 from .program import import_variables, script_variables, worker_command
 
 CURE = "name another folder with --out"
+MOST_NAMED = 5
+"""Files in one message."""
 PATIENCE = 60.0
 """Seconds after which the terminal says that a script has no replica yet."""
 NO_REPLICA_YET = (
@@ -46,7 +48,8 @@ def simulate_script(
     program: UserProgram, method: Method | None, order: SimulationOrder, folder: Path, about: Mapping[str, object]
 ) -> tuple[ScriptResult, int]:
     """Run the simulation on this terminal. Returns its result, and the command's exit status."""
-    process, is_interrupted = ScriptProcess(program, method, order, folder), False
+    with usage_errors():
+        process, is_interrupted = ScriptProcess(program, method, order, folder), False
     try:
         with contextlib.suppress(ImportError):  # meanwhile, for the page
             importlib.import_module("..report", __package__)
@@ -60,11 +63,16 @@ def simulate_script(
             process.child.wait(grace())
     finally:
         process.child.kill()
-    result = process.result(**about)
-    if is_interrupted:
-        message = f"interrupted after {result.status.steps:,} steps"
-        return result._replace(failure="", message=message), INTERRUPTED
-    return result, {"": 0, REFUSED: USAGE}.get(result.failure, FAILED)
+    result = process.result(about, is_interrupted)
+    for text in process.files.warnings():
+        err.print(f"offbeat: {shown(text)}")
+    if left := process.files.deliver(is_complete=not result.failure):
+        names = ", ".join(left[:MOST_NAMED]) + (", ..." if len(left) > MOST_NAMED else "")
+        why = (
+            "the run is not complete" if result.failure else "they would replace yours, or a later run would find them"
+        )
+        err.print(f"offbeat: these files of the script stay in {shown(folder)}, because {why}: {shown(names)}")
+    return result, {"": 0, REFUSED: USAGE, STOPPED: INTERRUPTED}.get(result.failure, FAILED)
 
 
 def has_entries(file: str, entries: Mapping[str, object], folder: Path) -> bool:

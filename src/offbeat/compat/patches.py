@@ -119,7 +119,47 @@ FILES = (
 )
 """Those of `offbeat.overlay`."""
 
+INDEPENDENT, UNPUBLISHED = "a simulated run changes no file of the user's", "a simulated run publishes nothing"
+RUN_FILES = (
+    Patch("os", ("makedirs", "chdir", "readlink"), PYTHON, INDEPENDENT),
+    Patch(
+        "os",
+        ("statvfs", "mkfifo", "chown", "chflags", "getxattr", "listxattr", "setxattr", "removexattr"),
+        PYTHON,
+        INDEPENDENT,
+        is_optional=True,
+    ),
+    Patch("os.path", ("isdir", "islink", "lexists"), PYTHON, INDEPENDENT),
+    Patch("sqlite3", ("connect",), PYTHON, INDEPENDENT),
+    Patch("sqlite3.dbapi2", ("connect",), PYTHON, INDEPENDENT),
+    Patch("tokenizers:Tokenizer", ("save", "from_file"), "0.23", INDEPENDENT),
+    Patch("pyarrow", ("memory_map",), "27", INDEPENDENT),
+    Patch("huggingface_hub.file_download", ("xet_get",), "2.9", INDEPENDENT, is_optional=True),
+)
+RUN_FILES_ON_WINDOWS = (
+    Patch("_winapi", ("CopyFile2",), PYTHON, INDEPENDENT),
+    Patch("glob:_StringGlobber", ("lexists",), PYTHON, INDEPENDENT),
+)
+HUB_CALLS = "create_repo", "create_branch", "create_tag", "create_commit", "upload_file", "upload_folder"
+PUBLISHING = (
+    Patch("http.client:HTTPConnection", ("putrequest",), PYTHON, UNPUBLISHED),
+    Patch("http.client:HTTPResponse", ("begin",), PYTHON, "simulated runs share their downloads"),
+    Patch("httpx:HTTPTransport", ("handle_request",), "0.29", UNPUBLISHED),
+    Patch("httpx:AsyncHTTPTransport", ("handle_async_request",), "0.29", UNPUBLISHED),
+    Patch("httpx2:HTTPTransport", ("handle_request",), "2.18", UNPUBLISHED),
+    Patch("httpx2:AsyncHTTPTransport", ("handle_async_request",), "2.18", UNPUBLISHED),
+    Patch("aiohttp:ClientSession", ("_request",), "3.14", UNPUBLISHED),
+    Patch("fsspec.spec:AbstractFileSystem", ("open",), "2026.9", UNPUBLISHED),
+    Patch("huggingface_hub.hf_api", HUB_CALLS, "2.9", UNPUBLISHED),
+    Patch("huggingface_hub.hf_api:HfApi", ("__getattribute__",), "2.9", UNPUBLISHED),
+    Patch("transformers.utils.hub:PushToHubMixin", ("push_to_hub",), TRANSFORMERS, UNPUBLISHED),
+    Patch("wandb", ("init",), "0.32", UNPUBLISHED),
+    Patch("mlflow.tracking._tracking_service.client:TrackingServiceClient", ("__init__",), "3.19", UNPUBLISHED),
+)
+"""Those of `offbeat.overlay.runs`."""
+
 PATCHES: tuple[Patch, ...] = COLLECTIVES, DDP, PROCESS_STATE, OPERATIONS, MAIN_FIRST, TRAINER, EXIT, QUIT, *FILES
+PATCHES += *RUN_FILES, *RUN_FILES_ON_WINDOWS, *PUBLISHING
 PATCHES += *EVALUATIONS, *TRAINING, ONLY_RANK, *LIGHTNING
 
 

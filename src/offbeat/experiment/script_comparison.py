@@ -15,9 +15,10 @@ from .arrival import Arrival, arrival_of, telling_scores
 from .cells import ALONE, Cell, Curve, Key
 from .comparison import NEEDED, Comparison, ComparisonRow, Record, as_written_now
 from .scores import Score
-from .script_run import CRASHED, REFUSED
+from .script_inputs import Inputs
+from .script_run import CRASHED, REFUSED, STOPPED
 
-UNFINISHED = CRASHED, REFUSED
+UNFINISHED = CRASHED, REFUSED, STOPPED
 """The failures of cells that are tried again when a comparison goes on. Any other one is a result."""
 UNSHOWN = {"digest": "of another version of the script", "arguments": "with other arguments for the script"}
 """The settings that are only digests, and what a difference in each means."""
@@ -135,6 +136,12 @@ class ScriptComparison(Comparison):
 
     def _figures_of(self, cell: Cell, done: Mapping[Key, Cell]) -> dict[str, float]:
         return cell.figures | {"score": self.score_in(cell)}
+
+    def difference(self, folder: Path) -> str:
+        if found := super().difference(folder):
+            return found
+        changed = Inputs.read(folder).changed()
+        return changed and f"a comparison whose runs have read another version of {changed}"
 
     def _difference(self, stored: Mapping[str, Any]) -> str:
         """Methods, workers, gains and seeds may differ, so that they can be added to a comparison."""

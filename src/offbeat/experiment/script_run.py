@@ -3,6 +3,7 @@
 import contextlib
 import os
 import shutil
+import signal
 import subprocess
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
@@ -10,22 +11,25 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from .._base import hash_seed, last_words, start_seed
-from .._base.children import KILLED, Child
+from .._base.children import KILLED, TERMINATED, Child
 from .._base.files import append_privately, replace_text
 from .._base.json import dumps
 from .._base.redaction import without_values_of
 from ..core.method import Method
 from ..replica.simulated import folder as files
-from ..replica.simulated.folder import TRACE, SimulationOrder, SimulationStatus
+from ..replica.simulated.folder import BEGUN, NOTES, TRACE, SimulationOrder, SimulationStatus
 from ..runtime.host.model_file import MODEL
 from ..trace import Trace, salvaged
+from .script_files import RunFiles
 from .summaries import WATCHDOG
 
 OUTPUT, SUMMARY, LAST_WORDS = "output.txt", "summary.json", ".last-words.json"
-REFUSED, CRASHED = "Refused", "Crashed"
-"""The failures of a script that cannot be simulated as it is, and of one that ends with an error of its own."""
+REFUSED, CRASHED, STOPPED = "Refused", "Crashed", "Stopped"
+"""The failures of a script that cannot be simulated as it is, of one that ends with an error of its own, and of one
+that was asked to stop, whatever its exit status."""
 FULL = 1 << 16
 """Free bytes below which a disk counts as full."""
+NATIVE_CODE = "Native code and other programs cannot write to your folders in a simulated run: use a temporary file"
 NO_REPLICA = (
     "{} has not created a replica, so there is nothing to simulate. For a Hugging Face Trainer, add --trainer before it. "
     "For a loop of your own, accelerate or Lightning, see docs/recipes/index.md"
@@ -64,17 +68,25 @@ class ScriptResult(NamedTuple):
 class ScriptProcess:
     """Starts ``program`` on simulated workers, with its results in ``folder``. ``method`` is None if the script chooses.
 
-    The cell of a comparison writes its output and a library's files into that folder too. Any other simulation shares
-    the terminal of this process.
+    What the script writes lands in that folder too: see `RunFiles`, whose errors it raises. So does the output of a cell,
+    which names the folder of its ``comparison``. Any other simulation shares the terminal of this process.
     """
 
-    def __init__(self, program: UserProgram, method: Method | None, order: SimulationOrder, folder: Path) -> None:
+    def __init__(
+        self,
+        program: UserProgram,
+        method: Method | None,
+        order: SimulationOrder,
+        folder: Path,
+        comparison: Path | None = None,
+    ) -> None:
         self.program, self.folder, self._is_cell = program, folder, order.is_cell
+        self.files = RunFiles(folder, [*NOTES, TRACE, MODEL, LAST_WORDS], BEGUN, comparison)
         for name in TRACE, SUMMARY, MODEL, LAST_WORDS:
             (folder / name).unlink(missing_ok=True)
         files.clear(folder)
         order.write(folder)
-        variables = {**os.environ, **program.variables}
+        variables = {**os.environ, **program.variables, **self.files.variables}
         variables |= {
             "OFFBEAT_SIMULATION": str(folder.absolute()),
             "OFFBEAT_METHOD": "" if method is None else repr(method),
@@ -86,7 +98,7 @@ class ScriptProcess:
         if not order.is_cell:
             self.child = Child(program.command, variables, shares_terminal=True)
             return
-        variables |= {"OFFBEAT_OUTPUT_FOLDER": str((folder / "files").absolute()), "PYTHONUNBUFFERED": "1"}
+        variables |= {"PYTHONUNBUFFERED": "1"}
         with append_privately(folder / OUTPUT) as output:  # scripts print their arguments
             self.child = Child(
                 program.command, variables, stdin=subprocess.DEVNULL, stdout=output, stderr=subprocess.STDOUT
@@ -96,21 +108,43 @@ class ScriptProcess:
     def status(self) -> SimulationStatus | None:
         return SimulationStatus.read(self.folder)
 
-    def result(self, **about: object) -> ScriptResult:
-        """Once the process has ended, read its results, and write their summary with further entries ``about`` it."""
+    def abandon(self) -> None:
+        """End the process, whose results nobody will ask for."""
+        self.child.kill()
+        self.child.wait()
+        self.files.close()
+
+    def result(self, about: Mapping[str, object], is_stopped: bool = False) -> ScriptResult:
+        """Once the process has ended, read its results, and write their summary with further entries ``about`` it.
+
+        It ``is_stopped`` if this process has asked it to end.
+        """
+        self.child.wait()
         status, words = self.status, last_words.LastWords.take(self.folder / LAST_WORDS)
         files.clear(self.folder)
+        self.files.close([self.child.pid, *([status.process] if status else [])])
         trace = salvaged(self.folder / TRACE) if status is not None and status.has_ended else Trace()
-        result = ScriptResult(trace, status or SimulationStatus(), *self._failure(status, trace, words.refusal))
+        failure = self._failure(status, trace, words.refusal, is_stopped)
+        result = ScriptResult(trace, status or SimulationStatus(), *failure)
         if len(trace):
-            replace_text(self.folder / SUMMARY, dumps(about | result.summary(), indent=1) + "\n")
+            replace_text(self.folder / SUMMARY, dumps({**about, **result.summary()}, indent=1) + "\n")
+            self.files.keep()
         else:  # the folder holds no run
             (self.folder / TRACE).unlink(missing_ok=True)
         return result
 
-    def _failure(self, status: SimulationStatus | None, trace: Trace, refusal: str) -> tuple[str, str]:
+    def _failure(
+        self, status: SimulationStatus | None, trace: Trace, refusal: str, is_stopped: bool
+    ) -> tuple[str, str]:
         """The name of the run's failure, and a message. Both are empty if it has not failed."""
         name, code = self.program.name, self.child.wait()
+        if is_stopped or self.files.was_signalled or code in (-TERMINATED, -signal.SIGINT):
+            return STOPPED, f"{name} was interrupted after {status.steps if status else 0:,} steps"
+        if reason := self.files.refusal():
+            return (
+                REFUSED,
+                f"{name} is refused: {without_values_of(self.program.words, reason) if self._is_cell else reason}",
+            )
         if status is not None and status.failure:
             return status.failure, status.message
         if code and refusal:
@@ -121,7 +155,9 @@ class ScriptProcess:
                 return CRASHED, f"{name} was killed {when}, perhaps for lack of memory: try fewer workers"
             if shutil.disk_usage(self.folder).free < FULL:  # then it could not even write its error
                 return CRASHED, f"{name} has failed {when}, and the disk of {self.folder} is full: free some space"
-            return CRASHED, f"{name} has failed with status {code} {when}: {self._last_line() or 'see its error above'}"
+            error = self._last_line() or "see its error above"
+            cure = f". {NATIVE_CODE}" if "ermission denied" in error else ""
+            return CRASHED, f"{name} has failed with status {code} {when}: {error}{cure}"
         if status is None:
             return REFUSED, NO_REPLICA.format(name)
         if not len(trace):

@@ -1,25 +1,21 @@
 """What the integrations of all Trainers share: how their worker joins, and its steps of an epoch."""
 
 import math
-import os
 import re
 import secrets
 from collections.abc import Generator, Sequence
 from functools import partial
-from pathlib import Path
 from typing import Any, cast
 
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
-from .._base.log import WORKER
 from ..replica.data.passes import PassPlan
 from ..replica.data.sources import inner_loader
 from ..replica.harness import Harness
 from ..replica.optim.optimizer import OptionalOptimizer
 from ..replica.replica import Replica
 from ..runtime.protocol.accounts.note_table import IDENTITY
-from ..runtime.rendezvous import Rendezvous
 from ..shared_steps.script.micro_batches import MicroBatches
 
 DATA_STATE = "offbeat_data_state.json"
@@ -102,15 +98,6 @@ def clip_mean_by_value(harness: Harness, parameters: Any, clip_value: float) -> 
     """The same for ``clip_grad_value_``."""
     listed = [parameters] if isinstance(parameters, Tensor) else list(parameters)
     harness.clip_later(listed, partial(nn.utils.clip_grad_value_, clip_value=clip_value), "value")
-
-
-def redirected_save(rendezvous: Rendezvous, path: Any) -> Any:
-    """`Rendezvous.redirected` for a ``path`` that the program names in a call, and might read again."""
-    if not rendezvous.output_folder or (moved := rendezvous.redirected(path)) == os.fspath(path):
-        return path
-    WORKER.warning(f"what the program saves as {path} goes to the folder of each run, so it must not read that again")
-    Path(moved).parent.mkdir(parents=True, exist_ok=True)
-    return moved
 
 
 def run_identity(harness: Harness) -> str:

@@ -10,7 +10,7 @@ import sys
 import threading
 from collections.abc import Callable, Iterator
 from functools import partial, update_wrapper
-from types import FunctionType, MethodType
+from types import FunctionType, MethodDescriptorType, MethodType
 from typing import Any, Self
 
 from wrapt import register_post_import_hook
@@ -28,6 +28,21 @@ class _CallState(threading.local):
 
 
 _thread = _CallState()
+
+
+def is_redirecting() -> bool:
+    """Whether this thread is inside a replacement, whose paths the overlay has chosen."""
+    return _thread.is_inside
+
+
+@contextlib.contextmanager
+def unredirected(is_inside: bool = True) -> Iterator[None]:
+    """A block whose calls go to the real files, as those inside a replacement do."""
+    before, _thread.is_inside = _thread.is_inside, is_inside
+    try:
+        yield
+    finally:
+        _thread.is_inside = before
 
 
 class _Replacement:
@@ -49,7 +64,8 @@ class _Replacement:
             _thread.is_inside = False
 
     def __get__(self, instance: object, owner: type | None = None) -> Call:
-        return MethodType(self, instance) if instance is not None and isinstance(self._original, FunctionType) else self
+        is_method = instance is not None and isinstance(self._original, FunctionType | MethodDescriptorType)
+        return MethodType(self, instance) if is_method else self
 
     def __reduce__(self) -> str:
         return self._original.__qualname__
@@ -61,7 +77,17 @@ class RedirectedCalls:
     def __init__(self, overlay: Overlay) -> None:
         self.overlay = overlay
         self._replaced: list[patches.Replaced] = []
-        self._handlers: dict[str, Call] = {
+        self._handlers = self._handler_table()
+        self._is_undone = False
+        for patch in self._patches():
+            register_post_import_hook(partial(self._apply, patch), patch.target.partition(":")[0])
+
+    def _patches(self) -> tuple[patches.Patch, ...]:
+        return patches.FILES
+
+    def _handler_table(self) -> dict[str, Call]:
+        """By the name of a function: what gets the original and the arguments in its place."""
+        return {
             **dict.fromkeys(("open", "bltn_open", "_builtin_open"), self._open),
             **dict.fromkeys(("stat", "lstat", "access", "chmod", "utime"), self._read),
             **dict.fromkeys(("exists", "isfile", "load", "safe_open"), self._read),
@@ -78,9 +104,16 @@ class RedirectedCalls:
             "listdir": self._list,
             "scandir": self._scan,
         }
-        self._is_undone = False
-        for patch in patches.FILES:
-            register_post_import_hook(partial(self._apply, patch), patch.target.partition(":")[0])
+
+    @staticmethod
+    def redirecting(function: Call) -> Call:
+        """``function`` for a handler to call, whose own calls are to go through the overlay."""
+
+        def call(*args: Any, **options: Any) -> Any:
+            with unredirected(False):
+                return function(*args, **options)
+
+        return call
 
     def undo(self) -> None:
         self._is_undone = True
@@ -102,7 +135,7 @@ class RedirectedCalls:
 
     def _visible(self, path: Any) -> Any:
         """What to pass on for a ``path`` that is read."""
-        text = _text(path)
+        text = text_of(path)
         if text is None or not self.overlay.may_change(text):
             return path
         visible = self.overlay.visible(real := located(text))
@@ -111,7 +144,7 @@ class RedirectedCalls:
     @contextlib.contextmanager
     def _writing(self, path: Any, mode: str) -> Iterator[Any]:
         """Yields what to pass on for a ``path`` that is written."""
-        if (text := _text(path)) is None:
+        if (text := text_of(path)) is None:
             yield path
             return
         _note(self.overlay.outputs, text)
@@ -119,11 +152,11 @@ class RedirectedCalls:
             yield path if target == real else target
 
     def _read(self, original: Call, *args: Any, **options: Any) -> Any:
-        path, call = _argument(0, original, args, options)
+        path, call = argument(0, original, args, options)
         return call(self._visible(path) if options.get("dir_fd") is None else path)
 
     def _write(self, index: int, mode: str, original: Call, *args: Any, **options: Any) -> Any:
-        path, call = _argument(index, original, args, options)
+        path, call = argument(index, original, args, options)
         if options.get("dst_dir_fd") is not None or options.get("dir_fd") is not None:
             return call(path)
         with self._writing(path, mode) as target:
@@ -132,17 +165,16 @@ class RedirectedCalls:
     def _open(self, original: Call, file: Any, mode: str = "r", *args: Any, **options: Any) -> Any:
         kind = next((letter for letter in "wax" if letter in mode), "r")
         if kind == "r" and "+" not in mode:
-            _note(self.overlay.inputs, _text(file))
+            _note(self.overlay.inputs, text_of(file))
             return original(self._visible(file), mode, *args, **options)
         if options.get("opener") is not None:  # as of ``tempfile``, which calls ``os.open``
-            _thread.is_inside = False
-            return original(file, mode, *args, **options)
+            return original(file, mode, *args, **options | {"opener": self.redirecting(options["opener"])})
         with self._writing(file, kind) as target:
             if (
                 sys.platform == "win32"
                 and len(args) < 6
-                and _text(target)
-                and self.overlay.may_change(_text(target) or "")
+                and text_of(target)
+                and self.overlay.may_change(text_of(target) or "")
             ):
                 from .._base.windows import open_movable
 
@@ -151,7 +183,7 @@ class RedirectedCalls:
 
     def _open_descriptor(self, original: Call, path: Any, flags: int, *args: Any, **options: Any) -> Any:
         """Locks are made in this way, so an existing file is the real one unless the process has its own version."""
-        text = _text(path)
+        text = text_of(path)
         if text is None or options.get("dir_fd") is not None:
             return original(path, flags, *args, **options)
         if flags & os.O_CREAT and flags & os.O_EXCL:
@@ -171,27 +203,28 @@ class RedirectedCalls:
             getattr(self.overlay, method)(real)
 
     def _rename(self, original: Call, src: Any, dst: Any, **options: Any) -> None:
-        source, target = _text(src), _text(dst)
+        source, target = text_of(src), text_of(dst)
         if source is None or target is None or any(folder is not None for folder in options.values()):
             original(src, dst, **options)
         else:
             _note(self.overlay.outputs, target)
-            self.overlay.rename(located(source), located(target), partial(original, src, dst))
+            self.overlay.rename(self.overlay.locate(source), self.overlay.locate(target), partial(original, src, dst))
 
     def _remove_tree(self, original: Call, path: Any, *args: Any, **options: Any) -> None:
-        if os.path.isdir(path) and not os.path.islink(path):
+        seen = self.overlay.visible(self.overlay.locate(text)) if (text := text_of(path)) else path
+        if os.path.isdir(seen) and not os.path.islink(seen):
             self._delete("remove_tree", original, path, *args, **options)
         else:  # it reports the error as the caller has asked
-            original(path, *args, **options)
+            original(seen if os.path.lexists(path) else path, *args, **options)
 
     def _guarded(self, path: Any, folder: int | None) -> str | None:
         """The `located` path if the overlay decides about its removal; None if the call goes to the real file."""
-        if (text := _text(path)) is None or folder is not None:
+        if (text := text_of(path)) is None or folder is not None:
             return None
-        return None if self.overlay.releases(real := located(text)) else real
+        return None if self.overlay.releases(real := self.overlay.locate(text)) else real
 
     def _make_folder(self, original: Call, path: Any, *args: Any, **options: Any) -> None:
-        text = _text(path)
+        text = text_of(path)
         if text is None or not (self.overlay.may_change(text) and self.overlay.restore_folder(located(text))):
             original(path, *args, **options)
 
@@ -201,22 +234,22 @@ class RedirectedCalls:
         return folder
 
     def _list(self, original: Call, path: Any = None) -> Any:
-        text = "." if path is None else _text(path)
+        text = "." if path is None else text_of(path)
         if text is None or not self.overlay.has_versions or isinstance(path, bytes):
             return original(path)
         return self.overlay.entries(os.path.realpath(text))
 
     def _scan(self, original: Call, path: Any = None) -> Any:
-        text = "." if path is None else _text(path)
+        text = "." if path is None else text_of(path)
         own = self.overlay.versions_in(os.path.realpath(text)) if text and self.overlay.has_versions else {}
         if not own or isinstance(path, bytes):
             return original(path)
         with original(path) as real:
             entries: list[Any] = [entry for entry in real if entry.name not in own]
-        return _Entries(entries + [_Entry(text or "", name) for name, it in own.items() if os.path.lexists(it)])
+        return Entries(entries + [Entry(text or "", name) for name, it in own.items() if os.path.lexists(it)])
 
 
-class _Entry:
+class Entry:
     """An ``os.DirEntry`` for a process's own version of a file. It has the real file's path, and looks it up when asked."""
 
     def __init__(self, folder: str, name: str) -> None:
@@ -244,16 +277,16 @@ class _Entry:
         return False
 
 
-class _Entries:
+class Entries:
     """What ``os.scandir`` returns."""
 
-    def __init__(self, entries: list[os.DirEntry[str]]) -> None:
+    def __init__(self, entries: list[Any]) -> None:
         self._entries = iter(entries)
 
     def __iter__(self) -> Self:
         return self
 
-    def __next__(self) -> os.DirEntry[str]:
+    def __next__(self) -> Any:
         return next(self._entries)
 
     __enter__ = __iter__
@@ -264,12 +297,12 @@ class _Entries:
     close = __exit__
 
 
-def _text(path: Any) -> str | None:
+def text_of(path: Any) -> str | None:
     """A path as text; None for a descriptor or an open file."""
     return os.fsdecode(path) if isinstance(path, str | bytes | os.PathLike) else None
 
 
-def _argument(index: int, original: Call, args: tuple[Any, ...], options: dict[str, Any]) -> tuple[Any, Call]:
+def argument(index: int, original: Call, args: tuple[Any, ...], options: dict[str, Any]) -> tuple[Any, Call]:
     """The path among the arguments of a call, and a function that makes the call with another path."""
     if index < len(args):
         return args[index], lambda path: original(*args[:index], path, *args[index + 1 :], **options)

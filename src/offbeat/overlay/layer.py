@@ -50,9 +50,9 @@ class Overlay:
     the file system directly, so `calls` must not lead those calls here again.
     """
 
-    def __init__(self, folder: Path) -> None:
+    def __init__(self, folder: Path, shared: list[str] | None = None) -> None:
         self.folder = folder
-        self.shared = shared_places()
+        self.shared = shared_places() if shared is None else shared
         """The beginnings of paths that are used as they are."""
         self.temporary: set[str] = set()
         """The files and folders that the process has made for itself alone. They are used as they are too."""
@@ -73,6 +73,10 @@ class Overlay:
             yield
         finally:
             self._sharing -= 1
+
+    def locate(self, text: str, follows: bool = False) -> str:
+        """The `located` path. An overlay that has links of its own ``follows`` one at its end, if it is asked to."""
+        return located(text)
 
     def may_change(self, path: str) -> bool:
         """False if `visible` is sure to return ``path``, which need not be `located`. It is fast."""

@@ -86,9 +86,6 @@ class Rendezvous:
     simulation: str = ""
     """The folder of the simulation whose workers the script is to stand for; empty: it is a real worker.
     ``offbeat simulate`` and ``offbeat compare`` set it."""
-    output_folder: str = ""
-    """The folder in which a Trainer or Lightning is to write all its files; empty: where the program says.
-    ``offbeat compare`` sets it."""
     is_invited: bool = False
     """Whether the run has an invitation, so that its host compares the worker's modules and settings."""
     may_differ: tuple[str, ...] = ()
@@ -98,13 +95,6 @@ class Rendezvous:
     def has_run(self) -> bool:
         """Whether the script is part of a real or a simulated run, and was not simply started."""
         return bool(self.servers or self.simulation)
-
-    def redirected(self, path: str | os.PathLike[str]) -> str:
-        """Where a library is to write what the program wants at ``path``: see `output_folder`."""
-        folder, wanted = Path(self.output_folder).absolute(), Path(os.path.abspath(path))
-        if not self.output_folder or wanted.is_relative_to(folder):
-            return os.fspath(path)
-        return str(folder / wanted.relative_to(Path.cwd() if wanted.is_relative_to(Path.cwd()) else wanted.anchor))
 
     @contextlib.contextmanager
     def current(self) -> Iterator[None]:
@@ -134,7 +124,7 @@ class Rendezvous:
         ``OFFBEAT_HOST``, ``OFFBEAT_BACKEND``, ``OFFBEAT_MEMORY``, ``OFFBEAT_IMPORT``, ``OFFBEAT_COPY_TO``,
         ``OFFBEAT_WORKER_FOLDER``, ``OFFBEAT_USE_ALL``, ``OFFBEAT_SHARE_STEPS``, ``OFFBEAT_AHEAD``,
         ``OFFBEAT_LOCAL_DATA``, ``OFFBEAT_DATA_MAY_DIFFER``, ``OFFBEAT_TYPED``, ``OFFBEAT_INVITED``,
-        ``OFFBEAT_MAY_DIFFER``, ``OFFBEAT_SIMULATION`` and ``OFFBEAT_OUTPUT_FOLDER``.
+        ``OFFBEAT_MAY_DIFFER`` and ``OFFBEAT_SIMULATION``.
 
         ``OFFBEAT_SERVER=file:PATH`` names the file with address and token of ``offbeat server --address-file PATH``.
         This method waits until the file exists. The address is read again each time the server is dialled.
@@ -182,7 +172,6 @@ class Rendezvous:
             is_invited=environment.get("OFFBEAT_INVITED", "") == "1",
             may_differ=tuple(environment.get("OFFBEAT_MAY_DIFFER", "").replace(",", " ").split()),
             simulation=environment.get("OFFBEAT_SIMULATION", ""),
-            output_folder=environment.get("OFFBEAT_OUTPUT_FOLDER", ""),
         )
         if run.simulation:  # also inside of a cluster's job
             return replace(run, servers=(), worker=None, copy_to="", worker_folder="")

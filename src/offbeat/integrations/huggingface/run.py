@@ -198,16 +198,6 @@ class TrainerRun(LibraryWorker):
             text = f"its tokenizer cannot be saved with the run's result ({error}): load that by its original name"
             self.harness.warn_host("tokenizer", text)
 
-    def redirect_output(self) -> None:
-        """Let the trainer write into the `Rendezvous.output_folder`, if there is one, and publish nothing."""
-        args, rendezvous = self.trainer.args, self.options["rendezvous"]
-        if rendezvous.output_folder:
-            for name in "output_dir", "logging_dir":
-                if getattr(args, name, None):
-                    setattr(args, name, rendezvous.redirected(getattr(args, name)))
-            Path(args.output_dir).mkdir(parents=True, exist_ok=True)
-            args.push_to_hub = False
-
     def report_evaluation(self, metrics: Any) -> None:
         """Tell the run the result of ``evaluate``, without its times."""
         if self._harness is not None and isinstance(metrics, dict):

@@ -23,12 +23,14 @@ from typing import TYPE_CHECKING, Any
 
 import torch
 import transformers
+from transformers.trainer_utils import get_last_checkpoint
 
 from ..._base.json import dumps
 from ..._base.transformers_version import numbers, require_supported
 from ...compat import patches
 from ...compat.mixins import extend
 from ...core.method import Method
+from ...overlay.runs.start import refuse_leftover
 from ...replica.data.following import advance, can_advance, follows, steps_taken
 from ...replica.data.passes import PassPlan
 from ...replica.data.sources import inner_loader
@@ -38,7 +40,7 @@ from ...runtime.protocol.accounts.note_table import BEST_CHECKPOINT
 from ...runtime.protocol.accounts.note_values import TrainerStart
 from ...runtime.rendezvous import Rendezvous
 from ...shared_steps.script.micro_batches import MicroBatches
-from ..trainers import DATA_STATE, Steps, clip_mean_by_norm, redirected_save
+from ..trainers import DATA_STATE, Steps, clip_mean_by_norm
 from .checkpoints import (
     RunCheckpoints,
     saved_step,
@@ -116,7 +118,6 @@ def distribute[T: transformers.Trainer](
     vars(extend(trainer, _Distributed))["_offbeat"] = run
     vars(extend(trainer.callback_handler, RunHandler))["_offbeat"] = run.flow
     _adapt_accelerator(run)
-    run.redirect_output()
     return trainer
 
 
@@ -218,6 +219,9 @@ class _Distributed(TrainerBase):
         run.result = None
         _adapt_accelerator(run)  # other arguments may have reset its state
         run.asked_for = args[0] if args else kwargs.get("resume_from_checkpoint")
+        if run.asked_for and run.options["rendezvous"].simulation and (output := self.args.output_dir):
+            last = get_last_checkpoint(output) if run.asked_for is True and os.path.isdir(output) else run.asked_for
+            refuse_leftover(os.fspath(last) if isinstance(last, str | os.PathLike) else output, output)
         if run.asked_for and run.options["rendezvous"].servers:
             if args:
                 args = run.resumable(), *args[1:]
@@ -525,10 +529,6 @@ class _Distributed(TrainerBase):
 
     def save_model(self, *args: Any, **kwargs: Any) -> None:
         run = self._offbeat
-        if args and args[0]:
-            args = redirected_save(run.options["rendezvous"], args[0]), *args[1:]
-        elif kwargs.get("output_dir"):
-            kwargs["output_dir"] = redirected_save(run.options["rendezvous"], kwargs["output_dir"])
         if self.is_world_process_zero():
             hidden = self.args.save_total_limit
             self.args.save_total_limit = run.limit or hidden  # the arguments are saved too

@@ -26,12 +26,11 @@ from ...replica.neighbours import main_process_first
 from ...replica.process import ONE, process_of, rank_of
 from ...replica.replica import Replica
 from ...runtime.rendezvous import Rendezvous
-from ..trainers import clip_mean_by_norm, clip_mean_by_value, join, redirected_save
-from .callbacks import KEY, CallbackStates
+from ..trainers import clip_mean_by_norm, clip_mean_by_value, join
+from .callbacks import KEY, CallbackStates, best_checkpoints, last_evaluation
 from .finetuning import Unfreezing
 from .logs import LOG_SUMS, STATE_CURE, USE_SUMS, syncs_at_end
 from .loops import LightningFit, attach, is_setting_up, stand_in
-from .results import best_checkpoints, last_evaluation, redirect_folders
 
 UNITED, SEPARATE = "lightning.pytorch", "pytorch_lightning"
 """Both packages have the same classes, but each accepts only its own."""
@@ -207,7 +206,6 @@ class OffbeatStrategy(SingleDeviceStrategy):
     def setup_environment(self) -> None:
         super().setup_environment()
         attach(self._trainer)
-        redirect_folders(self._trainer, self._rendezvous)
         extend(self._trainer._data_connector, _DataConnector)
         kinds = [kind.__name__ for callback in self._trainer.callbacks for kind in type(callback).__mro__]
         search = next((kind for kind in kinds if kind in SEARCHES), None)
@@ -312,7 +310,7 @@ class OffbeatStrategy(SingleDeviceStrategy):
     def save_checkpoint(self, checkpoint: dict[str, Any], filepath: Any, *args: Any, **kwargs: Any) -> None:
         identity = "" if self._states is None else self._states.identity
         checkpoint = checkpoint | {KEY: identity} if identity else checkpoint
-        super().save_checkpoint(checkpoint, redirected_save(self._rendezvous, filepath), *args, **kwargs)
+        super().save_checkpoint(checkpoint, filepath, *args, **kwargs)
 
     def lightning_module_state_dict(self) -> dict[str, Any]:
         fit = self.fit

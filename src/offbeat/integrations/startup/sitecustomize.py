@@ -7,7 +7,7 @@ accelerate.
 It also gives the global random generators the run's seed, as each is imported: see `_base.start_seed`. And it
 prepares for a script that is not ported: see `offbeat.unchanged`.
 
-A launched worker also gets its `overlay` here, because a script may open a file before it imports offbeat.
+A launched worker or a simulated run also gets its `overlay` here, because a script may open a file before it imports offbeat.
 """
 
 import contextlib
@@ -64,3 +64,5 @@ if __name__ == "sitecustomize":
         hook_into_imports()
         if "OFFBEAT_LOCAL_WORKER" in os.environ:
             importlib.import_module("offbeat.overlay.workers").begin_launched()
+        if "OFFBEAT_RUN_FILES" in os.environ:
+            importlib.import_module("offbeat.overlay.runs.start").begin(IS_POOLED)

@@ -6,6 +6,7 @@ Both have the same version of offbeat, and the command deletes these files at th
 import contextlib
 import json
 import math
+import os
 from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from typing import Self
@@ -13,7 +14,8 @@ from typing import Self
 from ..._base.files import replace_text
 from ..._base.json import dumps_note
 
-ORDER, STATUS = ".order.json", ".status.json"
+ORDER, STATUS, BEGUN = NOTES = ".order.json", ".status.json", ".begun"
+"""The last one exists from the first step on."""
 TRACE = "trace.jsonl"
 """The file that stays."""
 
@@ -49,6 +51,7 @@ class SimulationOrder:
 class SimulationStatus:
     """What the script's process says, from the moment at which it creates its replica."""
 
+    process: int = field(default_factory=os.getpid)
     steps: int = 0
     total: int | None = None  # of steps, if it is known
     loss: float = math.nan  # a running mean
@@ -82,5 +85,5 @@ class SimulationStatus:
 
 def clear(folder: Path) -> None:
     """Delete the files of this module."""
-    for name in ORDER, STATUS:
+    for name in NOTES:
         (folder / name).unlink(missing_ok=True)

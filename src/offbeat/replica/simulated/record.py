@@ -19,7 +19,7 @@ from ...runtime.host.model_file import MODEL
 from ...runtime.worker.describe import adapts_pretrained
 from ...simulator.run import Run
 from ...trace import Evaluation, Trace, line
-from .folder import TRACE, SimulationOrder, SimulationStatus
+from .folder import BEGUN, TRACE, SimulationOrder, SimulationStatus
 
 STATUS_EVERY, LINE_EVERY = 0.5, 30.0
 """Seconds between two writes of the status, and at most between two lines of progress. Each tenth of a run has one too."""
@@ -50,6 +50,8 @@ class ScriptRecord(logging.Handler):
         status, now = self.status, time.perf_counter()
         if self._is_cell:
             self._mark_output()
+        if not status.steps:
+            (self.folder / BEGUN).touch()
         status.steps, status.total = status.steps + 1, total
         if math.isfinite(loss):
             weight = max(1 / status.steps, 0.02)

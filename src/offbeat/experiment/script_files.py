@@ -1,0 +1,272 @@
+"""`RunFiles`: the command's side of the overlay in which a simulated script runs. See `overlay.runs` for the other side."""
+
+import contextlib
+import getpass
+import importlib.util
+import itertools
+import os
+import re
+import shutil
+import signal
+import sysconfig
+import tempfile
+from collections import defaultdict, deque
+from collections.abc import Collection, Iterable, Iterator, Sequence
+from pathlib import Path
+
+from .._base.files import state_folder
+from ..overlay.layer import shared_places
+from ..overlay.runs import landlock
+from ..overlay.runs.journal import ELSEWHERE, FILES, NOTES, VARIABLE, Fact, Journal, RunSetup
+from ..overlay.runs.publishing import SWITCHES
+from ..overlay.runs.view import LARGE
+
+CELLS, DOWNLOADS = "cells", "downloads"
+"""In the folder of a comparison: those of its runs, and what the runs share."""
+MARK = ".unfinished"
+"""Says that the files in a run's folder are those of an attempt without a result."""
+COMPILER_CACHES = (
+    "TRITON_CACHE_DIR TRITON_HOME TORCH_EXTENSIONS_DIR CUDA_CACHE_PATH NUMBA_CACHE_DIR PYTHONPYCACHEPREFIX"
+)
+OTHER_CACHES = "MPLCONFIGDIR HF_XET_CACHE HF_MODULES_CACHE SENTENCE_TRANSFORMERS_HOME TIKTOKEN_CACHE_DIR"
+"""Variables that name caches, besides `overlay.layer.CACHES`."""
+MOST_SURVEYED = 20_000
+"""Entries of the working folder, the nearest first, that are compared before and after a run."""
+UNSURVEYED = re.compile(r"\.git|\.venv|__pycache__|\.idea|\.DS_Store|.*\.(log|out|err|swp)|.*~")
+"""Names of what the user's own tools change all the time."""
+
+
+class RunFiles:
+    """Prepares the overlay of the run in ``folder``. Once the run has ended and is `close`d, it tells what that has done.
+
+    The run may write the files whose paths begin with one of ``own`` directly. ``begun`` is the one that marks its first
+    step. A cell names the folder of its ``comparison``. Raises ``ValueError`` if ``folder`` has other files in the way.
+    """
+
+    def __init__(self, folder: Path, own: Sequence[str], begun: str, comparison: Path | None) -> None:
+        self.folder = folder = Path(os.path.realpath(folder))
+        self._results = Path(os.path.realpath(comparison)) if comparison else folder
+        _clear(folder)
+        self._journal = Journal(str(folder))
+        self._journal.create()
+        self.began = os.stat(self._journal.folder).st_mtime
+        """By the clock of the file system."""
+        self._temporary = os.path.realpath(tempfile.mkdtemp(prefix="offbeat-"))
+        self._compiled = os.environ.get("TORCHINDUCTOR_CACHE_DIR") or _compiler_folder()
+        hidden = [self._results / name for name in ((CELLS, DOWNLOADS) if comparison else (FILES, ELSEWHERE))]
+        shared = [self._temporary, str(folder) if comparison else self._journal.folder, *_library_caches()]
+        downloads = self._results / DOWNLOADS
+        self.setup = RunSetup(
+            str(folder),
+            os.path.realpath(os.getcwd()),
+            str(downloads) if comparison and downloads.is_dir() else "",
+            [*_as_prefixes(shared), *(str(folder / name) for name in own)],
+            _caches(self._compiled),
+            [os.path.join(path, "") for path in hidden],
+            _channels(),
+            str(folder / begun),
+        )
+        self._before = None if landlock.version() else self._survey()
+        self.facts = defaultdict[Fact, set[str]](set)
+        self.was_signalled = False
+        """Whether the script's process has handled SIGTERM or Ctrl-C."""
+
+    @property
+    def variables(self) -> dict[str, str]:
+        """What the script's process needs in its environment. Its temporary files are its own, and really there."""
+        temporary = dict.fromkeys(("TMPDIR", "TEMP", "TMP"), self._temporary)
+        return {VARIABLE: str(self.setup), "TORCHINDUCTOR_CACHE_DIR": self._compiled, **temporary, **SWITCHES}
+
+    def close(self, processes: Iterable[int] = ()) -> None:
+        """Read and delete the notes of the run, whose script has run in one of these ``processes``."""
+        with contextlib.suppress(FileNotFoundError):
+            self.facts = self._journal.all()
+        for process in processes:
+            with contextlib.suppress(FileNotFoundError):
+                numbers = Path(self._journal.signals_of(process)).read_bytes()
+                self.was_signalled |= signal.SIGTERM in numbers or signal.SIGINT in numbers
+        for folder in self._journal.folder, self._temporary:
+            shutil.rmtree(folder, ignore_errors=True)
+
+    def keep(self) -> None:
+        """The run has a result, so no later one may clear its files away."""
+        (self.folder / MARK).unlink(missing_ok=True)
+
+    def refusal(self) -> str:
+        """Why the run is not independent; empty if it is."""
+        if reasons := self.facts[Fact.REFUSED]:
+            return min(reasons)
+        if self._before is not None and (changed := self._before.items() ^ self._survey().items()):
+            return (
+                f"{self._shown(min(changed)[0])} has changed during the run, perhaps by native code or a program that it has "
+                "started. Write that file with Python's own functions, and edit nothing in this folder meanwhile"
+            )
+        return ""
+
+    def warnings(self) -> list[str]:
+        """What the user should know about the run's files."""
+        texts = [f"nothing was sent to {place}" for place in sorted(self.facts[Fact.WITHHELD])]
+        written = {re.sub(r"\d+", "0", path) for path in self.facts[Fact.LATE]}
+        if resumed := [path for path in self.facts[Fact.LOADED] if re.sub(r"\d+", "0", path) in written]:
+            with contextlib.suppress(ValueError):  # none of them exists
+                name = self._shown(min(filter(os.path.exists, resumed)))
+                texts += [f"the script has begun from your {name}: move that away to train from the start"]
+        return texts
+
+    # what the run has made
+
+    def share_downloads(self) -> None:
+        """Move the new files and folders that hold nothing but downloads to where the later runs find them."""
+        for path, own in list(self._new_entries()):
+            target = self.setup.place(str(self._results / DOWNLOADS), path)
+            if self._is_download(path, own) and not os.path.lexists(target):
+                os.renames(own, target)
+
+    def deliver(self, is_complete: bool) -> list[str]:
+        """Put the run's new files where the script has meant them, unless another run would begin differently for it.
+
+        If the run is not complete, only its downloads go there. Returns the files that stay behind, including those
+        that would replace one of the user's, by their paths in the run's folder.
+        """
+        sought = self.facts[Fact.SOUGHT]
+        around = {str(parent) for path in sought for parent in Path(path).parents}
+        left = [own for path, own in self._entries() if os.path.lexists(path)]
+        for path, own in list(self._new_entries()):
+            try:
+                if self._is_download(path, own):
+                    shutil.move(own, path)
+                elif not is_complete or path in sought or path in around or os.path.dirname(path) in sought:
+                    left.append(own)
+                elif os.path.isdir(own) and not os.path.islink(own):
+                    shutil.copytree(own, path, symlinks=True, copy_function=_hand_over)
+                else:
+                    _hand_over(own, path)
+            except OSError:
+                left.append(own)
+        return sorted(os.path.relpath(own, self.folder) for own in left)
+
+    def _entries(self) -> Iterator[tuple[str, str]]:
+        """The uppermost files and folders of the run that are no folders of the user's: each path, and its version."""
+        queue = deque(
+            (path, self.setup.place(str(self.folder), path)) for path in (self.setup.home, *self.setup.anchors)
+        )
+        while queue:
+            path, own = queue.popleft()
+            if os.path.isdir(path) and os.path.isdir(own) and not os.path.islink(own):
+                queue += [(os.path.join(path, name), os.path.join(own, name)) for name in sorted(os.listdir(own))]
+            elif os.path.lexists(own):
+                yield path, own
+
+    def _new_entries(self) -> Iterator[tuple[str, str]]:
+        return ((path, own) for path, own in self._entries() if not os.path.lexists(path))
+
+    def _is_download(self, path: str, own: str) -> bool:
+        """Whether each file at ``path`` was fetched or unpacked before the first step, and so is no checkpoint."""
+        inside = [os.path.join(folder, name) for folder, _, names in os.walk(own) for name in names]
+        files = {path + file[len(own) :]: file for file in inside or [own] if not os.path.isdir(file)}
+        facts = self.facts
+        is_late = any(late == path or late.startswith(path + os.sep) for late in facts[Fact.LATE])
+        return (bool(files) and not is_late) and all(
+            name in facts[Fact.UNPACKED] or str(os.lstat(file).st_size) in facts[Fact.FETCHED]
+            for name, file in files.items()
+        )
+
+    def _shown(self, path: str) -> str:
+        return path.removeprefix(os.path.join(self.setup.home, ""))
+
+    # where the system cannot deny a write
+
+    def _survey(self) -> dict[str, tuple[int, int]]:
+        return dict(itertools.islice(self._walk(), MOST_SURVEYED))
+
+    def _walk(self) -> Iterator[tuple[str, tuple[int, int]]]:
+        """The size and time of what the run must leave alone in the working folder."""
+        setup, outputs = self.setup, [os.fstat(number) for number in (1, 2)]
+        skipped = *setup.shared, *setup.caches, *setup.channels, *_as_prefixes([self._results, Path("runs")])
+        queue = deque([setup.home])
+        while queue:
+            with contextlib.suppress(OSError), os.scandir(queue.popleft()) as entries:
+                for entry in sorted(entries, key=os.fspath):
+                    if UNSURVEYED.fullmatch(entry.name) or os.path.join(entry.path, "").startswith(skipped):
+                        continue
+                    found = os.lstat(entry)
+                    if any(os.path.samestat(found, output) for output in outputs):
+                        continue
+                    is_folder = entry.is_dir(follow_symlinks=False)
+                    queue += [entry.path] if is_folder else []
+                    yield entry.path, (0, 0) if is_folder else (found.st_size, found.st_mtime_ns)
+
+
+def _clear(folder: Path) -> None:
+    """Delete what an attempt without a result has left in ``folder``, and mark it for this one."""
+    for path in folder / FILES, folder / ELSEWHERE, folder / NOTES:
+        if (folder / MARK).exists():
+            shutil.rmtree(path, ignore_errors=True)
+        if os.path.lexists(path):
+            raise ValueError(
+                f"{path} is in the way of the files that the script writes: name another folder with --out"
+            )
+    (folder / MARK).touch()
+
+
+def _hand_over(own: str, path: str) -> None:
+    """Copy a file of the run to the user's ``path``. A large one is moved."""
+    if os.lstat(own).st_size > LARGE:
+        shutil.move(own, path)
+    else:
+        shutil.copy2(own, path, follow_symlinks=False)
+
+
+def _as_prefixes(folders: Iterable[str | Path]) -> list[str]:
+    """The beginnings of the paths in these ``folders``, except for one that holds the working folder."""
+    home, places = os.path.join(os.path.realpath(os.getcwd()), ""), map(os.path.realpath, folders)
+    return [prefix for place in places if not home.startswith(prefix := os.path.join(place, ""))]
+
+
+def _compiler_folder() -> str:
+    """Where ``torch.compile`` keeps its results by default. The run's own temporary files would not last."""
+    try:
+        user = re.sub(r'[\\/:*?"<>|]', "_", getpass.getuser())
+    except OSError:
+        user = "own"
+    return os.path.join(tempfile.gettempdir(), f"torchinductor_{user}")
+
+
+def _library_caches() -> list[str]:
+    """The folders into which libraries download models, whose names are those of checkpoints."""
+    cache = os.environ.get("XDG_CACHE_HOME") or os.path.expanduser("~/.cache")
+    named = [os.environ.get(name) for name in ("HF_HOME", "HF_HUB_CACHE", "HF_DATASETS_CACHE", "TORCH_HOME")]
+    return _created([*(os.path.join(cache, name) for name in ("huggingface", "torch")), *filter(None, named)])
+
+
+def _caches(compiled: str) -> list[str]:
+    """The beginnings of the paths of all caches, devices and installed packages."""
+    named = [compiled, *filter(None, map(os.environ.get, f"{COMPILER_CACHES} {OTHER_CACHES}".split()))]
+    named += [os.path.expanduser("~/.triton")] if importlib.util.find_spec("triton") else []
+    with contextlib.suppress(RuntimeError):  # there is no home
+        named.append(str(state_folder()))
+    known = [os.path.expanduser("~/.nv"), str(Path(__file__).parents[1]), sysconfig.get_path("platlib")]
+    known += [sysconfig.get_path("stdlib"), *_created(named)]
+    return [
+        place for place in (*shared_places(), *_as_prefixes(known)) if place.endswith(os.sep) and os.path.isdir(place)
+    ]
+
+
+def _created(folders: Collection[str]) -> list[str]:
+    """Make the ``folders``, since the system can allow a run only those that exist."""
+    for folder in folders:
+        with contextlib.suppress(OSError):
+            os.makedirs(folder, exist_ok=True)
+    return list(folders)
+
+
+def _channels() -> list[str]:
+    """The files through which the caller hears from a program, as a CI job does through ``GITHUB_OUTPUT``.
+
+    An environment variable has the full path of such a file. One with content in the working folder is a log of the user's.
+    """
+    files = {
+        Path(os.path.realpath(path)) for path in os.environ.values() if os.path.isabs(path) and os.path.isfile(path)
+    }
+    home = os.path.realpath(os.getcwd())
+    return sorted(str(file) for file in files if not (file.is_relative_to(home) and file.stat().st_size))

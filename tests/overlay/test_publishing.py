@@ -1,0 +1,88 @@
+"""A simulated run fetches what it needs from a server, and sends nothing there."""
+
+import http.server
+import importlib.util
+import os
+import threading
+from collections.abc import Iterator
+
+import pytest
+
+from offbeat.overlay.runs.journal import Fact
+from tests.overlay.test_runs import begin, python
+
+__all__ = ["begin"]
+pytestmark = pytest.mark.portable
+
+
+@pytest.fixture
+def server() -> Iterator[tuple[str, list[str]]]:
+    """The address of a server, and the methods of the requests that it has got."""
+    methods = []
+
+    class Handler(http.server.BaseHTTPRequestHandler):
+        def answer(self) -> None:
+            methods.append(self.command)
+            self.send_response(200)
+            self.send_header("Content-Length", "2")
+            self.end_headers()
+            self.wfile.write(b"{}")
+
+        do_GET = do_POST = do_PUT = answer
+
+    with http.server.HTTPServer(("127.0.0.1", 0), Handler) as running:
+        threading.Thread(target=running.serve_forever, args=[0.01]).start()
+        yield f"http://127.0.0.1:{running.server_port}", methods
+        running.shutdown()
+
+
+CLIENTS = {
+    "urllib": "import urllib.request; urllib.request.urlopen(URL, b'')",
+    "requests": "import requests; requests.put(URL)",
+    "httpx": "import httpx; httpx.post(URL)",
+    "aiohttp": "import asyncio, aiohttp\nasync def send():\n async with aiohttp.ClientSession() as s: await s.post(URL)\n"
+    "asyncio.run(send())",
+}
+
+
+@pytest.mark.parametrize(("client", "allowed"), [*((name, "") for name in CLIENTS), ("urllib", "127.0.0.1")])
+def test_a_request_that_may_publish_is_sent_only_to_a_host_that_the_user_names(begin, server, client, allowed):
+    if importlib.util.find_spec(client) is None:
+        pytest.skip(f"needs {client}")
+    address, methods = server
+    text = f"URL = {address!r}\nimport urllib.request; urllib.request.urlretrieve(URL, 'set')\n{CLIENTS[client]}"
+    done = python(run := begin(), text, OFFBEAT_SEND_TO=allowed, NO_PROXY="*", no_proxy="*")
+    assert methods == (["GET", "POST"] if allowed else ["GET"])
+    assert ("set OFFBEAT_SEND_TO=127.0.0.1" in done.stderr) == (not allowed)
+    assert run.facts[Fact.FETCHED] == {"2"}
+
+
+LIBRARIES = {
+    "huggingface_hub": """
+import huggingface_hub as hub
+name = hub.create_repo("me/model", exist_ok=True).repo_id
+hub.upload_folder(repo_id=name, folder_path="data").commit_url
+hub.HfApi().upload_file(repo_id=name, path_or_fileobj="old", path_in_repo="old", run_as_future=True).result()
+""",
+    "transformers": "import transformers; transformers.PretrainedConfig().push_to_hub('me/model')",
+    "wandb": "import wandb; wandb.init(mode='online').log({'loss': 1}); wandb.log({'loss': 2}); wandb.finish()",
+    "mlflow": """
+import mlflow
+mlflow.set_experiment("mine")
+with mlflow.start_run():
+    mlflow.log_metric("loss", 1), mlflow.log_artifact("old")
+""",
+}
+
+
+@pytest.mark.parametrize("library", LIBRARIES)
+def test_a_script_that_publishes_runs_to_its_end(begin, server, library):
+    if importlib.util.find_spec(library) is None:
+        pytest.skip(f"needs {library}")
+    address, methods = server
+    variables = dict.fromkeys(("HF_ENDPOINT", "WANDB_BASE_URL", "MLFLOW_TRACKING_URI"), address)
+    variables |= {"HF_HUB_OFFLINE": "0", "WANDB_ERROR_REPORTING": "false", "NO_PROXY": "*", "no_proxy": "*"}
+    done = python(run := begin(), LIBRARIES[library], **variables)
+    assert (done.returncode, run.refusal(), methods) == (0, "", []), done.stderr
+    assert len(run.warnings()) == 1
+    assert sorted(os.listdir()) == ["data", "old", "train.py"]
