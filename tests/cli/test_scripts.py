@@ -2,6 +2,8 @@
 
 import json
 import re
+import signal
+import time
 from pathlib import Path
 
 import pytest
@@ -9,6 +11,7 @@ import torch
 
 import offbeat as ob
 from offbeat.cli import main
+from offbeat.cli.command import sigterm_as_ctrl_c
 from offbeat.cli.compare import Compare
 from offbeat.cli.flags import parse
 from offbeat.cli.simulate import Simulate
@@ -90,6 +93,8 @@ def _scripts(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("OMP_NUM_THREADS", "1")
     monkeypatch.syspath_prepend(tmp_path)
+    Path("starts.txt").touch()
+    monkeypatch.setenv("STARTS", str(tmp_path / "starts.txt"))  # so that a run really appends to it
     for name, text in {
         "train": LOOP,
         "patient": MINE,
@@ -154,7 +159,7 @@ def test_a_methods_own_gain_keeps_its_flag():
 def test_bad_flags_are_refused_before_the_script_runs(capfd, line, message):
     assert main(line.split()) == 2
     assert message in said(capfd)
-    assert not Path("starts.txt").exists()
+    assert not Path("starts.txt").read_text("utf-8")
 
 
 def test_a_script_is_simulated_with_a_method_of_the_users_and_repeats_itself(tmp_path):
@@ -175,6 +180,7 @@ def test_a_script_is_simulated_with_a_method_of_the_users_and_repeats_itself(tmp
     assert "step 60 of 60" in done.stderr
     assert "step 60: held-out" in done.stdout
     torch.testing.assert_close(torch.load("run-b/model.pt"), torch.load("final.pt"))
+    assert done.stderr.count("stay in run-b") == 1
     assert {event.worker for event in ob.Trace.read("run-b/trace.jsonl")} == {0, 1, 2, 3}
     assert "train.py" in Path("run-b/index.html").read_text("utf-8")
     assert not list(Path("run-b").glob(".*.json"))
@@ -209,12 +215,14 @@ def test_a_comparison_begins_with_the_script_alone_and_goes_on_after_an_interrup
         patched.setattr(script_cells.ScriptCells, "_start", interrupted)
         assert main(command) == 130
     text = said(capfd)
-    assert "train.py will run 4 times, and write its own files each time" in text
+    assert "train.py will run 4 times" in text
     assert "2 of 4 runs are kept" in text
+    assert Path("starts.txt").read_text("utf-8") == "xx"
+    Path("starts.txt").write_text("", "utf-8")
 
     assert main(command) == 0
     text, folder = said(capfd), Path("runs/compare-train")
-    assert Path("starts.txt").read_text("utf-8") == "xxxx"
+    assert Path("starts.txt").read_text("utf-8") == "xx"
     comparison = ScriptComparison.read(folder)
     alone, tuned, plain, faster = comparison.rows()
     assert [str(row.cells[0].key) for row in (alone, tuned, faster)] == [
@@ -278,3 +286,81 @@ def test_a_method_that_cannot_take_the_optimizer_says_so_in_its_row_and_the_othe
     assert refused[-1] == "refused: cannot take Adadelta"
     assert float(other[2]) > 0
     assert "a server takes only the settings of SGD, Adam and AdamW" in said(capfd)
+
+
+RESUMING = """
+import os, signal, sys, torch
+from settings import RATE
+model = torch.nn.Linear(4, 1)
+optimizer = torch.optim.SGD(model.parameters(), RATE)
+signal.signal(signal.SIGTERM, lambda *_: sys.exit())
+for step in range(torch.load("step.pt") if os.path.exists("step.pt") else 0, 12):
+    optimizer.zero_grad()
+    model(torch.ones(4)).square().sum().backward()
+    optimizer.step()
+    torch.save(step + 1, "step.pt")
+    if step == 5 and "STOP" in os.environ:
+        signal.raise_signal(signal.SIGTERM)
+torch.save(model.state_dict(), "trained.pt")
+"""
+
+
+@pytest.fixture
+def resuming():
+    Path("train.py").write_text(RESUMING, "utf-8")
+    Path("settings.py").write_text("RATE = 0.01", "utf-8")
+    Path("trained.pt").write_text("the user's", "utf-8")
+
+
+@pytest.mark.usefixtures("resuming")
+def test_the_runs_of_a_comparison_are_whole_independent_and_of_one_version(capfd, monkeypatch):
+    command = ["compare", "--methods", "slowmo", "--workers", "2", "--out", "result", "-m", "train"]
+    before = {*Path().iterdir(), Path("result")}
+    with monkeypatch.context() as patched:
+        patched.setenv("STOP", "1")
+        assert main(command) == 3
+    assert "train was interrupted after 6 steps" in said(capfd)
+
+    assert main(command) == 0
+    cells = ScriptComparison.read(Path("result")).cells
+    assert [cell.curve[-1][0] for cell in cells] == [12, 12]
+    assert [torch.load(Path("result", cell.file).with_name("files") / "step.pt") for cell in cells] == [12, 12]
+    assert (set(Path().iterdir()), Path("trained.pt").read_text("utf-8")) == (before, "the user's")
+
+    Path("settings.py").write_text("RATE = 0.02", "utf-8")
+    assert main(command) == 2
+    assert "have read another version of settings.py" in said(capfd)
+
+
+@pytest.mark.usefixtures("resuming")
+def test_a_stopped_simulation_says_so_and_is_not_replaced(capfd, monkeypatch):
+    command = ["simulate", "--method", "slowmo", "--workers", "2", "--out", "result", "train.py"]
+    monkeypatch.setenv("STOP", "1")
+    assert main(command) == 130
+    summary = json.loads(Path("result/summary.json").read_text("utf-8"))
+    assert (summary["failure"], summary["message"]) == ("Stopped", "train.py was interrupted after 6 steps")
+    assert not Path("step.pt").exists()
+    assert main(command) == 2
+    assert "result holds a run already" in said(capfd)
+
+
+def test_a_trainer_does_not_continue_from_what_an_earlier_training_has_left(capfd):
+    pytest.importorskip("transformers")
+    Path("program.py").write_text(TRAINER.replace("train()", "train(resume_from_checkpoint=True)"), "utf-8")
+    Path("output/checkpoint-10").mkdir(parents=True)
+    assert main(["compare", "--methods", "slowmo", "--trainer", "program.py"]) == 2
+    assert f"it would continue from {Path('output/checkpoint-10')}" in said(capfd)
+
+
+def test_an_interruption_that_python_drops_is_repeated():
+    class Interrupted:
+        def __del__(self):
+            signal.raise_signal(signal.SIGTERM)
+
+    def work():
+        Interrupted()
+        for _ in range(3000):
+            time.sleep(0.01)
+
+    with pytest.raises(KeyboardInterrupt), sigterm_as_ctrl_c():
+        work()

@@ -140,6 +140,14 @@ def tokenizer() -> object:
     return tokenizers.Tokenizer.from_file("saved/tokenizer.json").get_vocab()
 
 
+def parquet() -> object:
+    pandas, arrow = pytest.importorskip("pandas"), pytest.importorskip("pyarrow.parquet")
+    os.mkdir("tables")
+    pandas.DataFrame({"a": [1]}).to_parquet("tables/first")
+    arrow.write_table(arrow.read_table("tables/first"), where="old")
+    return pandas.read_parquet("old").to_dict()
+
+
 ACTIONS = {
     "append": lambda: (append("old"), append("new"), append("../beside/c"), append("data/a", "r+")),
     "folders": lambda: (os.makedirs("x/y"), os.makedirs("x", exist_ok=True), os.path.isdir("x/y"), os.rmdir("x/y")),
@@ -159,7 +167,7 @@ ACTIONS = {
     "no folder": lambda: append("absent/file"),
     "deleted": lambda: (os.remove("old"), Path("old").read_text()),
     "exclusive": lambda: append("old", "x"),
-    **{each.__name__: each for each in (in_new_folder, database, temporary, packed, tokenizer)},
+    **{each.__name__: each for each in (in_new_folder, database, temporary, packed, tokenizer, parquet)},
     **({} if sys.platform == "win32" else {"by descriptor": by_descriptor, "linked": linked}),
 }
 
@@ -335,6 +343,12 @@ def test_a_simulation_hands_over_only_new_files_that_no_later_run_would_look_for
     assert left == {"old", "resume", "data/1.pt"} | (set() if is_complete else new)
     assert set(os.listdir()) == {"data", "old", "mnist"} | (new if is_complete else set())
     assert (Path("old").read_text(), sorted(os.listdir("data"))) == ("old", ["a", "inner"])
+
+
+def test_an_error_of_native_code_is_told_from_others(begin):
+    with inside(run := begin()):
+        os.mkdir("logs")
+    assert [run.explains(f"No such file: '{folder}/t.h5'") for folder in ("logs", "data")] == [True, False]
 
 
 def test_a_folder_of_the_user_is_not_cleared_away(begin, tmp_path):

@@ -133,7 +133,9 @@ RUN_FILES = (
     Patch("sqlite3", ("connect",), PYTHON, INDEPENDENT),
     Patch("sqlite3.dbapi2", ("connect",), PYTHON, INDEPENDENT),
     Patch("tokenizers:Tokenizer", ("save", "from_file"), "0.23", INDEPENDENT),
-    Patch("pyarrow", ("memory_map",), "27", INDEPENDENT),
+    Patch("pyarrow", ("memory_map", "OSFile"), "27", INDEPENDENT),
+    Patch("pyarrow.parquet", ("read_table", "write_table"), "27", INDEPENDENT),
+    Patch("torch.export", ("save", "load"), TORCH, INDEPENDENT),
     Patch("huggingface_hub.file_download", ("xet_get",), "2.9", INDEPENDENT, is_optional=True),
 )
 RUN_FILES_ON_WINDOWS = (

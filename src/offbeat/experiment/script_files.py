@@ -103,6 +103,12 @@ class RunFiles:
             )
         return ""
 
+    def explains(self, error: str) -> bool:
+        """Whether the text of an ``error`` shows a write that was denied, or names a path that only the run has."""
+        own = [self._shown(path) for path, _ in self._new_entries()]
+        is_missed = "No such file" in error and any(re.search(rf"['\"/\\]{re.escape(it)}['\"/\\]", error) for it in own)
+        return is_missed or "Permission denied" in error
+
     def warnings(self) -> list[str]:
         """What the user should know about the run's files."""
         texts = [f"nothing was sent to {place}" for place in sorted(self.facts[Fact.WITHHELD])]

@@ -29,7 +29,7 @@ REFUSED, CRASHED, STOPPED = "Refused", "Crashed", "Stopped"
 that was asked to stop, whatever its exit status."""
 FULL = 1 << 16
 """Free bytes below which a disk counts as full."""
-NATIVE_CODE = "Native code and other programs cannot write to your folders in a simulated run: use a temporary file"
+NATIVE_CODE = "If native code or another program opens that file, give it a temporary one: see docs/guide/run-files.md"
 NO_REPLICA = (
     "{} has not created a replica, so there is nothing to simulate. For a Hugging Face Trainer, add --trainer before it. "
     "For a loop of your own, accelerate or Lightning, see docs/recipes/index.md"
@@ -156,7 +156,7 @@ class ScriptProcess:
             if shutil.disk_usage(self.folder).free < FULL:  # then it could not even write its error
                 return CRASHED, f"{name} has failed {when}, and the disk of {self.folder} is full: free some space"
             error = self._last_line() or "see its error above"
-            cure = f". {NATIVE_CODE}" if "ermission denied" in error else ""
+            cure = f". {NATIVE_CODE}" if self.files.explains(error) else ""
             return CRASHED, f"{name} has failed with status {code} {when}: {error}{cure}"
         if status is None:
             return REFUSED, NO_REPLICA.format(name)

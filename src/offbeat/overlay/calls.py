@@ -67,6 +67,9 @@ class _Replacement:
         is_method = instance is not None and isinstance(self._original, FunctionType | MethodDescriptorType)
         return MethodType(self, instance) if is_method else self
 
+    def __instancecheck__(self, instance: object) -> bool:
+        return isinstance(self._original, type) and isinstance(instance, self._original)
+
     def __reduce__(self) -> str:
         return self._original.__qualname__
 
@@ -246,10 +249,12 @@ class RedirectedCalls:
             return original(path)
         with original(path) as real:
             entries: list[Any] = [entry for entry in real if entry.name not in own]
-        return Entries(entries + [Entry(text or "", name) for name, it in own.items() if os.path.lexists(it)])
+        return OverlayEntries(
+            entries + [OverlayEntry(text or "", name) for name, it in own.items() if os.path.lexists(it)]
+        )
 
 
-class Entry:
+class OverlayEntry:
     """An ``os.DirEntry`` for a process's own version of a file. It has the real file's path, and looks it up when asked."""
 
     def __init__(self, folder: str, name: str) -> None:
@@ -277,7 +282,7 @@ class Entry:
         return False
 
 
-class Entries:
+class OverlayEntries:
     """What ``os.scandir`` returns."""
 
     def __init__(self, entries: list[Any]) -> None:
@@ -306,7 +311,7 @@ def argument(index: int, original: Call, args: tuple[Any, ...], options: dict[st
     """The path among the arguments of a call, and a function that makes the call with another path."""
     if index < len(args):
         return args[index], lambda path: original(*args[:index], path, *args[index + 1 :], **options)
-    name = next((name for name in ("path", "f", "filename", "dst") if name in options), None)
+    name = next((name for name in ("path", "f", "filename", "dst", "source", "where") if name in options), None)
     return options.get(name or ""), lambda path: original(*args, **options | ({name: path} if name else {}))
 
 

@@ -131,17 +131,3 @@ def _is_beside(path: str, callback: Any) -> bool:
     own, parts = Path(callback.dirpath or "").parts, Path(path).parts
     differing = [k for k, (a, b) in enumerate(zip(own, parts, strict=False)) if a != b]
     return len(parts) > len(own) > 0 and ".." not in parts and differing in ([], [len(own) - 2])
-
-
-def last_evaluation(trainer: Any) -> tuple[dict[str, Any], str, bool]:
-    """The metrics of the validation or test that ends now, the one that a callback monitors, and whether it is to rise."""
-    metrics = dict(trainer._results.metrics(on_step=False)["callback"]) if trainer._results is not None else {}
-    callbacks = *trainer.checkpoint_callbacks, *trainer.early_stopping_callbacks
-    judge = next((one for one in callbacks if getattr(one, "monitor", None) in metrics), None)
-    return metrics, "" if judge is None else judge.monitor, getattr(judge, "mode", "") == "max"
-
-
-def best_checkpoints(trainer: Any) -> list[tuple[str, float, bool]]:
-    """For each callback that keeps a best checkpoint: the metric that it monitors, its value, and whether it is to rise."""
-    callbacks = (one for one in trainer.checkpoint_callbacks if getattr(one, "best_model_score", None) is not None)
-    return [(one.monitor, float(one.best_model_score), one.mode == "max") for one in callbacks]

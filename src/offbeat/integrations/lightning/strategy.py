@@ -27,7 +27,8 @@ from ...replica.process import ONE, process_of, rank_of
 from ...replica.replica import Replica
 from ...runtime.rendezvous import Rendezvous
 from ..trainers import clip_mean_by_norm, clip_mean_by_value, join
-from .callbacks import KEY, CallbackStates, best_checkpoints, last_evaluation
+from .callbacks import KEY, CallbackStates
+from .evaluations import best_checkpoints, last_evaluation
 from .finetuning import Unfreezing
 from .logs import LOG_SUMS, STATE_CURE, USE_SUMS, syncs_at_end
 from .loops import LightningFit, attach, is_setting_up, stand_in
