@@ -67,7 +67,7 @@ nav:
       - Run: [guide/launch.md, clusters.md, gpus.md, guide/resources.md, guide/environment.md]
       - Monitor: [watching.md, guide/faults.md, guide/watchdog.md, troubleshooting.md]
       - Upgrade: [changelog.md, compatibility.md, security.md]
-  - Study: [choose.md, guide/simulate.md, guide/compare.md, guide/own-method.md, predict.md]
+  - Study: [choose.md, guide/simulate.md, guide/compare.md, guide/run-files.md, guide/own-method.md, predict.md]
   - Papers: [papers/dana.md, papers/gap-aware.md, papers/gem.md, papers/slowmo.md, papers/jin.md]
   - Methods: [methods/index.md]
   - Recipes:

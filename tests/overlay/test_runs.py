@@ -18,7 +18,7 @@ import numpy as np
 import pytest
 import torch
 
-from offbeat.experiment.script_files import RunFiles
+from offbeat.experiment.script_files import RunFiles, open_channels
 from offbeat.overlay.runs import landlock, view
 from offbeat.overlay.runs.calls import RunCalls
 from offbeat.overlay.runs.guard import Guard
@@ -57,7 +57,7 @@ def begin(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Callable[
 
     def begin(name: str = "") -> RunFiles:
         (folder := tmp_path / "out" / ("cells" if name else "") / name).mkdir(parents=True, exist_ok=True)
-        runs.append(RunFiles(folder, [".begun"], ".begun", tmp_path / "out" if name else None))
+        runs.append(RunFiles(folder, [".begun"], ".begun", open_channels(), tmp_path / "out" if name else None))
         return runs[-1]
 
     yield begin

@@ -40,10 +40,13 @@ class RunFiles:
     """Prepares the overlay of the run in ``folder``. Once the run has ended and is `close`d, it tells what that has done.
 
     The run may write the files whose paths begin with one of ``own`` directly. ``begun`` is the one that marks its first
-    step. A cell names the folder of its ``comparison``. Raises ``ValueError`` if ``folder`` has other files in the way.
+    step, and it appends to the real ``channels``: see `open_channels`. A cell names the folder of its ``comparison``.
+    Raises ``ValueError`` if ``folder`` has other files in the way.
     """
 
-    def __init__(self, folder: Path, own: Sequence[str], begun: str, comparison: Path | None) -> None:
+    def __init__(
+        self, folder: Path, own: Sequence[str], begun: str, channels: Sequence[str], comparison: Path | None
+    ) -> None:
         self.folder = folder = Path(os.path.realpath(folder))
         self._results = Path(os.path.realpath(comparison)) if comparison else folder
         _clear(folder)
@@ -63,7 +66,7 @@ class RunFiles:
             [*_as_prefixes(shared), *(str(folder / name) for name in own)],
             _caches(self._compiled),
             [os.path.join(path, "") for path in hidden],
-            _channels(),
+            list(channels),
             str(folder / begun),
         )
         self._before = None if landlock.version() else self._survey()
@@ -266,7 +269,7 @@ def _created(folders: Collection[str]) -> list[str]:
     return list(folders)
 
 
-def _channels() -> list[str]:
+def open_channels() -> list[str]:
     """The files through which the caller hears from a program, as a CI job does through ``GITHUB_OUTPUT``.
 
     An environment variable has the full path of such a file. One with content in the working folder is a log of the user's.

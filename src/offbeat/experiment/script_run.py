@@ -6,7 +6,7 @@ import shutil
 import signal
 import subprocess
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -20,7 +20,7 @@ from ..replica.simulated import folder as files
 from ..replica.simulated.folder import BEGUN, NOTES, TRACE, SimulationOrder, SimulationStatus
 from ..runtime.host.model_file import MODEL
 from ..trace import Trace, salvaged
-from .script_files import RunFiles
+from .script_files import RunFiles, open_channels
 from .summaries import WATCHDOG
 
 OUTPUT, SUMMARY, LAST_WORDS = "output.txt", "summary.json", ".last-words.json"
@@ -43,6 +43,7 @@ class UserProgram:
     words: Sequence[str]
     command: Sequence[str]
     variables: Mapping[str, str]
+    channels: Sequence[str] = field(default_factory=open_channels)  # as they were before any run
 
     @property
     def name(self) -> str:
@@ -81,7 +82,7 @@ class ScriptProcess:
         comparison: Path | None = None,
     ) -> None:
         self.program, self.folder, self._is_cell = program, folder, order.is_cell
-        self.files = RunFiles(folder, [*NOTES, TRACE, MODEL, LAST_WORDS], BEGUN, comparison)
+        self.files = RunFiles(folder, [*NOTES, TRACE, MODEL, LAST_WORDS], BEGUN, program.channels, comparison)
         for name in TRACE, SUMMARY, MODEL, LAST_WORDS:
             (folder / name).unlink(missing_ok=True)
         files.clear(folder)
