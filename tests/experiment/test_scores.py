@@ -1,6 +1,7 @@
 """The score of a script's run: from its output, its evaluations or its training loss."""
 
 import math
+from dataclasses import replace
 
 import pytest
 
@@ -139,3 +140,4 @@ def test_the_score_is_that_of_the_kept_model_if_an_evaluation_has_chosen_it(tmp_
     result = ScriptResult(record.trace, SimulationStatus.read(tmp_path), "", "")
     curve, found = (score := Score.of(result, None, False)).read(result, tmp_path)
     assert (found, len(curve), "best checkpoint" in str(score)) == (value, points, kept == "val")
+    assert replace(score, keeps_best=None).read(result, tmp_path)[1] == 7.0  # as in a comparison of 0.12.0 that goes on

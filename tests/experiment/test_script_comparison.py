@@ -7,7 +7,7 @@ from xml.etree import ElementTree
 
 import pytest
 
-from offbeat.cli import main
+from offbeat.cli import display, main
 from offbeat.cli.compare import _show_best
 from offbeat.experiment import Cell, Comparison, Key
 from offbeat.experiment.arrival import seconds_at
@@ -146,6 +146,16 @@ def test_a_refusal_has_its_first_words_in_the_row_and_all_below_the_table():
     comparison = comparison_of(replace(cell_of("gem", [math.nan]), failure="Refused", message=message))
     assert lines_of(comparison)[1][""] == "refused: cannot take Adadelta"
     assert comparison.explanations() == [f"gem, 4 workers, seed 0: {message}"]
+
+
+@pytest.mark.parametrize("width", [50, 80])
+def test_a_narrow_terminal_cuts_no_name_and_no_number(width, monkeypatch, capsys):
+    monkeypatch.setattr(display, "out", display.Output(width=width))
+    comparison = comparison_of(cell_of("gem(kappa=0.01)", [3.0, 1.2, 2.5]), target=1.75)
+    display.show_table(comparison)
+    assert {word for line in comparison.table() for text in line for word in text.split()} <= {
+        *capsys.readouterr().out.partition("The score")[0].split()
+    }
 
 
 def recommendation(comparison, capsys):

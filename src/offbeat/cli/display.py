@@ -91,7 +91,15 @@ def page(result: Any, folder: Path) -> None:
 def show_table(comparison: Any) -> None:
     """Print the table of a ``comparison``, and below it what a reader must know."""
     titles, *lines = comparison.table()
-    out.print(table(titles, lines, right=[k for k, title in enumerate(titles) if k and title]))
+    drawn = table(titles, lines, right=[k for k, title in enumerate(titles) if k and title])
+    columns = list(zip(titles, *lines, strict=True))
+    if sum(2 + max(map(len, column)) for column in columns) > out.width:  # rich would cut names and numbers
+        for column, (title, *texts) in zip(drawn.columns, columns, strict=True):
+            column.width = max(map(len, [*title.split(), *texts] if title else " ".join(texts).split()))
+        spare = out.width - sum(2 + (column.width or 0) for column in drawn.columns)
+        drawn.width = out.width - min(0, spare)
+        drawn.columns[-1].width = (drawn.columns[-1].width or 0) + max(0, spare)
+    out.print(drawn, crop=False)
     for text in *comparison.notes(), *comparison.explanations():
         out.print(shown(text), soft_wrap=True)
 

@@ -33,7 +33,7 @@ class Score:
     source: Literal["evaluation", "output", "loss"]
     name: str  # of the evaluation's metric, or the pattern of the lines
     is_higher_better: bool = False
-    keeps_best: bool = False  # whether the program keeps its best model, and not its last one
+    keeps_best: bool | None = False  # whether the program keeps its best model; None: the last counts in any case
 
     @classmethod
     def of(cls, alone: ScriptResult, pattern: str | None, is_higher_better: bool) -> Score:
@@ -77,7 +77,7 @@ class Score:
         """The scores of the run in ``folder``, and the one that counts. Raises `NoScore`."""
         status = result.status
         if self.source == "evaluation":
-            kept = status.kept if status.score == self.name else None
+            kept = status.kept if status.score == self.name and self.keeps_best is not None else None
             evaluations = result.trace.evaluations[: None if kept is None else status.kept_among]
             if curve := [(e.gradients, e.figures[self.name]) for e in evaluations if self.name in e.figures]:
                 return curve, curve[-1][1] if kept is None else kept

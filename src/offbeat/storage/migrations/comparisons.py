@@ -18,12 +18,16 @@ def upgrade_1(content: Content) -> Content:
 
 
 def upgrade_script_1(content: Content) -> Content:
-    """Format 2 has the cells of tasks, and a digest in place of the values of the script's arguments."""
+    """Format 2 has the cells of tasks, and a digest in place of the values of the script's arguments.
+
+    The scores of format 1 are of the last model, and so must be those of further cells.
+    """
     script, cells = content["script"], list(map(_script_cell, content["cells"]))
     return content | {
         "kind": "script",
         "script": without_values(script),
         "arguments": arguments_digest(script),
+        "score": content["score"] and content["score"] | {"keeps_best": None},
         "cells": cells,
     }
 
