@@ -237,7 +237,7 @@ def test_a_comparison_begins_with_the_script_alone_and_goes_on_after_an_interrup
         assert curve_of(row) == [(int(step), float(value)) for step, value in printed]
         assert len(printed) == 6
     assert score_of(tuned) < score_of(faster) < score_of(plain)
-    assert [standing.arrival is None for standing in comparison.standings()[1:]] == [False, True, False]
+    assert [placing.crossing is None for placing in comparison.placings()[1:]] == [False, True, False]
     assert "The script alone did better than every method" in text
     assert "offbeat launch --method all-reduce --workers 4 --gain 4 train.py" in text
     assert {"index.html", "score.png", "loss.png"} <= {path.name for path in folder.iterdir()}

@@ -10,7 +10,7 @@ import pytest
 from offbeat.cli import display, main
 from offbeat.cli.compare import _show_best
 from offbeat.experiment import Cell, Comparison, Key
-from offbeat.experiment.arrival import seconds_at
+from offbeat.experiment.crossing import seconds_at
 from offbeat.experiment.scores import Score
 from offbeat.experiment.script_comparison import EVALUATE_MORE, KEEPS_BEST, NO_FASTER, TOO_FEW, ScriptComparison
 from offbeat.experiment.script_run import UserProgram

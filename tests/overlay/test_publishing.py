@@ -7,8 +7,8 @@ import threading
 from collections.abc import Iterator
 
 import pytest
-
 from offbeat.overlay.runs.journal import Fact
+
 from tests.overlay.test_runs import begin, python
 
 __all__ = ["begin"]

@@ -347,15 +347,15 @@ def _show_best(comparison: ScriptComparison, program: UserProgram) -> None:
 
     That is the first at the user's target, or else the one with the best score.
     """
-    header, standings, winner = comparison.header, comparison.standings(), comparison.winner
+    header, placings, winner = comparison.header, comparison.placings(), comparison.winner
     if winner is None:
         return
-    timed = [(each.arrival.seconds, each) for each in standings if each.arrival and each.row.label != ALONE]
+    timed = [(each.crossing.seconds, each) for each in placings if each.crossing and each.row.label != ALONE]
     if timed and header["target"] is not None:
-        title, standing = "first method at the target", min(timed, key=lambda pair: pair[0])[1]
+        title, placing = "first method at the target", min(timed, key=lambda pair: pair[0])[1]
     else:
-        title, standing = "best score", next(each for each in standings if each.row.cells[0] is winner.cells[0])
-    best, remarks = standing.row, list(standing.remarks)
+        title, placing = "best score", next(each for each in placings if each.row.cells[0] is winner.cells[0])
+    best, remarks = placing.row, list(placing.remarks)
     if lead := comparison.lead_of_alone(best):
         title = title.replace("score", "method")
         remarks.insert(0, f"the script alone did better, {lead}")

@@ -11,9 +11,9 @@ from pathlib import Path
 from typing import Any, NamedTuple, Self
 
 from . import store
-from .arrival import Arrival, arrival_of, telling_scores
 from .cells import ALONE, Cell, Curve, Key
 from .comparison import NEEDED, Comparison, ComparisonRow, Record, as_written_now
+from .crossing import Crossing, crossing_of, telling_scores
 from .scores import Score
 from .script_inputs import Inputs
 from .script_run import CRASHED, REFUSED, STOPPED
@@ -53,12 +53,12 @@ def curve_of(row: ComparisonRow) -> Curve:
     return [(step, statistics.fmean(curve[step] for curve in (first, *others))) for step in steps]
 
 
-class Standing(NamedTuple):
+class Placing(NamedTuple):
     """How a row compares with the script alone."""
 
     row: ComparisonRow
     remarks: list[str]
-    arrival: Arrival | None = None  # at the target, as a mean; None unless each of its runs got there
+    crossing: Crossing | None = None  # at the target, as a mean; None unless each of its runs got there
     speedup: float = math.nan  # nan: it has none, or the evaluations cannot tell
     least_speedup: float = math.nan  # wherever between their evaluations the runs got there
 
@@ -183,30 +183,30 @@ class ScriptComparison(Comparison):
         reached = worst(map(self.score_in, [*alone.cells, *winner.cells]))
         return float(decimal.Context(4, rounding).create_decimal(repr(reached)))
 
-    def standings(self) -> list[Standing]:
+    def placings(self) -> list[Placing]:
         """How each row compares with the script alone. Times are compared with the soonest of its gains."""
         score, target, alone, rows = self.score, self.target, self.alone, self.rows()
-        arrivals = [
-            [None if score is None or target is None else arrival_of(cell, score, target) for cell in row.cells]
+        crossings = [
+            [None if score is None or target is None else crossing_of(cell, score, target) for cell in row.cells]
             for row in rows
         ]
-        means = [None if None in each else Arrival.mean([*filter(None, each)]) for each in arrivals]
+        means = [None if None in each else Crossing.mean([*filter(None, each)]) for each in crossings]
         lone = [mean for row, mean in zip(rows, means, strict=True) if row.label == ALONE and mean is not None]
-        soonest = Arrival(*map(min, zip(*lone, strict=True))) if lone else None
-        standings = []
-        for row, each, mean in zip(rows, arrivals, means, strict=True):
+        soonest = Crossing(*map(min, zip(*lone, strict=True))) if lone else None
+        placings = []
+        for row, each, mean in zip(rows, crossings, means, strict=True):
             if score is None or math.isnan(score_of(row)):
-                standings.append(Standing(row, [self._failure_of(row)]))
+                placings.append(Placing(row, [self._failure_of(row)]))
                 continue
-            standing = Standing(row, self._setback_of(row, score), mean)
+            placing = Placing(row, self._setback_of(row, score), mean)
             if mean is None and any(each):
-                standing.remarks.append(f"reaches the target{_share(len([*filter(None, each)]), row)}")
+                placing.remarks.append(f"reaches the target{_share(len([*filter(None, each)]), row)}")
             if row.label != ALONE and alone is not None:
                 if not score.is_as_good(score_of(alone), score_of(row)):
-                    standing.remarks.append("better than alone")
-                standing = _timed(standing, soonest, row.mean["seconds"] < alone.mean["seconds"])
-            standings.append(standing)
-        return standings
+                    placing.remarks.append("better than alone")
+                placing = _timed(placing, soonest, row.mean["seconds"] < alone.mean["seconds"])
+            placings.append(placing)
+        return placings
 
     def _failure_of(self, row: ComparisonRow) -> str:
         """Why a row has no score, in a few words. Those of a refusal are the beginning of its message."""
@@ -227,11 +227,15 @@ class ScriptComparison(Comparison):
         """The rows as text, the titles first. A spread over the seeds follows a plus-minus sign."""
         title, is_timed = "score" if self.score is None else self.score.title, self.target is not None
         lines = [["method", "workers", "gain", title, "simulated seconds", "to target", "speed-up", "at least", ""]]
-        for row, remarks, arrival, speedup, least in self.standings():
+        for row, remarks, crossing, speedup, least in self.placings():
             figures = ["-", "-", "-" * is_timed]
             if not math.isnan(score := score_of(row)):
                 spread = f" ± {row.spread['score']:.2g}" if "score" in row.spread else ""
-                figures = [_text(score) + spread, _seconds_text(row.mean["seconds"]), _arrival_text(arrival) * is_timed]
+                figures = [
+                    _text(score) + spread,
+                    _seconds_text(row.mean["seconds"]),
+                    _crossing_text(crossing) * is_timed,
+                ]
             ratios = ["" if math.isnan(speedup) else f"{speedup:.1f}"]
             ratios += ["" if math.isnan(least) else f"{math.floor(10 * least + 1e-9) / 10:.1f}"]
             lines.append([row.label, str(row.workers), f"{row.gain:g}", *figures, *ratios, "; ".join(remarks)])
@@ -251,40 +255,40 @@ class ScriptComparison(Comparison):
                 "score_spread": math.nan if row.failed else row.spread.get("score", math.nan),
                 "seconds": math.nan if row.failed else row.mean["seconds"],
                 "target": math.nan if target is None else target,
-                "seconds_to_target": math.nan if arrival is None else arrival.seconds,
-                "earliest": math.nan if arrival is None else arrival.earliest,
-                "latest": math.nan if arrival is None else arrival.latest,
+                "seconds_to_target": math.nan if crossing is None else crossing.seconds,
+                "earliest": math.nan if crossing is None else crossing.earliest,
+                "latest": math.nan if crossing is None else crossing.latest,
                 "speedup": speedup,
                 "least_speedup": least,
                 "remarks": "; ".join(remarks),
             }
-            for row, remarks, arrival, speedup, least in self.standings()
+            for row, remarks, crossing, speedup, least in self.placings()
         ]
 
     def notes(self) -> list[str]:
         """What a reader of the `table` must know."""
         if (score := self.score) is None:
             return []
-        standings, is_tuned = self.standings(), len({1.0, *self.header["gains"]}) > 1
-        remarks = [remark for standing in standings for remark in standing.remarks]
+        placings, is_tuned = self.placings(), len({1.0, *self.header["gains"]}) > 1
+        remarks = [remark for placing in placings for remark in placing.remarks]
         notes = [str(score)]
         if score.source == "output" and not score.keeps_best and any(text.startswith("fell back") for text in remarks):
             notes.append(KEEPS_BEST)
         if lead := self.lead_of_alone(self.winner):
             notes.append(f"The script alone did better than every method: {lead}.")
         if (target := self.target) is not None:
-            notes.append(self._about_target(target, standings, is_tuned))
-        notes += [BETWEEN] * any(math.isfinite(standing.speedup) for standing in standings)
+            notes.append(self._about_target(target, placings, is_tuned))
+        notes += [BETWEEN] * any(math.isfinite(placing.speedup) for placing in placings)
         notes += [EVALUATE_MORE] * (TOO_FEW in remarks)
         return notes + ([] if is_tuned or self.header.get("adapts") is not False else [AS_IT_IS])
 
-    def _about_target(self, target: float, standings: list[Standing], is_tuned: bool) -> str:
+    def _about_target(self, target: float, placings: list[Placing], is_tuned: bool) -> str:
         text = f"The target is {target:.12g}"
         if self.header.get("target") is None and (winner := self.winner) is not None:
             workers = f"{winner.workers} worker{'s' * (winner.workers > 1)}"
             text += f", which the script alone and the best method, {winner.label} with {workers}, both reach"
             text += " (see --target)"
-        if not any(standing.arrival for standing in standings if standing.row.label == ALONE):
+        if not any(placing.crossing for placing in placings if placing.row.label == ALONE):
             return f"{text}. The script alone does not reach it, so no row has a speed-up."
         return f"{text}. The script alone counts with the gain that reaches it first." if is_tuned else f"{text}."
 
@@ -304,17 +308,17 @@ class ScriptComparison(Comparison):
         return texts + list(dict.fromkeys(text for cell in self.cells for text in cell.warnings))
 
 
-def _timed(standing: Standing, lone: Arrival | None, ends_sooner: bool) -> Standing:
-    """``standing`` with its speed-up over the ``lone`` run. One that the evaluations do not bear out is left out."""
-    if (own := standing.arrival) is None or lone is None or not own.latest:
-        return standing._replace(remarks=standing.remarks + [NO_FASTER] * (not ends_sooner))
+def _timed(placing: Placing, lone: Crossing | None, ends_sooner: bool) -> Placing:
+    """``placing`` with its speed-up over the ``lone`` run. One that the evaluations do not bear out is left out."""
+    if (own := placing.crossing) is None or lone is None or not own.latest:
+        return placing._replace(remarks=placing.remarks + [NO_FASTER] * (not ends_sooner))
     speedup, least = lone.seconds / own.seconds, lone.earliest / own.latest
     if least > 1:
-        return standing._replace(speedup=speedup, least_speedup=least)
+        return placing._replace(speedup=speedup, least_speedup=least)
     if own.earliest and lone.earliest and round(speedup, 1) <= 1:
-        return standing._replace(speedup=speedup, remarks=[*standing.remarks, NO_FASTER])
+        return placing._replace(speedup=speedup, remarks=[*placing.remarks, NO_FASTER])
     is_slower = own.earliest >= lone.latest or (not ends_sooner and own.latest >= lone.latest)
-    return standing._replace(remarks=[*standing.remarks, NO_FASTER if is_slower else TOO_FEW])
+    return placing._replace(remarks=[*placing.remarks, NO_FASTER if is_slower else TOO_FEW])
 
 
 def _share(count: int, row: ComparisonRow) -> str:
@@ -329,8 +333,8 @@ def _seconds_text(seconds: float) -> str:
     return f"{seconds:,.0f}" if seconds >= 100 else f"{seconds:,.3g}"
 
 
-def _arrival_text(arrival: Arrival | None) -> str:
+def _crossing_text(crossing: Crossing | None) -> str:
     """A run that met the target at its first evaluation got there at some time before."""
-    if arrival is None:
+    if crossing is None:
         return "never"
-    return _seconds_text(arrival.seconds) if arrival.earliest else f"by {_seconds_text(arrival.latest)}"
+    return _seconds_text(crossing.seconds) if crossing.earliest else f"by {_seconds_text(crossing.latest)}"

@@ -7,9 +7,9 @@ from functools import partial
 import numpy as np
 from matplotlib.figure import Figure
 
-from ..experiment.arrival import seconds_at
 from ..experiment.cells import ALONE
 from ..experiment.comparison import ComparisonRow
+from ..experiment.crossing import seconds_at
 from ..experiment.script_comparison import ScriptComparison, curve_of, score_of
 from .drawing import Array, add_legend, clipped, escaped, mean_curve, smoothed, spread_ticks, workers_text
 from .markup import Drawings

@@ -8,7 +8,7 @@ from pathlib import Path
 
 from .._base.files import whole_file
 from ..experiment import Cell, Comparison
-from ..experiment.arrival import seconds_at
+from ..experiment.crossing import seconds_at
 from ..experiment.script_comparison import ScriptComparison
 from ..experiment.summaries import learns
 from ..tracking.table import csv_cell

@@ -11,7 +11,7 @@ from .cells import Cell, Curve
 from .scores import Score
 
 
-class Arrival(NamedTuple):
+class Crossing(NamedTuple):
     """A run is seen only at its evaluations, so it has reached the target between two of them."""
 
     seconds: float  # by a straight line between the two; the `latest` if there is no earlier one
@@ -19,8 +19,8 @@ class Arrival(NamedTuple):
     latest: float  # the first one that met it
 
     @classmethod
-    def mean(cls, arrivals: Sequence[Arrival]) -> Arrival:
-        return cls(*map(statistics.fmean, zip(*arrivals, strict=True)))
+    def mean(cls, crossings: Sequence[Crossing]) -> Crossing:
+        return cls(*map(statistics.fmean, zip(*crossings, strict=True)))
 
 
 def seconds_at(cell: Cell, steps: Sequence[float]) -> list[float]:
@@ -44,7 +44,7 @@ def telling_scores(cell: Cell, score: Score) -> Curve:
     return [(step, value) for step, value in by_step.items() if step >= first and math.isfinite(value)]
 
 
-def arrival_of(cell: Cell, score: Score, target: float) -> Arrival | None:
+def crossing_of(cell: Cell, score: Score, target: float) -> Crossing | None:
     """When the run of a ``cell`` first had a ``score`` as good as ``target``. None if it never had, or has failed."""
     curve = [] if cell.failure else telling_scores(cell, score)
     hit = next((k for k, (_, value) in enumerate(curve) if score.is_as_good(value, target)), None)
@@ -53,5 +53,5 @@ def arrival_of(cell: Cell, score: Score, target: float) -> Arrival | None:
     (start, before), (end, after) = curve[max(0, hit - 1)], curve[hit]
     earliest, latest = seconds_at(cell, [start, end])
     if not hit:
-        return Arrival(latest, 0.0, latest)
-    return Arrival(earliest + (latest - earliest) * (target - before) / (after - before), earliest, latest)
+        return Crossing(latest, 0.0, latest)
+    return Crossing(earliest + (latest - earliest) * (target - before) / (after - before), earliest, latest)
