@@ -1,5 +1,7 @@
 """The settings of a torch optimizer at a server: laws, refusals, and large models."""
 
+from dataclasses import dataclass
+
 import pytest
 import torch
 from torch import nn
@@ -79,6 +81,18 @@ def test_one_worker_equals_the_optimizer_and_its_scheduler(method, name):
     torch.testing.assert_close(run.x, plain_loop(OPTIMIZERS[name], 15, schedule), rtol=0, atol=1e-9)
     assert scheduler.last_epoch == 0
     assert repr(read(run.trace.header["method"])) == run.trace.header["method"]
+
+
+@dataclass(frozen=True)
+class Shortest(ob.Master):
+    def move(self, x, shared, mine, d, lr):
+        return x - lr * d, shared, mine
+
+
+@pytest.mark.parametrize("name", OPTIMIZERS)
+def test_one_worker_of_a_master_with_nothing_but_a_move_equals_the_optimizer(name):
+    run = ob.simulate(Shortest(), TASK, ob.Cluster(1), gradients=15, optimizer=OPTIMIZERS[name](net()))
+    torch.testing.assert_close(run.x, plain_loop(OPTIMIZERS[name], 15), rtol=0, atol=1e-9)
 
 
 @pytest.mark.parametrize("kind", [ob.DanaZero, ob.DanaGA, ob.NAGASGD, ob.GEM, ob.GapAware, ob.LWP])

@@ -64,6 +64,7 @@ class FakeRun:
     restarts: int = 10
     is_guest: bool = False
     is_trainer: bool = False
+    may_be_unported: bool = False
     has_others: bool = False  # whether workers of other machines are joined
     now: float = 1000.0
     running: set[str] = field(default_factory=set)
@@ -72,7 +73,12 @@ class FakeRun:
 
     def __post_init__(self) -> None:
         self.machine = Supervisor(
-            self.servers, self.workers, self.restarts, is_guest=self.is_guest, is_trainer=self.is_trainer
+            self.servers,
+            self.workers,
+            self.restarts,
+            is_guest=self.is_guest,
+            is_trainer=self.is_trainer,
+            may_be_unported=self.may_be_unported,
         )
         self.incarnations = dict.fromkeys(range(self.workers), 0)
         self.steps = dict.fromkeys(range(self.workers), 0)
@@ -167,6 +173,26 @@ def test_a_script_that_does_not_join_is_told_what_it_lacks_once_and_again_at_its
         run.exit(name)
     expect_end(run, RunOutcome.OVER)
     assert run.machine.why.startswith("the scripts have ended without joining the run. A program joins by")
+
+
+@pytest.mark.parametrize("joins", [True, False])
+def test_a_script_that_may_be_unported_gets_more_workers_when_it_has_joined_or_may_wait_for_them(joins) -> None:
+    run = FakeRun(workers=3, may_be_unported=True)
+    run(Listening("server 0"))
+    run.wait(200)
+    assert run.running == {"server 0", "worker 0"}
+    run.join(0) if joins else run.wait(101)
+    assert run.running == {"server 0", "worker 0", "worker 1", "worker 2"}
+
+
+@pytest.mark.parametrize(("code", "lines", "ending"), [(1, OWN_SUM, RunOutcome.FAILED), (0, (), RunOutcome.OVER)])
+def test_a_script_that_turns_out_to_be_unported_has_run_only_once(code, lines, ending) -> None:
+    run = FakeRun(may_be_unported=True)
+    run(Listening("server 0"))
+    run.exit("worker 0", code, lines)
+    expect_end(run, ending)
+    assert run.machine.why
+    assert run.start_count("worker 1") == 0
 
 
 def test_a_guest_whose_script_ends_without_joining_is_told_so_while_the_host_trains() -> None:

@@ -88,7 +88,7 @@ class Replica(Optimizer):
     **Optimizer.** A replica is a ``torch.optim.Optimizer``, and is used in place of yours. Gradients stay in
     ``model.parameters()`` until `step`, so you can clip, accumulate and scale them as usual, and call
     ``scaler.step(replica)``. A step that ``GradScaler`` would skip is taken with a zero gradient, so that no other
-    worker waits for it. If its loss is not finite either, it counts as a gradient that is not finite: see `step`.
+    worker waits for it. If all workers of all-reduce skip it, none steps. If its loss is not finite either, it counts as a gradient that is not finite: see `step`.
 
     **Learning rate.** ``param_groups[0]["lr"]`` is the learning rate for this worker's gradients, whether the worker or
     the server applies them. PyTorch's schedulers can set it, unless the method was given a schedule. If you pass

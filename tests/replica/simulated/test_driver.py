@@ -212,6 +212,25 @@ def test_counters_in_groups_and_inner_optimizers_are_each_workers_own(tmp_path):
     assert script.optimizer.seen == [(1 + step // 3,) * 2 for step in range(9)]
 
 
+def test_a_state_that_refers_to_the_rate_does_not_overwrite_it(tmp_path):
+    model = net()
+    optimizer = torch.optim.LBFGS(model.parameters(), torch.tensor(0.1), max_iter=3)
+    scheduler = torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.97)
+    run = Simulated(tmp_path, "local-sgd(period=4)", 4)
+
+    def closure():
+        optimizer.zero_grad()
+        (loss := (model(inputs) - inputs[:, :1]).square().mean()).backward()
+        return loss
+
+    with ob.Replica(model, optimizer=optimizer, rendezvous=run.rendezvous) as replica:
+        for _ in replica.steps(32):
+            inputs = torch.randn(16, model[0].in_features, dtype=torch.float64)
+            replica.step(closure)
+            scheduler.step()
+    assert float(optimizer.param_groups[0]["lr"]) == pytest.approx(0.1 * 0.97**32, rel=1e-4)
+
+
 def test_master_weights_follow_their_workers(tmp_path):
     def final(dtype):
         make = partial(MastersInState, lr=0.02)
