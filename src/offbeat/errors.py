@@ -1,5 +1,7 @@
 """The exceptions of runs that fail, and of the connections between their processes."""
 
+from __future__ import annotations  # `inspect.signature` would fail on names that only type checkers import
+
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:  # a launcher needs these exceptions, and no torch

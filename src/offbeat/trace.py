@@ -9,6 +9,8 @@ The header of a script's run may have ``optimizer``, the script's optimizer as t
 takes them itself, ``replaced_rule`` is the part of ``method`` that has no effect.
 """
 
+from __future__ import annotations  # `inspect.signature` would fail on names that only type checkers import
+
 import codecs
 import json
 import math

@@ -46,6 +46,7 @@ def problem() -> ob.Supervised:
 
 
 def train(case: Case, rank: int) -> torch.Tensor:
+    torch.jit.script = lambda function: function  # FairScale's batch norm calls it on import, and PyTorch 2.16 has none
     from fairscale.experimental.nn.data_parallel import SlowMoDistributedDataParallel
 
     task, module = problem(), network()

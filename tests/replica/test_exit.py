@@ -27,7 +27,7 @@ from offbeat.replica.departure import Departure
 from offbeat.replica.exit import ScriptEnd, _on_sigterm, _process, failed
 from offbeat.replica.model_sync import ModelSync
 from offbeat.runtime.protocol.config import RunConfig
-from tests.support.runs import TEST_TIMEOUT, Processes, ServerThread, is_alive, wait_until
+from tests.support.runs import TEST_TIMEOUT, Processes, ServerThread, guarded, is_alive, wait_until
 from tests.support.virtual_runs import Clock, VirtualRun
 
 pytestmark = pytest.mark.quick
@@ -497,7 +497,7 @@ EVALUATES = 'print("evaluates", flush=True)\nwhile True: time.sleep(0.01)\n'
 def start(
     processes: Processes, text: str, run: ServerThread | None = None, before: str = "", **environment: str
 ) -> Any:
-    (processes.folder / "script.py").write_text(before + SCRIPT + text)
+    (processes.folder / "script.py").write_text(guarded(before + SCRIPT + text))
     address = {} if run is None else {"OFFBEAT_SERVER": run.address, "OFFBEAT_TOKEN": run.rendezvous().token}
     process = processes.start("script.py", **address, **environment)
     wait_until(lambda: "evaluates" in processes.output(process) or process.poll() is not None, "an evaluation")
@@ -740,13 +740,12 @@ LOADS = """
 import itertools
 from torch.utils.data import DataLoader, TensorDataset
 
-if __name__ == "__main__":
-    loader = DataLoader(TensorDataset(torch.ones(10_000, 3, 2, dtype=torch.float64)), 1, num_workers=2)
-    for n, (x,) in enumerate(batch for _ in itertools.count() for batch in replica.shard(loader)):
-        model(x).sum().backward()
-        replica.step()
-        if n == 10:
-            print("evaluates", flush=True)
+loader = DataLoader(TensorDataset(torch.ones(10_000, 3, 2, dtype=torch.float64)), 1, num_workers=2)
+for n, (x,) in enumerate(batch for _ in itertools.count() for batch in replica.shard(loader)):
+    model(x).sum().backward()
+    replica.step()
+    if n == 10:
+        print("evaluates", flush=True)
 """
 
 
@@ -765,7 +764,7 @@ def test_a_worker_leaves_if_all_processes_of_its_job_receive_sigterm(processes: 
 def test_a_failing_script_does_not_wait_for_its_loader(processes: Processes, serve: Serve) -> None:
     """Python ends the loader's processes by SIGTERM, which they ignore only until the worker has left."""
     run = start_server(serve)
-    process = start(processes, LOADS + "            raise RuntimeError('boom')\n", run, OFFBEAT_GRACE="10000")
+    process = start(processes, LOADS + "        raise RuntimeError('boom')\n", run, OFFBEAT_GRACE="10000")
     assert processes.wait(process) == 1
     assert done_after_leaving(run) == 0
 

@@ -18,7 +18,7 @@ from offbeat.model.flat import Flat
 from offbeat.runtime.rendezvous import Rendezvous
 from offbeat.runtime.worker.lease_book import Stage
 from tests.support.bowl import same
-from tests.support.runs import TOKEN, Processes
+from tests.support.runs import TOKEN, Processes, guarded
 from tests.support.small import LR, SGD, Serve, config, each_method, net, random_inputs, vector, wait_for_end
 from tests.support.virtual_runs import Clock
 
@@ -287,7 +287,7 @@ def test_each_minibatch_of_a_pass_is_used_once(processes: Processes, serve: Serv
     """Workers have different speeds. The order may come from any source, and workers may load minibatches ahead."""
     run = serve(config(SGD, None, seed=7))
     script = processes.folder / "script.py"
-    script.write_text(SCRIPT)
+    script.write_text(guarded(SCRIPT))
     environment = {"OFFBEAT_SERVER": run.address, "OFFBEAT_TOKEN": TOKEN}
     argv = [str(script), kind, "2", str(ahead), "3", "0.002"]
     crew = [processes.start(*argv, OFFBEAT_WORKER=str(i), **environment) for i in range(3)]

@@ -10,6 +10,7 @@ import signal
 import subprocess
 import sys
 import tempfile
+import textwrap
 import threading
 import time
 import traceback
@@ -48,6 +49,11 @@ ENDLESS = 10**8
 """A number of gradients that no run of a test reaches."""
 TEST_TIMEOUT = 400.0
 """Seconds after which a hanging test is stopped. No test takes nearly as long, even on a busy machine."""
+
+
+def guarded(script: str) -> str:
+    """``script`` as one that the processes of a loader can import."""
+    return f'if __name__ == "__main__":\n{textwrap.indent(script, "    ")}'
 
 
 def wait_until(condition: Callable[[], Any], awaited: str, seconds: float = 120.0) -> Any:

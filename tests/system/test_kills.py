@@ -23,6 +23,7 @@ from tests.support.runs import (
     Run,
     descendants,
     gradient_counts,
+    guarded,
     is_alive,
     load_model,
     make_logger,
@@ -227,7 +228,7 @@ def test_each_minibatch_is_delivered_once_although_scripts_and_server_are_killed
     processes: Processes, ahead: int
 ) -> None:
     """They are killed in the middle of passes over the data."""
-    (processes.folder / "epochs.py").write_text(EPOCHS)
+    (processes.folder / "epochs.py").write_text(guarded(EPOCHS))
     argv = ["launch", "--workers", "3", "--snapshot-every", "0.3", "--out", "run", "epochs.py", str(ahead)]
     gate, process = Gate(str(processes.folder)), processes.offbeat(*argv)
     for kills, victim in enumerate((("epochs", "0"), ("epochs", "2"), ("server", None), ("epochs", "1")), 1):

@@ -295,7 +295,7 @@ class Supervisor:
                 self._start(p, now)
             if p.state is ProcessState.RUNNING and now >= p.deadline:
                 self._enforce(p, now)
-        if self._untried and self.phase is not Phase.STARTING:
+        if self._untried and self.phase is Phase.RUNNING:
             self._start_untried(now)
         if self.phase is Phase.RUNNING and not self.is_guest:
             self._look_after_main(now)
@@ -318,9 +318,9 @@ class Supervisor:
         """Start the other workers once the first has joined, or has taken so long that it may be waiting for them."""
         first = self.workers[0]
         is_late = first.state is ProcessState.RUNNING and now > first.started + TRAINER_JOIN_TIME
-        if self.phase is not Phase.RUNNING or (first.state is ProcessState.ENDED and not self._joined):
+        if first.state is ProcessState.ENDED and not self._joined:
             for worker in self._untried:
-                worker.state, worker.code = ProcessState.ENDED, 0
+                worker.state = ProcessState.ENDED
             self._untried = []
         elif (self._joined or is_late) and not self._is_paused:
             while self._untried:

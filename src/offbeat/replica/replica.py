@@ -1,5 +1,7 @@
 """`Replica`, which makes a script's own training loop a worker of a run. It takes the place of the optimizer."""
 
+from __future__ import annotations  # `inspect.signature` would fail on names that only type checkers import
+
 import contextlib
 import math
 import operator

@@ -1,5 +1,7 @@
 """The rules that keep the study of a paper from flattering it: controls, equal tuning, and computed verdicts."""
 
+from __future__ import annotations  # `inspect.signature` would fail on names that only type checkers import
+
 import math
 from abc import abstractmethod
 from collections.abc import Callable, Sequence

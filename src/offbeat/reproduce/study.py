@@ -1,5 +1,7 @@
 """The base class of studies: runs, any published numbers, and a picture."""
 
+from __future__ import annotations  # `inspect.signature` would fail on names that only type checkers import
+
 import math
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence

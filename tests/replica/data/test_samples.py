@@ -103,8 +103,12 @@ def test_no_random_generator_changes() -> None:
     assert states() == before
 
 
+def process_id(k: int) -> Tensor:
+    return torch.tensor(os.getpid())
+
+
 def test_a_loader_with_processes_is_not_read_in_this_one() -> None:
-    data = Files(lambda k: torch.tensor(os.getpid()))
+    data = Files(process_id)
     assert sample_of(data, DataLoader(data), None) == sample_of(data, None, None)
     assert differences(sample_of(data, DataLoader(data, num_workers=1)), sample_of(data)) == [True]
 

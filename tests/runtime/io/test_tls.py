@@ -1,5 +1,7 @@
 """Encrypted connections transfer frames unchanged, and the token excludes a man in the middle."""
 
+import contextlib
+import itertools
 import os
 import random
 import socket
@@ -217,3 +219,25 @@ def test_a_system_without_any_of_the_suites_is_refused_at_the_start(
     refusal = pytest.raises(ValueError, match=r"one of the suites UNKNOWN, and .* allows none: encrypt the network")
     with closing(ProcessNetwork(TOKEN, 1.0)) as network, refusal:
         network.listen("127.0.0.1", 0, Owner())
+
+
+def test_the_error_of_one_connection_does_not_end_another() -> None:
+    with socket.create_server(("127.0.0.1", 0)) as listener, contextlib.ExitStack() as stack:
+        pairs = []
+        for _ in range(2):
+            ends = socket.create_connection(listener.getsockname()), listener.accept()[0]
+            pairs.append([TlsSocket(end, dials=not k) for k, end in enumerate(ends)])
+            for end in pairs[-1]:
+                stack.callback(end.close)
+                end.setblocking(False)
+            agreed = set()
+            while len(agreed) < 2:
+                for end in pairs[-1]:
+                    with contextlib.suppress(BlockingIOError):
+                        agreed.add((end.agree(), id(end)))
+        (stranger, broken), (_, sound) = pairs
+        stranger.close()
+        with pytest.raises(ConnectionError):
+            all(broken.send(b"x") for _ in itertools.count())
+        with pytest.raises(BlockingIOError):
+            sound.recv(1)

@@ -1,6 +1,7 @@
 """Loads a state into an optimizer, without changing the settings that its script has given it."""
 
 import copy
+import warnings
 from collections.abc import Iterable
 from typing import Any
 
@@ -41,7 +42,9 @@ def load_state(optimizer: Any, saved: dict[str, Any], first_groups: list[dict[st
     kernels = [{key: group[key] for key in ("fused", "capturable") if key in group} for group in groups]
     if len(saved.get("param_groups", ())) == len(groups):
         saved = saved | {"param_groups": [a | b for a, b in zip(saved["param_groups"], kernels, strict=True)]}
-    optimizer.load_state_dict(saved)
+    with warnings.catch_warnings():  # the dtypes are seen to below
+        warnings.filterwarnings("ignore", "Optimizer.load_state_dict currently casts", FutureWarning)
+        optimizer.load_state_dict(saved)
     for group, before, loaded, first in zip(groups, own, optimizer.param_groups, first_groups, strict=True):
         counted = {key: value for key, value in counting_entries(loaded).items() if repr(value) != repr(first.get(key))}
         group.update(before | counted)

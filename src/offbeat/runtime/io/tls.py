@@ -8,6 +8,7 @@ the middle.
 import contextlib
 import socket
 import ssl
+from collections.abc import Callable
 from itertools import accumulate
 from typing import Any, cast
 
@@ -48,7 +49,7 @@ class TlsSocket:
 
     def recv(self, count: int) -> bytes:
         try:
-            return self._sock.recv(count)
+            return _twice(self._sock.recv, count)
         except OSError as error:
             raise _as_of_a_socket(error) from None
 
@@ -56,7 +57,7 @@ class TlsSocket:
         """Read as many records as have arrived and fit."""
         count, size, read = 0, len(space), self._sock.read
         try:
-            while count < size and (more := cast(int, read(size - count, space[count:]))):
+            while count < size and (more := cast(int, _twice(read, size - count, space[count:]))):
                 count += more
         except OSError as error:
             if not count:  # else the next call reports it
@@ -76,7 +77,7 @@ class TlsSocket:
             for piece in b"".join(pieces[:small]), *pieces[small:]:
                 whole = memoryview(piece)
                 for start in range(0, len(whole), RECORD):
-                    count += write(record := whole[start : start + RECORD])
+                    count += _twice(write, record := whole[start : start + RECORD])
         except OSError as error:
             self._unfinished = len(record)
             if not count:
@@ -102,6 +103,24 @@ class TlsSocket:
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._sock, name)
+
+
+def _twice[T](call: Callable[..., T], *args: Any) -> T:
+    """Read or write, and after an error once more, since that may be another connection's.
+
+    Python leaves some errors in OpenSSL's queue for the thread, and raises them again when any connection would block
+    (cpython#148594). So a stranger who breaks off could end a worker's connection.
+    """
+    try:
+        return call(*args)
+    except ssl.SSLWantReadError, ssl.SSLWantWriteError:
+        raise
+    except OSError:
+        with contextlib.suppress(ssl.SSLError):
+            ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT).set_ciphers("none")  # this error empties the queue
+        if result := call(*args):
+            return result
+        raise
 
 
 def _as_of_a_socket(error: OSError) -> OSError:
