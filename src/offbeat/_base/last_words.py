@@ -48,12 +48,15 @@ class LastWords(NamedTuple):
 
     @classmethod
     def of(cls, error: BaseException) -> LastWords:
-        """Those of a script that ends with ``error``. A library may have raised that in the place of a refusal."""
+        """Those of a script that ends with ``error``. A library may have raised that in the place of a refusal.
+
+        A refusal may have a ``headline``, which says in a few words what is refused.
+        """
         for each in error, error.__cause__, error.__context__:
             if getattr(each, "ends_run", False) is True:
                 return cls(Status.RUN_REFUSED, str(each))
             if each is not None and _is_refusal(each):
-                return cls(Status.REFUSED, str(each))
+                return cls(Status.REFUSED, getattr(each, "headline", "") + str(each))
         if isinstance(error, ConnectionError):
             return cls(Status.CUT_OFF)
         return cls(Status.WRONG_PROGRAM if isinstance(error, PROGRAM_ERRORS) else Status.UNKNOWN)

@@ -86,9 +86,10 @@ class SimulatedWorkers(Standalone):
         method.check(self._cluster.workers)
         try:
             binding(method)
-        except ValueError as error:  # a comparison shows the words before the colon in the method's row
+        except ValueError as error:  # a comparison shows the headline in the method's row
             optimizer = re.sub(r"\(.*?\)(?= \+|$)", "", hello["optimizer_name"]) or "the script's settings"
-            raise ValueError(f"{name} cannot take {optimizer}: {error}") from None
+            vars(error)["headline"] = f"{name} cannot take {optimizer}: "
+            raise
         needs = SimulatedNeeds.of(method, binding, len({*range(self.size), *(e.worker for e in self._cluster.events)}))
         needs.require(rendezvous.memory)
         self._record = ScriptRecord(folder, order)
