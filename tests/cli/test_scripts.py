@@ -364,3 +364,18 @@ def test_an_interruption_that_python_drops_is_repeated():
 
     with pytest.raises(KeyboardInterrupt), sigterm_as_ctrl_c():
         work()
+
+
+@pytest.mark.usefixtures("resuming")
+def test_an_edit_during_a_comparison_stops_it(capfd, monkeypatch):
+    start = script_cells.ScriptCells._start
+
+    def edited(self, key):
+        if key.label != "alone":
+            Path("settings.py").write_text("RATE = 0.002", "utf-8")
+        return start(self, key)
+
+    monkeypatch.setattr(script_cells.ScriptCells, "_start", edited)
+    assert main(["compare", "--methods", "slowmo", "--out", "result", "train.py"]) == 2
+    assert "settings.py has changed during the comparison" in said(capfd)
+    assert [cell.key.label for cell in ScriptComparison.read(Path("result")).cells] == ["alone"]

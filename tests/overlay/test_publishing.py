@@ -7,6 +7,8 @@ import threading
 from collections.abc import Iterator
 
 import pytest
+from offbeat.cli import main
+from offbeat.experiment.script_comparison import ScriptComparison
 from offbeat.overlay.runs.journal import Fact
 
 from tests.overlay.test_runs import begin, python
@@ -86,3 +88,38 @@ def test_a_script_that_publishes_runs_to_its_end(begin, server, library):
     assert (done.returncode, run.refusal(), methods) == (0, "", []), done.stderr
     assert len(run.warnings()) == 1
     assert sorted(os.listdir()) == ["data", "old", "train.py"]
+
+
+def test_a_remote_file_is_not_written(begin):
+    pytest.importorskip("fsspec")
+    text = "import fsspec\nclass Mock(fsspec.AbstractFileSystem):\n protocol = 'sftp'\n _open = lambda *_, **__: 0\n"
+    python(run := begin(), text + "Mock().open('data')\nMock().open('last.ckpt', 'wb')")
+    assert run.refusal().startswith("it would write to sftp://last.ckpt")
+
+
+PREPARING = """
+import os, sys, urllib.request, torch
+if not os.path.exists("raw"):
+    urllib.request.urlretrieve(sys.argv[1], "raw")
+    open("prepared", "w").close()
+open(sys.argv[2]).close()
+model = torch.nn.Linear(4, 1)
+optimizer = torch.optim.SGD(model.parameters(), 0.01)
+for step in range(8):
+    optimizer.zero_grad()
+    model(torch.ones(4)).square().sum().backward()
+    optimizer.step()
+"""
+
+
+@pytest.mark.parametrize(("needed", "downloads"), [("raw", 1), ("prepared", 2)])
+def test_a_comparison_downloads_once_unless_the_script_then_lacks_a_file(
+    tmp_path, monkeypatch, server, needed, downloads
+):
+    address, methods = server
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("no_proxy", "*")
+    (tmp_path / "train.py").write_text(PREPARING)
+    assert main(["compare", "--methods", "slowmo", "--out", "out", "train.py", address, needed]) == 0
+    assert [cell.failure for cell in ScriptComparison.read(tmp_path / "out").cells] == ["", ""]
+    assert (len(methods), sorted(os.listdir())) == (downloads, ["out", "train.py"])
