@@ -6,10 +6,10 @@ import time
 from pathlib import Path
 
 import pytest
-from offbeat.overlay.runs.view import MANY
 
 from offbeat.experiment import script_inputs
 from offbeat.experiment.script_inputs import Inputs
+from offbeat.overlay.simulated.view import MANY
 from tests.overlay.test_runs import begin, inside
 
 __all__ = ["begin"]

@@ -7,10 +7,10 @@ import threading
 from collections.abc import Iterator
 
 import pytest
+
 from offbeat.cli import main
 from offbeat.experiment.script_comparison import ScriptComparison
-from offbeat.overlay.runs.journal import Fact
-
+from offbeat.overlay.simulated.journal import Fact
 from tests.overlay.test_runs import begin, python
 
 __all__ = ["begin"]

@@ -17,13 +17,13 @@ from pathlib import Path
 import numpy as np
 import pytest
 import torch
-from offbeat.overlay.runs import landlock, view
-from offbeat.overlay.runs.calls import RunCalls
-from offbeat.overlay.runs.guard import Guard
-from offbeat.overlay.runs.journal import Fact
-from offbeat.overlay.runs.view import RunOverlay
 
 from offbeat.experiment.script_files import RunFiles, open_channels
+from offbeat.overlay.simulated import landlock, view
+from offbeat.overlay.simulated.calls import RunCalls
+from offbeat.overlay.simulated.guard import Guard
+from offbeat.overlay.simulated.journal import Fact
+from offbeat.overlay.simulated.view import RunOverlay
 from tests.overlay.test_workers import WAYS
 
 pytestmark = [pytest.mark.quick, pytest.mark.portable]

@@ -158,7 +158,7 @@ PUBLISHING = (
     Patch("wandb", ("init",), "0.32", UNPUBLISHED),
     Patch("mlflow.tracking._tracking_service.client:TrackingServiceClient", ("__init__",), "3.19", UNPUBLISHED),
 )
-"""Those of `offbeat.overlay.runs`."""
+"""Those of `offbeat.overlay.simulated`."""
 
 PATCHES: tuple[Patch, ...] = COLLECTIVES, DDP, PROCESS_STATE, OPERATIONS, MAIN_FIRST, TRAINER, EXIT, QUIT, *FILES
 PATCHES += *RUN_FILES, *RUN_FILES_ON_WINDOWS, *PUBLISHING

@@ -14,7 +14,7 @@ from pathlib import Path
 from .._base.children import TICK
 from .._base.redaction import without_values_of
 from ..core.method import Local, Method
-from ..overlay.runs.journal import Fact
+from ..overlay.simulated.journal import Fact
 from ..replica.simulated.folder import TRACE, SimulationOrder, SimulationStatus
 from ..simulator.cluster import Cluster
 from ..simulator.speed import Fixed

@@ -1,4 +1,4 @@
-"""`RunFiles`: the command's side of the overlay in which a simulated script runs. See `overlay.runs` for the other side."""
+"""`RunFiles`: the command's side of the overlay in which a simulated script runs. See `overlay.simulated` for the other side."""
 
 import contextlib
 import getpass
@@ -16,10 +16,10 @@ from pathlib import Path
 
 from .._base.files import state_folder
 from ..overlay.layer import shared_places
-from ..overlay.runs import landlock
-from ..overlay.runs.journal import ELSEWHERE, FILES, NOTES, VARIABLE, Fact, Journal, RunSetup
-from ..overlay.runs.publishing import SWITCHES
-from ..overlay.runs.view import LARGE
+from ..overlay.simulated import landlock
+from ..overlay.simulated.journal import ELSEWHERE, FILES, NOTES, VARIABLE, Fact, Journal, RunSetup
+from ..overlay.simulated.publishing import SWITCHES
+from ..overlay.simulated.view import LARGE
 
 CELLS, DOWNLOADS = "cells", "downloads"
 """In the folder of a comparison: those of its runs, and what the runs share."""

@@ -12,7 +12,7 @@ from typing import NamedTuple, Self
 
 from .._base.files import replace_text
 from .._base.json import dumps
-from ..overlay.runs.journal import Fact
+from ..overlay.simulated.journal import Fact
 
 FILE = ".inputs.json"
 """Only the user can read it, since a path may be the value of an argument."""

@@ -30,7 +30,7 @@ from ..._base.transformers_version import numbers, require_supported
 from ...compat import patches
 from ...compat.mixins import extend
 from ...core.method import Method
-from ...overlay.runs.start import refuse_leftover
+from ...overlay.simulated.start import refuse_leftover
 from ...replica.data.following import advance, can_advance, follows, steps_taken
 from ...replica.data.passes import PassPlan
 from ...replica.data.sources import inner_loader

@@ -62,7 +62,7 @@ if __name__ == "sitecustomize":
     run_hidden_module()
     with contextlib.suppress(ImportError):  # the script has started a Python that lacks offbeat
         if "OFFBEAT_RUN_FILES" in os.environ:
-            importlib.import_module("offbeat.overlay.runs.start").begin(IS_POOLED)
+            importlib.import_module("offbeat.overlay.simulated.start").begin(IS_POOLED)
         hook_into_imports()
         if "OFFBEAT_LOCAL_WORKER" in os.environ:
             importlib.import_module("offbeat.overlay.workers").begin_launched()

@@ -1,0 +1,177 @@
+"""`Guard`: an audit hook for what bypasses the overlay, such as ``io.FileIO``, imports and other programs."""
+
+import contextlib
+import errno
+import os
+import re
+import shlex
+import sys
+import sysconfig
+from collections.abc import Callable, Iterator, Sequence
+from importlib.util import source_from_cache
+from pathlib import Path
+from typing import Any
+
+from ..calls import is_redirecting, text_of, unredirected
+from .calls import WRITES
+from .journal import Fact
+from .view import RunOverlay
+
+SHELLS = "sh", "bash", "dash", "zsh", "cmd"
+COVERED = re.compile(r"python[\d.tw]*|torchrun|accelerate")
+"""Programs that get the overlay themselves."""
+CHANGE_ALL = "rm", "rmdir", "mv", "mkdir", "touch", "tee", "truncate", "del", "erase", "move", "ren", "md", "rd"
+CHANGE_LAST = "cp", "ln", "rsync", "copy", "xcopy"
+"""Programs that change all files that they are given, or only the last one."""
+UPLOAD = "scp", "rsync", "aws", "gsutil", "gcloud", "rclone", "azcopy"
+REMOTE = re.compile(r"(?!file:)[\w.@-]{2,}:")
+"""The beginning of a place to which those upload. One letter would be a drive."""
+
+
+class Guard:
+    """Stops the run before its ``overlay`` is bypassed in a way that Python reports, and notes the code that it runs.
+
+    Other programs may run, unless their command shows that they would change a file, publish, or miss the run's version
+    of a file. With ``notes_packages``, the modules of installed packages are noted too.
+    """
+
+    def __init__(self, overlay: RunOverlay, notes_packages: bool) -> None:
+        self._overlay, self._notes_packages = overlay, notes_packages
+        paths = sysconfig.get_paths()
+        self._packages = tuple(os.path.join(paths[name], "") for name in ("purelib", "platlib"))
+        self._python, self._offbeat = os.path.join(paths["stdlib"], ""), os.path.join(Path(__file__).parents[2], "")
+
+    def hook(self) -> Callable[[str, tuple[Any, ...]], None]:
+        """For ``sys.addaudithook``. Python calls it very often."""
+        checks: dict[str, Callable[..., None]] = {
+            "open": self._opens,
+            "import": lambda name, file, *_: self._imports(file),
+            "cpython.run_file": self._imports,
+            **dict.fromkeys(("os.mkdir", "os.remove", "os.rmdir"), lambda path, *_: self._changes(path)),
+            "os.rename": lambda source, target, *_: self._changes(source, target),
+            "os.system": lambda command: self._starts(command, None),
+            "os.exec": lambda path, words, _: self._starts(words, None),
+            "subprocess.Popen": lambda path, words, folder, _: self._starts(words, folder),
+        }
+
+        def audit(event: str, arguments: tuple[Any, ...]) -> None:
+            if event in checks:
+                checks[event](*arguments)
+
+        return audit
+
+    def _opens(self, path: Any, mode: str | None, flags: int) -> None:
+        if flags & WRITES:
+            self._changes(path)
+        elif (text := text_of(path) or "").endswith(".pyc"):
+            with contextlib.suppress(ValueError):  # it has no source
+                text = source_from_cache(text)
+            self._imports(text)
+        elif text.endswith(".py"):
+            self._imports(text)
+        elif text and not is_redirecting():
+            with unredirected():
+                self._reads(text)
+
+    def _imports(self, file: str | None) -> None:
+        if not file or file.startswith(self._offbeat):
+            return
+        with unredirected():
+            if file.startswith(self._packages):
+                if self._notes_packages:
+                    self._overlay.journal.add_once(Fact.IMPORTED, file)
+            elif not file.startswith(self._python):
+                self._reads(file)
+
+    def _reads(self, text: str, who: str = "it", is_strict: bool = False) -> None:
+        """``who`` opens the real file. Unless it ``is_strict``, it may simply fail if there is none."""
+        overlay = self._overlay
+        seen = overlay.visible(path := overlay.locate(text, True))
+        is_other = seen != path and os.path.realpath(text) != seen
+        if is_other and (os.path.lexists(path) or (is_strict and os.path.lexists(seen))):
+            overlay.refuse(
+                f"{who} reads {overlay.shown(path)} in a way that misses what this run has written there. Use Python's "
+                "own functions for that file, or a temporary file"
+            )
+        if os.path.isfile(seen):
+            overlay.note(Fact.READ, path, seen)
+
+    def _changes(self, *paths: Any) -> None:
+        for text in filter(None, map(text_of, paths)):
+            is_cache = "__pycache__" in text
+            if is_redirecting() and not is_cache:
+                continue
+            with unredirected():
+                if not is_cache:
+                    self._writes(text, "it")
+                elif os.path.isabs(text) and not self._overlay.is_writable(os.path.realpath(text)):
+                    raise PermissionError(errno.EACCES, "a run keeps no compiled modules", text)  # Python goes on
+
+    def _writes(self, text: str, who: str) -> None:
+        overlay = self._overlay
+        is_device = text.startswith("/dev/") or os.path.normcase(text) == os.devnull
+        if not (is_device or overlay.is_writable(path := os.path.realpath(text))):
+            overlay.refuse(
+                f"{who} would change {overlay.shown(path)}, which cannot be redirected to the run's folder. Use open, "
+                "os or shutil for that file, or leave that out"
+            )
+
+    def _starts(self, command: Any, folder: Any) -> None:
+        with unredirected():
+            line = text_of(command)
+            for words, outputs in _commands(line) if line is not None else _unwrapped(list(map(os.fsdecode, command))):
+                self._check_program(words, outputs, text_of(folder) or "")
+
+    def _check_program(self, words: list[str], outputs: list[str], folder: str) -> None:
+        name = _name(words[0]) if words else "the shell"
+        operands = [word for word in words[1:] if not word.startswith("-")]
+        if (name == "git" and "push" in operands) or (name in UPLOAD and operands and REMOTE.match(operands[-1])):
+            self._overlay.refuse(f"{name} would publish what a simulated run has made. Leave that call out")
+        changed = operands if name in CHANGE_ALL else operands[-1:] if name in CHANGE_LAST else []
+        for word in (*outputs, *changed):
+            path = os.path.join(folder, os.path.expanduser(os.path.expandvars(word)))
+            if not (name == "mkdir" and os.path.isdir(path)):
+                self._writes(path, name)
+        for word in () if COVERED.fullmatch(name) else operands:
+            if ("." in word or os.sep in word) and "\0" not in word:  # and not the ``log`` of ``git log``
+                self._reads(os.path.join(folder, word), name, is_strict=True)
+
+
+Command = tuple[list[str], list[str]]
+"""The words of a command, and the files to which a shell sends its output."""
+
+
+def _name(program: str) -> str:
+    return os.path.basename(program).lower().removesuffix(".exe")
+
+
+def _unwrapped(words: Sequence[str]) -> Iterator[Command]:
+    """The command, or those that it gives to a shell."""
+    if len(words) > 2 and _name(words[0]) in SHELLS and words[1] in ("-c", "/c"):
+        yield from _commands(words[2] if words[1] == "-c" else " ".join(words[2:]).strip('"'))
+    else:
+        yield list(words), []
+
+
+def _commands(line: str) -> Iterator[Command]:
+    """The commands in a ``line`` for a shell, as far as they can be told without running it."""
+    lexer = shlex.shlex(line, posix=True, punctuation_chars=True)
+    lexer.whitespace_split, lexer.escape = True, "" if sys.platform == "win32" else lexer.escape
+    try:
+        tokens = iter([*lexer, ";"])
+    except ValueError:  # the shell will reject it too
+        return
+    words, outputs = list[str](), list[str]()
+    for token in tokens:
+        if token.strip("<>&|();") or not token:
+            words.append(token)
+        elif ">" in token:
+            words = words[:-1] if words and words[-1] in ("1", "2") else words
+            target = next(tokens)
+            outputs += [] if token.endswith("&") or target in ("(", ";") else [target]
+        elif token != "<":
+            yield [], outputs
+            if words[:1] == ["cd"]:  # what follows means other files
+                return
+            yield from _unwrapped(words)
+            words, outputs = [], []
