@@ -3,6 +3,7 @@
 import gc
 import gzip
 import math
+import multiprocessing
 import os
 import re
 import signal
@@ -38,6 +39,9 @@ os.environ.pop("KUBERNETES_SERVICE_HOST", None)  # in a pod, stopped workers wou
 os.environ["OFFBEAT_ALLOW_CPU"] = "1"  # on a machine with a GPU, each run would have a warning
 os.environ["OFFBEAT_USE_ALL"] = "1"  # as `_all_workers` does, for other processes
 os.environ["HF_HUB_DISABLE_TELEMETRY"] = "1"  # TRL would report each trainer, from a thread that outlives the test
+
+if "forkserver" in multiprocessing.get_all_start_methods():  # else each process of a loader would import torch
+    multiprocessing.set_forkserver_preload(["offbeat.replica.replica"])
 
 settings.register_profile("seeded", derandomize=True, database=None, deadline=None)
 settings.register_profile("fresh", derandomize=False, deadline=None)  # `make test-all` has --hypothesis-profile fresh

@@ -153,7 +153,7 @@ FIELDS = {
     "offbeat comparison 2": {
         "": "format kind task methods workers seeds gradients warmup speed network faults alone parameters provenance "
         "versions cells",
-        "cell": "label workers seed gain figures failure message curve warnings trace",
+        "cell": "key seconds figures failure message curve warnings trace",
     },
     "offbeat snapshot 3": {
         "": "method default problem layout parameters whole dtype shard description seed buffers seconds incarnation "

@@ -189,7 +189,7 @@ def test_a_script_is_simulated_with_a_method_of_the_users_and_repeats_itself(tmp
 @pytest.mark.parametrize(
     ("line", "status", "message"),
     [
-        ("simulate plain.py", 2, "plain.py has not created a replica"),
+        ("simulate plain.py", 2, "plain.py has taken no step of an optimizer"),
         ("simulate train.py fail", 3, "train.py has failed with status 1 after 30 steps"),
         ("simulate --memory 0.01 train.py", 2, "train.py is refused: 8 workers need about"),
         ("compare train.py fail", 3, "after 30 steps: AssertionError: the disk is on fire"),

@@ -9,8 +9,8 @@ import pytest
 import torch
 
 import offbeat as ob
+from offbeat._base.porting import has_port
 from offbeat.cli import main
-from offbeat.unchanged.ports import has_port
 
 START = """
 import os, torch
@@ -100,7 +100,8 @@ def test_a_program_needs_no_flag_and_one_worker_has_its_lone_weights(library, ca
     alone = subprocess.run([sys.executable, *launcher, "train.py"], capture_output=True, text=True, check=True)
     assert main(["simulate", "--method", "all-reduce", "--workers", "1", "--out", "run", "train.py"]) == 0
     assert torch.equal(weights_in(capfd.readouterr().out), weights_in(alone.stdout))
-    assert len(ob.Trace.read("run/trace.jsonl")) == 16
+    trace = ob.Trace.read("run/trace.jsonl")
+    assert (len(trace), trace.header["unchanged"]) == (16, True)
 
 
 def test_a_script_with_several_ranks_of_its_own_is_refused(capfd):

@@ -192,7 +192,6 @@ def test_one_worker_has_the_weights_of_the_script_alone(script, method, tmp_path
     alone = script(Unported)
     with intercepted(run := Simulated(tmp_path, method)):
         assert torch.equal(script(Unported), alone)
-    assert run.trace.header["unchanged"]
     assert run.status.steps in (16, 32, 48)
     assert 0 < run.status.loss < 1
 

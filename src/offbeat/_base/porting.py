@@ -1,7 +1,11 @@
-"""What to change in a script that was written for lockstep, and the errors by which such a script shows."""
+"""Whether a script is ported, what to change in one that was written for lockstep, and the errors by which that shows."""
 
+import contextlib
 import re
+import sys
+import sysconfig
 from collections.abc import Callable, Iterable
+from pathlib import Path
 
 FROM_DDP = (
     "To port a DDP script, remove init_process_group, mp.spawn, DistributedDataParallel, SyncBatchNorm, "
@@ -23,6 +27,7 @@ ADVICE = {
 }
 """By a pattern for the line of an error. A script may fail so before it has imported offbeat."""
 
+PORT = re.compile(rb"\bReplica\(|^[ \t]*(from|import)[ \t]+offbeat\.integrations", re.MULTILINE)
 before_replica: list[Callable[[], None]] = []
 """What is called when this process begins to make a replica, and so turns out to be ported."""
 
@@ -30,3 +35,22 @@ before_replica: list[Callable[[], None]] = []
 def advice(lines: Iterable[str]) -> list[str]:
     """What to tell the user below these last ``lines`` of a script's output: one line, or none."""
     return [text for line in lines for pattern, text in ADVICE.items() if re.search(pattern, line)][-1:]
+
+
+def has_port(file: str | Path) -> bool:
+    """Whether the source in ``file`` makes a replica, or imports an integration."""
+    with contextlib.suppress(OSError):
+        source = Path(file).read_bytes()
+        return b"offbeat" in source and PORT.search(source) is not None
+    return False
+
+
+def is_ported() -> bool:
+    """Whether this process's script `has_port`, or one of the user's modules that it has imported so far.
+
+    One that is ported may step an optimizer before it makes its replica, as to pretrain.
+    """
+    libraries = *(sysconfig.get_path(name) for name in ("stdlib", "purelib", "platlib")), str(Path(__file__).parents[1])
+    files = {name: getattr(module, "__dict__", {}).get("__file__") for name, module in list(sys.modules.items())}
+    own = (file for name, file in files.items() if file and (name == "__main__" or not file.startswith(libraries)))
+    return any(map(has_port, own))

@@ -49,7 +49,7 @@ from .flags import (
 from .grids import run_with_progress
 from .on_ray import executor
 from .quoting import for_sh
-from .simulate_script import CURE, NO_REPLICA_YET, PATIENCE, has_entries, identity_of, program_of
+from .simulate_script import CURE, has_entries, identity_of, program_of
 
 SCRIPT_GRID: dict[str, Any] = {
     "methods": ("auto", "dana-zero", "gem", "slowmo", "pull-gossip", "all-reduce"),
@@ -323,7 +323,7 @@ def _run_script(cells: ScriptCells, jobs: int, keep: Keep) -> None:
     total, name = len(cells.comparison.keys), cells.programs[ALONE].name
     if count := len(cells.comparison.missing):
         err.print(f"offbeat: {shown(name)} will run {count} time{'s' * (count > 1)}")
-    began = last_line = time.perf_counter()
+    last_line = time.perf_counter()
 
     def on_cell(cell: Cell) -> None:
         nonlocal last_line
@@ -334,10 +334,7 @@ def _run_script(cells: ScriptCells, jobs: int, keep: Keep) -> None:
         nonlocal last_line
         if (now := time.perf_counter()) >= last_line + LINE_EVERY:
             last_line = now
-            if status is None and cells.comparison.score is None and now > began + PATIENCE:
-                err.print(NO_REPLICA_YET.format(shown(name)))
-            else:
-                err.print(f"{shown(key)}: {'waiting for its replica' if status is None else status}")
+            err.print(f"{shown(key)}: {'before its first step' if status is None else status}")
 
     cells.run(jobs, on_cell, on_wait)
 

@@ -19,12 +19,6 @@ from .program import import_variables, script_variables, worker_command
 CURE = "name another folder with --out"
 MOST_NAMED = 5
 """Files in one message."""
-PATIENCE = 60.0
-"""Seconds after which the terminal says that a script has no replica yet."""
-NO_REPLICA_YET = (
-    "offbeat: {} has not created a replica yet, so nothing is simulated so far. If it is training a Hugging Face Trainer, "
-    "stop it and add --trainer"
-)
 
 
 def program_of(script: Sequence[str], is_trainer: bool, imports: Sequence[str], memory: float | None) -> UserProgram:
@@ -53,8 +47,6 @@ def simulate_script(
     try:
         with contextlib.suppress(ImportError):  # meanwhile, for the page
             importlib.import_module("..report", __package__)
-        if process.child.wait(PATIENCE) is None and process.status is None:
-            err.print(NO_REPLICA_YET.format(shown(program.name)))
         process.child.wait()
     except KeyboardInterrupt:
         is_interrupted = True

@@ -30,10 +30,7 @@ that was asked to stop, whatever its exit status."""
 FULL = 1 << 16
 """Free bytes below which a disk counts as full."""
 NATIVE_CODE = "If native code or another program opens that file, give it a temporary one: see docs/guide/run-files.md"
-NO_REPLICA = (
-    "{} has not created a replica, so there is nothing to simulate. For a Hugging Face Trainer, add --trainer before it. "
-    "For a loop of your own, accelerate or Lightning, see docs/recipes/index.md"
-)
+NO_STEP = "{} has taken no step of an optimizer, so there is nothing to simulate: see docs/guide/compare.md"
 
 
 @dataclass(frozen=True)
@@ -151,7 +148,7 @@ class ScriptProcess:
         if code and refusal:
             return REFUSED, f"{name} is refused: {refusal}"
         if code:
-            when = "before it has created a replica" if status is None else f"after {status.steps:,} steps"
+            when = "before its first step" if status is None else f"after {status.steps:,} steps"
             if code == -KILLED:
                 return CRASHED, f"{name} was killed {when}, perhaps for lack of memory: try fewer workers"
             if shutil.disk_usage(self.folder).free < FULL:  # then it could not even write its error
@@ -160,7 +157,7 @@ class ScriptProcess:
             cure = f". {NATIVE_CODE}" if self.files.explains(error) else ""
             return CRASHED, f"{name} has failed with status {code} {when}: {error}{cure}"
         if status is None:
-            return REFUSED, NO_REPLICA.format(name)
+            return REFUSED, NO_STEP.format(name)
         if not len(trace):
             why = (
                 "has taken no step" if status.has_ended else "has ended without leaving its run: call replica.finish()"

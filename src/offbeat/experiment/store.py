@@ -27,7 +27,7 @@ def write(folder: Path, header: dict[str, Any], cells: Sequence[Cell], new: Sequ
             (folder / file).parent.mkdir(parents=True, exist_ok=True)
             cell.trace.write(folder / file)
         results = {name: getattr(cell, name) for name in ("figures", "failure", "message", "curve", "warnings")}
-        entries.append({**cell.key._asdict(), **results, "trace": file})
+        entries.append({"key": cell.key._asdict(), "seconds": cell.figures.get("seconds"), **results, "trace": file})
     replace_text(folder / FILE, dumps({"format": formats.COMPARISON, **header, "cells": entries}, indent=1))
 
 
@@ -40,7 +40,7 @@ def content_of(folder: Path) -> dict[str, Any]:
 
 def cell_of(entry: dict[str, Any], folder: Path) -> Cell:
     """The cell of an ``entry`` of the file in ``folder``, with as much of its trace as can be read."""
-    key, file = Key(*(entry[name] for name in Key._fields)), entry["trace"]
+    key, file = Key(**entry["key"]), entry["trace"]
     if (path := PureWindowsPath(file)).anchor or ".." in path.parts:  # that class knows the separators of all systems
         raise ValueError(f"the trace {file} is outside of its folder")
     results = numbers(entry["figures"]), entry["failure"], entry["message"], salvaged(folder / file)

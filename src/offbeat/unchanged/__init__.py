@@ -6,7 +6,6 @@ step of its optimizer has to become that of a `Replica`, which is made at the fi
 | module | job |
 |---|---|
 | `hooks` | prepares a process as the script imports its libraries |
-| `ports` | tells whether a script makes a replica of its own |
 | `interception` | leads the calls of optimizers, scalers and ``backward`` to offbeat |
 | `models` | finds the model that an optimizer trains |
 | `training` | turns these calls into the steps of a replica |

@@ -11,9 +11,9 @@ from typing import Any
 from wrapt import register_post_import_hook
 
 from .._base import porting
+from .._base.porting import is_ported
 from ..compat import patches
 from . import only_rank
-from .ports import is_ported
 
 UNPORTED = (
     "the script steps its optimizer, and has made no Replica, so each worker would train a model of its own. Port it as "

@@ -19,7 +19,6 @@ from torch.optim import Optimizer
 
 from .._base import porting
 from ..compat import patches
-from . import ports
 
 if TYPE_CHECKING:
     from ..runtime.rendezvous import Rendezvous
@@ -37,7 +36,7 @@ class Interception:
     It closes itself if the script turns out to be ported: if it makes a replica, or ``is_ported`` says so at its first step.
     """
 
-    def __init__(self, is_ported: Callable[[], bool] = ports.is_ported, rendezvous: Rendezvous | None = None) -> None:
+    def __init__(self, is_ported: Callable[[], bool] = porting.is_ported, rendezvous: Rendezvous | None = None) -> None:
         self._is_ported, self._rendezvous = functools.cache(is_ported), rendezvous
         self._modules = weakref.WeakValueDictionary[int, nn.Module]()  # by id, like the next
         self._optimizers = weakref.WeakValueDictionary[int, Optimizer]()

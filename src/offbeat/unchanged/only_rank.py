@@ -38,7 +38,7 @@ class _WithRank(os._Environ[str]):
             self[name] = value
         return self[name]
 
-    def pop(self, name: str, *default: Any) -> Any:  # type: ignore[override]
+    def pop(self, name: str, *default: Any) -> Any:
         return default[0] if default and name not in self else super().pop(name)
 
 
@@ -48,7 +48,7 @@ def provide_variables() -> None:
 
 def _join_alone(_: str, own: Callable[..., None]) -> Callable[..., None]:
     """``init_process_group`` for a group that needs no port, so that several simulations can run at once."""
-    import torch.distributed as dist  # the variables are needed before the script imports torch
+    from torch._C._distributed_c10d import HashStore  # the variables are needed before the script imports torch
 
     @functools.wraps(own)
     def init_process_group(*args: Any, **options: Any) -> None:
@@ -57,7 +57,7 @@ def _join_alone(_: str, own: Callable[..., None]) -> Callable[..., None]:
             raise ValueError(SEVERAL.format(size))
         for name, value in VARIABLES.items():
             os.environ.setdefault(name, value)
-        own(**given | {"init_method": None, "store": dist.HashStore(), "rank": 0, "world_size": 1})
+        own(**given | {"init_method": None, "store": HashStore(), "rank": 0, "world_size": 1})
 
     return init_process_group
 

@@ -35,7 +35,7 @@ class _ScriptReplica(Replica):
         given = optimizers[0] if len(optimizers) == 1 else optimizers
         super().__init__(model, optimizer=given, rendezvous=rendezvous, keep_gradients=True)
         self._stepper.trusts_gradients, self._parameter_guard = True, None
-        self.workers_driver = cast(SimulatedWorkers, self.worker)
+        self.driver = cast(SimulatedWorkers, self.worker)
 
     @property
     def takes_own_steps(self) -> bool:
@@ -80,7 +80,7 @@ class UnchangedTraining:
         self._has_overflowed = False
         self.loss: Tensor | None = None
         """The sum of the losses in this step of the run."""
-        if not self._replica.workers_driver.note_unchanged():
+        if self._replica.driver.has_limit:
             raise ValueError(ENDLESS)
 
     def add_loss(self, loss: Tensor) -> None:
@@ -176,7 +176,7 @@ class UnchangedTraining:
         member.param_groups = optimizer.param_groups
         if member.state is not optimizer.state:  # it is new, or has loaded a state
             member.state = optimizer.state
-            self._replica.workers_driver.renew(member)
+            self._replica.driver.renew(member)
         return member
 
 

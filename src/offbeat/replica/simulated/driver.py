@@ -13,6 +13,7 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from ..._base.log import WORKER
+from ..._base.porting import is_ported
 from ..._base.throughput import tuning_header
 from ...auto.choice import Automatic
 from ...core.clocked import ClockedMethod
@@ -107,6 +108,7 @@ class SimulatedWorkers(Standalone):
         self._simulation = DrivenSimulation(method, binding, x, shapes, self._cluster, order.seed)
         self._record.trace = trace = self._simulation.trace
         trace.header |= {"script": order.script} | tuning_header(order.gain, bool(order.adapts))
+        trace.header |= {} if is_ported() else {"unchanged": True}
         if binding.rule is not None or binding.served is not None:
             trace.header["optimizer"] = self._hello["optimizer_name"]
         if binding.rule is not None and (rule := local_rule(method)) is not None:
@@ -229,10 +231,10 @@ class SimulatedWorkers(Standalone):
 
     # what the script tells
 
-    def note_unchanged(self) -> bool:
-        """Record that the script is not ported. Returns False if the command has asked for what only a port can do."""
-        self._record.trace.header["unchanged"] = True
-        return self._order.gradients is None
+    @property
+    def has_limit(self) -> bool:
+        """Whether the command has said after how many gradients the script's loops end."""
+        return self._order.gradients is not None
 
     def renew(self, optimizer: Optimizer) -> None:
         """Let all workers go on from the state that the script has given one of its optimizers."""

@@ -37,7 +37,7 @@ class EvaluationWatch:
         self._passes, self._sync = passes, passes.model
         self._ids = {id(p) for p in self._sync.flat.tensors}
         self._is_ours = WeakIdKeyDictionary()  # by module: whether it has any of the run's parameters
-        self._trains_in_eval = WeakIdKeyDictionary()  # the modules that were in evaluation mode when they last stepped
+        self._trains_in_eval: Any = WeakIdKeyDictionary()  # by module: whether its last step was in evaluation mode
         self._called: dict[int, nn.Module] = {}  # with gradients, since the last step
         self._thread = threading.get_ident()
         self._is_busy = False  # inside of the model, of a step, or of this object

@@ -4,6 +4,7 @@ from collections.abc import Sequence
 
 import torch
 from torch import Tensor, nn
+from torch.autograd.grad_mode import _unsafe_preserve_version_counter
 
 from ...model.parameters import Parameters, same_numbers
 
@@ -19,7 +20,7 @@ class SwappedParameters(Parameters):
     """`Parameters` whose writes autograd does not count. An evaluation may come between a forward and a backward pass."""
 
     def write(self, x: Tensor) -> None:
-        with torch.autograd._unsafe_preserve_version_counter(tuple(self.tensors)):
+        with _unsafe_preserve_version_counter(tuple(self.tensors)):
             self._write(x)
 
     def _write(self, x: Tensor) -> None:

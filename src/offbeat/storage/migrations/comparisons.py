@@ -12,8 +12,11 @@ OF_SCRIPTS = "offbeat script comparison 1"
 
 
 def upgrade_1(content: Content) -> Content:
-    """Format 2 is also that of scripts. So it names its ``kind``, and a cell has a gain, a curve and warnings."""
-    cells = [{"gain": 1.0, "curve": [], "warnings": [], **cell} for cell in content["cells"]]
+    """Format 2 is also that of scripts. So it names its ``kind``, and a cell has a key with a gain, a curve and warnings."""
+    keys = [{name: cell[name] for name in ("label", "workers", "seed")} | {"gain": 1.0} for cell in content["cells"]]
+    cells = [
+        {"key": key, "curve": [], "warnings": [], **cell} for key, cell in zip(keys, content["cells"], strict=True)
+    ]
     return content | {"kind": "task", "cells": cells}
 
 
@@ -68,4 +71,4 @@ def _script_cell(cell: Content) -> Content:
     figures = {"seconds": cell["seconds"], "lone_step": cell["lone_step"]}
     figures |= {"score": cell["curve"][-1][1]} if cell["curve"] else {}
     kept = {name: cell[name] for name in ("failure", "message", "curve", "warnings")}
-    return {**cell["key"], "figures": figures, "trace": f"{cell['folder']}/trace.jsonl", **kept}
+    return {"key": cell["key"], "figures": figures, "trace": f"{cell['folder']}/trace.jsonl", **kept}
