@@ -379,3 +379,8 @@ def test_an_edit_during_a_comparison_stops_it(capfd, monkeypatch):
     assert main(["compare", "--methods", "slowmo", "--out", "result", "train.py"]) == 2
     assert "settings.py has changed during the comparison" in said(capfd)
     assert [cell.key.label for cell in ScriptComparison.read(Path("result")).cells] == ["alone"]
+
+
+@pytest.mark.parametrize("switch", ["--adapt", "--no-adapt", "--keeps-best", "--resume"])
+def test_the_script_may_follow_any_switch(switch):
+    assert parse(Compare, "compare", [switch, "train.py", "--epochs", "3"]).script == ("train.py", "--epochs", "3")

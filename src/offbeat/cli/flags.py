@@ -104,7 +104,7 @@ def _script(command: Any, argv: Sequence[str]) -> tuple[Sequence[str], Sequence[
     ``--trainer`` one that the user has yet to install.
     """
     parts: tuple[Any, ...] = (command, *all_methods(), *TASKS.values())
-    switches = {f.name.replace("_", "-") for part in parts for f in fields(part) if f.type in (bool, "bool")}
+    switches = {f.name.replace("_", "-") for part in parts for f in fields(part) if isinstance(f.default, bool)}
     before = flag = ""
     for i, word in enumerate(argv):
         if word == "--":

@@ -68,7 +68,7 @@ def upgraded(content: Content, what: str) -> Content:
 
 
 def _script_cell(cell: Content) -> Content:
-    figures = {"seconds": cell["seconds"], "lone_step": cell["lone_step"]}
+    figures = {"seconds": cell["seconds"]}
     figures |= {"score": cell["curve"][-1][1]} if cell["curve"] else {}
     kept = {name: cell[name] for name in ("failure", "message", "curve", "warnings")}
     return {"key": cell["key"], "figures": figures, "trace": f"{cell['folder']}/trace.jsonl", **kept}
