@@ -1,6 +1,7 @@
 """What the parts of a replica do when its worker leaves. `exit` decides when that is."""
 
 from dataclasses import dataclass
+from typing import TYPE_CHECKING
 
 from ..core.memory import is_out_of_memory
 from ..kernels.devices import are_single_threaded
@@ -12,10 +13,12 @@ from .exit import Duties
 from .intervals import Intervals
 from .kept import KeptObjects
 from .model_sync import ModelSync
-from .simulated.evaluations import EvaluationWatch
 from .stepper import Stepper
 from .weights_state import Contents
 from .worker_files import WorkerFiles
+
+if TYPE_CHECKING:
+    from .simulated.evaluations import EvaluationWatch
 
 FULL_DEVICE = (
     "its GPU has run out of memory while it had the copies of the model that shared steps need. When it is restarted or "

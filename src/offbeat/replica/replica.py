@@ -69,7 +69,6 @@ from .process_group import GroupGuard, has_process_group, refuse_ranks
 from .result import Result
 from .script_state import ScheduleState
 from .shared_script import SharedScript
-from .simulated.evaluations import EvaluationWatch
 from .stepper import Closure, Loss, Stepper
 from .worker_files import WorkerFiles
 
@@ -243,7 +242,11 @@ class Replica(Optimizer):
         if self._files is not None and self._files.has_had_full_device:
             sharing.spare_device("its last process has run out of memory")
         self._stepper = stepper = Stepper(passes, self._sync, self._rates, watchdog, restored, sharing.figures)
-        self._evaluations = EvaluationWatch(passes) if worker.is_simulated else None
+        self._evaluations = None
+        if worker.is_simulated:
+            from .simulated.evaluations import EvaluationWatch
+
+            self._evaluations = EvaluationWatch(passes)
         parts = self._kept, self._intervals, self._files, checkpoints, sharing, self._evaluations
         guard.take_on(Departure(self._sync, passes, stepper, *parts))
 
