@@ -14,6 +14,7 @@ import ctypes
 import gc
 import importlib
 import marshal
+import multiprocessing
 import os
 import runpy
 import selectors
@@ -177,6 +178,7 @@ def prepare_child(
     os.environ.clear()
     os.environ.update(environment)
     os.chdir(directory)
+    multiprocessing.process.ORIGINAL_DIR = directory  # where a loader's processes look for the script
     sys.executable = argv[0]
     sys.path[:0] = filter(None, environment.get("PYTHONPATH", "").split(os.pathsep))  # as Python does when it starts
     program = [word for word in argv[1:] if word not in ("-u", "-m", "offbeat")][:1]

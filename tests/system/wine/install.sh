@@ -22,9 +22,11 @@ MAMBA_ROOT_PREFIX="$folder/mamba" micromamba create --yes --quiet --prefix "$fol
     --override-channels --channel conda-forge "python=$version" vc14_runtime
 # micromamba puts pure packages where Linux has them, and Wine would find that lib before Lib.
 rm -rf "$folder/mamba" "$folder/home/lib" "$folder/home/bin"
+# Wine 8 aborts in this module, and `platform` can do without it.
+rm "$folder/home/DLLs/_wmi.pyd"
 
 packages="$folder/home/Lib/site-packages"
-uv pip install --quiet --native-tls --no-cache --python-version "$version" --python-platform x86_64-pc-windows-msvc \
+uv pip install --quiet --system-certs --no-cache --python-version "$version" --python-platform x86_64-pc-windows-msvc \
     --only-binary :all: --target "$packages" --constraint constraints.txt --requirements pyproject.toml \
     scikit-learn matplotlib pytest pytest-xdist hypothesis greenlet simpy
 # The library of safetensors needs a DLL that Wine 8 lacks, so its tests skip.
