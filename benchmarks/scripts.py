@@ -68,7 +68,9 @@ def measure(
 
 
 def run() -> list[Row]:
-    return measure([str(EXAMPLES / "lora.py")], 16, METHODS[:1], 1, is_trainer=True)
+    """Neither example is ported."""
+    rows = measure([str(EXAMPLES / "mnist_plain.py"), "--epochs", "4"], 8, METHODS, 1)
+    return rows + measure([str(EXAMPLES / "lora.py")], 16, METHODS[:1], 1)
 
 
 def main(argv: Sequence[str] | None = None) -> None:
@@ -79,7 +81,7 @@ def main(argv: Sequence[str] | None = None) -> None:
     parser.add_argument("--workers", type=int, default=32, help="default: %(default)s")
     parser.add_argument("--repeats", type=int, default=3, help="default: %(default)s")
     parser.add_argument("--trainer", action="store_true", help="as for offbeat simulate")
-    parser.add_argument("script", nargs=argparse.REMAINDER, help="with its arguments; default: examples/lora.py")
+    parser.add_argument("script", nargs=argparse.REMAINDER, help="with its arguments; default: two of the examples")
     args = parser.parse_args(argv)
     rows = partial(measure, args.script, args.workers, args.method or METHODS, args.repeats, args.trainer)
     report("scripts", __doc__, rows if args.script else run, not args.script)

@@ -57,7 +57,7 @@ def test_two_pcs_fine_tune_a_pretrained_model_and_the_result_loads(processes, mo
 
 def test_the_comparison_prints_what_the_readme_shows(processes):
     def rows(text):
-        found = re.findall(r"(?m)^([a-z-]+) +(\d+) +([\d.]+) +(\d+)$", text)
+        found = re.findall(r"(?m)^([a-z-]+) +(\d+) +([\d.]+) +(\d+) ", text)
         return {(method, workers, seconds): float(score) for method, workers, score, seconds in found}
 
     readme = (ROOT / "README.md").read_text("utf-8")
