@@ -52,8 +52,8 @@ TEST_TIMEOUT = 400.0
 
 
 def guarded(script: str) -> str:
-    """``script`` as one that the processes of a loader can import."""
-    return f'if __name__ == "__main__":\n{textwrap.indent(script, "    ")}'
+    """``script`` as one that the processes of a loader can import. They are forked from a process that has torch."""
+    return f'import torch\nif __name__ == "__main__":\n{textwrap.indent(script, "    ")}'
 
 
 def wait_until(condition: Callable[[], Any], awaited: str, seconds: float = 120.0) -> Any:

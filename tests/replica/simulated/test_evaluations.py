@@ -9,6 +9,7 @@ from torch import nn
 from torch.utils.checkpoint import checkpoint
 
 import offbeat as ob
+from offbeat.replica.simulated import evaluations
 from tests.support.simulated import Simulated
 
 pytestmark = pytest.mark.quick
@@ -169,6 +170,8 @@ def test_weights_that_the_script_has_set_are_those_that_it_evaluates(method, tmp
 
 
 def test_a_script_that_has_left_has_the_runs_model_and_torch_is_as_it_was(tmp_path):
+    for watch in list(evaluations._watches):  # of other tests
+        watch.close()
     call = nn.Module.__call__
     model, replica = begin(tmp_path, "easgd")
     with replica:

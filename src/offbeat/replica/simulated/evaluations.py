@@ -28,6 +28,7 @@ from ..data.passes import Passes
 
 _watches: weakref.WeakSet[EvaluationWatch] = weakref.WeakSet()
 _replaced: list[patches.Replaced] = []
+_patching = threading.Lock()  # another thread closes the watch of a replica that was dropped
 
 
 class EvaluationWatch:
@@ -46,14 +47,16 @@ class EvaluationWatch:
         self._showing = 0  # the `ModelSync.showings` after this object has last loaded the run's model
         self._is_thorough = False  # of that showing: see `_show`
         self._seen_at: dict[str, tuple[int, bool]] = {}  # by kind of call: its last step, and whether it is a habit
-        _watches.add(self)
-        if not _replaced:
-            _replaced.extend(each for patch in patches.EVALUATIONS for each in patches.replace(patch, _watched))
+        with _patching:
+            _watches.add(self)
+            if not _replaced:
+                _replaced.extend(each for patch in patches.EVALUATIONS for each in patches.replace(patch, _watched))
 
     def close(self) -> None:
-        _watches.discard(self)
-        while _replaced and not _watches:
-            _replaced.pop().undo()
+        with _patching:
+            _watches.discard(self)
+            while _replaced and not _watches:
+                _replaced.pop().undo()
 
     def expect(self) -> None:
         """Record that the script has been told of a step at which it evaluates, as by `Replica.every`."""
