@@ -4,7 +4,6 @@ import copy
 import gc
 import logging
 import math
-import re
 from functools import partial
 
 import pytest
@@ -299,7 +298,7 @@ def test_an_optimizer_is_refused_as_in_a_real_run(tmp_path, name, make):
         ob.Replica(model := net(), method_of(name), optimizer=make(model.parameters()))
     with pytest.raises(ValueError, match=r"DanaZero|RMSprop") as simulated:
         Script(Simulated(tmp_path, name, 4), make)
-    assert re.fullmatch(rf"dana-zero cannot take (SGD|RMSprop): {re.escape(str(real.value))}", str(simulated.value))
+    assert str(simulated.value) == str(real.value)
 
 
 def test_a_second_training_is_refused(tmp_path):
