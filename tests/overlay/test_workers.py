@@ -301,6 +301,16 @@ def test_errors_and_replaced_functions_are_as_usual(run, worker):
         assert type("Holder", (), {"stat": os.stat})().stat("copy").st_size == 3
 
 
+def test_a_copy_by_another_worker_does_not_replace_a_file(run):
+    """On Windows, ``copy2`` opens no file."""
+    for name in "best", "last":
+        Path(name).write_text(name)
+    with run(1):
+        shutil.copy2("last", "best")
+        assert text("best") == "last"
+    assert text("best") == "best"
+
+
 def test_a_plain_overlay_changes_no_file_of_the_user(run, tmp_path):
     Path("old").write_text("old")
     with through(Overlay(tmp_path / "own")):

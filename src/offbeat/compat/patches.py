@@ -107,6 +107,7 @@ FILES = (
     Patch("os", tuple(OS_CALLS.split()), PYTHON, OWN_FILES),
     Patch("os.path", ("exists", "isfile"), PYTHON, OWN_FILES),
     Patch("shutil", ("rmtree",), PYTHON, OWN_FILES),
+    Patch("_winapi", ("CopyFile2",), PYTHON, OWN_FILES),
     Patch("tempfile", ("mkdtemp",), PYTHON, OWN_FILES),
     Patch("tarfile", ("bltn_open",), PYTHON, OWN_FILES),
     Patch("bz2", ("_builtin_open",), PYTHON, OWN_FILES),
@@ -138,10 +139,7 @@ RUN_FILES = (
     Patch("torch.export", ("save", "load"), TORCH, INDEPENDENT),
     Patch("huggingface_hub.file_download", ("xet_get",), "2.9", INDEPENDENT, is_optional=True),
 )
-RUN_FILES_ON_WINDOWS = (
-    Patch("_winapi", ("CopyFile2",), PYTHON, INDEPENDENT),
-    Patch("glob:_StringGlobber", ("lexists",), PYTHON, INDEPENDENT),
-)
+RUN_FILES_ON_WINDOWS = (Patch("glob:_StringGlobber", ("lexists",), PYTHON, INDEPENDENT),)
 HUB_CALLS = "create_repo", "create_branch", "create_tag", "create_commit", "upload_file", "upload_folder"
 PUBLISHING = (
     Patch("http.client:HTTPConnection", ("putrequest",), PYTHON, UNPUBLISHED),

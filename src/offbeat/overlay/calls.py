@@ -102,6 +102,7 @@ class RedirectedCalls:
             "os.open": self._open_descriptor,
             "rmdir": partial(self._delete, "remove_folder"),
             "rmtree": self._remove_tree,
+            "CopyFile2": self._copy,
             "mkdir": self._make_folder,
             "mkdtemp": self._make_temporary_folder,
             "listdir": self._list,
@@ -164,6 +165,9 @@ class RedirectedCalls:
             return call(path)
         with self._writing(path, mode) as target:
             return call(target)
+
+    def _copy(self, original: Call, source: str, target: str, *args: Any, **options: Any) -> Any:
+        return self._write(1, "w", original, self._visible(source), target, *args, **options)
 
     def _open(self, original: Call, file: Any, mode: str = "r", *args: Any, **options: Any) -> Any:
         kind = next((letter for letter in "wax" if letter in mode), "r")

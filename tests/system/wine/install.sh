@@ -32,6 +32,17 @@ uv pip install --quiet --system-certs --no-cache --python-version "$version" --p
 # The library of safetensors needs a DLL that Wine 8 lacks, so its tests skip.
 rm -rf "$packages"/{bin,safetensors*,torch/include,torch/lib/*.lib}
 echo "Z:$PWD/src" > "$packages/offbeat.pth"
+echo "import wine_copy" > "$packages/wine_copy.pth"
+cat > "$packages/wine_copy.py" <<'END'
+"""Wine 8 lacks CopyFile2, by which shutil copies."""
+import _winapi, ctypes
+
+def CopyFile2(source, target, flags, progress=None):
+    if not ctypes.WinDLL("kernel32", use_last_error=True).CopyFileW(source, target, False):
+        raise ctypes.WinError(ctypes.get_last_error())
+
+_winapi.CopyFile2 = CopyFile2
+END
 
 cat > "$folder/python" <<'END'
 #!/usr/bin/env bash

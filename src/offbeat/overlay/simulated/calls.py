@@ -50,7 +50,6 @@ class RunCalls(RedirectedCalls):
             "symlink": self._symlink,
             "connect": self._connect,
             "xet_get": self._download,
-            "CopyFile2": self._copy,
         }
         return {name: partial(_by_path, int(name == "symlink"), handle) for name, handle in handlers.items()}
 
@@ -182,9 +181,6 @@ class RunCalls(RedirectedCalls):
     def _symlink(self, original: Call, *args: Any, **options: Any) -> None:
         self._write(1, "x", original, *args, **options)
         self.overlay.journal.add(Fact.RELINKED, "")
-
-    def _copy(self, original: Call, source: str, target: str, *args: Any, **options: Any) -> Any:
-        return self._write(1, "w", original, self._visible(source), target, *args, **options)
 
     def _download(self, original: Call, *, incomplete_path: Path, **options: Any) -> Any:
         with self._writing(incomplete_path, "c") as target:
