@@ -375,6 +375,7 @@ def python(run: RunFiles, text: str, **variables: str) -> subprocess.CompletedPr
     from offbeat.cli.program import script_variables
 
     Path("train.py").write_text(text)
+    run._before = run._before and run._survey()  # where that is needed, it has the script as the user's
     environment = os.environ | script_variables({}, False) | run.variables | {"PYTHONDONTWRITEBYTECODE": ""} | variables
     done = subprocess.run([sys.executable, "train.py"], env=environment, capture_output=True, text=True, check=False)
     run.close()

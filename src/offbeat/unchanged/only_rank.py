@@ -7,8 +7,10 @@ exist for a script that cannot do without them, and for all once it has made its
 import functools
 import inspect
 import os
+import tempfile
 from annotationlib import Format
 from collections.abc import Callable
+from pathlib import Path
 from typing import Any
 
 from ..compat import patches
@@ -48,7 +50,6 @@ def provide_variables() -> None:
 
 def _join_alone(_: str, own: Callable[..., None]) -> Callable[..., None]:
     """``init_process_group`` for a group that needs no port, so that several simulations can run at once."""
-    from torch._C._distributed_c10d import HashStore  # the variables are needed before the script imports torch
 
     @functools.wraps(own)
     def init_process_group(*args: Any, **options: Any) -> None:
@@ -57,7 +58,8 @@ def _join_alone(_: str, own: Callable[..., None]) -> Callable[..., None]:
             raise ValueError(SEVERAL.format(size))
         for name, value in VARIABLES.items():
             os.environ.setdefault(name, value)
-        own(**given | {"init_method": None, "store": HashStore(), "rank": 0, "world_size": 1})
+        meeting = Path(tempfile.mkdtemp(), "group").as_uri()  # the run's temporary files are deleted at its end
+        own(**given | {"init_method": meeting, "store": None, "rank": 0, "world_size": 1})
 
     return init_process_group
 

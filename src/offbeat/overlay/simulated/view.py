@@ -66,8 +66,8 @@ class RunOverlay(Overlay):
 
     def locate(self, text: str, follows: bool = False) -> str:
         self._follow_journal()
-        if sys.platform == "win32":
-            text = os.path.abspath(text)
+        if sys.platform == "win32":  # where ``..`` drops a part of the text, which must then be the user's path
+            text = os.path.abspath(text if os.path.isabs(text) else os.path.join(self._folder(os.getcwd(), 0), text))
         folder, name = os.path.split(text if os.path.isabs(text) else os.path.join(os.getcwd(), text))
         return self._entry(self._folder(folder, 0), name, follows, 0)
 
