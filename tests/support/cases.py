@@ -14,6 +14,7 @@ STABLE = (
     *("tracking", "watch", "cli/test_cli.py", "project/test_benchmarks.py", "project/test_size_benchmark.py"),
     *("replica/test_papers.py", "runtime/worker/test_ranks.py", "system/test_age.py", "system/test_counts.py"),
     *("system/test_disaster.py", "system/test_ledger.py", "system/test_peer_kills.py"),
+    *("shared_steps/test_speed.py", "system/test_habits.py"),
 )
 """The tests of what seldom changes. Of their cases beyond `make test`, each commit runs a share."""
 

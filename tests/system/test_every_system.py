@@ -51,7 +51,8 @@ def moved_rows(folder: Path) -> int:
 
 def test_ctrl_c_saves_every_step_and_the_run_resumes(gate: Gate, tmp_path: Path) -> None:
     """The model is large enough for the compiled kernels. On a busy machine, Python can take 10 s to exit."""
-    with Terminal([*LAUNCH, "--page", "0", "train.py", "20000", "0"], tmp_path, OFFBEAT_GRACE="60") as terminal:
+    variables = {"OFFBEAT_GRACE": "60", "OFFBEAT_USE_ALL": "1"}  # a worker that stood by would not take its five steps
+    with Terminal([*LAUNCH, "--page", "0", "train.py", "20000", "0"], tmp_path, **variables) as terminal:
         with urllib.request.urlopen(terminal.wait_for(r"the page is at (\S+)\s")[1], timeout=120) as page:
             assert b"offbeat" in page.read()
         terminal.wait_for(r"worker 0 is process")
