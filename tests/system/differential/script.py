@@ -71,7 +71,7 @@ def error(state: dict[str, Tensor], d: Draw) -> float:
 
 class Script:
     """One process of a worker. ``zero_is_a_gradient``: the plain loop follows the law of methods that exchange gradients,
-    for which one that overflows is 0. ``compute`` takes the time of a gradient."""
+    whose server takes one that overflows as 0. ``compute`` takes the time of a gradient."""
 
     def __init__(
         self, d: Draw, worker: int = 0, zero_is_a_gradient: bool = False, compute: Callable[[], None] = lambda: None
@@ -266,7 +266,8 @@ class Script:
     def _step_by_zero(self, backs_off: bool) -> None:
         for p in self.parameters:
             p.grad = None if p.grad is None else p.grad.zero_()
-        for optimizer in self.optimizers:
+        is_left_out = backs_off and KINDS[self.d.kind].steps == "mean"  # by all-reduce, as by the script alone
+        for optimizer in () if is_left_out else self.optimizers:
             optimizer.step()
         if backs_off:
             self.scaler.update(self.scaler.get_scale() / 4)

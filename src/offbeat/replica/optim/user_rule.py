@@ -115,9 +115,10 @@ class UserRule(Rule):
     def take_with(self, g: Tensor) -> None:
         """`take` with the gradient ``g`` [d], which the method has made, as all-reduce makes a mean."""
         cache = self.cache
+        hidden = {self.flat.tensors[k]: self.flat.tensors[k].grad for k in cache.absent}
         self.flat.put_gradient(g)
-        for k in cache.absent:
-            self.flat.tensors[k].grad = None
+        for p in hidden:
+            p.grad = None
         clips, cache.clips, cache.absent = cache.clips, {}, ()
         for clip in clips.values():
             clip()
@@ -126,6 +127,8 @@ class UserRule(Rule):
                 for p in (p for group in one.param_groups for p in group["params"] if p.grad is not None):
                     p.grad = p.grad.to_sparse(1)
         self.take()
+        for p, gradient in hidden.items() if self.flat.keeps_gradients else ():  # a CUDA graph keeps writing into them
+            p.grad = gradient
 
     def step(self, state: UserRuleState, x: Tensor, g: Tensor) -> tuple[UserRuleState, Tensor]:
         cache, flat = self.cache, self.flat
