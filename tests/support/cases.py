@@ -14,9 +14,11 @@ STABLE = (
     *("tracking", "watch", "cli/test_cli.py", "project/test_benchmarks.py", "project/test_size_benchmark.py"),
     *("replica/test_papers.py", "runtime/worker/test_ranks.py", "system/test_age.py", "system/test_counts.py"),
     *("system/test_disaster.py", "system/test_ledger.py", "system/test_peer_kills.py"),
-    *("shared_steps/test_speed.py", "system/test_habits.py"),
+    *("shared_steps/test_speed.py", "shared_steps/test_findings.py", "shared_steps/test_inputs.py"),
+    *("shared_steps/test_ahead.py", "shared_steps/test_audits.py", "replica/test_checkpoints.py"),
+    *("system/test_habits.py", "system/test_home.py", "system/test_home_shared.py", "system/test_example_launchers.py"),
 )
-"""The tests of what seldom changes. Of their cases beyond `make test`, each commit runs a share."""
+"""The tests of what seldom changes, and the longest files. Of their cases beyond `make test`, each commit runs a share."""
 
 
 def is_stable(path: Path) -> bool:
