@@ -132,6 +132,8 @@ class Serve(Command):
     """Print the status to standard output as JSON lines, instead of showing a table."""
     resident: Annotated[str | None, Parameter(metavar="JSON")] = None
     """Internal. `offbeat launch --invite` uses it to pass this machine's name, workers and script."""
+    started_by: Annotated[str | None, Parameter(metavar="COMMAND")] = None
+    """Internal. `offbeat.ddp` passes its command, for the summary and the page that this process then writes."""
     imports: ModuleNames = ()
     out: Annotated[Path | None, Parameter(metavar="FOLDER", show_default="runs/server, runs/server-2, ...")] = None
     """The folder for the trace, snapshots and model. It may contain a run only with --resume or --reopen."""
@@ -195,7 +197,7 @@ class Serve(Command):
         from ..runtime.io.network import any_host
         from ..runtime.rendezvous import FILE, AddressFile
         from ..runtime.shutdown import INCOMPLETE, LEAVING, stop_status
-        from .ending import show_outcome
+        from .ending import read_trace, show_outcome, write_results
 
         if "OMP_NUM_THREADS" not in os.environ:
             torch.set_num_threads(1)
@@ -285,6 +287,8 @@ class Serve(Command):
             live.close()  # the table erases the last lines of the terminal, so nothing may be printed below it
             if not self.status:
                 show_outcome(status.RunStatus(server.status()))
+            if self.started_by is not None and complete and is_over:
+                write_results(read_trace(folder), folder, self.started_by, model=True)
             if self.keep_serving and complete and not server.stop_requested:
                 SERVER.info(
                     f"the run is over, and its files are in {folder}; this process keeps running until it is stopped"

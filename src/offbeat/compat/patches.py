@@ -71,7 +71,7 @@ TRAINER = Patch(
 EXIT = Patch("sys", ("exit",), PYTHON, "the run learns the status with which a script ends", is_undone=True)
 QUIT = Patch("_sitebuiltins:Quitter", ("__call__",), PYTHON, "it does so for `exit()` and `quit()`", is_undone=True)
 
-RUN_MODEL = "a simulated script evaluates and saves the run's model"
+RUN_MODEL = "a script evaluates and saves the run's model"
 EVALUATIONS = (
     Patch(
         "torch.nn:Module",
@@ -84,7 +84,7 @@ EVALUATIONS = (
     Patch("torch", ("save",), TORCH, RUN_MODEL, is_undone=True),
     Patch("torch.utils.data.dataloader:_BaseDataLoaderIter", ("__next__",), TORCH, RUN_MODEL, is_undone=True),
 )
-UNCHANGED = "a script without a port can be simulated"
+UNCHANGED = "a script needs no port"
 TRAINING = (
     Patch("torch.optim:Optimizer", ("_patch_step_function",), TORCH, UNCHANGED),
     Patch("torch.nn:Module", ("__setstate__",), TORCH, UNCHANGED),
@@ -92,6 +92,14 @@ TRAINING = (
     Patch("torch.amp:GradScaler", ("scale", "step"), TORCH, UNCHANGED),
 )
 ONLY_RANK = Patch("torch.distributed", ("init_process_group",), TORCH, "a simulated script for DDP is its only rank")
+REPLACES_MEAN = "a method takes the place of DDP's all-reduce"
+DDP_WRAPPER = Patch(
+    "torch.nn.parallel:DistributedDataParallel",
+    ("__init__", "register_comm_hook", "_register_builtin_comm_hook", "_sync_buffers", "_sync_final_model"),
+    TORCH,
+    REPLACES_MEAN,
+)
+DDP_GROUP = Patch("torch.distributed", ("init_process_group", "destroy_process_group"), TORCH, REPLACES_MEAN)
 LIGHTNING = (
     Patch("lightning.pytorch:Trainer", ("__init__",), "2.5 to 2.6", UNCHANGED),
     Patch("pytorch_lightning:Trainer", ("__init__",), "2.5 to 2.6", UNCHANGED),
@@ -160,7 +168,7 @@ PUBLISHING = (
 
 PATCHES: tuple[Patch, ...] = COLLECTIVES, DDP, PROCESS_STATE, OPERATIONS, MAIN_FIRST, TRAINER, EXIT, QUIT, *FILES
 PATCHES += *RUN_FILES, *RUN_FILES_ON_WINDOWS, *PUBLISHING
-PATCHES += *EVALUATIONS, *TRAINING, ONLY_RANK, *LIGHTNING
+PATCHES += *EVALUATIONS, *TRAINING, ONLY_RANK, *LIGHTNING, DDP_WRAPPER, DDP_GROUP
 
 
 class Replaced(NamedTuple):

@@ -20,6 +20,7 @@ method that damps only squares beta1, and one that adds the steps only lowers th
 import math
 from typing import Literal
 
+from .clocked import ClockedMethod
 from .descent import Tempo
 from .method import Method
 
@@ -44,3 +45,19 @@ def adapted(
         return Tempo(1.0, min(size, SAFE_POWER))
     gain = workers**0.5 if combining == "mean" and optimizer == "momentum" else size
     return Tempo(1 + (min(gain, MOST_GAIN) - 1) * min(1.0, step / (RAMP * workers)), size)
+
+
+def like_ddp(method: Method, ranks: int, optimizer: OptimizerKind) -> Tempo:
+    """The tempo at which N = ``ranks`` gradients move the model as far under ``method`` as in one step of DDP.
+
+    The rate of a script for DDP is meant for the mean of N gradients. A method that averages or damps them keeps it, and one
+    that adds them in full gets an N-th.
+
+    Adam divides by the size of a gradient. That is mostly noise, and so the root of N times as large for one rank as for the
+    mean, which makes Adam's steps shorter by as much. A server makes up for that; one that damps, for up to `FEW` ranks. A
+    rank that takes its own steps does not, since nothing would damp them until the next average.
+    """
+    noise = ranks**0.5 if optimizer == "adaptive" else 1.0
+    if method.combines == "sum" or isinstance(method, ClockedMethod):
+        return Tempo(noise / ranks)
+    return Tempo(min(noise, FEW**0.5) if method.combines == "damped" else 1.0)

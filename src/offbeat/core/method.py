@@ -82,6 +82,10 @@ class Method(ABC):
         """The method, set up for a model [d] with tensors of ``shapes``. Raises ``ValueError`` if it does not fit."""
         return self
 
+    def ddp_defaults(self, ranks: int) -> dict[str, Any]:
+        """The settings whose defaults are others for a script that is tuned for DDP with so many ``ranks``."""
+        return {}
+
     def for_rule(self, rule: Rule) -> Method | None:
         """A method with the same messages whose workers step by ``rule``, for one that has no field for a rule; or None."""
         return None

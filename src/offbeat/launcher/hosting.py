@@ -132,9 +132,12 @@ def _is_running(run: Rendezvous) -> bool:
 
 
 def _wait_for_end(run: Rendezvous, interrupted: Callable[[], bool], owner: int) -> None:
+    if not interrupted() and owner == os.getpid():
+        wait_for_end(run)
+
+
+def wait_for_end(run: Rendezvous) -> None:
     """Wait until the server has written the results of the run."""
-    if interrupted() or owner != os.getpid():
-        return
     with contextlib.suppress(OSError), connected(run, "the server", ANSWERS) as host:  # OSError: it has ended
         host.wait_for_end(SILENCE)
 
@@ -182,7 +185,7 @@ class JobServer:
             self._reader.join(ANSWERS)
             if self.fault:
                 SERVER.error(f"the run has failed, or is incomplete: {self.fault}")
-                vars(sys)["_offbeat_exit"] = _LastExit(FAULTY)
+                fail_at_exit()
 
     def wait(self) -> None:
         """Wait for the end of the run. After ``patience`` seconds without a worker, end it.
@@ -205,6 +208,11 @@ class JobServer:
         self.process.terminate()
         with contextlib.suppress(subprocess.TimeoutExpired):
             self.process.wait(LAST)
+
+
+def fail_at_exit() -> None:
+    """From an exit function, let the process end with the status `FAULTY`."""
+    vars(sys)["_offbeat_exit"] = _LastExit(FAULTY)
 
 
 class _LastExit:

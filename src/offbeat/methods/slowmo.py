@@ -70,6 +70,12 @@ class SlowMo(OuterMethod, name="slowmo"):
         rule = local_rule(self)
         return rule is None or not rule.adaptive
 
+    def ddp_defaults(self, ranks: int) -> dict[str, Any]:
+        """Those of the authors' code in FairScale. Slow momentum lengthens the step by 1 / (1 - beta), and a rate that is tuned
+        for the mean of few ranks has no room for that."""
+        beta = 0.0 if ranks < 4 else 0.2 if ranks < 8 else 0.5 if ranks < 16 else 0.6
+        return {"beta": beta, "buffering": "maintain"}
+
     def begin(self, x: Tensor, inner: Any) -> SlowState:
         return SlowState(x, torch.zeros_like(x), *self.inner.pace(inner))
 

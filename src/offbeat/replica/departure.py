@@ -1,7 +1,6 @@
 """What the parts of a replica do when its worker leaves. `exit` decides when that is."""
 
 from dataclasses import dataclass
-from typing import TYPE_CHECKING
 
 from ..core.memory import is_out_of_memory
 from ..kernels.devices import are_single_threaded
@@ -9,6 +8,7 @@ from ..runtime.protocol.tensors.values import Values
 from ..shared_steps.script.steps import SharedSteps
 from .checkpoints import CheckpointManager
 from .data.passes import Passes
+from .evaluations import EvaluationWatch
 from .exit import Duties
 from .intervals import Intervals
 from .kept import KeptObjects
@@ -16,9 +16,6 @@ from .model_sync import ModelSync
 from .stepper import Stepper
 from .weights_state import Contents
 from .worker_files import WorkerFiles
-
-if TYPE_CHECKING:
-    from .simulated.evaluations import EvaluationWatch
 
 FULL_DEVICE = (
     "its GPU has run out of memory while it had the copies of the model that shared steps need. When it is restarted or "

@@ -115,7 +115,7 @@ def join_run(
         frozen.joined(ranks)
         watch_emulation(frozen.model, worker.warn)
     numbers = worker.terms.seed, worker.terms.worker, worker.terms.step, ranks.rank
-    if rendezvous.has_run and any(numbers):  # the main worker begins as it does alone
+    if rendezvous.has_run and any(numbers) and not rendezvous.is_rank:  # the main worker begins as it does alone
         seed_streams(*numbers)
     _check_optimizer(worker, wish, binding, rendezvous)
     return worker
@@ -135,7 +135,7 @@ def _check_optimizer(worker: Driver, wish: MethodWish, binding: OptimizerBinding
         raise ValueError(dropped)
     if terms.worker:
         return
-    if rendezvous.has_run and (text := in_force(terms.method, binding)):
+    if rendezvous.has_run and not rendezvous.is_rank and (text := in_force(terms.method, binding)):
         WORKER.info(text)
     for text in filter(None, (dropped, caveat(terms.method))):
         worker.warn(text)

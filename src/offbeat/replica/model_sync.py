@@ -63,6 +63,8 @@ class ModelSync:
         """Whether the script may step the model while that holds the shipped parameters."""
         self.values: Values | None = None
         """The weights that the script has set after its last step, once the worker leaves as done."""
+        self.run_model: Callable[[], Tensor] = worker.master
+        """Returns the parameters [d] that the script is given to evaluate."""
         self._last = LastValues(flat, self.weights_state)
         self._joins = 0  # the worker's `joins` when its parameters were last written into the model
         self._stepped_at: int | None = None  # its `exchanges` when the present step began
@@ -353,7 +355,7 @@ class ModelSync:
         """Returns whether the run's parameters differ from the worker's."""
         if ends_pass:
             self.worker.end_pass()
-        own, x = self.worker.x, self.worker.master()
+        own, x = self.worker.x, self.run_model()
         moved = self.ranks.any(not torch.equal(x, own))
         del own  # else it would be copied out of the model
         if ends_pass and x is self.worker.x:

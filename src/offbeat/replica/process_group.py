@@ -9,7 +9,7 @@ import time
 import weakref
 from collections import Counter
 from collections.abc import Callable
-from typing import Any
+from typing import Any, Protocol
 
 import torch.distributed as dist
 
@@ -30,7 +30,19 @@ APART = (
     f"workers of one run: start the script with offbeat launch. {FROM_DDP}"
 )
 
-_guards: weakref.WeakSet[GroupGuard] = weakref.WeakSet()
+
+class CollectiveListener(Protocol):
+    def before(self, name: str, group: Any) -> None:
+        """Is called before the script's collective of this ``name``, in this process ``group``."""
+
+
+_listeners: weakref.WeakSet[CollectiveListener] = weakref.WeakSet()
+
+
+def listen_to_collectives(listener: CollectiveListener) -> None:
+    """Tell ``listener`` of each collective in this process, for as long as it exists."""
+    _watch_collectives()
+    _listeners.add(listener)
 
 
 def has_process_group() -> bool:
@@ -62,8 +74,8 @@ class GroupGuard:
             return
         if not passes.worker.terms.worker:
             passes.warn_host("process group", TIED)
-        _watch_torch()
-        _guards.add(self)
+        listen_to_collectives(self)
+        _watch_wrappers()
 
     def before(self, name: str, group: Any) -> None:
         """Raise ``ValueError`` unless all ranks of a ``group`` can come to the collective of this ``name``."""
@@ -97,12 +109,16 @@ class GroupGuard:
 
 
 @functools.cache
-def _watch_torch() -> None:
+def _watch_collectives() -> None:
     def collective(names: str, own: Callable[..., Any]) -> Callable[..., Any]:
         method = names.partition("|")[0]
         return _watched(own, f"torch.distributed.{CALLS.get(method, method)}", lambda group: group)
 
     patches.replace(patches.COLLECTIVES, collective)
+
+
+@functools.cache
+def _watch_wrappers() -> None:
     name = "a model in DistributedDataParallel"
     patches.replace(patches.DDP, lambda _, own: _watched(own, name, lambda model: model.process_group))
 
@@ -110,8 +126,8 @@ def _watch_torch() -> None:
 def _watched(own: Callable[..., Any], name: str, group_of: Callable[[Any], Any]) -> Callable[..., Any]:
     @functools.wraps(own)
     def watched(self: Any, *args: Any, **kwargs: Any) -> Any:
-        for guard in _guards:
-            guard.before(name, group_of(self))
+        for listener in _listeners:
+            listener.before(name, group_of(self))
         return own(self, *args, **kwargs)
 
     return watched

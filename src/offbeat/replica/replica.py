@@ -44,6 +44,7 @@ from .data.settings import RunSettings
 from .data.shard import Shard
 from .departure import Departure
 from .edits import ParameterGuard, StepMonitor
+from .evaluations import EvaluationWatch
 from .exit import ExitGuard
 from .guesses.bystanders import MetricWatch, refuse_plain_fabric
 from .guesses.own_checkpoint import loaded_into
@@ -179,7 +180,7 @@ class Replica(Optimizer):
         self.model = module = one_module(model, ranks=group is not None)
         self._rendezvous = rendezvous = rendezvous or Rendezvous.read(launchers=group is None)
         refuse_import(rendezvous)
-        is_tied = group is None and has_process_group()
+        is_tied = group is None and has_process_group() and not rendezvous.is_rank
         if is_tied:
             refuse_ranks(rendezvous)
             rendezvous = replace(rendezvous, use_all=True)  # a worker that stands by would come to no collective
@@ -198,7 +199,7 @@ class Replica(Optimizer):
         refuse_second(rendezvous)
         own = CombinedOptimizer(optimizer) if isinstance(optimizer, Sequence) else optimizer
         monitor = StepMonitor(flat.tensors, id(self))
-        self._binding = binding = OptimizerBinding(own, flat, monitor, wish.is_automatic, adapt)
+        self._binding = binding = self._bind(own, flat, monitor, wish.is_automatic, adapt)
         schedulers = checked(scheduler, binding.given)
         self._parameter_guard = ParameterGuard(module, flat.tensors) if flat.whole else None
         self._frozen = FrozenState(module, buffers != "own", ranks.whole) if rendezvous.servers else None
@@ -242,11 +243,7 @@ class Replica(Optimizer):
         if self._files is not None and self._files.has_had_full_device:
             sharing.spare_device("its last process has run out of memory")
         self._stepper = stepper = Stepper(passes, self._sync, self._rates, watchdog, restored, sharing.figures)
-        self._evaluations = None
-        if worker.is_simulated:
-            from .simulated.evaluations import EvaluationWatch
-
-            self._evaluations = EvaluationWatch(passes)
+        self._evaluations = self._watch_evaluations()
         parts = self._kept, self._intervals, self._files, checkpoints, sharing, self._evaluations
         guard.take_on(Departure(self._sync, passes, stepper, *parts))
 
@@ -262,10 +259,19 @@ class Replica(Optimizer):
         if self.main and worker.terms.has_several:
             passes.before_minibatch.append(self._metrics.before_minibatch)
             refuse_plain_fabric(self._process)
-        if is_prepared(module) and not binding.optional:  # an integration passes an optional one
+        if is_prepared(module) and not (
+            binding.optional or rendezvous.is_rank
+        ):  # an integration passes an optional one
             passes.refuse_partial("process", EACH_IS_MAIN)
         for one in schedulers:
             self.schedule(one)
+
+    def _bind(self, *arguments: Any) -> OptimizerBinding:
+        return OptimizerBinding(*arguments)
+
+    def _watch_evaluations(self) -> EvaluationWatch | None:
+        """A real worker gets the run's model after each pass, and needs no watch."""
+        return EvaluationWatch(self.passes) if self.worker.is_simulated else None
 
     def _restore_optimizers(self) -> int | None:
         """See `WorkerFiles.restore_optimizers`."""

@@ -90,6 +90,9 @@ class Rendezvous:
     """Whether the run has an invitation, so that its host compares the worker's modules and settings."""
     may_differ: tuple[str, ...] = ()
     """The names of what the user allows to differ from the main worker's, such as ``optimizer``."""
+    is_rank: bool = False
+    """Whether the script is written for DDP, and so knows that it is one rank of several. Its process group, its random
+    numbers and its schedule then stay as they are. `offbeat.ddp` sets it."""
 
     @property
     def has_run(self) -> bool:

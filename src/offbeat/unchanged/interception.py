@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from .training import UnchangedTraining
 
 Call = Callable[..., Any]
-BY_HAND = "it changes its weights without an optimizer, so a simulation cannot tell its steps: use one of torch.optim"
+BY_HAND = "it changes its weights without an optimizer, so offbeat cannot tell its steps: use one of torch.optim"
 HAND_STEPS = 3
 """A script is refused once a weight has changed so often between calls of ``backward``, while it has no optimizer."""
 
@@ -40,6 +40,7 @@ class Interception:
         self._is_ported, self._rendezvous = functools.cache(is_ported), rendezvous
         self._modules = weakref.WeakValueDictionary[int, nn.Module]()  # by id, like the next
         self._optimizers = weakref.WeakValueDictionary[int, Optimizer]()
+        self._loaded = weakref.WeakValueDictionary[int, Optimizer]()  # those that have loaded a state
         self._training: UnchangedTraining | None = None
         self._losses: list[Tensor] = []  # before there is one
         self._values: tuple[Tensor | None, list[Tensor]] = None, []  # see `_refuse_steps_by_hand`
@@ -102,7 +103,7 @@ class Interception:
         def prepare(optimizer: Optimizer) -> None:
             own(optimizer)
             if not (self._is_stepping or self._is_closed):
-                self._optimizers.setdefault(id(optimizer), optimizer)
+                (self._loaded if id(optimizer) in self._optimizers else self._optimizers)[id(optimizer)] = optimizer
                 if (kind := type(optimizer)) not in self._steps:
                     self._steps[kind] = kind.step
                     kind.step = self._intercepted(kind.step)  # type: ignore[method-assign]
@@ -129,23 +130,30 @@ class Interception:
 
     @contextlib.contextmanager
     def _stepping(self, optimizer: Optimizer) -> Iterator[UnchangedTraining | None]:
-        """A step of the script's ``optimizer``. Yields None if the script is ported."""
-        if self._training is None and self._is_ported():
-            self.close()
+        """A step of the script's ``optimizer``. Yields None if that is no step of the run."""
+        if not self._is_in_run(optimizer):
             yield None
             return
         self._is_stepping = True
         try:
             if self._training is None:
-                from .training import UnchangedTraining  # a ported script has no use for it
-
-                known = [*self._optimizers.values()], [*self._modules.values()]
-                self._training = UnchangedTraining(optimizer, *known, self._rendezvous)
+                self._training = self._begin(optimizer)
                 for loss in self._losses:
                     self._training.add_loss(loss)
             yield self._training
         finally:
             self._is_stepping = False
+
+    def _is_in_run(self, optimizer: Optimizer) -> bool:
+        if self._training is None and self._is_ported():
+            self.close()
+        return not self._is_closed
+
+    def _begin(self, first: Optimizer) -> UnchangedTraining:
+        from .training import ScriptReplica, UnchangedTraining  # a ported script has no use for them
+
+        join = functools.partial(ScriptReplica, rendezvous=self._rendezvous)
+        return UnchangedTraining(first, [*self._optimizers.values()], [*self._modules.values()], join)
 
     def _with_scaler(self, own: Call) -> Call:
         def step(scaler: torch.GradScaler, optimizer: Optimizer, *args: Any, **options: Any) -> Any:

@@ -2,7 +2,7 @@
 
 import contextlib
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from typing import Any, NamedTuple, cast
+from typing import TYPE_CHECKING, Any, NamedTuple, cast
 
 import torch
 from torch import Tensor, nn
@@ -10,9 +10,10 @@ from torch.optim import Optimizer
 
 from ..replica.models import ONE_MODEL
 from ..replica.replica import Replica
-from ..replica.simulated.driver import SimulatedWorkers
-from ..runtime.rendezvous import Rendezvous
 from .models import model_of
+
+if TYPE_CHECKING:
+    from ..replica.simulated.driver import SimulatedWorkers
 
 OWN_STEPS = "use a method whose workers take the steps, such as local-sgd, slowmo or pull-gossip"
 IN_TURNS = "its optimizers take turns, as in a GAN, and {} needs one gradient for all of them: " + OWN_STEPS
@@ -22,20 +23,21 @@ NEW_PARAMETERS = (
     "all of them from the start, and leave requires_grad on: a learning rate of 0 freezes them too"
 )
 OTHER_OPTIMIZER = (
-    "it changes from {} to {} in step {:,}, and a simulation can only replace an optimizer by a new one of its class, for "
-    "the same parameters. Simulate each phase by itself"
+    "it changes from {} to {} in step {:,}, and a run can only replace an optimizer by a new one of its class, for "
+    "the same parameters. Run each phase by itself"
 )
 ENDLESS = "--gradients ends the loops of a ported script, and this one has its own: shorten it by its own settings"
 
 
-class _ScriptReplica(Replica):
+class ScriptReplica(Replica):
     """A replica that behaves as the script's own optimizer does: it keeps gradients, and lets any parameter have some."""
 
-    def __init__(self, model: nn.Module, optimizers: Sequence[Optimizer], rendezvous: Rendezvous | None) -> None:
+    def __init__(self, model: nn.Module, optimizers: Sequence[Optimizer], **options: Any) -> None:
         given = optimizers[0] if len(optimizers) == 1 else optimizers
-        super().__init__(model, optimizer=given, rendezvous=rendezvous, keep_gradients=True)
+        super().__init__(model, optimizer=given, keep_gradients=True, **options)
         self._stepper.trusts_gradients, self._parameter_guard = True, None
-        self.driver = cast(SimulatedWorkers, self.worker)
+        if self.worker.is_simulated and cast("SimulatedWorkers", self.worker).has_limit:
+            raise ValueError(ENDLESS)
 
     @property
     def takes_own_steps(self) -> bool:
@@ -43,8 +45,13 @@ class _ScriptReplica(Replica):
         return self._binding.direct is not None
 
     def before_own_step(self) -> None:
-        assert self._evaluations is not None
-        self._evaluations.withdraw()
+        if self._evaluations is not None:
+            self._evaluations.withdraw()
+
+    def renew(self, optimizer: Optimizer) -> None:
+        """Record that the script has replaced the state of an ``optimizer``. Each simulated worker gets the new one."""
+        if self.worker.is_simulated:
+            cast("SimulatedWorkers", self.worker).renew(optimizer)
 
 
 class _Deferred(NamedTuple):
@@ -58,7 +65,8 @@ class UnchangedTraining:
     """The training of a script whose ``first`` step is about to be taken. These ``modules`` and ``optimizers`` exist.
 
     The optimizers that have other parameters than the first belong to it. A step of the run then ends when each has been
-    stepped, or one of them twice. All methods raise ``ValueError`` for what cannot be simulated.
+    stepped, or one of them twice. ``join`` makes the replica of a model and its optimizers. All methods raise
+    ``ValueError`` for what a run cannot do.
     """
 
     def __init__(
@@ -66,22 +74,20 @@ class UnchangedTraining:
         first: Optimizer,
         optimizers: Sequence[Optimizer],
         modules: Iterable[nn.Module],
-        rendezvous: Rendezvous | None = None,
+        join: Callable[[nn.Module, Sequence[Optimizer]], ScriptReplica],
     ) -> None:
         self._members = _beside(first, optimizers)  # those that the replica steps
         self._present = list(self._members)  # those that the script steps in their places
         trained = [p for member in self._members for p in _trained_by(member)]
         model = model_of(trained, modules)
         with _only_trainable(trained, model):
-            self._replica = _ScriptReplica(model, self._members, rendezvous)
+            self._replica = join(model, self._members)
         self._ids = set(map(id, trained))
         self._retired: set[Optimizer] = set()
         self._stepped: dict[Optimizer, _Deferred | None] = {}  # in this step of the run
         self._has_overflowed = False
         self.loss: Tensor | None = None
         """The sum of the losses in this step of the run."""
-        if self._replica.driver.has_limit:
-            raise ValueError(ENDLESS)
 
     def add_loss(self, loss: Tensor) -> None:
         if any(self._stepped.values()):
@@ -176,7 +182,7 @@ class UnchangedTraining:
         member.param_groups = optimizer.param_groups
         if member.state is not optimizer.state:  # it is new, or has loaded a state
             member.state = optimizer.state
-            self._replica.driver.renew(member)
+            self._replica.renew(member)
         return member
 
 

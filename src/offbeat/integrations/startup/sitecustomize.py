@@ -5,7 +5,7 @@ Python imports a module of this name when it starts. That also reaches the proce
 accelerate.
 
 It also gives the global random generators the run's seed, as each is imported: see `_base.start_seed`. And it
-prepares for a script that is not ported: see `offbeat.unchanged`.
+prepares for a script that is not ported: see `offbeat.unchanged` and `offbeat.ddp`.
 
 A launched worker or a simulated run also gets its `overlay` here, because a script may open a file before it imports offbeat.
 """
@@ -34,6 +34,8 @@ def hook_into_imports() -> None:
         importlib.import_module("offbeat.unchanged.hooks").prepare_simulation()
     elif "OFFBEAT_LOCAL_WORKER" in os.environ:
         importlib.import_module("offbeat.unchanged.hooks").prepare_worker()
+    elif "OFFBEAT_DDP" in os.environ:
+        importlib.import_module("offbeat.ddp.hooks").prepare_rank()
     if not os.environ.get("OFFBEAT_ONLY_SEED"):
         register_post_import_hook(
             lambda _: importlib.import_module("offbeat.integrations.accelerate.state"), "accelerate"

@@ -99,6 +99,8 @@ class Passes:
         self.alone = alone
         self.skips = skips
         self.may_differ = rendezvous.may_differ
+        self.shares_settings = not (alone or rendezvous.is_rank)
+        """Whether learning rates and other settings pass between workers. The ranks of a script for DDP set the same."""
         self.is_main = worker.terms.worker == 0
         self.notes = RunNotes(self.request, self.is_main)
         self.origins = RunOrigins(worker, ranks, self.request, self.warn_host)

@@ -83,7 +83,7 @@ class RunRates:
     def before_step(self) -> None:
         """Give the run a change that the script has made, or else take over that of another worker."""
         passes, worker = self.passes, self.passes.worker
-        if passes.alone or worker.left:
+        if not passes.shares_settings or worker.left:
             return
         if not self._has_begun:
             if worker.terms.step:  # a restarted script without passes has had no answer yet

@@ -33,7 +33,7 @@ class RunSettings:
         self.schedulers = schedulers
         self._own: Settings | None = None  # as they were before the first minibatch
         self._asked = 0  # calls so far
-        self._is_agreed = passes.alone or optimizer is None
+        self._is_agreed = not passes.shares_settings or optimizer is None
         self._number: int | None = None  # of the pass of the last call
         self._taken: int | None = None  # of the last `PassRates` that were taken; None: its schedule is right
         self._rewound: list[tuple[Any, int]] = []  # schedulers from a checkpoint that is ahead, with their steps in it

@@ -12,7 +12,7 @@ from torch.optim import Optimizer
 from ..._base.log import WORKER
 from ...core.adaptation import OptimizerKind, adapted
 from ...core.descent import Rule, Tempo
-from ...core.groups import form_difference, with_settings
+from ...core.groups import Settings, form_difference, with_settings
 from ...core.method import Method
 from ...core.rates import Dial, dial_of, parts_of, rate_of, with_rate
 from ...core.schedule import Schedule
@@ -197,7 +197,7 @@ class OptimizerBinding:
         tempo = self.tempo
         if self.served is not None:
             self.given._opt_called = True  # else a scheduler warns that the optimizer has not stepped
-            settings = [list(row.at_tempo(tempo, self.served.adaptive)) for row in settings_of(self.given)]
+            settings = [list(row) for row in self.settings_at_tempo()]
             if settings != self.numbers.settings:
                 with_settings(self.served, settings)  # here an error reaches the script
                 self.numbers = self.numbers._replace(rate=settings[0][0], settings=settings)
@@ -209,6 +209,10 @@ class OptimizerBinding:
                 self.dial.value = rate = self.lr * tempo.rate
                 is_own = not is_set or "initial_lr" in groups[0]  # a scheduler adds this key
                 self.numbers = self.numbers._replace(rate=rate, scheduled=self.given is None and is_own)
+
+    def settings_at_tempo(self) -> list[Settings]:
+        """Those of each group of the script's optimizer, as a server is to use them."""
+        return [row.at_tempo(self.tempo, self.kind == "adaptive") for row in settings_of(self.given)]
 
     def _set_rate(self, groups: list[dict[str, Any]], method: Method) -> bool:
         """Use the rate of ``groups`` from the next gradient on; returns whether it has changed.

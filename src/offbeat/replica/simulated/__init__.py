@@ -8,7 +8,6 @@ that is due. It then puts the next worker's parameters into the model, and that 
 |---|---|
 | `driver` | connects the replica to a `DrivenSimulation` |
 | `rule`, `optimizer_states` | the script's one optimizer as the rule of many workers, each with its own state |
-| `evaluations` | loads the run's model whenever the script evaluates or saves |
 | `parameters` | keeps the vectors of all workers in main memory, wherever the model is |
 | `memory` | how much of it that takes |
 | `folder` | the files through which the command and the script's process talk |

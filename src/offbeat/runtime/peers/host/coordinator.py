@@ -52,6 +52,9 @@ MAX_ROUNDS_AHEAD = 10_000
 SECONDS_AHEAD, MAX_ROUNDS = 0.05, 100
 """A peer that requests no minibatches gets a longer span if its rounds fit into `SECONDS_AHEAD` seconds
 and are at most `MAX_ROUNDS`."""
+GOSSIP_AHEAD = 1.0
+"""In place of `SECONDS_AHEAD` for gossip without rounds, whose newcomers wait for no span to end. Its links are always
+busy, so that each question to the coordinator waits in a queue."""
 
 
 @dataclass(eq=False, repr=False)
@@ -430,7 +433,7 @@ class CoordinatorMachine(HostMachine[PeerSession]):
         # The shortest span if the peer requests minibatches. Likewise if each of its ranks has a coordinator:
         # these measure different paces, but must give all ranks equal spans.
         is_single = begin.leases.minibatches or self.config.shard[1] > 1 or self.clock
-        seconds_ahead = 0.0 if is_single else SECONDS_AHEAD
+        seconds_ahead = 0.0 if is_single else SECONDS_AHEAD if self.has_rounds else GOSSIP_AHEAD
         peer.step, peer.end = step, self._span_end(peer, step, seconds_ahead)
         self.last_round, self.reached = max(self.last_round, step), max(self.reached, peer.end)
         leases = self.records.answer(peer, begin.leases)

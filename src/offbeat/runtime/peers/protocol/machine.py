@@ -404,12 +404,14 @@ class PeerMachine:
         """Answer the requests between a `Begin` and its `Gradient`, while the driver computes that gradient."""
         if self.node.step == self.node.first_round:  # the script may still load its initial weights
             yield from self._await_driver()
+        self.mailbox.is_about_to_pull = not self.forms.message.bytes
         yield from self._begin_span()
         if self._exit is None:
             self._log_operation("went")
             yield from self._run_to_gradient(self.loop.send(None))
             if self.forms.answer.is_large and self._gradient is None:  # the state takes the memory of the answer
                 self._effects.append(Store(self.node.state))
+        self.mailbox.answer_visits()
 
     def _begin_span(self) -> Steps[None]:
         """Wait for a `Proceed` that is due, and send newcomers their first state."""

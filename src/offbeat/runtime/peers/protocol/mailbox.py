@@ -108,6 +108,9 @@ class Mailbox:
         self.donor: Identity | None = None  # the peer that sends that state: worker and incarnation
         self.donor_lost = False  # whether the donor has left, and the coordinator has not named another one
         self.inbox: list[InboxEntry] = []
+        self.is_about_to_pull = False
+        """Whether visits wait for this peer's own. Its small request would otherwise be queued behind a whole model, and two
+        peers would take turns on a link that can carry both answers at once."""
         self.early: list[Received] = []  # frames that arrived before the `PeerList` or `Donor` that they depend on
         self._visit_answer: tuple[int, Message] | None = None  # to its own visit, with its number; None in it: declined
         self._inherited: bool | None = None  # whether another peer has accepted its state; None: not answered yet
@@ -155,6 +158,7 @@ class Mailbox:
         elif isinstance(frame, f.Inherit | f.PeerVisit):
             # a newcomer that has lost its donor declines at once: the sender waits for that, and may be its next donor
             ready = ready and (self.has_begun or self.donor_lost)
+            ready = ready and not (self.is_about_to_pull and isinstance(frame, f.PeerVisit))
         if isinstance(frame, Offer):
             # in order, because a number below the last one is taken for a repetition
             ready = ready and all(self.delivery.identities.get(other.link) != sender for other in self.early)
@@ -314,12 +318,19 @@ class Mailbox:
             return None
         identity = remote.identity
         self._deliver(to, f.PeerVisit(number), self.forms.message, msg)
+        self.answer_visits()
         while self._visit_answer is None or self._visit_answer[0] != number:
             if self.delivery.find(identity) is None:
                 return None
             yield
         answer, self._visit_answer = self._visit_answer[1], None
         return answer
+
+    def answer_visits(self) -> None:
+        """Answer those that have waited since this peer `is_about_to_pull`."""
+        if self.is_about_to_pull:
+            self.is_about_to_pull = False
+            self.retry_early()
 
     def receive(self, sources: tuple[int, ...], round: int | None) -> Steps[dict[int, Message]]:
         """Wait for a message of ``round`` from each source that can still send one. Returns the messages by source."""

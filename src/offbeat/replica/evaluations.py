@@ -1,6 +1,6 @@
-"""Gives a simulated script the run's model whenever it evaluates or saves.
+"""Gives a simulated script, or one for DDP, the run's model whenever it evaluates or saves.
 
-The script's one model holds the parameters of the worker whose step is due. These calls load the run's model instead:
+The script's model holds the parameters of the worker whose step is due. These calls load the run's model instead:
 
 - ``eval()``, and a forward pass that is made without gradients or in evaluation mode;
 - ``state_dict``, ``load_state_dict``, ``torch.save``, a copy or a pickle of a module, and a move to another device or dtype;
@@ -23,8 +23,8 @@ import torch
 from torch import nn
 from torch.utils.weak import WeakIdKeyDictionary
 
-from ...compat import patches
-from ..data.passes import Passes
+from ..compat import patches
+from .data.passes import Passes
 
 _watches: weakref.WeakSet[EvaluationWatch] = weakref.WeakSet()
 _replaced: list[patches.Replaced] = []
@@ -115,6 +115,9 @@ class EvaluationWatch:
     def before_access(self) -> None:
         self._show("access")
 
+    def before_save(self) -> None:
+        self._show("save")
+
     def after_loader(self) -> None:
         if not (self._has_graph or self._has_passes):
             self._show("loader")
@@ -155,10 +158,13 @@ class EvaluationWatch:
         ):  # the script means the weights that it has set
             return
         with self._busy(), torch.inference_mode(False):
-            ends_rounds = is_thorough and not (self._has_graph or self._has_passes)
-            sync.show_shipped(ends_pass=ends_rounds, has_buffers=is_thorough and not self._has_graph)
+            has_buffers = is_thorough and not self._has_graph
+            self._load(has_buffers and not self._has_passes, has_buffers)
         self._showing, self._is_thorough = sync.showings, is_thorough
         torch.clear_autocast_cache()
+
+    def _load(self, ends_rounds: bool, has_buffers: bool) -> None:
+        self._sync.show_shipped(ends_pass=ends_rounds, has_buffers=has_buffers)
 
     def _is_habit(self, kind: str) -> bool:
         step = self._passes.guard.steps
@@ -215,16 +221,17 @@ def _watched(name: str, own: Callable[..., Any]) -> Callable[..., Any]:
 
     def function(*args: Any, **options: Any) -> Any:
         if not torch.compiler.is_compiling() and (watch := _watch_of()) is not None:
-            (watch.before_access if name == "save" else watch.before_backward)()
+            (watch.before_save if name == "save" else watch.before_backward)()
         return own(*args, **options)
 
     def next_batch(iterator: Any) -> Any:
         try:
             return own(iterator)
         except StopIteration:
-            if (watch := _watch_of()) is not None:
-                watch.after_loader()
-            raise
+            pass
+        if (watch := _watch_of()) is not None:
+            watch.after_loader()
+        raise StopIteration
 
     special = {"__call__": forward, "train": train, "__next__": next_batch, "save": function, "backward": function}
     return functools.wraps(own)(special.get(name, access))

@@ -1,0 +1,18 @@
+"""Runs a script for DDP with another method, unchanged: ``torchrun ... -m offbeat.ddp --method NAME train.py``.
+
+Such a script knows that it is one rank of several, so its data, sums, counters, schedule and files are right as they are.
+Only the mean of the gradients is replaced. DDP's wrapper stops communicating, and each rank becomes a worker at the first
+step of its optimizer, as a simulated script does in `offbeat.unchanged`.
+
+| module | job |
+|---|---|
+| `__main__`, `settings`, `hooks` | the command, and what it prepares in each process of the script |
+| `wrappers` | takes the all-reduce out of `DistributedDataParallel`, and leads the script's steps to a rank |
+| `reducer` | the exception: `AllReduce` is left to DDP |
+| `job` | how the ranks find their host and each other |
+| `host` | the host's process, which rank 0 starts and ends |
+| `rank` | the `Replica` of a rank |
+| `progress` | how far it has come in the script |
+| `rounds` | keeps the script's collectives from deadlocking with the method's rounds |
+| `run_model` | the model that the script evaluates and saves |
+"""

@@ -1,0 +1,176 @@
+"""The `Replica` of one rank of a script for DDP."""
+
+import contextlib
+import signal
+from collections.abc import Callable, Iterator, Sequence
+from typing import Any, cast
+
+import torch
+from torch import Tensor, nn
+from torch.optim import Optimizer
+
+from .._base.log import WORKER
+from ..core.adaptation import like_ddp
+from ..core.descent import AdamW, Tempo
+from ..core.groups import Settings, grouped
+from ..core.master import Master
+from ..core.method import Method, ServerMethod
+from ..core.periodic import PeriodicMethod
+from ..core.rates import parts_of
+from ..core.values import brief
+from ..replica.buffers import Policy
+from ..replica.evaluations import EvaluationWatch
+from ..replica.exit import was_done
+from ..replica.joining import membership
+from ..replica.optim.naming import name_of
+from ..replica.optim.optimizer import OptimizerBinding
+from ..replica.process_group import listen_to_collectives
+from ..runtime.worker.driver import Terms
+from ..unchanged.training import ScriptReplica
+from .job import RankJob
+from .progress import Progress
+from .reducer import for_worker, keeps_reducer
+from .rounds import RoundGuard
+from .run_model import ModelRequests, RankEvaluations
+
+WARM_UP = 100
+"""The gradients of all ranks over which the rate of a server's Adam rises after a resume, since it begins without moments."""
+WHY = {
+    "sum": "adds the gradients of all {} ranks in full",
+    "damped": "shortens the steps of the {} ranks by how late they are",
+    "mean": "averages over the {} ranks",
+    None: "has an outer step of its own for the {} ranks",
+}
+
+
+class RankBinding(OptimizerBinding):
+    """Lets the method move the model as far for one gradient of each rank as DDP does."""
+
+    is_resumed = False
+    """Whether the script has loaded its optimizer from a checkpoint."""
+
+    def __call__(self, method: Method) -> Method:
+        return super().__call__(for_worker(method))
+
+    def read_tempo(self, terms: Terms, workers: int, step: float = torch.inf) -> None:
+        self.gain = terms.gain
+        self.tempo = Tempo(terms.gain).times(like_ddp(terms.method, workers, self.kind))
+        if self.is_resumed and self.served is not None and self.served.adaptive:
+            self.tempo = self.tempo.times(Tempo(min(1.0, (step + workers) / WARM_UP)))
+        self._decay = self._decay_factor(terms.method, workers)
+
+    def _decay_factor(self, method: Method, workers: int) -> float:
+        """A server applies AdamW's weight decay for each rank's gradient, and all together are to shrink the model as DDP does."""
+        if self.served is None or not isinstance(grouped(self.served).groups[0], AdamW) or method.combines == "mean":
+            return 1.0
+        is_damped = method.combines == "damped" and isinstance(parts_of(method)[-1], Master)  # with the gradient
+        return 1 / like_ddp(method, workers, "adaptive").rate / (1 if is_damped else workers)
+
+    def settings_at_tempo(self) -> list[Settings]:
+        return [row._replace(weight_decay=row.weight_decay * self._decay) for row in super().settings_at_tempo()]
+
+
+class RankReplica(ScriptReplica):
+    """The worker of a rank of a ``job``. ``own_step`` is the context in which offbeat itself steps an optimizer."""
+
+    def __init__(
+        self,
+        model: nn.Module,
+        optimizers: Sequence[Optimizer],
+        job: RankJob,
+        progress: Progress,
+        is_resumed: bool,
+        own_step: Callable[[], contextlib.AbstractContextManager[object]],
+    ) -> None:
+        method = job.method
+        self._job, self._own_step, self._is_synchronous = job, own_step, keeps_reducer(method)
+        self._progress, progress.tells = progress, not job.rank
+        self.rounds = RoundGuard(job.store, job.rank, job.size, method, progress, self._take_empty_step)
+        job.sum(torch.zeros(1))  # a rank that joined late would be a newcomer, and lose its optimizer's state
+        on_sigterm = signal.getsignal(signal.SIGTERM)
+        super().__init__(model, optimizers, rendezvous=job.rendezvous, buffers=self._policy_for(model))
+        if signal.getsignal(signal.SIGTERM) != on_sigterm:  # a restart begins at the script's own checkpoint
+            signal.signal(signal.SIGTERM, on_sigterm)
+        cast(RankBinding, self._binding).is_resumed = is_resumed
+        self.requests = ModelRequests(job, progress, self._mean_of_peers, lambda: self.worker.left)
+        self._sync.run_model = self._run_model
+        if not self._is_synchronous:
+            listen_to_collectives(self.rounds)
+        if self.main:
+            WORKER.info(self._summary(method))
+
+    def _bind(self, *arguments: Any) -> OptimizerBinding:
+        return RankBinding(*arguments)
+
+    def _watch_evaluations(self) -> EvaluationWatch | None:
+        return None if self._is_synchronous else RankEvaluations(self.passes, self._job, self._progress, self._ask)
+
+    def _policy_for(self, model: nn.Module) -> Policy:
+        """Batch norm is computed again for the run's model, unless that would need the other ranks."""
+        kinds = [type(module) for module in model.modules() if getattr(module, "track_running_stats", False)]
+        is_local = bool(kinds) and not any(issubclass(kind, nn.SyncBatchNorm) for kind in kinds)
+        return "fresh" if is_local and not self._is_synchronous else "own"
+
+    def _summary(self, method: Method) -> str:
+        optimizer, tempo = name_of(self._binding.given), self._binding.tempo
+        if self._is_synchronous:
+            return f"all-reduce: DDP averages the gradients of the {self._job.size} ranks, for the script's {optimizer}"
+        rate = "the script's learning rate" if tempo.rate == 1 else f"{tempo.rate:.3g} times the script's learning rate"
+        why = WHY[method.combines].format(self._job.size)
+        gain = "" if self._binding.gain == 1 else f", times the gain of {self._binding.gain:g}"
+        return f"{brief(method)} {why}. To keep DDP's step{gain}, {optimizer} gets {rate}"
+
+    @property
+    def is_done(self) -> bool:
+        """Whether the script has ended without an error, and the worker has left."""
+        return was_done(membership(self._rendezvous))
+
+    # steps
+
+    @contextlib.contextmanager
+    def _stepping(self) -> Iterator[None]:
+        self.requests.forget()
+        with contextlib.nullcontext() if self._is_synchronous else self.rounds.exchanging(), super()._stepping():
+            yield
+
+    def _take_empty_step(self) -> None:
+        """It may come between a forward and a backward pass, whose gradient then mixes the old weights and the new."""
+        gradients = [p.grad for p in self.flat.tensors]
+        same_versions = torch.autograd._unsafe_preserve_version_counter(tuple(self.flat.tensors))
+        self.flat.zero_grad()
+        try:
+            with self._own_step(), same_versions, torch.inference_mode(False):
+                (self.exchange if self.takes_own_steps else self.step)()
+        finally:
+            for p, gradient in zip(self.flat.tensors, gradients, strict=True):
+                p.grad = gradient
+
+    # the run's model
+
+    def show_run_model(self) -> None:
+        """Load the run's model, because the script may go on to read its parameters."""
+        if self._evaluations is not None and self._evaluations.is_concerned(None):
+            self._evaluations.before_save()
+
+    def _ask(self) -> Tensor | None:
+        return self.requests.ask(self.rounds.help_slower_ranks)
+
+    def _run_model(self) -> Tensor:
+        if (mean := self._ask()) is not None:
+            return self.flat.joined([mean])
+        with self.rounds.waiting():
+            return self.worker.master()
+
+    def _mean_of_peers(self) -> Tensor | None:
+        """Wait for all ranks. Returns the mean of their models; None if they have a server, or have just been averaged.
+
+        The model of a server with timed rounds lacks the present round, and only a rank's own thread could end that. So its
+        ranks count as peers. No lock guards the parameters, since a step that has one may be waiting for the rank that asks.
+        """
+        worker, method = self.worker, self.worker.terms.method
+        is_average = isinstance(method, PeriodicMethod) and method.averages_all and worker.free
+        first, *others = self._job.gather(worker.node.step if is_average and not self.rounds.is_exchanging else -1)
+        if (isinstance(method, ServerMethod) and not worker.is_clocked) or (first >= 0 and set(others) == {first}):
+            return None
+        own = torch.cat([p.detach().to("cpu", self.flat.dtype).reshape(-1) for p in self.flat.tensors])
+        return self._job.sum(own).div_(self._job.size)

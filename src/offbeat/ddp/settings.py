@@ -1,0 +1,27 @@
+"""The flags of the command, which reach the processes that a script starts through a variable."""
+
+import json
+import os
+from collections.abc import Sequence
+from typing import NamedTuple, Self
+
+from .._base.json import dumps
+
+VARIABLE = "OFFBEAT_DDP"
+
+
+class Settings(NamedTuple):
+    """See ``python -m offbeat.ddp --help``."""
+
+    method: str
+    gain: float
+    out: str
+    imports: Sequence[str]
+    command: str  # for the run's summary
+
+    def variables(self) -> dict[str, str]:
+        return {VARIABLE: dumps(self._asdict())}
+
+    @classmethod
+    def read(cls) -> Self:
+        return cls(**json.loads(os.environ[VARIABLE]))
