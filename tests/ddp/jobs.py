@@ -30,15 +30,15 @@ def seen_in(folder, ranks=2):
     return seen
 
 
-def run_job(processes, method, *words, ranks=2, script=TRAIN):
+def run_job(processes, method, *words, ranks=2, script=TRAIN, **variables):
     with socket.create_server(("127.0.0.1", 0)) as free:
         job = {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(free.getsockname()[1]), "OMP_NUM_THREADS": "1"}
-    job |= {"WORLD_SIZE": str(ranks), "LOCAL_WORLD_SIZE": str(ranks), "TORCHELASTIC_RUN_ID": "none"}
+    job |= {"WORLD_SIZE": str(ranks), "LOCAL_WORLD_SIZE": str(ranks), "TORCHELASTIC_RUN_ID": "none"} | variables
     started = [
         processes.start(*command(method, *words, script=script), RANK=str(rank), LOCAL_RANK=str(rank), **job)
         for rank in range(ranks)
     ]
-    statuses = [processes.wait(process, 40) for process in started]
+    statuses = [processes.wait(process) for process in started]
     return Ended(statuses, "".join(map(processes.output, started)), seen_in(processes.folder, ranks))
 
 

@@ -14,7 +14,7 @@ TORCHRUN = "-m", "torch.distributed.run", "--standalone", "--nproc-per-node", "2
 def test_torchrun_restarts_the_ranks_and_they_resume_from_the_scripts_checkpoint(processes, method):
     words = "--max-restarts", "1", "-m", "offbeat.ddp", TRAIN, "adam", "resume", "raise-1"
     process = processes.start(*TORCHRUN, *words, OFFBEAT_METHOD=method)
-    assert processes.wait(process, 90) == 0, processes.output(process)
+    assert processes.wait(process) == 0, processes.output(process)
     seen = seen_in(processes.folder)
     assert [each["start"] for each in seen] == [1, 1]
     assert seen[0]["rates"][0] == pytest.approx(0.02 * (1 - 0.8 * 14 / 39))
@@ -24,7 +24,7 @@ def test_torchrun_restarts_the_ranks_and_they_resume_from_the_scripts_checkpoint
 
 def test_a_script_that_spawns_its_ranks_trains_by_the_method_and_has_a_page(processes):
     process = processes.start(*command("slowmo", "spawn"), forked=False, OMP_NUM_THREADS="1")
-    assert processes.wait(process, 90) == 0, processes.output(process)
+    assert processes.wait(process) == 0, processes.output(process)
     first, second = seen_in(processes.folder)
     assert_close(first["evaluated"], second["evaluated"])
     assert "SlowMo" in (processes.folder / "runs/ddp/index.html").read_text("utf-8")
@@ -34,7 +34,7 @@ def test_a_script_that_spawns_its_ranks_trains_by_the_method_and_has_a_page(proc
 def test_lightning_starts_its_own_ranks(processes):
     pytest.importorskip("lightning")
     process = processes.start(*command("gem", "lightning", script=LIBRARIES), forked=False, OMP_NUM_THREADS="1")
-    assert processes.wait(process, 90) == 0, processes.output(process)
+    assert processes.wait(process) == 0, processes.output(process)
     assert "GEM() shortens the steps of the 2 ranks" in processes.output(process)
 
 
@@ -68,7 +68,7 @@ def test_what_needs_the_mean_gradient_is_refused_before_a_step(processes, habit,
 )
 def test_bad_input_is_named(processes, words, reason):
     process = processes.start("-m", "offbeat.ddp", *words)
-    assert processes.wait(process, 90)
+    assert processes.wait(process)
     assert reason in processes.output(process)
     assert "Traceback" not in processes.output(process)
 

@@ -7,6 +7,8 @@ from torch.testing import assert_close
 import offbeat as ob
 from offbeat.core.adaptation import like_ddp
 from offbeat.core.descent import Tempo
+from offbeat.ddp.job import _for_ranks
+from offbeat.names import method_of
 from tests.support.cases import matrix_except
 
 from .jobs import LIBRARIES, trained
@@ -45,6 +47,11 @@ def test_a_synchronous_method_gives_the_weights_of_ddp(processes, method, habits
             assert_close(ours[rank][name], theirs[rank][name], rtol=1e-4, atol=1e-5)
 
 
+def test_peers_may_average_through_the_backend_that_the_script_has_opened_already(processes):
+    ours, theirs = (trained(processes, "slowmo", OFFBEAT_BACKEND=backend).seen for backend in ("gloo", ""))
+    assert_close(ours[0]["last"], theirs[0]["last"])
+
+
 PROGRAMS = [(library, "all-reduce", "clip") for library in ("trainer", "accelerate", "lightning")]
 OTHERS = [(library, EACH_STEP, "") for library in ("trainer", "accelerate", "lightning")]
 
@@ -78,3 +85,24 @@ def test_constant_gradients_move_the_model_as_far_as_under_ddp(processes, method
 )
 def test_the_rate_follows_from_the_kind_of_method(method, optimizer, rate):
     assert like_ddp(method, 16, optimizer) == Tempo(rate)
+
+
+@pytest.mark.parametrize(
+    ("typed", "ranks", "beta", "buffering"),
+    [
+        ("slowmo", 2, 0.0, "maintain"),
+        ("slowmo(period=24)", 4, 0.2, "maintain"),
+        ("slowmo(beta=0.6)", 4, 0.6, "maintain"),
+        ("slowmo(Local(), buffering=None, beta=0.3)", 16, 0.3, None),
+    ],
+)
+def test_slow_momentum_grows_with_the_ranks_unless_the_user_has_set_it(typed, ranks, beta, buffering):
+    method = _for_ranks(method_of(typed), typed, ranks)
+    assert (method.beta, method.buffering) == (beta, buffering)
+
+
+@pytest.mark.parametrize("method", matrix_except(["dana-zero", "gem", "backup-workers"], "dana-zero"))
+def test_a_servers_weight_decay_shrinks_the_model_as_under_ddp(processes, method):
+    ours, theirs = (trained(processes, each, "constant", "decay", ranks=3).seen[0] for each in (method, None))
+    assert_close(ours["last"][0], theirs["last"][0], rtol=0.01, atol=0)  # its gradient is 0
+    assert theirs["last"][0].norm() < 0.7 * theirs["first"][:96].norm()

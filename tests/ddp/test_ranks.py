@@ -57,8 +57,9 @@ def test_rank_0_alone_can_evaluate_and_gets_all_steps_of_a_slower_rank(processes
     ended = trained(processes, method, "only-rank-0", "slow", habit)
     result = load_model(processes.folder / "runs/ddp").float()
     is_final = habit == "adam" and method in ("dana-zero", "slowmo")  # the others exchange once more as they leave
-    tolerance = 1e-6 if is_final else 0.05
-    assert_close(ended.seen[0]["evaluated"][-1], result, rtol=tolerance, atol=tolerance)
+    tolerance = 1e-6 if is_final else 0.03
+    if method != "added-moves":  # its host adds the ranks' last rounds, of which the script has the mean
+        assert_close(ended.seen[0]["evaluated"][-1], result, rtol=tolerance, atol=tolerance)
     assert_close(ended.seen[1]["last"], ended.seen[0]["last"])
     assert ended.seen[0]["losses"][-1] < 0.9
 
@@ -81,6 +82,8 @@ STUCK = [
     ("local-sgd(seconds=0.05)", "sum-each-step"),
     ("slowmo", "scaler clip"),
     ("dana-ga", "scaler clip"),
+    ("slowmo", "wrap-again norm"),
+    ("gem", "wrap-again norm"),
 ]
 
 
@@ -107,7 +110,12 @@ def test_a_buffer_that_training_changes_is_still_broadcast(processes):
 @pytest.mark.parametrize(
     ("method", "habit"),
     matrix_except(
-        [(method, f"{how}-{rank}") for method in ("slowmo", "gem") for how in ("raise", "kill") for rank in (0, 1)],
+        [
+            (method, f"{how}-{rank}")
+            for method in ("slowmo", "gem")
+            for how in ("raise", "exit", "kill")
+            for rank in (0, 1)
+        ],
         ("slowmo", "raise-1"),
         ("gem", "kill-0"),
     ),
@@ -116,4 +124,5 @@ def test_a_failure_ends_all_ranks_and_the_host(processes, method, habit):
     ended = run_job(processes, method, habit)
     assert all(ended.statuses), ended.output
     assert not ended.seen
+    assert "Exception ignored" not in ended.output
     await_end_of_host(processes)

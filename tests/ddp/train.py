@@ -43,8 +43,8 @@ def make_optimizer(model):
         return ZeroRedundancyOptimizer(model.parameters(), torch.optim.SGD, lr=0.1)
     if "masters" in HABITS:
         return torch.optim.SGD([p.detach().clone().requires_grad_() for p in model.parameters()], 0.1)
-    if "adam" in HABITS:
-        return torch.optim.AdamW(model.parameters(), 0.02)
+    if HABITS & {"adam", "decay"}:
+        return torch.optim.AdamW(model.parameters(), 0.02, weight_decay=1.0 if "decay" in HABITS else 0.01)
     return torch.optim.SGD(model.parameters(), 0.1, momentum=0.0 if "plain" in HABITS else 0.5)
 
 
@@ -72,6 +72,8 @@ def disturb(rank, step):
     if step == 20 and os.environ.get("TORCHELASTIC_RESTART_COUNT", "0") == "0":
         if f"raise-{rank}" in HABITS:
             raise KeyError("the script has a bug")
+        if f"exit-{rank}" in HABITS:
+            raise SystemExit(1)
         if f"kill-{rank}" in HABITS:
             os.kill(os.getpid(), signal.SIGKILL)
 
@@ -125,6 +127,7 @@ def train(rank, size=None):
 
     for epoch in range(seen["start"], EPOCHS):
         loader.sampler.set_epoch(epoch)
+        wrapper = wrap(model) if "wrap-again" in HABITS else wrapper
         wrapper.train()
         with wrapper.join() if "uneven" in HABITS else contextlib.nullcontext():
             batches = list(loader) if HABITS & {"uneven", "only-rank-0"} else loader

@@ -88,6 +88,10 @@ ALLOWED_IMPORTS: dict[str, tuple[set[str], set[str] | None]] = {
         {"filelock", "msgspec", "torch"},
     ),
     "unchanged": ({"_base", "compat", "core", "errors", "replica", "runtime", "unchanged"}, {"torch", "wrapt"}),
+    "ddp": (
+        {"_base", "cli", "compat", "core", "ddp", "launcher", "methods", "names", "replica", "runtime", "unchanged"},
+        {"torch", "wrapt"},
+    ),
     "experiment": (ALL_PARTS, ANY_PACKAGE),
     "reproduce": (ALL_PARTS, {"matplotlib", "torch"}),
     "report": (ALL_PARTS, ANY_PACKAGE),

@@ -11,7 +11,7 @@ import pytest
 import torch
 
 import offbeat as ob
-from benchmarks import automatic, gpu, internet, median, pace, pairs, race, real, shared_cost, straggler, worth
+from benchmarks import automatic, ddp, gpu, internet, median, pace, pairs, race, real, shared_cost, straggler, worth
 from benchmarks.__main__ import benchmarks, main
 from benchmarks.support import namespaces, page, recipes, stacks, twins
 from benchmarks.support.alone import needed_alone, seconds_alone, speed_up
@@ -428,6 +428,7 @@ def test_all_scripts_exist_and_are_used() -> None:
         "gradient_clock.py",
         "small_jobs.py",
         race.ACCUMULATING_SCRIPT,
+        ddp.SCRIPT.name,
         median.SCRIPT.name,
         shared_cost.SCRIPT.name,
         twins.SCRIPT.name,
@@ -496,3 +497,20 @@ def test_machines_free_the_names_of_their_links_for_the_next_run(monkeypatch: py
 def test_the_index_has_each_benchmark() -> None:
     lines = (ROOT / "benchmarks/README.md").read_text("utf-8").splitlines()
     assert sorted(line.split("`")[1] for line in lines if line.startswith("| `")) == sorted(benchmarks())
+
+
+def test_a_rival_of_ddp_gets_epochs_until_its_mean_accuracy_is_there(monkeypatch) -> None:
+    def train(way, job, epochs, examples, seed, **_):
+        accuracy = {ddp.DDP: 56 + 2 * seed, "slowmo": 49 + 2 * epochs + 2 * seed, "gem": 10}[way]
+        return [{"accuracy": accuracy, "seconds": epochs * (20 if way == ddp.DDP else 4)}]
+
+    monkeypatch.setattr(ddp, "train", train)
+    record = Record.new("ddp", "", ddp.measure(["race"], ["slowmo", "gem"], seeds=2), 0.0)
+    assert record.find("slowmo", "race, epochs").values == (4,)
+    assert math.isnan(record.find("gem", "race, time").median)
+    assert [line[-1] for line in ddp.summary(record)[1:]] == ["1.00", "2.50"]
+
+
+@pytest.mark.parametrize(("way", "need"), [(ddp.DDP, 14), (ddp.POST_LOCAL, 3), ("pull-gossip", 12), ("dana-ga", 26)])
+def test_a_step_needs_its_gradient_and_the_transfers_that_do_not_overlap_with_it(way, need) -> None:
+    assert ddp.need(way, gradient=2, transfer=12) == pytest.approx(need)

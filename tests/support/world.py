@@ -563,7 +563,7 @@ class Process:
     def listen(self, host: str, port: int, owner: Any, trouble: Any = None) -> Listener:
         return Listener(self, owner, port or next(self.world.ports))
 
-    def collectives(self, backend: str, device: torch.device, host: str, owner: Any) -> Collectives:
+    def collectives(self, backend: str, device: torch.device, host: str, owner: Any, is_open: bool) -> Collectives:
         return Collectives(self, owner)
 
     def splice(self, links: tuple[Link, Link], workers: tuple[int, int]) -> None:

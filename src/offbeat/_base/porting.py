@@ -8,7 +8,8 @@ from collections.abc import Callable, Iterable
 from pathlib import Path
 
 FROM_DDP = (
-    "To port a DDP script, remove init_process_group, mp.spawn, DistributedDataParallel, SyncBatchNorm, "
+    "A script for DDP needs no port under torchrun -m offbeat.ddp. "
+    "To port it, remove init_process_group, mp.spawn, DistributedDataParallel, SyncBatchNorm, "
     "DistributedSampler and each collective. Use replica.main for rank 0, and replica.reduce after the loop for a sum: "
     "see docs/recipes/ddp.md"
 )

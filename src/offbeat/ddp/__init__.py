@@ -7,7 +7,8 @@ step of its optimizer, as a simulated script does in `offbeat.unchanged`.
 | module | job |
 |---|---|
 | `__main__`, `settings`, `hooks` | the command, and what it prepares in each process of the script |
-| `wrappers` | takes the all-reduce out of `DistributedDataParallel`, and leads the script's steps to a rank |
+| `interception` | follows the script, and leads its steps to a rank |
+| `wrappers` | takes the all-reduce out of `DistributedDataParallel` |
 | `reducer` | the exception: `AllReduce` is left to DDP |
 | `job` | how the ranks find their host and each other |
 | `host` | the host's process, which rank 0 starts and ends |

@@ -75,10 +75,13 @@ def main() -> None:
     if not flags.is_module:
         sys.path[0] = str(Path(words[0]).resolve().parent)
     hooks.prepare_rank()
-    if flags.is_module:
-        runpy.run_module(words[0], run_name="__main__", alter_sys=True)
-    else:
-        runpy.run_path(os.path.abspath(words[0]), run_name="__main__")
+    try:
+        if flags.is_module:
+            runpy.run_module(words[0], run_name="__main__", alter_sys=True)
+        else:
+            runpy.run_path(os.path.abspath(words[0]), run_name="__main__")
+    except SystemExit as end:
+        sys.exit(end.code)  # a worker learns only the status of this call
 
 
 if __name__ == "__main__":

@@ -14,7 +14,7 @@ def prepare_rank() -> None:
 
 def _intercept(settings: Settings) -> None:
     from ..names import load, method_of
-    from .wrappers import RankInterception
+    from .interception import RankInterception
 
     try:
         load(settings.imports)

@@ -13,7 +13,6 @@ from os import environ
 from typing import Any
 
 import torch
-import torch.distributed as dist
 from torch import Tensor
 
 from .._base.token import is_loopback
@@ -25,6 +24,8 @@ from ..runtime.peers.io.collectives import Gloo
 from ..runtime.rendezvous import Rendezvous, own_address
 from .host import HostProcess
 from .settings import Settings
+
+dist: Any = torch.distributed  # which classes it has depends on how torch was built
 
 LOOPBACK = "127.0.0.1"
 TEXT = 512

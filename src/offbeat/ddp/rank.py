@@ -18,6 +18,7 @@ from ..core.method import Method, ServerMethod
 from ..core.periodic import PeriodicMethod
 from ..core.rates import parts_of
 from ..core.values import brief
+from ..launcher.hosting import fail_at_exit, wait_for_end
 from ..replica.buffers import Policy
 from ..replica.evaluations import EvaluationWatch
 from ..replica.exit import was_done
@@ -85,17 +86,16 @@ class RankReplica(ScriptReplica):
         method = job.method
         self._job, self._own_step, self._is_synchronous = job, own_step, keeps_reducer(method)
         self._progress, progress.tells = progress, not job.rank
-        self.rounds = RoundGuard(job.store, job.rank, job.size, method, progress, self._take_empty_step)
-        job.sum(torch.zeros(1))  # a rank that joined late would be a newcomer, and lose its optimizer's state
+        self._rounds = RoundGuard(job.store, job.rank, job.size, method, progress, self._take_empty_step)
         on_sigterm = signal.getsignal(signal.SIGTERM)
         super().__init__(model, optimizers, rendezvous=job.rendezvous, buffers=self._policy_for(model))
         if signal.getsignal(signal.SIGTERM) != on_sigterm:  # a restart begins at the script's own checkpoint
             signal.signal(signal.SIGTERM, on_sigterm)
         cast(RankBinding, self._binding).is_resumed = is_resumed
-        self.requests = ModelRequests(job, progress, self._mean_of_peers, lambda: self.worker.left)
+        self._requests = ModelRequests(job, progress, self._mean_of_peers, lambda: self.worker.left)
         self._sync.run_model = self._run_model
         if not self._is_synchronous:
-            listen_to_collectives(self.rounds)
+            listen_to_collectives(self._rounds)
         if self.main:
             WORKER.info(self._summary(method))
 
@@ -120,23 +120,38 @@ class RankReplica(ScriptReplica):
         gain = "" if self._binding.gain == 1 else f", times the gain of {self._binding.gain:g}"
         return f"{brief(method)} {why}. To keep DDP's step{gain}, {optimizer} gets {rate}"
 
-    @property
-    def is_done(self) -> bool:
-        """Whether the script has ended without an error, and the worker has left."""
-        return was_done(membership(self._rendezvous))
+    def end(self) -> None:
+        """At exit, after leaving: stay for the ranks that may still ask for the run's model, and end the host."""
+        host = self._job.host
+        if was_done(membership(self._rendezvous)):
+            wait_for_end(self._rendezvous)
+            self._requests.close()
+            if host is not None and not host.finish():
+                fail_at_exit()
+            return
+        self._rounds.note_failure()
+        if host is not None:
+            host.stop()
 
     # steps
 
     @contextlib.contextmanager
     def _stepping(self) -> Iterator[None]:
-        self.requests.forget()
-        with contextlib.nullcontext() if self._is_synchronous else self.rounds.exchanging(), super()._stepping():
+        self._requests.forget()
+        with contextlib.nullcontext() if self._is_synchronous else self._rounds.exchanging(), super()._stepping():
             yield
+
+    def before_ddps_collective(self, name: str, group: Any) -> None:
+        """Prepare for one of DDP's own. A new wrapper copies the weights of rank 0 to all, which must change nothing."""
+        if name == "DistributedDataParallel":
+            self.show_run_model()
+        if not self._is_synchronous:
+            self._rounds.before(name, group)
 
     def _take_empty_step(self) -> None:
         """It may come between a forward and a backward pass, whose gradient then mixes the old weights and the new."""
         gradients = [p.grad for p in self.flat.tensors]
-        same_versions = torch.autograd._unsafe_preserve_version_counter(tuple(self.flat.tensors))
+        same_versions = torch.autograd.grad_mode._unsafe_preserve_version_counter(tuple(self.flat.tensors))
         self.flat.zero_grad()
         try:
             with self._own_step(), same_versions, torch.inference_mode(False):
@@ -153,12 +168,12 @@ class RankReplica(ScriptReplica):
             self._evaluations.before_save()
 
     def _ask(self) -> Tensor | None:
-        return self.requests.ask(self.rounds.help_slower_ranks)
+        return self._requests.ask(self._rounds.help_slower_ranks)
 
     def _run_model(self) -> Tensor:
         if (mean := self._ask()) is not None:
             return self.flat.joined([mean])
-        with self.rounds.waiting():
+        with self._rounds.waiting():
             return self.worker.master()
 
     def _mean_of_peers(self) -> Tensor | None:
@@ -169,7 +184,7 @@ class RankReplica(ScriptReplica):
         """
         worker, method = self.worker, self.worker.terms.method
         is_average = isinstance(method, PeriodicMethod) and method.averages_all and worker.free
-        first, *others = self._job.gather(worker.node.step if is_average and not self.rounds.is_exchanging else -1)
+        first, *others = self._job.gather(worker.node.step if is_average and not self._rounds.is_exchanging else -1)
         if (isinstance(method, ServerMethod) and not worker.is_clocked) or (first >= 0 and set(others) == {first}):
             return None
         own = torch.cat([p.detach().to("cpu", self.flat.dtype).reshape(-1) for p in self.flat.tensors])

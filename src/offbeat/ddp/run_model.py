@@ -164,7 +164,7 @@ class RankEvaluations(EvaluationWatch):
             at, _, data = (store.get("statistics") if store.check(["statistics"]) else b"").partition(b" ")
             if at == position:
                 values = (torch.frombuffer(bytearray(data), dtype=torch.uint8) ^ mask).view(torch.float32)
-                for t, part in zip(tensors, values.split([t.numel() for t in tensors]), strict=True):
+                for t, part in zip(tensors, torch.split(values, [t.numel() for t in tensors]), strict=True):
                     t.copy_(part.view(t.shape))
                 return
             time.sleep(TICK)

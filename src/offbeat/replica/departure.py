@@ -51,6 +51,8 @@ class Departure(Duties):
                 self.files.note_full_device()
 
     def may_hand_in(self, done: bool) -> bool:
+        if not done and self.evaluations is not None:  # else what is saved next would wait for the run's model
+            self.evaluations.close()
         return self.sync.may_hand_in(done)
 
     def withhold(self) -> None:

@@ -346,6 +346,26 @@ def test_a_peer_visits_another_while_it_computes() -> None:
         assert world.sent[f.Answer] == answers + 1
 
 
+def test_a_peer_sends_its_own_pull_before_it_answers_one() -> None:
+    """Behind the answer, its request would arrive a whole model later."""
+    world = founded(ob.methods.PullGossip(), 2)
+    deliver_all(world)
+    peer, other = world.peers.values()
+    peer.host.delayed = True  # its next visit waits for the coordinator
+    while peer.machine.may_proceed:
+        peer.step()
+        deliver_all(world)
+    answers, visits = world.sent[f.Answer], world.sent[f.PeerVisit]
+    other.step()
+    deliver_all(world)
+    assert (world.sent[f.Answer], world.sent[f.PeerVisit]) == (answers, visits + 1)
+    peer.host.delayed = False
+    while peer.host.incoming:
+        peer.host.arrive()
+    link = other.machine.delivery.alive[0].link
+    assert [type(event.frame) for event in link.incoming] == [f.PeerVisit, f.Answer]
+
+
 def test_a_peer_that_leaves_during_its_visit_completes_it() -> None:
     """The visited peer has moved by then, so the sum of both models would change otherwise."""
     world = founded(ob.methods.ADPSGD(), 2)

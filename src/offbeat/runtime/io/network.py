@@ -202,10 +202,10 @@ class ProcessNetwork(Reactor):
         if self.encrypted:
             encryption.tls_context(True)
 
-    def collectives(self, backend: str, device: torch.device, host: str, owner: Owner) -> Collectives:
+    def collectives(self, backend: str, device: torch.device, host: str, owner: Owner, is_open: bool) -> Collectives:
         """Process groups for ``owner``, whose members reach this process at ``host``. Raises ``ValueError`` if
-        ``backend`` cannot be used."""
-        if self.encrypted:
+        ``backend`` cannot be used. The model ``is_open`` if the script sends it through such a group itself."""
+        if self.encrypted and not is_open:
             raise ValueError(
                 f"OFFBEAT_BACKEND = {backend!r} opens ports that neither encrypt nor ask for the token. Unset it, or set "
                 f"{encryption.NO_TLS}=1 for all processes if you trust everybody who can reach these machines"

@@ -166,7 +166,7 @@ class Peer(Driver):
             endpoint = None
             if self.run.backend:
                 self.actor.collectives = self.network.collectives(
-                    self.run.backend, self.model.device, address, self.actor
+                    self.run.backend, self.model.device, address, self.actor, self.run.is_rank
                 )
                 endpoint = self.actor.collectives.endpoint
             bracketed = f"[{address}]" if ":" in address else address
