@@ -362,8 +362,7 @@ def test_a_peer_sends_its_own_pull_before_it_answers_one() -> None:
     peer.host.delayed = False
     while peer.host.incoming:
         peer.host.arrive()
-    link = other.machine.delivery.alive[0].link
-    assert [type(event.frame) for event in link.incoming] == [f.PeerVisit, f.Answer]
+    assert (world.sent[f.Answer], world.sent[f.PeerVisit]) == (answers + 1, visits + 2)
 
 
 def test_a_peer_that_leaves_during_its_visit_completes_it() -> None:
