@@ -3,6 +3,7 @@
 import pytest
 from torch.testing import assert_close
 
+from offbeat.ddp.rank import WARM_UP
 from tests.support.cases import matrix_except
 
 from .jobs import LIBRARIES, TRAIN, await_end_of_host, command, run_job, seen_in, trained
@@ -20,6 +21,13 @@ def test_torchrun_restarts_the_ranks_and_they_resume_from_the_scripts_checkpoint
     assert seen[0]["rates"][0] == pytest.approx(0.02 * (1 - 0.8 * 14 / 39))
     assert seen[0]["losses"][1] < seen[0]["losses"][0] < 0.8
     assert (processes.folder / "runs/ddp-2/model.pt").exists()
+
+
+def test_a_servers_adam_warms_up_again_after_a_resume_since_it_has_no_moments(processes):
+    run_job(processes, "backup-workers", "adam", "resume", "raise-0")
+    [seen, _] = trained(processes, "backup-workers", "adam", "resume").seen
+    first_rate = 0.02 * (1 - 0.8 * 13 / 39)  # Adam's first step moves each weight by its rate
+    assert (seen["start"], seen["first move"]) == (1, pytest.approx(first_rate * 2 / WARM_UP, rel=0.05))
 
 
 def test_a_script_that_spawns_its_ranks_trains_by_the_method_and_has_a_page(processes):

@@ -90,6 +90,8 @@ def train(rank, size=None):
     loader = DataLoader(TensorDataset(x, y), 8, sampler=DistributedSampler(range(len(x))))
     first, wrapper = vector(model), wrap(model)
     optimizer = make_optimizer(model)
+    if "zero" not in HABITS:
+        optimizer.load_state_dict(optimizer.state_dict())  # as accelerate does, which is no resume
     scheduler = torch.optim.lr_scheduler.LinearLR(optimizer, 1.0, 0.2, EPOCHS * len(loader))
     scaler = torch.GradScaler("cpu", enabled="scaler" in HABITS)
     seen = {"first": first, "evaluated": [], "losses": [], "rates": [], "codes": [], "start": 0}
@@ -118,8 +120,11 @@ def train(rank, size=None):
         if "clip" in HABITS:
             scaler.unscale_(optimizer)
             nn.utils.clip_grad_norm_(model.parameters(), 0.3)
+        before = model[0].weight.detach().clone()
         if not ("skip" in HABITS and rank == 1 and step in (5, 6)):
             scaler.step(optimizer)
+        if "resume" in HABITS:
+            seen.setdefault("first move", float((model[0].weight.detach() - before).abs().max()))
         scaler.update()
         scheduler.step()
         seen["rates"].append(optimizer.param_groups[0]["lr"])

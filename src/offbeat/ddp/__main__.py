@@ -14,7 +14,7 @@ from ..cli.program import checked, import_variables, script_variables
 from ..cli.quoting import for_sh
 from . import hooks
 from .host import start_early_at_rank_0
-from .settings import Settings
+from .settings import DdpSettings
 
 NO_METHOD = (
     "name a method with --method or OFFBEAT_METHOD, such as dana-ga or slowmo. docs/recipes/ddp.md helps to choose"
@@ -68,7 +68,7 @@ def main() -> None:
     own = map(without_secrets, sys.argv[1 : -len(words)])
     command = printable(for_sh(["python", "-m", "offbeat.ddp", *own, *without_values(words)]))
     imports = flags.imports or shlex.split(os.environ.get("OFFBEAT_IMPORT", ""))
-    settings = Settings(flags.method, flags.gain, str(flags.out.resolve()), imports, command)
+    settings = DdpSettings(flags.method, flags.gain, str(flags.out.resolve()), imports, command)
     os.environ.update(script_variables(import_variables(imports, script) | settings.variables(), is_trainer=False))
 
     sys.argv = list(words)

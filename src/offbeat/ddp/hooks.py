@@ -4,15 +4,15 @@ from wrapt import register_post_import_hook
 
 from .._base.log import announce
 from ..cli.command import USAGE
-from .settings import Settings
+from .settings import DdpSettings
 
 
 def prepare_rank() -> None:
     """Replace DDP's all-reduce once the script has imported torch. A method that does not exist ends the process then."""
-    register_post_import_hook(lambda _: _intercept(Settings.read()), "torch")
+    register_post_import_hook(lambda _: _intercept(DdpSettings.read()), "torch")
 
 
-def _intercept(settings: Settings) -> None:
+def _intercept(settings: DdpSettings) -> None:
     from ..names import load, method_of
     from .interception import RankInterception
 

@@ -19,7 +19,7 @@ from ..cli.command import writable
 from ..launcher import head_start
 from ..launcher.folder import claim
 from ..runtime.jobs import find_job
-from .settings import VARIABLE, Settings
+from .settings import VARIABLE, DdpSettings
 
 START = 300.0
 """Seconds within which the host must listen. It imports torch, perhaps from a slow shared disk."""
@@ -48,7 +48,7 @@ class HostProcess:
     Raises ``RuntimeError`` if it does not.
     """
 
-    def __init__(self, settings: Settings, flags: Sequence[str], token: str) -> None:
+    def __init__(self, settings: DdpSettings, flags: Sequence[str], token: str) -> None:
         self.folder, self._lock = claim(None, Path(settings.out), "job", writable)
         command = [sys.executable, "-m", "offbeat", "server", "--status", "--out", str(self.folder), *flags]
         command += ["--started-by", settings.command]

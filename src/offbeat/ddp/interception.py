@@ -20,9 +20,9 @@ from ..core.method import Method
 from ..core.signatures import signature_of
 from ..unchanged.interception import Call, Interception
 from .host import start_early
-from .progress import Progress
+from .progress import ScriptProgress
 from .reducer import keeps_reducer
-from .settings import Settings
+from .settings import DdpSettings
 from .wrappers import Wrappers, refuse, world_size
 
 if TYPE_CHECKING:  # they take a second to import, which the processes of a loader are spared
@@ -48,9 +48,9 @@ ALONE = "the script has a single rank, so it trains as it does without offbeat: 
 class RankInterception(Interception):
     """Lets this process train by a ``method``, if it turns out to be a rank."""
 
-    def __init__(self, method: Method, settings: Settings) -> None:
+    def __init__(self, method: Method, settings: DdpSettings) -> None:
         super().__init__(is_ported=lambda: False)
-        self._method, self._settings, self._progress = method, settings, Progress()
+        self._method, self._settings, self._progress = method, settings, ScriptProgress()
         self._wrappers = Wrappers(keeps_reducer(method), self._progress, self._meet_ranks)
         self._in_run = weakref.WeakKeyDictionary[Optimizer, bool]()
         self._job: RankJob | None = None
@@ -95,8 +95,7 @@ class RankInterception(Interception):
         from .rank import RankReplica
 
         assert self._job is not None
-        is_resumed = any(id(one) in self._loaded for one in optimizers)
-        self._replica = replica = RankReplica(model, optimizers, self._job, self._progress, is_resumed, self._own_step)
+        self._replica = replica = RankReplica(model, optimizers, self._job, self._progress, self._own_step)
         self._wrappers.before_collective = replica.before_ddps_collective
         return replica
 

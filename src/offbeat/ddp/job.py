@@ -23,7 +23,7 @@ from ..runtime.jobs import find_job
 from ..runtime.peers.io.collectives import Gloo
 from ..runtime.rendezvous import Rendezvous, own_address
 from .host import HostProcess
-from .settings import Settings
+from .settings import DdpSettings
 
 dist: Any = torch.distributed  # which classes it has depends on how torch was built
 
@@ -39,7 +39,7 @@ LINGER = 10
 class RankJob:
     """Starts the host of a ``method`` at rank 0. All ranks make one together; their group sends tensors of ``device``."""
 
-    def __init__(self, method: Method, settings: Settings, device: torch.device) -> None:
+    def __init__(self, method: Method, settings: DdpSettings, device: torch.device) -> None:
         self.rank, self.size, self._device = dist.get_rank(), dist.get_world_size(), device
         self.method = method = _for_ranks(method, settings.method, self.size)
         method.check(self.size)

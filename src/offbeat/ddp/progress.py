@@ -1,6 +1,5 @@
 """How far a rank has come in its script, and what the script does in every step."""
 
-import os
 import sysconfig
 import traceback
 from pathlib import Path
@@ -17,7 +16,7 @@ WAITS = (
 )
 
 
-class Progress:
+class ScriptProgress:
     """The counters of one rank."""
 
     def __init__(self) -> None:
@@ -52,10 +51,14 @@ class Progress:
 
 
 def _calling_line() -> str:
-    """The line of the script that is running, and that of a library if the call is made there."""
-    plumbing = [f"{Path(file).parent}{os.sep}" for file in (torch.__file__, Path(__file__).parent)]
-    libraries = tuple(sysconfig.get_path(name) for name in ("stdlib", "purelib", "platlib"))
-    frames = [frame for frame in traceback.extract_stack() if not frame.filename.startswith((*plumbing, "<"))]
-    own = [frame for frame in frames if not frame.filename.startswith(libraries)]
-    lines = dict.fromkeys(f"{frame.filename}:{frame.lineno}" for frame in (*own[-1:], *frames[-1:]))
-    return ", by way of ".join(lines)
+    """The line of the script that is running, and the last one of each library through which its call has come."""
+    libraries = [Path(sysconfig.get_path(name)) for name in ("purelib", "platlib", "stdlib")]
+    plumbing = Path(torch.__file__).parent, Path(__file__).parents[1]
+    lines = {}
+    for frame in traceback.extract_stack():
+        file = Path(frame.filename)
+        folder = next(filter(file.is_relative_to, libraries), None)
+        if file.is_absolute() and not any(map(file.is_relative_to, plumbing)) and folder is not libraries[-1]:
+            name = file if folder is None else file.relative_to(folder)
+            lines["" if folder is None else name.parts[0]] = f"{name}:{frame.lineno}"
+    return ", by way of ".join(lines.values())

@@ -3,7 +3,7 @@
 import contextlib
 import signal
 from collections.abc import Callable, Iterator, Sequence
-from typing import Any, cast
+from typing import Any
 
 import torch
 from torch import Tensor, nn
@@ -29,13 +29,15 @@ from ..replica.process_group import listen_to_collectives
 from ..runtime.worker.driver import Terms
 from ..unchanged.training import ScriptReplica
 from .job import RankJob
-from .progress import Progress
+from .progress import ScriptProgress
 from .reducer import for_worker, keeps_reducer
 from .rounds import RoundGuard
 from .run_model import ModelRequests, RankEvaluations
 
 WARM_UP = 100
 """The gradients of all ranks over which the rate of a server's Adam rises after a resume, since it begins without moments."""
+TRAINED = "offbeat_trained"
+"""The key by which the first group of such an optimizer shows, in a checkpoint, that it has trained. It has no state."""
 WHY = {
     "sum": "adds the gradients of all {} ranks in full",
     "damped": "shortens the steps of the {} ranks by how late they are",
@@ -47,8 +49,9 @@ WHY = {
 class RankBinding(OptimizerBinding):
     """Lets the method move the model as far for one gradient of each rank as DDP does."""
 
-    is_resumed = False
-    """Whether the script has loaded its optimizer from a checkpoint."""
+    def __init__(self, *arguments: Any) -> None:
+        super().__init__(*arguments)
+        self._is_resumed = any(self.given.state.values()) or TRAINED in self.given.param_groups[0]
 
     def __call__(self, method: Method) -> Method:
         return super().__call__(for_worker(method))
@@ -56,8 +59,9 @@ class RankBinding(OptimizerBinding):
     def read_tempo(self, terms: Terms, workers: int, step: float = torch.inf) -> None:
         self.gain = terms.gain
         self.tempo = Tempo(terms.gain).times(like_ddp(terms.method, workers, self.kind))
-        if self.is_resumed and self.served is not None and self.served.adaptive:
-            self.tempo = self.tempo.times(Tempo(min(1.0, (step + workers) / WARM_UP)))
+        if self.served is not None and self.served.adaptive:
+            self.given.param_groups[0][TRAINED] = True
+            self.tempo = self.tempo.times(Tempo(min(1.0, (step + workers) / WARM_UP) if self._is_resumed else 1.0))
         self._decay = self._decay_factor(terms.method, workers)
 
     def _decay_factor(self, method: Method, workers: int) -> float:
@@ -79,8 +83,7 @@ class RankReplica(ScriptReplica):
         model: nn.Module,
         optimizers: Sequence[Optimizer],
         job: RankJob,
-        progress: Progress,
-        is_resumed: bool,
+        progress: ScriptProgress,
         own_step: Callable[[], contextlib.AbstractContextManager[object]],
     ) -> None:
         method = job.method
@@ -91,7 +94,6 @@ class RankReplica(ScriptReplica):
         super().__init__(model, optimizers, rendezvous=job.rendezvous, buffers=self._policy_for(model))
         if signal.getsignal(signal.SIGTERM) != on_sigterm:  # a restart begins at the script's own checkpoint
             signal.signal(signal.SIGTERM, on_sigterm)
-        cast(RankBinding, self._binding).is_resumed = is_resumed
         self._requests = ModelRequests(job, progress, self._mean_of_peers, lambda: self.worker.left)
         self._sync.run_model = self._run_model
         if not self._is_synchronous:

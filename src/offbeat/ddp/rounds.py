@@ -22,7 +22,7 @@ import torch.distributed as dist
 from ..core.gossip import RoundGossipMethod
 from ..core.method import Method, ServerMethod
 from ..core.periodic import PeriodicMethod, is_timed
-from .progress import Progress
+from .progress import ScriptProgress
 
 IDLE, FAILED = b"", b"failed"
 """What a rank notes outside of an exchange, and when its script has failed."""
@@ -36,7 +36,7 @@ class RoundGuard:
     """Lets a ``rank`` of ``size`` take an ``empty_step`` where a round of its ``method`` needs one."""
 
     def __init__(
-        self, store: Any, rank: int, size: int, method: Method, progress: Progress, empty_step: Callable[[], None]
+        self, store: Any, rank: int, size: int, method: Method, progress: ScriptProgress, empty_step: Callable[[], None]
     ) -> None:
         self._store, self._rank, self._size = store, rank, size
         self._progress, self._empty_step = progress, empty_step

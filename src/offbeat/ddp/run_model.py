@@ -19,7 +19,7 @@ from .._base.log import WORKER
 from ..replica.data.passes import Passes
 from ..replica.evaluations import EvaluationWatch
 from .job import RankJob
-from .progress import Progress
+from .progress import ScriptProgress
 
 POLL, TICK = 0.05, 0.005
 """Seconds between two looks for a request of another rank, and between two looks of a rank that waits."""
@@ -42,7 +42,7 @@ class ModelRequests:
     """
 
     def __init__(
-        self, job: RankJob, progress: Progress, combine: Callable[[], Tensor | None], has_left: Callable[[], bool]
+        self, job: RankJob, progress: ScriptProgress, combine: Callable[[], Tensor | None], has_left: Callable[[], bool]
     ) -> None:
         self._job, self._progress, self._combine, self._has_left = job, progress, combine, has_left
         self._answer: _Answer | None = None
@@ -126,7 +126,7 @@ class RankEvaluations(EvaluationWatch):
     """Shows a rank's script the run's model. Since that makes the ranks wait, calls that it makes in each step, as for a moving
     average, keep the rank's own model. Only an evaluation and ``torch.save`` never do."""
 
-    def __init__(self, passes: Passes, job: RankJob, progress: Progress, prepare: Callable[[], object]) -> None:
+    def __init__(self, passes: Passes, job: RankJob, progress: ScriptProgress, prepare: Callable[[], object]) -> None:
         """``prepare`` waits for the other ranks."""
         super().__init__(passes)
         self._job, self._progress, self._prepare = job, progress, prepare

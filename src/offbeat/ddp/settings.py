@@ -10,7 +10,7 @@ from .._base.json import dumps
 VARIABLE = "OFFBEAT_DDP"
 
 
-class Settings(NamedTuple):
+class DdpSettings(NamedTuple):
     """See ``python -m offbeat.ddp --help``."""
 
     method: str

@@ -11,7 +11,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 from ..compat import patches
 from ..unchanged.interception import Call
-from .progress import Progress
+from .progress import ScriptProgress
 
 HOOK = (
     "DDP is to use a communication hook, as also for its mixed precision, and the method takes the place of that "
@@ -35,7 +35,7 @@ def world_size() -> int:
 class _IdleReducer:
     """Stands for the reducer of a wrapper, and for its ``logger``. Libraries call them too, as Lightning does."""
 
-    def __init__(self, progress: Progress, logger: Any) -> None:
+    def __init__(self, progress: ScriptProgress, logger: Any) -> None:
         self._progress, self._logged = progress, logger._get_ddp_logging_data()
 
     def prepare_for_backward(self, _: object) -> None:
@@ -54,7 +54,7 @@ class Wrappers:
     Unless DDP ``keeps_reducer``, they send no gradients, and only count their backward passes in ``progress``.
     """
 
-    def __init__(self, keeps_reducer: bool, progress: Progress, on_wrapper: Callable[[Any], None]) -> None:
+    def __init__(self, keeps_reducer: bool, progress: ScriptProgress, on_wrapper: Callable[[Any], None]) -> None:
         self._keeps_reducer, self._progress, self._on_wrapper = keeps_reducer, progress, on_wrapper
         self.models: list[nn.Module] = []
         """The modules inside of the wrappers."""

@@ -40,7 +40,6 @@ class Interception:
         self._is_ported, self._rendezvous = functools.cache(is_ported), rendezvous
         self._modules = weakref.WeakValueDictionary[int, nn.Module]()  # by id, like the next
         self._optimizers = weakref.WeakValueDictionary[int, Optimizer]()
-        self._loaded = weakref.WeakValueDictionary[int, Optimizer]()  # those that have loaded a state
         self._training: UnchangedTraining | None = None
         self._losses: list[Tensor] = []  # before there is one
         self._values: tuple[Tensor | None, list[Tensor]] = None, []  # see `_refuse_steps_by_hand`
@@ -103,7 +102,7 @@ class Interception:
         def prepare(optimizer: Optimizer) -> None:
             own(optimizer)
             if not (self._is_stepping or self._is_closed):
-                (self._loaded if id(optimizer) in self._optimizers else self._optimizers)[id(optimizer)] = optimizer
+                self._optimizers.setdefault(id(optimizer), optimizer)
                 if (kind := type(optimizer)) not in self._steps:
                     self._steps[kind] = kind.step
                     kind.step = self._intercepted(kind.step)  # type: ignore[method-assign]
