@@ -100,6 +100,39 @@ def test_a_collective_in_every_step_is_named_once_with_its_line(processes):
     assert "dist.all_reduce(" in Path(TRAIN).read_text().splitlines()[int(line) - 1]
 
 
+def test_batch_norm_is_not_computed_again_by_a_forward_pass_that_needs_the_other_ranks(processes):
+    ended = trained(processes, "dana-zero", "norm", "sum-in-forward", "only-rank-0")
+    assert ended.seen[0]["losses"][-1] < 0.9
+
+
+GAN = """
+import torch, torch.distributed as dist
+from torch.nn.parallel import DistributedDataParallel
+dist.init_process_group("gloo")
+torch.manual_seed(dist.get_rank())
+nets = [DistributedDataParallel(torch.nn.Linear(2, size)) for size in (2, 1)]
+(maker, judge), (makes, judges) = nets, [torch.optim.SGD(net.parameters(), 0.05) for net in nets]
+for step in range(20):
+    with torch.no_grad():
+        fake = maker(torch.randn(8, 2))
+    judges.zero_grad()
+    (judge(torch.cat([fake, 3 + torch.randn(8, 2)])) * torch.tensor([[1.0]] * 8 + [[-1.0]] * 8)).sigmoid().mean().backward()
+    judges.step()
+    dist.barrier()
+    makes.zero_grad()
+    (-judge(maker(torch.randn(8, 2)))).sigmoid().mean().backward()
+    makes.step()
+torch.save([net.state_dict() for net in nets], f"rank-{dist.get_rank()}.pt")
+"""
+
+
+def test_two_models_with_optimizers_that_take_turns_are_one_run(processes):
+    (script := processes.folder / "gan.py").write_text(GAN)
+    ours, theirs = (trained(processes, method, script=str(script)).seen for method in ("local-sgd(period=3)", None))
+    assert_close(ours[0], ours[1], rtol=0, atol=0)
+    assert_close(ours[0], theirs[0], rtol=0, atol=0.01)
+
+
 def test_a_buffer_that_training_changes_is_still_broadcast(processes):
     ended = trained(processes, "slowmo", "codebook")
     assert_close(ended.seen[1]["codes"], ended.seen[0]["codes"], rtol=0, atol=0)

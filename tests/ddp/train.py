@@ -33,6 +33,10 @@ class Codebook(nn.Module):
 def make_model():
     middle = nn.BatchNorm1d(16) if "norm" in HABITS else Codebook() if "codebook" in HABITS else nn.Identity()
     model = nn.Sequential(nn.Linear(6, 16), middle, nn.Tanh(), nn.Linear(16, 3))
+    if "sum-in-forward" in HABITS:
+        model[2].register_forward_hook(
+            lambda layer, _, y: dist.all_reduce(y.detach().clone()) if layer.training else None
+        )
     return model.to(torch.bfloat16 if "bfloat16" in HABITS else torch.float32)
 
 
@@ -87,7 +91,9 @@ def train(rank, size=None):
     model = make_model()
     x = torch.randn(13 * 8 * dist.get_world_size(), 6)
     x, y = x.to(model[0].weight.dtype), x[:, :3].argmax(1)
-    loader = DataLoader(TensorDataset(x, y), 8, sampler=DistributedSampler(range(len(x))))
+    loader = DataLoader(
+        TensorDataset(x, y), 8, sampler=DistributedSampler(range(len(x))), num_workers=int("workers" in HABITS)
+    )
     first, wrapper = vector(model), wrap(model)
     optimizer = make_optimizer(model)
     if "zero" not in HABITS:

@@ -9,7 +9,7 @@ import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
-from .._base.log import WORKER
+from .._base.log import announce
 from ..core.adaptation import like_ddp
 from ..core.descent import AdamW, Tempo
 from ..core.groups import Settings, grouped
@@ -99,7 +99,7 @@ class RankReplica(ScriptReplica):
         if not self._is_synchronous:
             listen_to_collectives(self._rounds)
         if self.main:
-            WORKER.info(self._summary(method))
+            announce(self._summary(method))
 
     def _bind(self, *arguments: Any) -> OptimizerBinding:
         return RankBinding(*arguments)
@@ -108,17 +108,16 @@ class RankReplica(ScriptReplica):
         return None if self._is_synchronous else RankEvaluations(self.passes, self._job, self._progress, self._ask)
 
     def _policy_for(self, model: nn.Module) -> Policy:
-        """Batch norm is computed again for the run's model, unless that would need the other ranks."""
-        kinds = [type(module) for module in model.modules() if getattr(module, "track_running_stats", False)]
-        is_local = bool(kinds) and not any(issubclass(kind, nn.SyncBatchNorm) for kind in kinds)
-        return "fresh" if is_local and not self._is_synchronous else "own"
+        """Only batch norm is made to fit the run's model. Other buffers are DDP's concern."""
+        has_norm = any(getattr(module, "track_running_stats", False) for module in model.modules())
+        return "fresh" if has_norm and not self._is_synchronous else "own"
 
     def _summary(self, method: Method) -> str:
         optimizer, tempo = name_of(self._binding.given), self._binding.tempo
         if self._is_synchronous:
             return f"all-reduce: DDP averages the gradients of the {self._job.size} ranks, for the script's {optimizer}"
         rate = "the script's learning rate" if tempo.rate == 1 else f"{tempo.rate:.3g} times the script's learning rate"
-        why = WHY[method.combines].format(self._job.size)
+        why = WHY["sum" if self.worker.is_clocked else method.combines].format(self._job.size)
         gain = "" if self._binding.gain == 1 else f", times the gain of {self._binding.gain:g}"
         return f"{brief(method)} {why}. To keep DDP's step{gain}, {optimizer} gets {rate}"
 

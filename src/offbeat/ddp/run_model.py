@@ -18,6 +18,7 @@ from torch import Tensor
 from .._base.log import WORKER
 from ..replica.data.passes import Passes
 from ..replica.evaluations import EvaluationWatch
+from ..replica.process_group import listen_to_collectives
 from .job import RankJob
 from .progress import ScriptProgress
 
@@ -130,6 +131,12 @@ class RankEvaluations(EvaluationWatch):
         """``prepare`` waits for the other ranks."""
         super().__init__(passes)
         self._job, self._progress, self._prepare = job, progress, prepare
+        self._may_repeat = True
+        listen_to_collectives(self)
+
+    def before(self, name: str, group: Any) -> None:
+        """A model with a collective in its forward pass cannot be called again for batch norm: the other ranks may not be."""
+        self._may_repeat &= not self._is_busy
 
     def _show(self, kind: str | None) -> None:
         if kind in ("evaluation", "save"):
@@ -146,7 +153,8 @@ class RankEvaluations(EvaluationWatch):
         self._sync.show_shipped(ends_pass=ends_rounds, has_buffers=False)
         for statistics in self._sync.buffers.statistics if has_buffers else ():
             began = time.perf_counter()
-            statistics.recompute()
+            if self._may_repeat:
+                statistics.recompute()
             tensors = [t for layer in statistics.layers for t in (layer.running_mean, layer.running_var)]
             self._take_from_rank_0(tensors, 2.0 + 4 * (time.perf_counter() - began))
 
