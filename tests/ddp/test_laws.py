@@ -78,6 +78,7 @@ def test_constant_gradients_move_the_model_as_far_as_under_ddp(processes, method
         (ob.DanaZero(), "momentum", 1 / 16),
         (ob.DanaZero(), "adaptive", 1 / 4),
         (ob.DanaGA(), "momentum", 1),
+        (ob.DanaGA(), "adaptive", 1),
         (ob.GEM(), "adaptive", 2),
         (ob.PullGossip(), "adaptive", 1),
         (ob.DiLoCo(), "adaptive", 1),

@@ -22,7 +22,9 @@ from typing import Literal
 
 from .clocked import ClockedMethod
 from .descent import Tempo
+from .master import Master
 from .method import Method
+from .rates import parts_of
 
 OptimizerKind = Literal["adaptive", "momentum", "plain"]
 """One that is `Rule.adaptive`, or else one with or without momentum."""
@@ -54,10 +56,16 @@ def like_ddp(method: Method, ranks: int, optimizer: OptimizerKind) -> Tempo:
     that adds them in full gets an N-th.
 
     Adam divides by the size of a gradient. That is mostly noise, and so the root of N times as large for one rank as for the
-    mean, which makes Adam's steps shorter by as much. A server makes up for that; one that damps, for up to `FEW` ranks. A
-    rank that takes its own steps does not, since nothing would damp them until the next average.
+    mean, which makes Adam's steps shorter by as much. A server that adds them makes up for that. So does one that limits the
+    sum of all steps to that of one rank, as GEM does, for up to `FEW` ranks. A penalty by the gap leaves more than that
+    already, and a rank that takes its own steps has nothing to damp them until the next average: these two keep the rate.
     """
     noise = ranks**0.5 if optimizer == "adaptive" else 1.0
     if method.combines == "sum" or isinstance(method, ClockedMethod):
         return Tempo(noise / ranks)
-    return Tempo(min(noise, FEW**0.5) if method.combines == "damped" else 1.0)
+    return Tempo(min(noise, FEW**0.5) if method.combines == "damped" and not has_penalty(method) else 1.0)
+
+
+def has_penalty(method: Method) -> bool:
+    """Whether ``method`` damps by a `Correction`, which divides each late gradient together with its weight decay."""
+    return method.combines == "damped" and isinstance(parts_of(method)[-1], Master)

@@ -10,13 +10,11 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from .._base.log import announce
-from ..core.adaptation import like_ddp
+from ..core.adaptation import has_penalty, like_ddp
 from ..core.descent import AdamW, Tempo
 from ..core.groups import Settings, grouped
-from ..core.master import Master
 from ..core.method import Method, ServerMethod
 from ..core.periodic import PeriodicMethod
-from ..core.rates import parts_of
 from ..core.values import brief
 from ..launcher.hosting import fail_at_exit, wait_for_end
 from ..replica.buffers import Policy
@@ -68,8 +66,7 @@ class RankBinding(OptimizerBinding):
         """A server applies AdamW's weight decay for each rank's gradient, and all together are to shrink the model as DDP does."""
         if self.served is None or not isinstance(grouped(self.served).groups[0], AdamW) or method.combines == "mean":
             return 1.0
-        is_damped = method.combines == "damped" and isinstance(parts_of(method)[-1], Master)  # with the gradient
-        return 1 / like_ddp(method, workers, "adaptive").rate / (1 if is_damped else workers)
+        return 1 / like_ddp(method, workers, "adaptive").rate / (1 if has_penalty(method) else workers)
 
     def settings_at_tempo(self) -> list[Settings]:
         return [row._replace(weight_decay=row.weight_decay * self._decay) for row in super().settings_at_tempo()]

@@ -259,9 +259,8 @@ class Replica(Optimizer):
         if self.main and worker.terms.has_several:
             passes.before_minibatch.append(self._metrics.before_minibatch)
             refuse_plain_fabric(self._process)
-        if is_prepared(module) and not (
-            binding.optional or rendezvous.is_rank
-        ):  # an integration passes an optional one
+        knows_others = binding.optional or rendezvous.is_rank  # an integration passes an optional one
+        if is_prepared(module) and not knows_others:
             passes.refuse_partial("process", EACH_IS_MAIN)
         for one in schedulers:
             self.schedule(one)
