@@ -202,7 +202,9 @@ class ProcessNetwork(Reactor):
         if self.encrypted:
             encryption.tls_context(True)
 
-    def collectives(self, backend: str, device: torch.device, host: str, owner: Owner, is_open: bool) -> Collectives:
+    def collectives(
+        self, backend: str, device: torch.device, host: str, owner: Owner, is_open: bool = False
+    ) -> Collectives:
         """Process groups for ``owner``, whose members reach this process at ``host``. Raises ``ValueError`` if
         ``backend`` cannot be used. The model ``is_open`` if the script sends it through such a group itself."""
         if self.encrypted and not is_open:
