@@ -9,7 +9,7 @@ from torch import nn
 from torch.utils.checkpoint import checkpoint
 
 import offbeat as ob
-from offbeat.replica.simulated import evaluations
+from offbeat.replica import evaluations
 from tests.support.simulated import Simulated
 
 pytestmark = pytest.mark.quick
