@@ -38,7 +38,6 @@ def test_a_script_that_spawns_its_ranks_trains_by_the_method_and_has_a_page(proc
     assert "SlowMo" in (processes.folder / "runs/ddp/index.html").read_text("utf-8")
 
 
-@pytest.mark.matrix
 def test_lightning_starts_its_own_ranks(processes):
     pytest.importorskip("lightning")
     process = processes.start(*command("gem", "lightning", script=LIBRARIES), forked=False, OMP_NUM_THREADS="1")
