@@ -110,10 +110,12 @@ def test_tasks_on_several_nodes_form_one_run(slurm: Slurm, method: str) -> None:
 def test_a_script_for_ddp_runs_unchanged_on_several_nodes(slurm: Slurm) -> None:
     Path("train.py").write_text(
         "import os, runpy\n"
+        "os.environ['GLOO_SOCKET_IFNAME'] = 'eth0'  # a node's own name stands for its loopback interface\n"
         "os.environ.update(RANK=os.environ['SLURM_PROCID'], WORLD_SIZE='2', MASTER_ADDR='n1', MASTER_PORT='12000')\n"
         f"runpy.run_path({str(ROOT / 'tests/ddp/train.py')!r}, run_name='__main__')\n"
     )
-    slurm.run("srun", "--nodelist=n1,n2", sys.executable, "-m", "offbeat.ddp", "--method", "pull-gossip", "train.py")
+    srun = "srun", "--nodelist=n1,n2", "--nodes=2", "--ntasks=2", "--kill-on-bad-exit"
+    slurm.run(*srun, sys.executable, "-m", "offbeat.ddp", "--method", "pull-gossip", "train.py")
     first, second = (torch.load(f"rank-{rank}.pt") for rank in range(2))
     torch.testing.assert_close(first["evaluated"], second["evaluated"])
     assert len(ob.Trace.read(Path("runs/ddp/trace.jsonl"))) == 2 * 39
