@@ -22,7 +22,7 @@ from typing import Concatenate, NamedTuple
 
 from .auditor import Auditor
 from .audits import Audit, AuditResult
-from .choice import StepChoice, Wish
+from .choice import Wish
 from .claims import JobExtent, portion
 from .codecs import Bits
 from .codings import Coding
@@ -43,8 +43,8 @@ FOLLOWS = 3
 UNHEARD, UNHEARD_SHARE = 2.0, 0.02
 """Moves that no helper needs are at least `UNHEARD` seconds apart, and take at most this share of the time."""
 REVIEWED = 4
-"""Once all helpers are known, the coding and the way of the run are chosen again after this many steps. Each
-choice makes dozens of plans."""
+"""Once all helpers are known, the coding is chosen again, and the run is reviewed, after this many steps. Each
+time makes dozens of plans."""
 
 
 class Deal(NamedTuple):
@@ -107,7 +107,7 @@ class Dealer:
     """Schedules the micro-batches of one main worker's steps, so that each counts exactly once, whatever the helpers do.
 
     It has no clock or thread. One thread calls it and passes the time, but another may call `claim` at any moment. No call
-    waits. Messages have one of these ``codings``. If it ``is_forced``, it shares steps even where whole ones are faster.
+    waits. Messages have one of these ``codings``. If sharing ``is_forced``, no notice suggests whole steps.
     Helpers are audited if there is an ``auditor``. They work ``ahead`` as the user wishes: see `Lag`.
     """
 
@@ -168,16 +168,14 @@ class Dealer:
         return self.helpers[worker]
 
     @_atomic
-    def leave(self, worker: int, stays_in_run: bool = False) -> None:
-        """Remove a helper. A gradient that it has completed still counts. One that ``stays_in_run`` takes whole steps,
-        and its times still count for the choice."""
+    def leave(self, worker: int) -> None:
+        """Remove a helper. A gradient that it has completed still counts."""
         for step in filter(None, (self._present, self._following)):
             if worker in step.awaited and not step.awaited[worker].has_arrived:
                 step.take_back(worker)
         self.helpers.pop(worker, None)
         self.auditor.records.pop(worker, None)
-        if not stays_in_run:
-            self.measures.helpers.pop(worker, None)
+        self.measures.helpers.pop(worker, None)
 
     @_atomic
     def report(
@@ -646,12 +644,12 @@ class Dealer:
         return self.review.figures(self._present, self.coding)
 
     @_atomic
-    def verdict(self, now: float, steps_left: float | None, lapse: str = "") -> StepChoice | None:
-        """The way of the run, if there is something to tell. Call it before each step, also before a whole one. A run
-        of unknown length is expected to last as long again. See `Evidence` for the ``lapse``."""
+    def notice(self, now: float, steps_left: float | None, lapse: str = "") -> str:
+        """What the terminal is to say of the run's speed and result; empty if there is no news. Call it before each step.
+        See `Evidence` for the ``lapse``."""
         if self.measures.is_settled and self.step % REVIEWED:
-            return None
-        return self.review.verdict(self._present, self.coding, now, steps_left, lapse)
+            return ""
+        return self.review.notice(self._present, self.coding, now, steps_left, lapse)
 
 
 def _extents(step: OpenStep, helpers: Iterable[int]) -> dict[int, JobExtent]:

@@ -3,14 +3,13 @@
 from collections import defaultdict, deque
 from collections.abc import Callable, Collection, Iterable, Sequence
 from functools import partial
-from statistics import fmean
 
 from .capacity import Capacity
 from .choice import FEWER, LARGER, Evidence, Prospect, SpeedLimit, limits, worst_of
 from .codecs import Bits
 from .codings import Coding
 from .plan import MAIN, WorkerSpeed, split, timed
-from .times import INSTANT, ComputeTimes, HelperTimes, LinkTimes, MainLink, RunningMedian, Transit, total_computing
+from .times import INSTANT, ComputeTimes, HelperTimes, LinkTimes, MainLink, RunningMedian, total_computing
 
 NEARLY_FREE = 0.015
 """A finer coding is chosen if it lengthens a step by at most this fraction."""
@@ -42,32 +41,12 @@ class Measures:
         self.link = MainLink(LinkTimes(), LinkTimes())
         self.loading, self.serial, self.coding = RunningMedian(), RunningMedian(), RunningMedian()  # see `Prospect`
         self._codings = codings
-        self._own_latency = 0.0  # of the main worker's last exchange in whole steps
         self._steps: deque[Sequence[float]] = deque(maxlen=TYPICAL)
 
     def add_step(self, sizes: Sequence[float]) -> None:
         """Add the ``sizes`` of a step's micro-batches. The short last step of an epoch is not typical."""
         if not self._steps or len(sizes) >= len(self._steps[-1]):
             self._steps.append(sizes)
-
-    def add_whole_step(self, worker: int, seconds: float, transit: Transit, latency: float) -> None:
-        """Add what the host has seen of a ``worker`` that takes whole steps: their ``seconds``, and its exchange."""
-        if not self._steps:
-            return
-        if worker == MAIN:
-            compute, links, users = self.own, tuple(self.link), 1
-            self._own_latency = latency
-        else:
-            times = self.helpers.setdefault(worker, HelperTimes())
-            compute, links, users = times.compute, (times.down, times.up), len(self.helpers)
-            times.jobs += 1
-            times.latency.append(latency + self._own_latency)
-            times.late.append(min(times.late.usual(), self.loading.usual()))
-        sizes = self._steps[-1]
-        compute.samples.clear()
-        compute.add(fmean(sizes), max(INSTANT, seconds - self.loading.usual() - self.serial.usual()) / len(sizes))
-        for link in links:
-            link.add(transit.bytes, transit, users)
 
     @property
     def between(self) -> float:

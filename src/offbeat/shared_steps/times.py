@@ -197,7 +197,7 @@ class MainLink(NamedTuple):
 
 class HelperTimes:
     """What the last jobs of one helper have taken, in parts: computing, both directions of its link, and delays. `speed` puts
-    them together for any coding. They can outlast the helper's stay, while it takes whole steps."""
+    them together for any coding."""
 
     def __init__(self) -> None:
         self.jobs = 0

@@ -27,7 +27,7 @@ class BackwardWatch:
     final.
 
     The script's thread calls `begin` and `end` around each micro-batch. In between, its hooks run in autograd's thread,
-    and so does the function that sends a bucket. It changes no gradient. The hooks stay on the weights until `close`.
+    and so does the function that sends a bucket. It changes no gradient.
     """
 
     def __init__(self, weights: Sequence[Tensor], buckets: BucketLayout) -> None:
@@ -86,8 +86,3 @@ class BackwardWatch:
         that, the script edits its gradients, and would make each bucket travel twice."""
         if not all(self._grown.intersection(self._buckets[index].tensors) for index in changed):
             self._pause.pause(self._begun)
-
-    def close(self) -> None:
-        """Remove the hooks."""
-        while self._hooks:
-            self._hooks.popitem()[1].remove()

@@ -124,7 +124,3 @@ class HelperLoop:
         if (engine := self._participant.helping) is not None:
             engine.follow_step(self._script.weights.tensors)
         self._script.end_job()
-
-    def pause(self) -> None:
-        """Take the hooks off the weights, while the worker takes whole steps."""
-        self._overlap.backward.close()

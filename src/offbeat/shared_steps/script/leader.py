@@ -9,7 +9,7 @@ from ...runtime.protocol.accounts.jobs import HelperJob
 from ...runtime.protocol.accounts.minibatches import Lease
 from ...runtime.protocol.wire import frames as f
 from ..auditor import Auditor
-from ..choice import StepChoice, Wish
+from ..choice import Wish
 from ..claims import JobExtent
 from ..codecs import Bits
 from ..dealer import Add, CloseJobs, Compute, Deal, DealAhead, Dealer, Wait
@@ -128,17 +128,11 @@ class LeaderLoop:
 
     # before a step
 
-    def verdict(self) -> StepChoice | None:
-        """See `Dealer.verdict`."""
+    def notice(self) -> str:
+        """See `Dealer.notice`."""
         self._take_news()
         worker = self._worker
-        return self.dealer.verdict(worker.now(), worker.minibatches_left, self._script.lapse)
-
-    def note_whole_step(self, own: OwnStep) -> None:
-        """Let the dealer know of a step that is not shared, since it decides when to share again."""
-        self._take_news()
-        self._auditor.unchecked.clear()  # no checkpoint from before a whole step is of any use
-        self._begin(own, may_look_ahead=False)
+        return self.dealer.notice(worker.now(), worker.minibatches_left, self._script.lapse)
 
     def _begin(self, own: OwnStep, may_look_ahead: bool) -> None:
         dealer, settings, now = self.dealer, self._settings, self._worker.now
@@ -159,16 +153,13 @@ class LeaderLoop:
     def _take_news(self) -> None:
         """Tell the dealer what has arrived about the other workers. The engine keeps the answers that it needs."""
         host, dealer = self._worker.host, self.dealer
-        while host.whole_steps:
-            _, times = host.whole_steps.popitem()
-            dealer.measures.add_whole_step(times.worker, times.seconds, times.transit, times.latency)
         while host.news:
             frame, arrival = host.news.popleft()
             match frame:
                 case f.HelperJoined(helper, is_near, parts, has_other_data):
                     dealer.join(helper, is_near, max(1, parts), has_other_data)
-                case f.HelperLeft(helper, stays):
-                    dealer.leave(helper, stays)
+                case f.HelperLeft(helper):
+                    dealer.leave(helper)
                 case f.JobDropped(helper, step):
                     dealer.report(helper, step, None, arrival)
                 case f.JobDone():
