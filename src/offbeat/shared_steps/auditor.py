@@ -174,6 +174,8 @@ class Auditor:
         An audit that passes ends a stretch."""
         self.figures = Counter[str]()
         """The audits that have passed and failed, since the dealer has cleared this."""
+        self.is_wanted = False
+        """Whether the next step with an idle helper is to be audited, whatever that costs."""
         self._found: list[SharingFinding] = []
         self._steps = earlier  # of the run, before the present one
         self._names = names
@@ -222,8 +224,8 @@ class Auditor:
         """Whether a ``step`` is to be audited, if these helpers are ``idle``."""
         if self._has_help and (self.budget.is_due or self._has_evaluated):
             return True
-        owing = (record for record in map(self.records.__getitem__, idle) if 0 < record.owed < math.inf)
-        return any(not record.pause.is_paused(step) for record in owing)
+        records = (record for record in map(self.records.__getitem__, idle) if record.owed < math.inf)
+        return any(not record.pause.is_paused(step) if record.owed else self.is_wanted for record in records)
 
     def order(self, step: int, sizes: Mapping[int, float], speeds: Mapping[int, WorkerSpeed]) -> dict[int, OpenAudit]:
         """Audit a ``step``, of which the micro-batches with these ``sizes`` are still to come. Returns the jobs of the idle
@@ -245,6 +247,7 @@ class Auditor:
             record.tries += 1
             if record.tries % PROOFS == 0:
                 record.pause.pause(step)
+        self.is_wanted = False
         if jobs:
             self._checked.update({index for job in jobs.values() for index in job.indices})
             self.budget.begin_audit(is_charged=self._has_help)

@@ -7,6 +7,10 @@ whatever depends on the machine, on the order or on earlier gradients, whichever
 
 To tell these apart, a helper is compared with itself. Its job then has *preludes*: lists of micro-batches that it computes
 first, each list from an empty gradient.
+
+A micro-batch may also be computed in *parts*, whose gradients must add up to that of the whole. A helper with a smaller card
+does so with each one, and is compared with the main worker. For a batch that is to be cut, a helper computes both: see
+`weighing`.
 """
 
 import math
@@ -18,6 +22,7 @@ from typing import Annotated, NamedTuple
 from msgspec import Meta
 
 from .codecs import Bits
+from .cuts import Cut
 
 ROUNDING, REORDERED, COARSE = 1e-4, 0.01, 0.05
 """The relative distance that rounding explains with exact weights: in float32 on alike CPUs, on such CPUs with other threads
@@ -41,12 +46,21 @@ class Audit(NamedTuple):
     has_dropout: bool = True  # no seed gives the same masks to unlike devices, or to the parts of a micro-batch
     preludes: list[list[Annotated[int, Meta(ge=0)]]] = []  # noqa: RUF012
     sends_gradient: bool = True  # nobody needs it, but it times the link of a newcomer
+    cuts: list[Cut] = []  # noqa: RUF012  # the parts of a micro-batch that the helper also computes whole
 
 
 def thorough_preludes(indices: Iterable[int]) -> list[list[int]]:
     """Those for a job with these ``indices``: one of them again and again, and then all in the script's order."""
     ordered = sorted(indices)
     return [*[ordered[:1]] * REPEATS, ordered]
+
+
+class PassResult(NamedTuple):
+    """What a helper has got for one of the `Audit.cuts`, or for their whole, without dropout and with fixed batch norm."""
+
+    sketch: list[float]
+    records: dict[str, list[float]]
+    seconds: Annotated[float, Meta(gt=0)]
 
 
 class AuditResult(NamedTuple):
@@ -59,6 +73,7 @@ class AuditResult(NamedTuple):
     threads: int = 1  # of its CPU, on which the order of sums depends
     frozen: list[int] = []  # noqa: RUF012  # the parameters that do not require a gradient
     accumulated: float = 0.0  # the longest that its sum of gradients has been
+    parts: list[PassResult] = []  # noqa: RUF012  # of the whole, and then of the `Audit.cuts`
 
 
 class DifferenceCause(Enum):

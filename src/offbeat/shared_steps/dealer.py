@@ -11,6 +11,8 @@ If the engine names the following step's micro-batches too, the dealer gives tho
 a job when it is done with its present one, at an estimate of the weights unless the true ones have come. Lockstep is the same
 without a following step.
 
+If the engine cuts a step, the dealer gets its parts, and treats each as a micro-batch: see `cuts`.
+
 A *shadow* is a job whose micro-batches the main worker computes too, so that nobody waits for it: a trial, or an audit.
 """
 
@@ -31,7 +33,7 @@ from .lag import Lag
 from .measures import EVIDENCE, Measures
 from .open_step import Ends, OpenStep
 from .outlook import RestPlan, StepOutlook
-from .plan import MAIN, Shares, WorkerSpeed, split
+from .plan import MAIN, Shares, WorkerSpeed, seconds_ahead, split
 from .review import RunReview
 from .safeguards import Brake, GradientScreen
 from .times import INSTANT, HelperTimes, Timing, total_computing
@@ -39,7 +41,7 @@ from .times import INSTANT, HelperTimes, Timing, total_computing
 LEAST_PATIENCE = 0.05
 """Seconds by which any job may be late, since a process may wait that long for its core."""
 FOLLOWS = 3
-"""Steps after its last job for which a helper still gets each move. In turns it has none in every second step."""
+"""Steps after its last job for which a helper still gets each move."""
 UNHEARD, UNHEARD_SHARE = 2.0, 0.02
 """Moves that no helper needs are at least `UNHEARD` seconds apart, and take at most this share of the time."""
 REVIEWED = 4
@@ -130,7 +132,7 @@ class Dealer:
         self._codings = codings
         self._lock = threading.RLock()
         self._chosen = -math.inf  # the step at which that was chosen
-        self._screen = GradientScreen(may_take_turns=ahead != "never")
+        self._screen = GradientScreen()
         self._brake = Brake()
         self._followers: set[int] = set()  # of the last move
         self._coded = 0.0  # seconds since the last step
@@ -150,6 +152,10 @@ class Dealer:
     def step(self) -> int:
         """The number of the present step, from 1 on."""
         return self._present.number
+
+    def sizes_of(self, index: int, micro_batch: int) -> tuple[float, float]:
+        """In the present step, the size of what has this ``index``, and that of the ``micro_batch`` of which it may be a part."""
+        return self._present.sizes[index], self._present.uncut[micro_batch]
 
     def _open_step(self, number: int) -> OpenStep | None:
         return next((each for each in (self._present, self._following) if each and each.number == number), None)
@@ -257,6 +263,8 @@ class Dealer:
         capacity, sizes = self.measures.capacities[worker], job.sizes
         capacity.add(sizes[index] for index in timing.computed if index in sizes)
         failed = min((sizes[index] for index in timing.failed if index in sizes), default=None)
+        if timing.has_failed_on_part:
+            return
         if failed is not None and capacity.fail(failed, self.step, min(self._present.sizes), timing.is_broken_off):
             self.too_small.append(worker)
 
@@ -304,6 +312,22 @@ class Dealer:
         is_wanted = self.lag.is_possible and self.lag.needs_jobs(self.step + 2)
         return is_wanted and bool(self.helpers) and not self._brake.pause.is_paused(self.step)
 
+    def has_early_jobs(self, ends: Ends) -> bool:
+        """Before `begin` with these ``ends``, whether helpers have begun that step."""
+        return self._following is not None and bool(self._following.awaited) and self._following.ends == ends
+
+    def free_for_next_step(self) -> list[int]:
+        """Before `begin`, the helpers that can get a share of that step."""
+        is_held = self._brake.pause.is_paused(self.step) or self.auditor.is_due(self.step + 1, self._idle)
+        return [worker for worker in self._idle if self.helpers[worker].is_planned and self.may_deal and not is_held]
+
+    def seconds_uncut(self, sizes: Sequence[float], speeds: Mapping[int, WorkerSpeed]) -> float:
+        """Those of a step whose micro-batches have these ``sizes``, with all that happens between two steps."""
+        seconds = split(dict(enumerate(sizes)), speeds).seconds + self.measures.between
+        if not self.lag.is_on:
+            return seconds
+        return min(seconds, seconds_ahead([sizes], speeds, self.measures.between, self._present.ends.keeps_last))
+
     @property
     def early_helpers(self) -> list[int]:
         """After `begin`, those whose early jobs for the step may count."""
@@ -331,18 +355,21 @@ class Dealer:
         loading: float = 0.0,
         ends: Ends = Ends(),  # noqa: B008
         following: Sequence[float] | None = None,
+        uncut: Sequence[float] | None = None,
     ) -> None:
         """Begin a step whose micro-batches have these ``sizes``, each above 0. They have taken ``loading`` seconds. They
-        must be those that the last call has named as ``following``, unless `drop_early` was called since."""
+        must be those that the last call has named as ``following``, if it `has_early_jobs`. If they are parts, the
+        script's micro-batches have the sizes ``uncut``."""
         number, prepared, ended = self.step + 1, self._following, self._present.ended
         self._present = OpenStep(number, sizes, ends)
-        if prepared is not None and prepared.awaited and prepared.ends == ends:
+        if prepared is not None and self.has_early_jobs(ends):
             self._present = prepared
         elif prepared is not None:
             self._present.served = prepared.served
         self._following = None if following is None else OpenStep(number + 1, following, ends)
         measures = self.measures
-        measures.add_step(sizes)
+        self._present.uncut = uncut or sizes
+        measures.add_step(sizes, len(self._present.uncut))
         for capacity in measures.capacities.values():
             capacity.begin(self.step)
         measures.loading.append(loading)
@@ -411,12 +438,9 @@ class Dealer:
         return max(self._free, job.expected) + patience
 
     @_atomic
-    def end(self, now: float, length: Callable[[], float] | None = None) -> None:
-        """Record that the main worker has the step's whole gradient ``now``. Workers that take turns need its ``length``
-        from time to time."""
-        if length is not None and self._present.counted.keys() == {MAIN}:
-            self._screen.note_lone_step(length)
-        step, alone = self._present, self.measures.own_time(self._present.sizes)
+    def end(self, now: float) -> None:
+        """Record that the main worker has the step's whole gradient ``now``."""
+        step, alone = self._present, self.measures.own_time(self._present.uncut)
         coded, self._coded, step.ended = self._coded + now - self._last[1], 0.0, now
         gain, step.own_seconds = alone - (self._last[1] - step.began) - coded, step.own_seconds + coded
         self._moves.clear()
@@ -521,7 +545,7 @@ class Dealer:
         """Audit the step if that is due, and no helper has had a part of it. For a newcomer, its second half will do."""
         step = self._present
         has_begun = len(step.queue) < min(len(step.sizes), max(2, len(step.sizes) / 2))
-        if has_begun or step.served or not (self._is_dealing and self.wants_audit):
+        if has_begun or step.is_cut or step.served or not (self._is_dealing and self.wants_audit):
             return None
         # Helpers get the last micro-batch even if the main worker keeps that otherwise: it may depend on the others.
         sizes = step.queued
@@ -541,7 +565,7 @@ class Dealer:
         is_crowded = sum(job.transfer for job in step.awaited.values() if not job.is_early) > step.seconds / 10
         if step.counted or is_crowded or step.served - step.awaited.keys() or not self._is_dealing:
             return None
-        kept = self._kept(step) - step.reserved
+        kept = self._kept(step) - step.reserved if len(step.sizes) > 1 else set()
         size, index = min(((size, k) for k, size in enumerate(step.sizes) if k not in kept), default=(math.inf, 0))
         for worker in self._idle:
             helper, limit = self.helpers[worker], self.measures.capacities[worker].limit
@@ -613,6 +637,13 @@ class Dealer:
         oldest = self.step if self.lag.pays or self._present.is_audited else self.step + 1
         current = (w for w, each in self.helpers.items() if all(step >= oldest for step in each.jobs))
         return [w for w in current if self.step < self.helpers[w].last_step + FOLLOWS]
+
+    def seconds_to_send(self, size: float, helpers: Sequence[int]) -> float:
+        """What a further move of this ``size`` in bytes costs between two steps. It makes the early jobs void."""
+        measures = self.measures
+        down = len(helpers) * max(measures.helpers[worker].down.seconds(size) for worker in helpers)
+        lost = measures.own_time(self._present.uncut) if self._following and self._following.awaited else 0.0
+        return max(down, measures.link.out.seconds(size)) + lost
 
     def is_move_due(self, seconds: float) -> bool:
         """Whether to publish a move that only the host's snapshots need. The last one was ``seconds`` ago."""

@@ -15,7 +15,7 @@ FIRST_REST, LONGEST_REST = 4, 256
 FAULTS = 3
 """Jobs in a row without a usable gradient, after which a helper gets only trials."""
 FIRST_READING, LONGEST_READING = 16, 1024
-"""The steps for which a habit of reading the weights is believed without a further job, as in a run in turns."""
+"""The steps for which a habit of reading the weights is believed without a further job."""
 RECENT_READ = 64
 """The steps after any read of the weights in which the script may well read them again, as for a merge now and then."""
 

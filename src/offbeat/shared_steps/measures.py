@@ -40,13 +40,24 @@ class Measures:
         self.own = ComputeTimes()
         self.link = MainLink(LinkTimes(), LinkTimes())
         self.loading, self.serial, self.coding = RunningMedian(), RunningMedian(), RunningMedian()  # see `Prospect`
+        self.is_cutting = False
+        """Whether steps are usually cut at present."""
+        self.micro_batches = 0
+        """Of a typical step."""
         self._codings = codings
+        self._are_cut = False  # the last steps
         self._steps: deque[Sequence[float]] = deque(maxlen=TYPICAL)
 
-    def add_step(self, sizes: Sequence[float]) -> None:
-        """Add the ``sizes`` of a step's micro-batches. The short last step of an epoch is not typical."""
-        if not self._steps or len(sizes) >= len(self._steps[-1]):
-            self._steps.append(sizes)
+    def add_step(self, sizes: Sequence[float], micro_batches: int) -> None:
+        """Add the ``sizes`` of a step's ``micro_batches``, or of their parts. The short last step of an epoch is not typical,
+        nor is an uncut one among cut ones."""
+        is_cut = len(sizes) > micro_batches
+        if micro_batches < self.micro_batches or (self.is_cutting and not is_cut and self._steps):
+            return
+        if is_cut != self._are_cut:
+            self._steps.clear()
+        self.micro_batches, self._are_cut = micro_batches, is_cut
+        self._steps.append(sizes)
 
     @property
     def between(self) -> float:
@@ -62,31 +73,30 @@ class Measures:
         """Whether further jobs are unlikely to change what is known of any helper."""
         return all(times.jobs > EVIDENCE for times in self.helpers.values())
 
-    def speeds(self, helpers: Iterable[int], coding: Coding, with_main_link: bool = True) -> dict[int, WorkerSpeed]:
-        """Those of the main worker and these ``helpers``. One that is not timed yet is taken to be as fast."""
-        own = self.own.speed(WorkerSpeed(1.0))
+    def speeds(
+        self, helpers: Iterable[int], coding: Coding, with_main_link: bool = True, is_linear: bool = False
+    ) -> dict[int, WorkerSpeed]:
+        """Those of the main worker and these ``helpers``. One that is not timed yet is taken to be as fast. They have no floor
+        if ``is_linear``, or while steps are cut."""
+        fitted = ComputeTimes.linear_speed if is_linear or self.is_cutting else ComputeTimes.speed
+        own = fitted(self.own, WorkerSpeed(1.0))
         speeds, link = {MAIN: own}, self.link if with_main_link else None
         for worker in helpers:
             times = self.helpers[worker]
-            computing = times.compute.speed(own)
+            computing = fitted(times.compute, own)
             speed = times.speed(computing, coding, link) if times.jobs else own
             speeds[worker] = speed._replace(limit=self.capacities[worker].limit)
         return speeds
 
     def own_time(self, sizes: Iterable[float]) -> float:
         """The seconds that the main worker needs for micro-batches of these ``sizes``."""
-        return total_computing(self.own.speed(WorkerSpeed(1.0)), [list(sizes)])
+        return total_computing(self.speeds((), self._codings[0])[MAIN], [list(sizes)])
 
     def lone_times(self, sizes: Sequence[float], coding: Coding) -> dict[int, float]:
         """The seconds that each timed worker would need for micro-batches of these ``sizes``, if it had no messages."""
         times = {MAIN: self.own} | {worker: self.helpers[worker].compute for worker in self.timed}
         speeds = self.speeds(self.timed, coding)
         return {w: total_computing(speed, [sizes]) * times[w].undisturbed(speed) for w, speed in speeds.items()}
-
-    @property
-    def micro_batches(self) -> int:
-        """Of a typical step."""
-        return len(self._steps[-1]) if self._steps else 0
 
     def slowness_of(self, helper: int, coding: Coding) -> str:
         """What a share would cost a ``helper``, as a clause of a notice."""

@@ -28,6 +28,8 @@ class OpenStep:
     def __init__(self, number: int, sizes: Sequence[float], ends: Ends) -> None:
         self.number = number
         self.sizes = sizes
+        self.uncut = sizes
+        """The sizes of the script's micro-batches. If those are cut, everything else here is about their parts."""
         self.ends = ends
         self.queue = list(range(len(sizes)))
         self.awaited: dict[int, OpenJob] = {}
@@ -60,6 +62,10 @@ class OpenStep:
         """The helpers that have had a job which was to count. Even one that is taken back changes the order of the rest."""
         self.has_planned = False
         """Whether a helper has got a job whose gradient is to count."""
+
+    @property
+    def is_cut(self) -> bool:
+        return len(self.sizes) > len(self.uncut)
 
     @property
     def queued(self) -> dict[int, float]:

@@ -57,7 +57,7 @@ class StepOutlook(NamedTuple):
         measurer = min(ready, key=starts.__getitem__) if ready and measures_gap else None
         for worker in ready.keys() - {measurer} if is_allowed else ():
             speeds[worker] = speeds[worker].starting_at(starts[worker] - begin)
-        shares = split_ahead(step.queued, speeds, kept, is_turn=len(step.sizes) == 1).shares
+        shares = split_ahead(step.queued, speeds, kept).shares
         if measurer is not None:
             share = shares.get(measurer) or _take_spare(step, shares, speeds[measurer].limit, kept)
             shares[measurer] = sorted(share, key=step.sizes.__getitem__)  # it computes the first one twice
@@ -108,7 +108,7 @@ class StepOutlook(NamedTuple):
 
 def _take_spare(step: OpenStep, shares: Shares, limit: float, kept: set[int]) -> list[int]:
     """Remove the smallest micro-batch below a ``limit`` that one of the ``shares`` can spare, and return it as a share."""
-    owners = {index: w for w, share in shares.items() if len(share) > 1 or len(step.sizes) == 1 for index in share}
+    owners = {index: w for w, share in shares.items() if len(share) > 1 for index in share}
     spare = (index for index in owners if index not in kept and step.sizes[index] < limit)
     taken = sorted(spare, key=lambda index: (owners[index] != MAIN, step.sizes[index], -index))[:1]
     for index in taken:

@@ -98,11 +98,8 @@ def split(sizes: Mapping[int, float], speeds: Mapping[int, WorkerSpeed], kept: S
     return min((_improved(nothing | each.shares, sizes, speeds, kept) for each in best[:STARTS]), key=_rank)
 
 
-def split_ahead(
-    sizes: Mapping[int, float], speeds: Mapping[int, WorkerSpeed], kept: Set[int] = frozenset(), is_turn: bool = False
-) -> Split:
-    """`split` for helpers that go on with the next step, and are `WorkerSpeed.starting_at` their own times. A step that
-    ``is_turn`` has one micro-batch, which may go to one of them, unless it is ``kept``.
+def split_ahead(sizes: Mapping[int, float], speeds: Mapping[int, WorkerSpeed], kept: Set[int] = frozenset()) -> Split:
+    """`split` for helpers that go on with the next step, and are `WorkerSpeed.starting_at` their own times.
 
     The shortest step is not the best one here, because a helper that is done early goes on with the next. So the plan
     wastes the least time: it makes all workers ready for their next share as soon as possible, and the faster ones count more.
@@ -121,9 +118,6 @@ def split_ahead(
         return round(weighted / sum(rates.values()) + URGENCY * ends[0], 9), ends  # rounding must not break a tie
 
     idle: Shares = {worker: [] for worker in speeds}
-    if is_turn:
-        shares = min((idle | {worker: list(sizes)} for worker in ([MAIN] if kept else speeds)), key=cost)
-        return timed(shares, sizes, speeds)
     shares = idle | _longest_first(sizes, speeds, kept)
     least = cost(shares)
     while len(sizes) <= SEARCHED:
@@ -162,7 +156,7 @@ def seconds_ahead(
         starts = {w: max(free[w], begins[-2] + len(helpers) * speed.down) for w, speed in helpers.items()}
         early = {worker: speed.starting_at(starts[worker] - begins[-1]) for worker, speed in helpers.items()}
         kept = {len(sizes) - 1} if keeps_last else set()
-        plan = split_ahead(dict(enumerate(sizes)), {**speeds, **early}, kept, is_turn=len(sizes) == 1)
+        plan = split_ahead(dict(enumerate(sizes)), {**speeds, **early}, kept)
         links = [0.0]
         for worker in plan.shares.keys() - {MAIN}:
             speed = helpers[worker]

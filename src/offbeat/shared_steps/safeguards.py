@@ -15,27 +15,18 @@ LOSING, FIRST_BREAK, LONGEST_BREAK = 8, 16, 1024
 
 class GradientScreen:
     """Tells a bad gradient, as from a faulty card, by the lengths of the main worker's own ones. Each of those takes a
-    pass over the gradient, so it asks for few. If workers ``may_take_turns``, it needs one before the first."""
+    pass over the gradient, so it asks for few."""
 
-    def __init__(self, may_take_turns: bool) -> None:
+    def __init__(self) -> None:
         self._lengths: deque[float] = deque(maxlen=KEPT)
-        self._wants_length = may_take_turns
 
     def judge(self, step: int, length: float, own: Callable[[], float] | None) -> tuple[bool, bool]:
         """Whether a helper's gradient of this ``length`` for each micro-batch is plausible, and whether the main worker's
         is finite. ``own`` returns the length of that, unless it has none in this ``step``."""
         is_finite, is_suspect = True, not length <= ABSURD * max(self._lengths, default=0.0)
-        if own is None:
-            self._wants_length |= is_suspect or step % KEPT < 2  # two, since the workers take turns
-        elif is_suspect or step % KEPT == 0:
+        if own is not None and (is_suspect or step % KEPT == 0):
             is_finite = self._add(own())
         return length <= ABSURD * max(self._lengths, default=0.0), is_finite
-
-    def note_lone_step(self, length: Callable[[], float]) -> None:
-        """The main worker has computed a whole step, whose gradient has this ``length``."""
-        if self._wants_length:
-            self._wants_length = False
-            self._add(length())
 
     def _add(self, length: float) -> bool:
         if math.isfinite(length):

@@ -82,6 +82,7 @@ class Timing(NamedTuple):
     main_in: Transit = Transit()  # of the gradient, from the host to the main worker
     failed: tuple[int, ...] = ()  # the micro-batches that the helper's script has skipped, or has left half-way
     is_broken_off: bool = False  # whether its script has left the loop there, which need not be for an error
+    has_failed_on_part: bool = False  # of a cut micro-batch, and not for lack of memory
     is_early: bool = False  # whether its gradient is of an estimate of the weights
     gap: Annotated[float, Meta(ge=0, le=1e9)] | None = None  # if the job has measured it: see `gaps`
     answer_time: Seconds | None = None  # the longest of the claims that were answered since its last job: see `claims`
@@ -135,6 +136,13 @@ class ComputeTimes:
             level, spread = forecast([seconds / max(floor, size * pace) for size, seconds in samples])
             known = self._speed = pace, WorkerSpeed(level * pace, level * floor, spread=spread)
         return known[1]
+
+    def linear_speed(self, guess: WorkerSpeed) -> WorkerSpeed:
+        """Its speed without a floor. Cuts give each worker about the same time, from which no floor can be told."""
+        if not self.samples:
+            return guess
+        pace, spread = forecast([seconds / size for size, seconds in self.samples])
+        return WorkerSpeed(pace, spread=spread)
 
 
 def _fit(samples: Sequence[tuple[float, float]]) -> tuple[float, float, bool]:

@@ -4,12 +4,17 @@ The script's loop gets only this worker's micro-batches. Until ``backward``, ``s
 micro-batch alone, since the loss may depend on it. Afterwards it says whether this worker's part of the step is complete.
 If a helper's share comes back, the loop goes on with that.
 
-That needs one ``backward`` for each micro-batch, inside of ``accumulate``. So the main worker gives out no job
-before it has seen that in one micro-batch, and the run keeps whole steps if the script does anything else.
+That needs one ``backward`` for each micro-batch, inside of ``accumulate`` if a step has several. So the main worker gives out
+no job before it has seen that in one micro-batch.
+
+A script without accumulation takes the gradient for complete after each ``backward``, and may clip it. So it sees none while
+a further part of the step follows.
 """
 
 from collections.abc import Iterator
 from typing import Any
+
+from torch import Tensor
 
 from ...replica.harness import Harness
 from ...shared_steps.script.micro_batches import MicroBatches
@@ -38,6 +43,7 @@ class StepFeed:
         self._returned: int | None = None  # a micro-batch that has come back from a helper
         self._is_regular = True
         self._rates: list[float] = []  # before the present one
+        self._hidden: list[tuple[Tensor, Tensor | None]] = []  # the parameters, with their gradients so far
 
     def __iter__(self) -> Iterator[Any]:
         accelerator, part = self._accelerator, self.step.part
@@ -51,12 +57,15 @@ class StepFeed:
             self._backwards.append(0)
             self._rates = self._harness.rates()
             yield part.input_of(self.step.all[index])
+            for parameter, gradient in self._hidden:
+                parameter.grad = gradient
+            self._hidden = []
             if self._is_regular and self._backwards == [1]:
                 self._harness.give_out_jobs(True)
 
-    def give_up(self) -> bool:
+    def give_up(self, error: Exception) -> bool:
         """See `StepPart.give_up`."""
-        if has_given_up := self.step.part.give_up():
+        if has_given_up := self.step.part.give_up(error):
             self._backwards.clear()
         return has_given_up
 
@@ -66,7 +75,8 @@ class StepFeed:
         if is_by_index and self._rates != self._harness.rates():
             self._harness.note_advancing("the learning rate")
         self._backwards[-1] += 1
-        if self._backwards[-1] > 1 or not is_accumulating:
+        accumulates = self._accelerator.gradient_accumulation_steps > 1
+        if self._backwards[-1] > 1 or (accumulates and not is_accumulating):
             self._is_regular = False
             self._harness.keep_whole_steps(IRREGULAR)
         if self.is_last and (returned := self.step.part.next()) is not None:
@@ -74,6 +84,18 @@ class StepFeed:
             self.is_last = False
         if self.step.part.is_shared:
             self._accelerator.sync_gradients = self.is_last
+        if not (self.is_last or accumulates):
+            self._hide_gradients()
+
+    @property
+    def hides_gradients(self) -> bool:
+        return bool(self._hidden)
+
+    def _hide_gradients(self) -> None:
+        self.step.part.peek()  # which ends the present pass
+        self._hidden = [(parameter, parameter.grad) for parameter in self._harness.replica.model.parameters()]
+        for parameter, _ in self._hidden:
+            parameter.grad = None
 
     def before_step(self) -> None:
         """Keep whole steps if the script has called ``backward`` by itself."""

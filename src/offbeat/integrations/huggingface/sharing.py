@@ -12,13 +12,14 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from ...core.memory import is_out_of_memory
 from ...replica.harness import Harness
 from ...shared_steps.script.micro_batches import MicroBatches
-from .sums import TrainerSums
+from .sums import PROVEN, TrainerSums
 
 LOSS, METRIC = "loss", "metric "
 """The name of a micro-batch's record of its loss, and the prefix of those of TRL's metrics."""
+TOKENS = "num_tokens"
+"""The one of those metrics that TRL overwrites with its count."""
 KNOWN = "transformers", "trl", "offbeat"
 """The packages whose trainers treat all micro-batches of a step alike."""
 STATE_CURE = "A callback sees each step and each micro-batch, and trainer.state.global_step counts the steps"
@@ -37,13 +38,13 @@ def _is_own(kind: type) -> bool:
     return kind.__module__.partition(".")[0] not in KNOWN
 
 
-def _overrides(trainer: Any, *methods: str) -> bool:
+def overrides(trainer: Any, *methods: str) -> bool:
     return any(vars(each).keys() & methods for each in (trainer, *filter(_is_own, type(trainer).__mro__)))
 
 
 def can_tell_last(trainer: Any) -> bool:
     """Whether code of the program's own computes the micro-batches of ``trainer``. It may do more in a step's last one."""
-    return _overrides(trainer, "training_step", "compute_loss")
+    return overrides(trainer, "training_step", "compute_loss")
 
 
 def _has_own_hooks(model: nn.Module) -> bool:
@@ -59,15 +60,13 @@ def watch_readers(trainer: Any, harness: Harness) -> None:
     callbacks = {type(one).__name__: one for one in trainer.callback_handler.callbacks if _is_own(type(one))}
     for name, callback in callbacks.items():
         harness.watch_state(name, callback)
-    has_own_log = _overrides(trainer, "log")
+    has_own_log = overrides(trainer, "log")
     readers = [*callbacks, "the trainer's log"] if has_own_log else list(callbacks)
     harness.name_reader(" or ".join(readers))
     # Keeping the last micro-batch costs about a seventh of the speed with texts of uneven lengths, and most callbacks
     # read nothing of it. The run watches the model's attributes, but a hook may write where the run does not look.
     may_read_unwatched = has_own_log or (bool(callbacks) and _has_own_hooks(trainer.model))
-    # A step of one micro-batch can only be shared in turns, so there that watch must do.
-    needs_last = may_read_unwatched and trainer.args.gradient_accumulation_steps > 1
-    if not (needs_last or can_tell_last(trainer)):
+    if not (may_read_unwatched or can_tell_last(trainer)):
         harness.spare_last()
 
 
@@ -84,7 +83,7 @@ class OperationCounts:
     def of(self, inputs: Any, count: Callable[[Any], Any]) -> Any:
         name = getattr(self._trainer.model, "main_input_name", "input_ids")
         main = inputs.get(name) if isinstance(inputs, Mapping) else None
-        if not isinstance(main, Tensor) or _overrides(self._trainer, "floating_point_ops"):
+        if not isinstance(main, Tensor) or overrides(self._trainer, "floating_point_ops"):
             return count(inputs)
         if main.numel() not in self._known:
             self._known[main.numel()] = count(inputs)
@@ -111,8 +110,8 @@ class TrainerStep:
             syncs, accelerator.sync_gradients = accelerator.sync_gradients, index == len(self._inputs) - 1
             try:
                 loss = loss + self._recorded(compute, part.input_of(self._inputs[index]), sums)
-            except RuntimeError as error:
-                if not (is_out_of_memory(error) and part.give_up()):
+            except Exception as error:
+                if not part.give_up(error):
                     raise
             finally:
                 accelerator.sync_gradients = syncs
@@ -132,15 +131,22 @@ class TrainerStep:
         return metrics.get("train", {}) if isinstance(metrics, dict) else {}
 
     def _recorded(self, compute: Callable[[Any], Tensor], inputs: Any, sums: TrainerSums) -> Tensor:
-        counts = {name: len(values) for name, values in self._metrics.items()}
+        """The loss of a micro-batch. A part leaves nothing behind but its records, which come back as those of the whole."""
+        counts, is_part = {name: len(values) for name, values in self._metrics.items()}, self._step.part.is_part
         with sums.micro_batch() as records:
             loss = compute(inputs)
+        if is_part:
+            records = [(name, number) for name, number in records if not name.startswith(PROVEN)]
+            sums.undo(records)
         for name, values in self._metrics.items():
-            records += [(METRIC + name, value) for value in values[counts.get(name, 0) :]]
+            if name != TOKENS:
+                records += [(METRIC + name, value) for value in values[counts.get(name, 0) :]]
+                if is_part:
+                    del values[counts.get(name, 0) :]
         self._step.record(**{LOSS: loss})
         for name, number in records:
             self._step.record(**{name: number})
-        return loss
+        return torch.zeros_like(loss) if is_part else loss
 
     def _add_metrics(self, received: dict[str, list[float]]) -> None:
         for name, values in received.items():
@@ -148,4 +154,4 @@ class TrainerStep:
                 metrics = by_mode.setdefault("train", defaultdict(list))
                 metrics.setdefault(name.removeprefix(METRIC), []).extend(values)
         if getattr(self._trainer, "_total_train_tokens", 0):
-            self._metrics["num_tokens"] = [self._trainer._total_train_tokens]
+            self._metrics[TOKENS] = [self._trainer._total_train_tokens]

@@ -15,25 +15,27 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from torch import Tensor
 
 from ...compat.mixins import extend
-from ...core.memory import is_out_of_memory
 from ...replica.data.following import advance
 from ...replica.data.passes import PassPlan
 from ...replica.harness import Harness
 from ...replica.result import Result
 from ...runtime.protocol.accounts.note_table import CALLBACKS
+from ...shared_steps.script.evaluation import DividedLoader
 from ...shared_steps.script.micro_batches import MicroBatches
 from ..trainers import Steps, run_identity
 from .callbacks import CallbackStates
 from .count import RunCount
+from .cut_logs import CutLogs
 from .finetuning import Unfreezing
 from .logs import EpochLogs
 
 if TYPE_CHECKING:
+    from lightning.pytorch.loops.evaluation_loop import _EvaluationLoop as ValidationLoopBase
     from lightning.pytorch.loops.fit_loop import _FitLoop as FitLoopBase
     from lightning.pytorch.loops.optimization.automatic import _AutomaticOptimization as OptimizationBase
     from lightning.pytorch.loops.training_epoch_loop import _TrainingEpochLoop as EpochLoopBase
 else:
-    FitLoopBase = EpochLoopBase = OptimizationBase = object  # see `extend`
+    FitLoopBase = EpochLoopBase = OptimizationBase = ValidationLoopBase = object  # see `extend`
 
 WATCHED_STEPS = 2
 """The run's first steps, in which the main worker looks whether a step's first micro-batch sets a learning rate."""
@@ -52,6 +54,7 @@ def attach(trainer: Any) -> None:
     vars(extend(trainer.fit_loop, _FitLoop)).setdefault("_offbeat", _Setup())
     extend(trainer.fit_loop.epoch_loop, _EpochLoop)
     extend(trainer.fit_loop.epoch_loop.automatic_optimization, _Optimization)
+    extend(trainer.fit_loop.epoch_loop.val_loop, _ValidationLoop)
 
 
 class FitPlace(NamedTuple):
@@ -100,6 +103,7 @@ class LightningFit:
         if len(self._optimizers) == 1:
             trainer.strategy.optimizers = [replica]
             harness.act_as_wrapper(self._optimizers[0])  # for the names that LearningRateMonitor logs
+        self.validates = bool(trainer.enable_validation)
         if not replica.main:
             trainer.limit_val_batches, trainer.num_sanity_val_steps = min(1, trainer.limit_val_batches), 0
             for callback in trainer.early_stopping_callbacks:
@@ -388,6 +392,9 @@ class _Epoch:
         self.step: MicroBatches[Any] | None = None  # the present one
         if type(fetcher).__name__ == "_DataLoaderIterDataFetcher":
             fit.harness.keep_whole_steps("training_step reads its minibatches itself")
+        if not trainer.lightning_module.automatic_optimization:
+            fit.harness.keep_whole_steps("training_step takes the optimizer's steps itself")
+        self.cut_logs = CutLogs(trainer.fit_loop.epoch_loop._results)
         self._logs = fit.logs = EpochLogs(trainer, fit.harness, fit.earlier_sums)
         fit.earlier_sums = {}
         self._is_shared = False  # whether any step was
@@ -462,6 +469,7 @@ class _Epoch:
     def training_step(self) -> Iterator[None]:
         """The context of that hook."""
         self._note_rates()
+        self.cut_logs.present = None if self.step is None else (self.step, self.index)
         with self._logs.training_step():
             yield
         self.check_rates()
@@ -490,7 +498,8 @@ class _Epoch:
         if self._rates != rates:
             self.fit.sets_rates |= not self.ends_step
             if self.step is not None and not self.step.part.takes_step:
-                if not (self.step.part.is_audit or has_set[0]):  # else the main worker's micro-batches set it too
+                # else the main worker's micro-batches set it too
+                if not (self.step.part.is_audit or has_set[0] or len(self.step) == 1):
                     self.fit.harness.refuse_partial("rate", HELPERS_RATE)
             elif self.fit.sets_rates and self.accumulate == 2 and self._is_shared and self.fit.replica.main:
                 self.fit.harness.warn_host("first rate", NONE_LEFT)
@@ -515,6 +524,7 @@ class _Epoch:
             self._count_to(index, is_begun=True)
             with self.as_alone():
                 compute(step.part.input_of(step.all[index]), (self.steps.done - 1) * self.accumulate + index)
+        self.cut_logs.end_step(step)
         self._logs.end_step(step.part)
         self._count_to(len(step) - 1, is_begun=True)
 
@@ -534,9 +544,12 @@ class _Epoch:
         if summable or not is_last:
             next(steps, None)  # the pass ends, and the model gets the shipped parameters
             self._logs.add_up(summable, has_all_steps=self._taken_to == steps.end)
+        if fit.validates:
+            fit.harness.help_evaluate()
         if is_last:
             steps.close()
-            fit.finish()
+            if not (fit.validates and fit.harness.leads):  # else the helpers stay for the last validation
+                fit.finish()
         return None if is_stopped else steps.end
 
 
@@ -570,15 +583,18 @@ class _EpochLoop(EpochLoopBase):
                 self.on_advance_end(fetcher)
         finally:
             self._offbeat = None
+            epoch.cut_logs.close()
             epoch.steps.close()
 
     def advance(self, data_fetcher: Any) -> None:
-        """A helper that runs out of memory gives its job back, and goes on with the next one."""
+        """A helper that runs out of memory, or fails on a part, gives its job back, and goes on with the next one."""
         try:
             super().advance(data_fetcher)
-        except RuntimeError as error:
+        except StopIteration:
+            raise
+        except Exception as error:
             epoch = self._offbeat
-            if not is_out_of_memory(error) or epoch is None or epoch.step is None or not epoch.step.part.give_up():
+            if epoch is None or epoch.step is None or not epoch.step.part.give_up(error):
                 raise
             self.trainer._logger_connector.on_batch_end()
 
@@ -656,6 +672,26 @@ class _Optimization(OptimizationBase):
             return super()._make_zero_grad_fn(batch_idx, optimizer)
         first = batch_idx - batch_idx % epoch.accumulate
         return super()._make_zero_grad_fn(first, optimizer) if epoch.step.part.taken == 1 else None
+
+
+class _ValidationLoop(ValidationLoopBase):
+    """A mixin that lets helpers take part in a validation. Only the iterator of its batches has their stand-ins."""
+
+    trainer: Any
+    _combined_loader: Any
+
+    def reset(self) -> None:
+        fit, combined = self.trainer.strategy.fit, self._combined_loader
+        loaders = combined.flattened
+        if fit is not None and fit.harness.leads and combined._mode == "sequential":
+            combined.flattened = [
+                loader if count == math.inf else DividedLoader(loader, int(count), fit.harness.divide_evaluation)
+                for loader, count in zip(loaders, self.max_batches, strict=True)
+            ]
+        try:
+            super().reset()
+        finally:
+            combined.flattened = loaders
 
 
 class _Followed:

@@ -105,7 +105,7 @@ class HelpedPass:
             raise JobDeclined(InputProblem(unreadable=str(error))) from None
         except torch.OutOfMemoryError:
             raise JobDeclined from None
-        if max(job.indices) >= len(micro_batches):
+        if job.last_micro_batch >= len(micro_batches):
             raise JobDeclined
         self._carrier = carrier
         return micro_batches
@@ -267,6 +267,6 @@ def _fits(job: HelperJob, count: int, indices: list[Any]) -> bool:
     """Whether a step of ``count`` micro-batches with these ``indices`` has those of a ``job``. Parts are equal, unlike
     those of a last step."""
     if job.parts == 1:
-        return max(job.indices) < count
+        return job.last_micro_batch < count
     is_even = len({len(each) for each in indices if isinstance(each, list)}) <= 1
     return is_even and count == job.parts * job.micro_batches > job.parts * max(job.indices)

@@ -10,6 +10,8 @@ has sent its part. `Replica.step` then does nothing at a helper.
     steps.py          gives it that loop
     leader.py         the loop of the main worker
     early.py          its jobs for the step after the present one
+    cutter.py         whether it cuts a step's micro-batches, and the audits that allow it
+    slicing.py        the parts of a micro-batch, and the scale of their gradients
     inputs.py         how its micro-batches reach a helper
     packing.py        their bytes
     helper.py         the loop of a helper
@@ -19,6 +21,8 @@ has sent its part. `Replica.step` then does nothing at a helper.
     after_step.py     gives its script the weights after the step, if that reads them
     awaited.py        how both wait for a weight
     backward.py       lets its gradient leave during the backward pass
+    evaluation.py     divides an evaluation
+    calls.py          what a helper computes of that
     probe.py          a worker's part in an audit
     state.py          finds state that each micro-batch advances
     findings.py       keeps what both have found, and undoes the steps that it affects

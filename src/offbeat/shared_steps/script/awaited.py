@@ -17,9 +17,9 @@ from torch.utils._pytree import tree_leaves
 
 _ATTRIBUTES = "shape", "dtype", "device", "layout", "ndim", "requires_grad", "grad", "is_cuda", "is_cpu", "_version"
 _METHODS = "size", "dim", "numel", "element_size", "is_floating_point", "__len__", "__hash__", "requires_grad_"
-WITHOUT_NUMBERS = {getattr(Tensor, name) for name in (*_METHODS, "register_post_accumulate_grad_hook")} | {
-    getattr(getattr(Tensor, name), access) for name in _ATTRIBUTES for access in ("__get__", "__set__")
-}
+WITHOUT_NUMBERS = {
+    getattr(Tensor, name) for name in (*_METHODS, "register_hook", "register_post_accumulate_grad_hook")
+} | {getattr(getattr(Tensor, name), access) for name in _ATTRIBUTES for access in ("__get__", "__set__")}
 """The calls that need not wait."""
 _holds: dict[int, tuple[Callable[[], None], Sequence[nn.Module]]] = {}
 """The arguments of `hold`, by the ``id`` of each `AwaitedWeight`."""

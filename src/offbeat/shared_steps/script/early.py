@@ -9,6 +9,7 @@ from ...runtime.protocol.accounts.jobs import HelperJob
 from ...runtime.protocol.accounts.minibatches import Lease
 from ..dealer import DealAhead, Dealer
 from ..worker.leading import LeaderEngine
+from .cutter import CutStep, Cutter
 from .inputs import JobInputs
 from .interface import Peek, Script
 from .micro_batches import sizes_of
@@ -20,6 +21,7 @@ class FollowingStep(NamedTuple):
     micro_batches: list[Any]
     lease: Lease
     packed: bytes
+    cut: CutStep | None
 
 
 class JobBasis(NamedTuple):
@@ -39,12 +41,18 @@ class EarlyJobSender:
     parameters than those jobs expected. The micro-batches of such jobs are then dealt again.
     """
 
-    def __init__(self, dealer: Dealer, inputs: JobInputs, script: Script) -> None:
+    def __init__(self, dealer: Dealer, inputs: JobInputs, cutter: Cutter, script: Script) -> None:
+        self._cutter = cutter
         self._dealer = dealer
         self._inputs = inputs
         self._script = script
         self._following: FollowingStep | None = None
         self._basis: JobBasis | None = None
+
+    @property
+    def cut(self) -> CutStep | None:
+        """How the following step is cut for its early jobs."""
+        return None if self._following is None else self._following.cut
 
     def prepare(self, micro_batches: list[Any], peek: Peek | None) -> list[float] | None:
         """Before the dealer begins a step with these ``micro_batches``. Returns the sizes of the following step's, if
@@ -65,8 +73,9 @@ class EarlyJobSender:
         packed = self._inputs.pack(following)
         if not packed:
             return None
-        self._following = FollowingStep(following, lease, packed)
-        return sizes_of(following)
+        cut = self._cutter.cut(following, is_following=True)
+        self._following = FollowingStep(following, lease, packed, cut)
+        return sizes_of(following) if cut is None else cut.plan.sizes
 
     def _obstacle(self) -> str:
         if self._script.expects_edit:
@@ -91,6 +100,7 @@ class EarlyJobSender:
         assert step is not None
         self._basis = self._basis_at(engine, 1, present.scale)
         job = present._replace(number=present.number + 1, lease=step.lease, position=position, is_early=True)
+        job = job._replace(cuts=[] if step.cut is None else step.cut.plan.cuts)
         job = job._replace(micro_batches=len(step.micro_batches), seed=self._inputs.seed_at(position))
         jobs = {
             worker: job._replace(

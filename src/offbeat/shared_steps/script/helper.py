@@ -1,21 +1,28 @@
 """The loop of a helper: `HelperLoop.job` is one job, from the request for it to the script's code after the step."""
 
-from contextlib import closing
+from contextlib import closing, suppress
 from functools import partial
 from typing import Any
 
+import torch
+
 from ...core.copies import copy_of
 from ...runtime.protocol.accounts.jobs import HelperJob
+from ...runtime.protocol.accounts.minibatches import Opening
 from ...runtime.protocol.wire.frames import JobDone
+from ..times import Timing
 from ..worker.helping import HelperEngine
 from ..worker.participant import SharingParticipant
 from .after_step import AfterStep
 from .arrivals import WeightArrivals
 from .backward import BackwardWatch
+from .calls import make_calls
 from .interface import JobData, JobDeclined, LoopSettings, Script
 from .job import JobOverlap, JobWork
-from .part import MicroPass, StepLoop, StepPart, in_order
-from .rehearsals import rehearsal
+from .packing import CannotTravel
+from .part import MicroPass, StepLoop, StepPart, in_order, nothing
+from .rehearsals import STANDSTILL, rehearsal
+from .slicing import GradientScale
 from .state import StateWatch
 from .statistics import BatchNormMerger
 
@@ -36,9 +43,11 @@ class HelperLoop:
         self._state = state  # to which only integrations report here
         self._statistics = BatchNormMerger(script.model)
         self._position = 0  # of its last job
+        self._asked: tuple[Opening, int] | None = None  # the pass of its last request, and the micro-batches of a step
         self._overlap = JobOverlap(
             WeightArrivals(script.model, weights, buckets.last_of, participant.worker.now),
             BackwardWatch(weights, buckets),
+            GradientScale(weights),
         )
         self.after_step = AfterStep(weights, script.optimizers, self._follow_step, partial(script.warn, "no state"))
 
@@ -77,20 +86,23 @@ class HelperLoop:
             work.expect_missed_hooks()
         self._position = job.position
         part = StepPart(micro_batches, is_shared=True, takes_step=False, abandon=work.close)
+        part.is_cut = bool(job.cuts)
         try:
             yield part
             for each in work.passes():
                 begin = partial(work.begin_pass, each, part.records)
-                yield MicroPass(each.own, each.has_queued, each.counts, begin, give_up=work.give_up)
+                yield MicroPass(
+                    each.own, each.has_queued, each.counts, begin, nothing, work.give_up, each.cut, each.micro_batch
+                )
                 if work.is_closed:  # the script has failed, and the main worker computes the rest
                     break
-                work.end_pass(each, part.records)
+                work.end_pass(each, part)
             else:
                 work.send_gradient(part.records)
         finally:
             work.close()
             data.share.minibatches += part.taken / len(micro_batches)
-            data.share.audited += (part.taken if job.is_shadow else part.audited) / len(micro_batches)
+            data.share.audited += (part.taken if job.is_shadow else part.audited + part.missing) / len(micro_batches)
 
         # The main worker takes the step. The script waits for that only if it reads a weight.
         with closing(self.after_step):
@@ -102,9 +114,39 @@ class HelperLoop:
         participant = self._participant
         if participant.worker.left:
             return None
-        job = self._script.follow(partial(participant.ask_job, data.opening, count))
+        self._asked = data.opening, count
+        job = self._next_job(data.opening, count)
         is_pass_over = job is None and participant.is_to_help
         return rehearsal(data.opening, 0) if is_pass_over and data.take_need_for_step() else job
+
+    def _next_job(self, opening: Opening, count: int, patience: float | None = None) -> HelperJob | None:
+        """Wait for a job of a step, and compute those of evaluations meanwhile. See `ask_job` for the ``patience``."""
+        while job := self._script.follow(partial(self._participant.ask_job, opening, count, patience)):
+            if not job.is_evaluation:
+                return job
+            self._evaluate(job)
+        return None
+
+    def linger(self) -> None:
+        """After a pass, compute the jobs of an evaluation until the main worker goes on. Its script may be waiting for this
+        one's, so that ends after `STANDSTILL` seconds without a job."""
+        self.after_step.await_weights()
+        self.after_step.close()
+        if self._asked is not None and self._participant.is_to_help:
+            self._next_job(*self._asked, patience=STANDSTILL)
+
+    def _evaluate(self, job: HelperJob) -> None:
+        if (engine := self._participant.helping) is None:
+            return
+        script, done = self._script, JobDone(job.number, Timing({}))
+        torch.autograd.graph.increment_version(script.weights.tensors)  # as an optimizer's step does
+        engine.begin(job, script.weights.tensors)
+        try:
+            if engine.await_weights(len(engine.buckets)):
+                with suppress(CannotTravel, torch.OutOfMemoryError):
+                    done.results = make_calls(job.packed, script.model, self._settings.evaluators, self._state)
+        finally:
+            self._answer(engine, done)
 
     def _take_scale(self, job: HelperJob) -> float:
         """Give the script's scaler the main worker's scale. Returns the one that its gradients will have."""

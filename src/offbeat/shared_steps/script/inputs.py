@@ -52,7 +52,7 @@ class JobInputs:
     def __init__(self, dealer: Dealer, script: Script, may_send: bool) -> None:
         self._dealer = dealer
         self._script = script
-        self._may_send = may_send
+        self.may_send = may_send
         self._steps: dict[int, LoadedStep] = {}  # by `Dealer.step`; only the last one has its bytes
         self._classes = KnownClasses()
         self._sizes = RunningMedian()  # of the last steps that were packed
@@ -83,7 +83,7 @@ class JobInputs:
             self._dealer.drop_early()
         helpers = self._dealer.helpers
         is_wanted = not helpers or any(map(self._would_carry, helpers))
-        if self._may_send and (is_wanted or number >= self._packed_at + REMEASURED):
+        if self.may_send and (is_wanted or number >= self._packed_at + REMEASURED):
             self._packed_at = number
             step.packed = self.pack(micro_batches)
             self._can_travel = bool(step.packed)
@@ -97,7 +97,7 @@ class JobInputs:
     @property
     def all_are_carried(self) -> bool:
         """Whether the jobs of all helpers carry their micro-batches at present."""
-        is_sending = self._may_send and self._can_travel
+        is_sending = self.may_send and self._can_travel
         return is_sending and all(map(self._would_carry, self._dealer.helpers))
 
     def pack(self, micro_batches: list[Any]) -> bytes:

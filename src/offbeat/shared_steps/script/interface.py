@@ -2,7 +2,7 @@
 
 from collections.abc import Callable
 from contextlib import AbstractContextManager
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any, NamedTuple, NoReturn, Protocol
 
 from torch import nn
@@ -116,6 +116,8 @@ class LoopSettings:
     """See `Harness.give_out_jobs`."""
     before_job: Callable[[], None] | None = None
     """See `Harness.call_before_jobs`."""
+    evaluators: dict[str, Callable[..., Any]] = field(default_factory=dict)
+    """See `Harness.add_evaluator`."""
 
     @property
     def scale(self) -> float | None:

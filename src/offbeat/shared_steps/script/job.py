@@ -10,15 +10,18 @@ from torch import Tensor
 from ...core.seeds import derive
 from ...runtime.protocol.accounts.jobs import HelperJob
 from ...runtime.protocol.wire.frames import JobDone
-from ..audits import Audit
+from ..audits import Audit, PassResult
 from ..claims import JobCourse, JobExtent
+from ..cuts import Cut
 from ..gaps import gap_between
 from ..times import INSTANT, Timing
 from ..worker.helping import HelperEngine
 from .arrivals import WeightArrivals
 from .backward import BackwardWatch
 from .interface import Script
+from .part import StepPart
 from .probe import AuditProbe, devices_in, frozen_in, seed_streams
+from .slicing import GradientScale
 from .statistics import BatchNormMerger
 
 Records = dict[str, list[Tensor | float]]
@@ -26,14 +29,16 @@ Records = dict[str, list[Tensor | float]]
 
 
 class JobOverlap(NamedTuple):
-    """What lets a helper compute while its weights arrive, and while its gradient leaves."""
+    """What lets a helper compute while its weights arrive, and while its gradient leaves, and what scales a part's."""
 
     arrivals: WeightArrivals
     backward: BackwardWatch
+    scale: GradientScale
 
 
 class JobPass(NamedTuple):
-    """A forward and a backward pass of a job, over one of the `HelperJob.parts` of a micro-batch of the main worker."""
+    """A forward and a backward pass of a job, over a micro-batch or a part of one. A part is one of the `HelperJob.parts`
+    that a smaller card has loaded, or a `Cut`."""
 
     micro_batch: int  # the main worker's index, which the job and its answer use
     own: int  # the index of the part among the helper's micro-batches
@@ -43,6 +48,8 @@ class JobPass(NamedTuple):
     place: int | None  # of the micro-batch in the job, if the pass counts
     has_queued: bool  # whether another pass is sure to follow
     ends_prelude: bool = False
+    cut: Cut | None = None
+    is_trial: bool = False  # whether it is one of the `Audit.cuts`, or their whole
 
     @property
     def counts(self) -> bool:
@@ -56,13 +63,19 @@ def passes_of(
     ``claim`` gets the number of micro-batches that are done."""
 
     def parts_of(index: int, follows: bool, place: int | None, has_more: bool, ends: bool) -> Iterator[JobPass]:
+        cut = job.cuts[index] if job.cuts else Cut(index)
         for part in range(job.parts):
-            own, is_last = index * job.parts + part, part == job.parts - 1
-            yield JobPass(index, own, follows, part == 0, is_last, place, has_more or not is_last, ends and is_last)
+            own, is_last = cut.micro_batch * job.parts + part, part == job.parts - 1
+            flags = part == 0, is_last, place, has_more or not is_last, ends and is_last
+            yield JobPass(index, own, follows, *flags, cut if cut.rows else None)
 
     for prelude in preludes:
         for k, index in enumerate(prelude):
             yield from parts_of(index, k > 0, None, has_more=True, ends=k == len(prelude) - 1)
+    if job.audit is not None and (cuts := job.audit.cuts):
+        for cut in Cut(cuts[0].micro_batch), *cuts:
+            for each in parts_of(cut.micro_batch, False, None, has_more=True, ends=True):
+                yield each._replace(cut=cut, is_trial=True)
     place = 0
     while place < len((known := course()).extent.indices):
         if known.begin(place):
@@ -101,7 +114,7 @@ class JobWork:
         self._job = job
         self._preludes = [] if audit is None else [[k for k in each if k in job.indices] for each in audit.preludes]
         self._sends = audit is None or audit.sends_gradient
-        self._count = count // job.parts  # of the main worker's micro-batches
+        self._count = len(job.cuts) or count // job.parts  # of the indices that the job may get
         self._course = JobCourse(JobExtent(job.indices, job.is_open), needs_notice)
         self._is_first = True  # whether no pass has ended
         self._has_had_backward = False
@@ -110,10 +123,14 @@ class JobWork:
         self._script = script
         self._weights = weights = script.weights
         self._statistics = statistics
-        self._arrivals, self._backward = overlap
+        self._arrivals, self._backward, self._scale = overlap
         self._answer = answer
         self._now = engine.now
-        self._probe = None if audit is None else AuditProbe(audit, script.model, weights, scale)
+        probe = partial(AuditProbe, model=script.model, flat=weights, scale=scale)
+        self._probe = None if audit is None else probe(audit._replace(cuts=[]))
+        self._trial = probe(audit._replace(has_dropout=False)) if audit is not None and audit.cuts else None
+        self._tried: list[PassResult] = []  # of the trial's passes
+        self._is_on_part = False  # whether the present pass is cut
         self._factor = (job.scale or 1.0) / scale  # for its gradient
         self._present: int | None = None  # the micro-batch that the script has
         self._failed: list[int] = []
@@ -165,6 +182,9 @@ class JobWork:
             self._weights.synchronize()
 
     def begin_pass(self, each: JobPass, records: Records) -> None:
+        self._is_on_part = each.cut is not None and bool(each.cut.rows)
+        if each.cut is not None:
+            self._scale.begin(each.cut.weight)
         self._runs_missed_hooks = False
         if each.counts and not self._seconds:
             self._statistics.begin()
@@ -175,8 +195,9 @@ class JobWork:
         self._backward.begin(partial(self._send_early, each.place or 0) if may_be_final else None)
         self._recorded = {name: len(numbers) for name, numbers in records.items()}
         began = self._now()
-        if self._probe is not None and each.is_first_part and not (self._job.measures and each.follows):
-            self._probe.begin(each.micro_batch, is_first=not each.follows)
+        probe = self._trial if each.is_trial else self._probe
+        if probe is not None and each.is_first_part and not (self._job.measures and each.follows):
+            probe.begin(each.micro_batch, is_first=not each.follows)
         self._began = self._now()
         self._note_delay(self._began - began)
         self._waited = self._arrivals.waited
@@ -191,8 +212,9 @@ class JobWork:
             self._engine.send_early(index, self._weights.gradients_of(self._engine.buckets[index].tensors))
         self._unsent = []
 
-    def end_pass(self, each: JobPass, records: Records) -> None:
-        self._present = None
+    def end_pass(self, each: JobPass, part: StepPart) -> None:
+        self._present, records = None, part.records
+        self._scale.end()
         has_backward = self._backward.end()  # None: it has broken off
         self._weights.synchronize()
         ended = self._now()
@@ -202,7 +224,11 @@ class JobWork:
         if not has_backward:
             self._failed.append(each.micro_batch)
             self._is_sound &= self._job.parts == 1  # the other parts cannot be taken out of the gradient
-        if self._probe is not None and each.is_last_part:
+        if self._trial is not None and each.is_trial and each.cut is not None:
+            self._trial.end(bool(has_backward))
+            sketch = [number / each.cut.weight for number in self._trial.last_sketch]
+            self._tried.append(PassResult(sketch, part.take_records_of(each.micro_batch), seconds))
+        elif self._probe is not None and each.is_last_part:
             # A script may set its gradients itself.
             sets_gradients = has_backward is False and not self._has_had_backward and self._weights.has_gradients()
             self._probe.end(has_backward or sets_gradients)
@@ -269,7 +295,7 @@ class JobWork:
         )
         absent = [k for k, p in enumerate(weights.tensors) if p.grad is None]
         traces = {index: trace for index, trace in self._statistics.packed().items() if index in computed}
-        finding = None if self._probe is None else self._probe.finding()
+        finding = None if self._probe is None else self._probe.finding()._replace(parts=self._tried)
         if finding is not None and self._job.measures:
             sketches = [sketch for run in finding.runs for sketch in run.values()]
             timing = timing._replace(gap=gap_between(*sketches) if len(sketches) == 2 else None)
@@ -281,8 +307,9 @@ class JobWork:
         skipped = {k for places in self._skipped.values() for k in places.get(name, ())}
         return [float(number) for k, number in enumerate(numbers) if k not in skipped]
 
-    def give_up(self) -> None:
+    def give_up(self, lacks_memory: bool) -> None:
         """`close` after an error that the script has caught."""
+        self._timing = self._timing._replace(has_failed_on_part=self._is_on_part and not lacks_memory)
         if self._present is not None:
             self._failed.append(self._present)
         self._present = None
@@ -292,15 +319,20 @@ class JobWork:
     def close(self) -> None:
         """Give the job up, unless it has ended."""
         failed = self._failed if self._present is None else [*self._failed, self._present]
-        self._end(JobDone(self._job.number, Timing({}, failed=tuple(failed), is_broken_off=self._present is not None)))
+        is_broken_off = self._present is not None
+        # A counting part may have been left for any reason, and the main worker repeats it.
+        on_part = self._timing.has_failed_on_part or (is_broken_off and self._is_on_part and self._trial is not None)
+        timing = Timing({}, failed=tuple(failed), is_broken_off=is_broken_off, has_failed_on_part=on_part)
+        self._end(JobDone(self._job.number, timing))
 
     def _end(self, done: JobDone) -> None:
         if self.is_closed:
             return
         self.is_closed = True
         self._runs_missed_hooks = False
-        if self._probe is not None:
-            self._probe.close()
+        for probe in filter(None, (self._probe, self._trial)):
+            probe.close()
+        self._scale.end()
         self._backward.end()
         self._arrivals.end()
         self._answer(done)

@@ -3,21 +3,25 @@
 import math
 from collections.abc import Callable, Mapping, Sequence
 from functools import cache, cached_property, partial
+from itertools import count
 from typing import Any
 
-from ...runtime.protocol.accounts.jobs import HelperJob
+from ...runtime.protocol.accounts.jobs import FIRST_EVALUATION, HelperJob
 from ...runtime.protocol.accounts.minibatches import Lease
 from ...runtime.protocol.wire import frames as f
 from ..auditor import Auditor
 from ..choice import Wish
 from ..claims import JobExtent
 from ..codecs import Bits
+from ..cuts import Cut
 from ..dealer import Add, CloseJobs, Compute, Deal, DealAhead, Dealer, Wait
 from ..helpers import FAULTS
 from ..open_step import Ends
 from ..worker.leading import LeaderEngine
 from ..worker.participant import SharingParticipant
+from .cutter import CutStep, Cutter
 from .early import EarlyJobSender
+from .evaluation import DividedEvaluation
 from .findings import FindingsKeeper
 from .inputs import JobInputs
 from .interface import LoopSettings, OwnStep, Script
@@ -25,8 +29,12 @@ from .micro_batches import sizes_of
 from .packing import half_of
 from .part import MicroPass, StepLoop, StepPart
 from .probe import AuditProbe, frozen_in
+from .slicing import GradientScale
 from .state import StateWatch
 from .statistics import BatchNormMerger
+
+STRAY_BACKWARD = "the script or its optimizer computes another gradient after them, which would get only a part"
+FIRST_NEEDED = "the script prepares something in the first one"
 
 
 class LeaderLoop:
@@ -51,7 +59,9 @@ class LeaderLoop:
         self._findings = FindingsKeeper(self._auditor, script, participant.worker.node.step)
         self.dealer = Dealer(participant.codings, is_forced, self._auditor, ahead)
         self._inputs = JobInputs(self.dealer, script, may_send)
-        self._early = EarlyJobSender(self.dealer, self._inputs, script)
+        self._cutter = Cutter(self.dealer, script, terms.is_exact)
+        self._scale = GradientScale(script.weights.tensors)
+        self._early = EarlyJobSender(self.dealer, self._inputs, self._cutter, script)
         self._participant = participant
         self._worker = participant.worker
         self._script = script
@@ -60,7 +70,12 @@ class LeaderLoop:
         self._statistics = BatchNormMerger(script.model)
         self._state = state
         self._evaluations = 0  # `Script.evaluations` at the last step
+        self._lease: Lease | None = None  # of that step
+        self._numbers = count(FIRST_EVALUATION)
+        self._awaited: dict[tuple[int, int], Callable[[list[bytes]], None]] = {}  # by an evaluation's helper and job
         # of the present step:
+        self._micro_batches: list[Any] = []
+        self._cut: CutStep | None = None
         self._engine: LeaderEngine | None = None  # from the first deal on
         self._probe: AuditProbe | None = None  # if it is audited
         self._probed: set[int] = set()  # the micro-batches that helpers then have
@@ -69,15 +84,17 @@ class LeaderLoop:
         """One shared step, which has this ``lease``. `part` explains what it yields."""
         dealer, worker, script = self.dealer, self._worker, self._script
         scale = self._settings.scale
-        self._engine = None
+        self._engine, self._lease = None, lease
         self._auditor.begin_step(worker.node.step)
 
         # Pack the micro-batches before the script can change them. A newcomer can wait for the next step.
         has_jobs = (bool(dealer.helpers) or not dealer.step) and not self._auditor.is_script_ruled_out
         if has_jobs:
             self._inputs.begin(own.micro_batches, own.reload)
+        dealer.may_deal = has_jobs and self._settings.may_deal
         self._begin(own, may_look_ahead=has_jobs)
         part = StepPart(own.micro_batches, is_shared=True, abandon=self._close_probe)
+        part.is_cut = self._cut is not None
         try:
             yield part
 
@@ -90,7 +107,7 @@ class LeaderLoop:
             job = partial(self._job, lease, len(own.micro_batches), scale)
             while True:
                 with script.driving():
-                    self._take_news()
+                    self.take_news()
                     dealer.may_deal = has_jobs and self._settings.may_deal
                     match action := dealer.next(worker.now()):
                         case Deal():
@@ -105,16 +122,15 @@ class LeaderLoop:
                         case Add(helper):
                             accepted |= self._accept(helper, part, own_length)
                         case None:
-                            self._add_gradients(accepted)
-                            self._end_audit()
-                            dealer.end(worker.now(), own_length)
                             break
                 if isinstance(action, Compute):
-                    watch = partial(self._begin_micro_batch, action.micro_batch, part)
-                    yield MicroPass(action.micro_batch, dealer.has_queued, begin=watch, end=self._end_micro_batch)
-                    self._note_computed(action.micro_batch)
-                    self._end_micro_batch()
-                    last = action.micro_batch
+                    last = self._cut_at(action.micro_batch).micro_batch
+                    yield from self._compute(action.micro_batch, part)
+            yield from self._join_records(part)
+            with script.driving():
+                self._add_gradients(accepted)
+                self._end_audit()
+                dealer.end(worker.now())
             if self._state.needs_last and last != len(own.micro_batches) - 1:
                 script.report_wrong_value(self._state.missed_last())
 
@@ -124,33 +140,48 @@ class LeaderLoop:
                 self.publish_if_due()
         finally:
             self._close_probe()
+            self._scale.end()
+            self._micro_batches = []
+            own.share.audited += part.missing / len(own.micro_batches)
             own.share.minibatches += part.taken / len(own.micro_batches) - 1  # the lease has counted as a whole
 
     # before a step
 
     def notice(self) -> str:
         """See `Dealer.notice`."""
-        self._take_news()
+        self.take_news()
         worker = self._worker
         return self.dealer.notice(worker.now(), worker.minibatches_left, self._script.lapse)
 
     def _begin(self, own: OwnStep, may_look_ahead: bool) -> None:
         dealer, settings, now = self.dealer, self._settings, self._worker.now
-        began = now()
-        following = self._early.prepare(own.micro_batches, own.peek if may_look_ahead else None)
-        loading = own.loading + (now() - began if following else 0.0)
+        began, sizes, cut_early = now(), sizes_of(own.micro_batches), self._early.cut
         keeps_last = settings.keeps_last or dealer.lag.wish == "never"
         if self._state.needs_last and not keeps_last:
             keeps_last = True
             self._script.warn("keeps last", self._state.keeps_last())
-        ends = Ends(settings.first, keeps_last, settings.needs_notice)
-        dealer.begin(sizes_of(own.micro_batches), now(), loading, ends, following)
+        # The main worker has a part of a step's only micro-batch in any case.
+        ends = Ends(settings.first if len(sizes) > 1 else "free", keeps_last, settings.needs_notice)
+        self._cutter.obstacle = self._against_cuts(ends)
+        following = self._early.prepare(own.micro_batches, own.peek if may_look_ahead else None)
+        loading = own.loading + (now() - began if following else 0.0)
+        self._micro_batches = own.micro_batches
+        self._cut = cut_early if dealer.has_early_jobs(ends) else self._cutter.cut(own.micro_batches)
+        dealer.begin(sizes if self._cut is None else self._cut.plan.sizes, now(), loading, ends, following, sizes)
+        if self._cut is not None:
+            self._statistics.begin()
         if self._evaluations != self._script.evaluations:
             self._evaluations = self._script.evaluations
             if not dealer.early_helpers:  # or the audit would cost those their lead too
                 self._auditor.note_evaluation()
 
-    def _take_news(self) -> None:
+    def _against_cuts(self, ends: Ends) -> str:
+        """See `Cutter.obstacle`."""
+        if self._state.needs_last:
+            return self._state.reads_overwritten()
+        return STRAY_BACKWARD if self._scale.has_seen_stray else FIRST_NEEDED if ends.first == "needed" else ""
+
+    def take_news(self) -> None:
         """Tell the dealer what has arrived about the other workers. The engine keeps the answers that it needs."""
         host, dealer = self._worker.host, self.dealer
         while host.news:
@@ -160,6 +191,11 @@ class LeaderLoop:
                     dealer.join(helper, is_near, max(1, parts), has_other_data)
                 case f.HelperLeft(helper):
                     dealer.leave(helper)
+                case f.JobDropped(helper, number) if number >= FIRST_EVALUATION:
+                    self._answer_calls(helper, number, [])
+                case f.JobDone() if frame.number >= FIRST_EVALUATION:
+                    dealer.note_weights_read(frame.worker, frame.read)
+                    self._answer_calls(frame.worker, frame.number, frame.results)
                 case f.JobDropped(helper, step):
                     dealer.report(helper, step, None, arrival)
                 case f.JobDone():
@@ -175,6 +211,9 @@ class LeaderLoop:
         is_needed = self.dealer.report(helper, frame.number, timing, arrival, frame.finding)
         if is_needed and engine is not None:
             engine.answers[frame.number, helper] = frame
+        self._cutter.judge(frame.number, frame.finding)
+        if timing.has_failed_on_part:
+            self._cutter.note_failure(frame.number)
         if frame.problem is not None:
             self._inputs.examine(helper, frame.number, frame.problem)
 
@@ -185,12 +224,15 @@ class LeaderLoop:
         if dealer.early_helpers or dealer.has_following:
             self._early.check(self._engine_for(dealer.early_helpers), scale)
 
-    def _job(self, lease: Lease, count: int, scale: float | None, engine: LeaderEngine) -> HelperJob:
-        """What all jobs of a step with ``count`` micro-batches have in common."""
+    def _job(self, lease: Lease, length: int, scale: float | None, engine: LeaderEngine) -> HelperJob:
+        """What all jobs of a step of this ``length`` in micro-batches have in common."""
         dealer = self.dealer
         job = HelperJob(dealer.step, lease, self._script.position, [], engine.version, dealer.coding.gradient, scale)
         return job._replace(
-            micro_batches=count, is_from_cpu=all(p.is_cpu for p in self._weights.tensors), half=self._half
+            cuts=[] if self._cut is None else self._cut.plan.cuts,
+            micro_batches=length,
+            is_from_cpu=all(p.is_cpu for p in self._weights.tensors),
+            half=self._half,
         )
 
     @cached_property
@@ -206,14 +248,16 @@ class LeaderLoop:
                 dealer.report(helper, dealer.step, None, self._worker.now())
             return
         common = job_at(engine)._replace(is_shadow=deal.are_shadows)
-        jobs = {}
+        jobs: dict[int, HelperJob] = {}
         for helper, (indices, is_open) in deal.jobs.items():
             parts = dealer.helpers[helper].audits.parts
-            job = common._replace(indices=indices, is_open=is_open, audit=deal.audits.get(helper), parts=parts)
+            if (audit := deal.audits.get(helper)) is not None and not jobs:  # one helper is enough to try parts
+                audit = self._cutter.extended(audit, self._micro_batches, min(indices))
+            job = common._replace(indices=indices, is_open=is_open, audit=audit, parts=parts)
             jobs[helper] = self._inputs.complete(job, helper)
         engine.give_out(jobs, self._inputs.packed)
         if audit := next((job.audit for job in jobs.values() if job.audit), None):
-            self._probe = AuditProbe(audit, self._script.model, self._weights, common.scale or 1.0)
+            self._probe = AuditProbe(audit._replace(cuts=[]), self._script.model, self._weights, common.scale or 1.0)
             self._probed = {index for job in jobs.values() for index in job.indices}
             self._state.renew()
 
@@ -258,11 +302,38 @@ class LeaderLoop:
         self._engine = engine
         engine.answer_claim = partial(_answer_claim, self.dealer, engine.now)
         engine.begin_step(self.dealer.step)
-        self._statistics.begin()
+        if self._cut is None:
+            self._statistics.begin()
 
     # its own micro-batches
 
+    def _cut_at(self, index: int) -> Cut:
+        """What the dealer's ``index`` stands for."""
+        return Cut(index) if self._cut is None else self._cut.plan.cuts[index]
+
+    def _compute(self, index: int, part: StepPart) -> StepLoop:
+        """Let the script compute the micro-batch or the part with the dealer's ``index``."""
+        cut, began = self._cut_at(index), self._worker.now()
+        begin, end = partial(self._begin_micro_batch, index, part), self._end_micro_batch
+        yield MicroPass(
+            cut.micro_batch, self.dealer.has_queued, True, begin, end, None, cut if cut.rows else None, index
+        )
+        self._note_computed(index)
+        self._cutter.note_pass(*self.dealer.sizes_of(index, cut.micro_batch), self._worker.now() - began)
+        self._end_micro_batch()
+
+    def _join_records(self, part: StepPart) -> StepLoop:
+        """Make one record of those of a micro-batch's parts. If no audit has shown how, the script computes the whole once
+        more, without a gradient."""
+        for index in [] if self._cut is None else self._cutter.join_records(self._cut, part):
+            whole, begin = Cut(index, fraction=0.0, weight=0.0), partial(self._scale.begin, 0.0)
+            yield MicroPass(index, has_queued=False, begin=begin, end=self._scale.end, cut=whole, part=index)
+            self._scale.end()
+            part.add_whole(index, part.take_records_of(index))
+
     def _begin_micro_batch(self, index: int, part: StepPart) -> None:
+        if self._cutter.is_in_use:
+            self._scale.begin(self._cut_at(index).weight)
         if self._engine is None:
             return
         # A step's last one may run what a script does once for each step.
@@ -272,6 +343,7 @@ class LeaderLoop:
             self._probe.begin(index, is_first=not part.taken)
 
     def _end_micro_batch(self) -> None:
+        self._scale.end()
         self._state.after()
         self._heed_state()
         if self._probe is not None:
@@ -291,8 +363,9 @@ class LeaderLoop:
     def _note_computed(self, index: int) -> None:
         if self.dealer.helpers:
             self._weights.synchronize()  # so that the dealer times what the device has done
-        if self._engine is not None:
+        if self._engine is not None or self._cut is not None:
             self._statistics.note(index)
+        if self._engine is not None:
             self.dealer.last_piece = self._engine.last_piece
 
     def _close_probe(self) -> None:
@@ -329,13 +402,14 @@ class LeaderLoop:
         return {}
 
     def _add_gradients(self, accepted: Mapping[int, f.JobDone]) -> None:
+        if self._open_engine is not None or self._cut is not None:
+            self._statistics.end([] if self._cut is None else self._cut.plan.cuts)
         if (engine := self._open_engine) is None:  # no helper has had a job, or the step is void
             return
         absent = [set(frame.absent) for frame in accepted.values()]
         unused = set.intersection(*absent) if absent else range(len(self._weights.tensors))
         with self._worker.waiting(), self._weights.adding_gradients(unused) as gradients:
             engine.end_step(gradients, list(accepted))
-        self._statistics.end()
 
     # after a step
 
@@ -344,24 +418,60 @@ class LeaderLoop:
         engine = self._participant.leading
         if engine is None or not self._worker.unsent:
             return
-        self._take_news()
+        self.take_news()
         self._tell_findings()
         audience = self.dealer.audience(self._script.expects_edit)
         # An idle helper downloads the whole model when its pass is over. If that is exact, it is the run's result too.
         has_idle_helper = len(audience) < len(self.dealer.helpers)
         if has_idle_helper and self._script.is_at_end and not self._script.expects_edit:
-            self._publish(engine, audience, is_last=True)
+            self._publish(engine, audience, Bits.DENSE, is_last=True)
         elif audience or self.dealer.is_move_due(self._worker.now() - engine.published_at):
             self._publish(engine, audience)
 
-    def _publish(self, engine: LeaderEngine, audience: Sequence[int], is_last: bool = False) -> None:
-        """Send the move to the weights that the script's model has."""
+    def _publish(
+        self, engine: LeaderEngine, audience: Sequence[int], bits: Bits | None = None, is_last: bool = False
+    ) -> None:
+        """Send the move to the weights that the script's model has. Without ``bits``, the dealer chooses them."""
         began, steps = self._worker.now(), self._worker.unsent
         with self._script.exchanging():
-            bits = Bits.DENSE if is_last else self.dealer.move_bits(steps)
-            engine.publish(bits, audience, self._weights.tensors, is_last)
+            engine.publish(bits or self.dealer.move_bits(steps), audience, self._weights.tensors, is_last)
         if not engine.is_closed:
             self.dealer.note_move(audience, began, self._worker.now(), steps)
+
+    # evaluations
+
+    def divide_evaluation(self) -> DividedEvaluation | None:
+        """A new one, if there are helpers."""
+        self._awaited.clear()
+        can_divide = self._participant.leading is not None and self.dealer.helpers and self._inputs.may_send
+        return DividedEvaluation(self, self._script.model, self._script.warn, self._worker.now) if can_divide else None
+
+    def seconds_to_update(self, helpers: Sequence[int]) -> float:
+        """See `EvaluationLink`. Weights that a script puts in only for its evaluation, such as an average, are not the run's,
+        and so cannot be published."""
+        engine, dealer = self._participant.leading, self.dealer
+        if engine is None or not (self._worker.unsent or engine.has_published(self._weights.tensors)):
+            return math.inf
+        if engine.bits is Bits.DENSE and not self._worker.unsent:
+            return 0.0
+        return dealer.seconds_to_send(self._participant.packers.moves.bytes(Bits.DENSE), helpers)
+
+    def give_calls(self, helper: int, packed: bytes, answer: Callable[[list[bytes]], None]) -> None:
+        """See `EvaluationLink`."""
+        with self._script.driving():
+            engine = self._participant.leading
+            if engine is not None and (self._worker.unsent or engine.bits is not Bits.DENSE):
+                self._publish(engine, list(self.dealer.helpers), Bits.DENSE)
+            if engine is not None and not engine.is_closed and self._lease is not None:
+                job = HelperJob(next(self._numbers), self._lease, self._script.position, [0], engine.version)
+                self._awaited[helper, job.number] = answer
+                engine.give_out({helper: job}, packed)
+
+    def _answer_calls(self, helper: int, number: int, results: list[bytes]) -> None:
+        if (answer := self._awaited.pop((helper, number), None)) is not None:
+            answer(results)
+
+    # findings
 
     def _tell_findings(self) -> None:
         warn = self._script.warn

@@ -12,7 +12,8 @@ class MicroBatches[T]:
     """The micro-batches of one step, which `Replica.shard` yields after `Replica.share_steps`.
 
     Loop over it once, and call ``backward()`` for each item. The loop gets only this worker's micro-batches. After it,
-    the main worker has the gradient of all, and can clip it. ``len`` counts all micro-batches of the step.
+    the main worker has the gradient of all, and can clip it. ``len`` counts all micro-batches of the step. If they
+    are too few for the workers, an item may be a part of one, whose gradient and records count by its share.
 
     Args:
         all: All micro-batches of the step, for example to count its tokens before the loop.
@@ -63,7 +64,7 @@ class MicroBatches[T]:
                 raise ValueError(
                     f"record: {name} has the shape {tuple(number.shape)}: pass one number, such as its sum"
                 )
-            self.part.records[name].append(number.detach() if isinstance(number, Tensor) else float(number))
+            self.part.record(name, number.detach() if isinstance(number, Tensor) else float(number))
 
     def total(self, name: str) -> float:
         """After the loop, the sum of what was recorded as ``name``. At the main worker it covers each micro-batch of the

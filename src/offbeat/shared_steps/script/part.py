@@ -16,8 +16,13 @@ from typing import Any, NamedTuple
 from torch import Tensor
 
 from ...core.copies import copy_of
+from ...core.memory import is_out_of_memory
+from ..cuts import Cut
+from .slicing import Examples
 
 BROKEN_OFF = "an exception has ended this shared step, so its gradient is incomplete: go on with the next step"
+OF_PART = "\0{} "
+"""The beginning of the name of a record that the part with some index has made."""
 
 
 def nothing() -> None:
@@ -32,7 +37,9 @@ class MicroPass(NamedTuple):
     counts: bool = True  # otherwise it is only for an audit or a measurement, and its gradient is dropped
     begin: Callable[[], None] = nothing  # is called right before the script's code for it
     end: Callable[[], None] = nothing  # and after that code, perhaps twice
-    give_up: Callable[[], None] | None = None  # leaves it and all later ones to the main worker
+    give_up: Callable[[bool], None] | None = None  # leaves the rest to the main worker; True: for lack of memory
+    cut: Cut | None = None  # if its records are kept apart: it is a part, or the whole that parts are compared with
+    part: int = 0  # the index under which they are kept
 
 
 class StepPart:
@@ -60,6 +67,10 @@ class StepPart:
         """See `MicroBatches.record`."""
         self.received: defaultdict[str, list[float]] = defaultdict(list)
         """The records of the helpers whose gradients it has added."""
+        self.whole: dict[int, dict[str, list[float]]] = {}
+        """By the index of each cut micro-batch: what it would have recorded whole. That is in `received` too."""
+        self.is_cut = False
+        """Whether any micro-batch of the step is."""
         self.has_ended = False
         """Whether the gradient is complete."""
         self.is_past = False
@@ -68,6 +79,8 @@ class StepPart:
         """The micro-batches that `next` has returned."""
         self.audited = 0
         """How many of those have not counted. They come first."""
+        self.missing = 0.0
+        """The micro-batches by which the others have fallen short of whole ones, since they were parts."""
         self._present: MicroPass | None = None
         self._upcoming: MicroPass | None = None  # see `peek`
 
@@ -90,6 +103,33 @@ class StepPart:
         """Whether the present micro-batch does not count, since it is computed again."""
         return self._present is not None and not self._present.counts
 
+    @property
+    def is_part(self) -> bool:
+        """Whether the script has a part of a micro-batch, or the whole in its place. What it records then reaches
+        `received` at the step's end, and so must not be counted in any other way."""
+        return self._present is not None and self._present.cut is not None
+
+    def record(self, name: str, number: Tensor | float) -> None:
+        """See `MicroBatches.record`."""
+        present = self._present
+        self.records[name if present is None or present.cut is None else OF_PART.format(present.part) + name].append(
+            number
+        )
+
+    def take_records_of(self, part: int) -> dict[str, list[float]]:
+        """Remove the records of the ``part`` with this index, whichever worker has computed it, and return them."""
+        prefix, found = OF_PART.format(part), {}
+        for records in self.records, self.received:
+            for name in [name for name in records if name.startswith(prefix)]:
+                found[name.removeprefix(prefix)] = list(map(float, records.pop(name)))
+        return found
+
+    def add_whole(self, micro_batch: int, records: dict[str, list[float]]) -> None:
+        """Add the ``records`` of a ``micro_batch`` that was cut."""
+        self.whole[micro_batch] = records
+        for name, numbers in records.items():
+            self.received[name] += numbers
+
     def peek(self) -> int | None:
         """The index of the next micro-batch, once the last one has had its backward pass. None at the end."""
         is_closed = self.is_past and self.is_shared
@@ -99,6 +139,8 @@ class StepPart:
                 raise RuntimeError(BROKEN_OFF)
             self._upcoming = request
             self.has_ended = request is None
+            if self.has_ended and self.is_part:  # a record after the loop is about the whole step
+                self._present = None
         return None if self._upcoming is None else self._upcoming.micro_batch
 
     def next(self) -> int | None:
@@ -110,11 +152,16 @@ class StepPart:
             self._present.begin()
             self.taken += 1
             self.audited += 0 if self._present.counts else 1
+            if self._present.counts and self._present.cut is not None:
+                self.missing += 1 - self._present.cut.fraction
         return index
 
     def input_of[T](self, micro_batch: T) -> T:
         """What the script gets of the present ``micro_batch``. It may change that, so only the pass that counts gets the
         loader's own object."""
+        cut = None if self._present is None else self._present.cut
+        if cut is not None and cut.rows:
+            micro_batch = Examples(micro_batch).part(cut)
         return copy_of(micro_batch) if self.is_audit else micro_batch
 
     def end_micro_batch(self) -> None:
@@ -122,11 +169,13 @@ class StepPart:
         if self._present is not None:
             self._present.end()
 
-    def give_up(self) -> bool:
-        """After an error in a micro-batch, leave the rest to the main worker. Returns False unless this is a helper."""
-        if self._present is None or self._present.give_up is None:
+    def give_up(self, error: Exception) -> bool:
+        """After an ``error`` in a micro-batch, leave the rest to the main worker. Returns False unless this is a helper, and
+        it has run out of memory or has had a part."""
+        present, lacks_memory = self._present, isinstance(error, RuntimeError) and is_out_of_memory(error)
+        if present is None or present.give_up is None or not (lacks_memory or (present.cut and present.cut.rows)):
             return False
-        self._present.give_up()
+        present.give_up(lacks_memory)
         return True
 
     def after_step(self) -> None:

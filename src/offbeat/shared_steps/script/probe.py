@@ -25,6 +25,7 @@ class AuditProbe:
 
     Those go into ``flat``, the parameters of the ``model``, with this ``scale``. The script's thread calls `begin` and
     `end` around each pass. In between, the global random streams have the micro-batch's seed, and dropout may be off.
+    If the audit has cuts, batch norm is fixed too.
     `end` and `close` restore both, so the script draws the same numbers afterwards as it would have next.
     """
 
@@ -50,6 +51,8 @@ class AuditProbe:
         self._restorers = seed_streams(derive(self._audit.seed, index), self._devices)
         if not self._audit.has_dropout:
             self._turn_off_dropout()
+        if self._audit.cuts:
+            self._fix_batch_norm()
         self._seeded = [get_state() for _, get_state, _ in _streams(self._devices)]
 
     def _turn_off_dropout(self) -> None:
@@ -57,6 +60,18 @@ class AuditProbe:
             if isinstance(module, nn.modules.dropout._DropoutNd):
                 self._restorers.append(partial(setattr, module, "p", module.p))
                 module.p = 0.0
+
+    def _fix_batch_norm(self) -> None:
+        """Let it use its running statistics, so that no example depends on the others. A script may call ``train`` in each
+        pass, so that takes a hook."""
+
+        def fix(module: nn.Module, _: object) -> None:
+            self._restorers.append(partial(setattr, module, "training", module.training))
+            module.training = False
+
+        for module in self._model.modules():
+            if isinstance(module, nn.modules.batchnorm._BatchNorm):
+                self._restorers.append(module.register_forward_pre_hook(fix).remove)
 
     def end(self, has_gradient: bool = True) -> None:
         """After the micro-batch's backward passes, sketch its gradient, unless that is done."""
@@ -75,6 +90,11 @@ class AuditProbe:
         """Let the random streams go on from where they were."""
         while self._restorers:
             self._restorers.pop()()
+
+    @property
+    def last_sketch(self) -> list[float]:
+        """That of the last pass; empty if it has had no gradient."""
+        return next(reversed(self._runs[-1].values()), [])
 
     def finding(self) -> AuditResult:
         names = sorted(map(_name_of, self._devices)) or [torch.backends.cpu.get_cpu_capability()]

@@ -40,7 +40,7 @@ LIBRARIES = "torch", "offbeat", "transformers", "lightning"
 OWN_CURE = "For a sum in your own loop, use micro_batches.record"
 ADVANCING = "each micro-batch changes {}, which would cover only one worker's share of a step"
 ADVICE = "To use the helpers, derive it from the step's number, or change it once per step"
-KEEPS_LAST = "it computes the last micro-batch of each step itself, since {} may read {}, which each one overwrites"
+READS = "{} may read {}, which each one overwrites"
 OVERWRITTEN = (
     "it has repeated a helper's job after the last micro-batch of a step, so in that step {} finds another micro-batch's "
     "value in {}"
@@ -108,7 +108,7 @@ class StateWatch:
     def before(self) -> None:
         self._versions = [p._version for p in self._trained.values()]
         if self._count < WATCHED:
-            self._before = self._read()
+            self._before = self.read()
 
     def after(self) -> None:
         """After the micro-batch, if `before` was called for it."""
@@ -119,7 +119,7 @@ class StateWatch:
         self.note(_listed(TRAINED + name for name in written))
         if before is None:
             return
-        after = self._read()
+        after = self.read()
         changed = {name: now > before.get(name, 0.0) for name, now in after.items() if now != before.get(name, 0.0)}
         self._changes.update(name for name in changed if not name.startswith(SAVED))
         ways = {name: way or name.startswith(UNSAVED) for name, way in changed.items() if not name.startswith(IDENTITY)}
@@ -133,14 +133,19 @@ class StateWatch:
 
     def keeps_last(self) -> str:
         """What the terminal says if the main worker `needs_last`."""
-        return KEEPS_LAST.format(self.reader, _listed(self.overwritten))
+        return f"it computes the last micro-batch of each step itself, since {self.reads_overwritten()}"
+
+    def reads_overwritten(self) -> str:
+        """Why it does, as a clause about micro-batches."""
+        return READS.format(self.reader, _listed(self.overwritten))
 
     def missed_last(self) -> str:
         """The warning for a step that the main worker has not ended as it `needs_last`."""
         return OVERWRITTEN.format(self.reader, _listed(self.overwritten))
 
     @torch.no_grad()
-    def _read(self) -> dict[str, float]:
+    def read(self) -> dict[str, float]:
+        """A number for each value that is watched, by its name."""
         found = dict(self._of_model())
         for name, (thing, carried) in self._objects.items():
             found.update(_variables(vars(type(thing)).values()))

@@ -11,6 +11,8 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+from ..cuts import Cut
+
 
 class BatchNormMerger:
     """Merges what the micro-batches of all workers add to the running statistics of a ``model``.
@@ -57,15 +59,20 @@ class BatchNormMerger:
     def add(self, packed: Mapping[int, bytes]) -> None:
         self._traces |= {index: _unpacked(data) for index, data in packed.items()}
 
-    def end(self) -> None:
-        """Apply all traces to the statistics with which the step has begun."""
+    def end(self, cuts: Sequence[Cut] = ()) -> None:
+        """Apply all traces to the statistics with which the step has begun. If they are of these ``cuts``, the parts of a
+        micro-batch make one trace together: their mean."""
         if not self._traces:
             return
-        states = torch.split(self._start.clone(), self._sizes)
-        for _, trace in sorted(self._traces.items()):
+        states, traces = torch.split(self._start.clone(), self._sizes), dict[int, Tensor]()
+        for index, trace in self._traces.items():
+            cut = cuts[index] if cuts else Cut(index)
+            traces[cut.micro_batch] = cut.fraction * trace + traces.get(cut.micro_batch, 0.0)
+        for _, trace in sorted(traces.items()):
             for layer, state, part in zip(self._layers, states, torch.split(trace, self._sizes), strict=True):
-                kept, divisor = _factors(layer.momentum, float(state[0]), float(part[0]))
-                state[0] += part[0]
+                calls = round(float(part[0]))
+                kept, divisor = _factors(layer.momentum, float(state[0]), calls)
+                state[0] += calls
                 state[1:] = (kept * state[1:] + part[1:]) / divisor
         self._write(torch.cat(states))
 

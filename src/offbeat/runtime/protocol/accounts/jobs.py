@@ -7,6 +7,7 @@ from msgspec import Meta
 
 from ....shared_steps.audits import Audit
 from ....shared_steps.codecs import Bits
+from ....shared_steps.cuts import Cut
 from ..fields import Count
 from .minibatches import Lease
 
@@ -16,6 +17,8 @@ MOST_FIELDS = 32
 """The most entries of a micro-batch that are compared separately."""
 SUMS = 6
 """How many sums of floats a `Fingerprint` has."""
+FIRST_EVALUATION = 1 << 40
+"""The jobs of evaluations have numbers from this one on, and so none of a step."""
 Digest = Annotated[int, Meta(ge=0, lt=1 << 52)]
 Packed = Annotated[bytes, Meta(max_length=MOST_PACKED)]
 """The micro-batches of a step: see `shared_steps.script.packing`."""
@@ -59,7 +62,7 @@ class InputProblem(NamedTuple):
 
 
 class HelperJob(NamedTuple):
-    """Some micro-batches of the main worker's present step, or of its next one."""
+    """Some micro-batches of the main worker's present step, or of its next one. Or some calls of an evaluation."""
 
     number: Count  # which the helper's gradient repeats; 0: a rehearsal, whose gradient nobody needs
     lease: Lease  # of the step
@@ -84,7 +87,18 @@ class HelperJob(NamedTuple):
     is_early: bool = False  # whether it is for the step after that of its version, and is computed at an estimate
     measures: bool = False  # whether its first micro-batch measures the gap, after which it has the true weights
     is_open: bool = False  # whether more micro-batches may follow the indices: see `shared_steps.claims`
+    cuts: list[Cut] = []  # noqa: RUF012  # all parts of the step if that is cut. The indices are then of these.
     serial: Count = 0  # among all jobs that the host has passed on, from 1 on
+
+    @property
+    def is_evaluation(self) -> bool:
+        """Whether it has `packed` calls, and belongs to no step or pass: see `shared_steps.script.evaluation`."""
+        return self.number >= FIRST_EVALUATION
+
+    @property
+    def last_micro_batch(self) -> int:
+        """The highest index of a micro-batch that the job may come to need."""
+        return max([cut.micro_batch for cut in self.cuts] or self.indices)
 
     @property
     def step_version(self) -> int:

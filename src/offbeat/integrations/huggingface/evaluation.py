@@ -1,0 +1,73 @@
+"""Lets helpers take part in the evaluations of a Hugging Face Trainer.
+
+A helper makes the trainer's ``prediction_step``, whose result has no logits unless a metric needs them. If the program has its
+own, that may do anything with a batch. It then runs at the main worker, and helpers make only the model's forward passes.
+"""
+
+from collections.abc import Callable, Mapping
+from typing import Any
+
+from ...replica.harness import Harness
+from ...shared_steps.script.calls import Call
+from ...shared_steps.script.evaluation import DividedLoader
+from .sharing import TOKENS, overrides
+
+PREDICTION = "Trainer.prediction_step"
+
+
+class TrainerEvaluation:
+    """The evaluations of a ``trainer``, whose ``prediction_step`` would be ``predict`` without offbeat."""
+
+    def __init__(self, trainer: Any, harness: Harness, predict: Callable[..., Any]) -> None:
+        self._trainer = trainer
+        self._harness = harness
+        self._predict = predict
+        self._loader: DividedLoader | None = None  # of the present loop, if helpers make the prediction steps
+        self._options: tuple[Any, ...] = ()  # of the last one of those
+        harness.add_evaluator(PREDICTION, self._at_helper)
+
+    def divided(self, loader: Any) -> DividedLoader:
+        """What the trainer is to loop over in place of its ``loader``."""
+        is_own = overrides(self._trainer, "prediction_step")
+        divided = DividedLoader(loader, len(loader), self._harness.divide_evaluation, None if is_own else self._call_of)
+        self._loader = None if is_own else divided
+        return divided
+
+    def end(self) -> None:
+        self._loader = None
+
+    def _call_of(self, inputs: Any) -> Call | None:
+        if not isinstance(inputs, Mapping):
+            return None
+        return Call(PREDICTION, (dict(inputs), getattr(self._trainer, "_gen_kwargs", None), *self._options), {})
+
+    def prediction_step(self, model: Any, inputs: Any, *args: Any, **kwargs: Any) -> Any:
+        """The result of that call at the main worker, with what it adds to TRL's metrics."""
+        self._options = args, kwargs
+        if self._loader is None or self._loader.evaluation is None or (call := self._call_of(inputs)) is None:
+            return self._predict(model, inputs, *args, **kwargs)
+        result, metrics = self._loader.evaluation.answer(call, lambda: self._predicted(model, inputs, args, kwargs))
+        for name, values in metrics.items():
+            self._metrics.setdefault(name, []).extend(values)
+        return result
+
+    def _at_helper(self, inputs: Any, generation: Any, args: Any, kwargs: Any) -> Any:
+        if generation is not None:  # a Seq2SeqTrainer keeps the arguments of `evaluate` there
+            self._trainer._gen_kwargs = generation
+        return self._predicted(self._trainer.model, inputs, args, kwargs)
+
+    @property
+    def _metrics(self) -> dict[str, list[float]]:
+        metrics = getattr(self._trainer, "_metrics", None)
+        return metrics.get("eval", {}) if isinstance(metrics, dict) else {}
+
+    def _predicted(self, model: Any, inputs: Any, args: Any, kwargs: Any) -> tuple[Any, dict[str, list[float]]]:
+        """The result of a prediction step, and the metrics that it has added, which are taken out again."""
+        counts, added = {name: len(values) for name, values in self._metrics.items()}, {}
+        with self._harness.process.complete():
+            result = self._predict(model, inputs, *args, **kwargs)
+        for name, values in self._metrics.items():
+            if name != TOKENS:
+                added[name] = values[counts.get(name, 0) :]
+                del values[counts.get(name, 0) :]
+        return result, added

@@ -1,0 +1,280 @@
+"""`Cutter`: whether the main worker cuts a step, and the audits that allow it. `cuts` plans where, and `weighing` has the rules."""
+
+import math
+from collections.abc import Sequence
+from typing import Any, NamedTuple
+
+from torch import nn
+
+from ..auditor import ABSORBED, GROSS, PROOFS
+from ..audits import ROUNDING, Audit, AuditResult, limit_of
+from ..backoff import Backoff
+from ..codecs import Bits
+from ..cuts import BatchShape, Cut, CutPlan, plan_cuts
+from ..dealer import Dealer
+from ..times import RunningMedian
+from ..weighing import GRADIENT, Weighing, Weights, distances_of, weights_of
+from .awaited import has_compiled
+from .interface import Script
+from .micro_batches import sizes_of
+from .part import StepPart
+from .slicing import Examples
+
+CLEAR_GAIN, LEAST_GAIN = 1.1, 1.05
+"""The factor by which cutting must promise to speed a step up: to begin, and to go on."""
+LEAST, LEAST_NORMED = 2, 16
+"""The fewest examples in a part, and in one that goes through batch norm. Code that squeezes a tensor fails on a single
+example, so a part has one only if the audited part had."""
+TIMED = 3
+"""The main worker's first parts after a whole micro-batch, which show what cutting costs."""
+TRIAL_WEIGHT = 0.37
+"""That of an audit's parts. No rule undoes it, so the audit also shows whether the script's gradients can be scaled."""
+FIRST_REST, LONGEST_REST = 8, 1024
+"""The steps between two audits that are only for cutting."""
+FIRST_BAN, LONGEST_BAN = 256, 65536
+"""The steps without cuts, and without such audits, after one has failed."""
+NOT_CUT = "it does not cut its micro-batches, since {}. So a step can use only as many workers as it has micro-batches"
+OTHER_GRADIENT = (
+    "their parts do not add up to the gradient of the whole, as with a loss that compares examples or draws noise"
+)
+OTHER_RECORD = "their parts do not add up to what the script records or logs as {!r}, which is no sum or mean"
+LATE_ADVICE = (
+    "Earlier audits of cut batches have not shown that. To use the helpers, accumulate two micro-batches for each"
+)
+
+
+class CutStep(NamedTuple):
+    """A step that is cut as its ``plan`` says. ``weights`` has those of each micro-batch that has parts."""
+
+    plan: CutPlan
+    weights: dict[int, Weights]
+
+
+class OpenTrial(NamedTuple):
+    """The parts that an audit has ordered, until its helper reports."""
+
+    cuts: list[Cut]
+    weights: Weights
+    sizes: list[float]  # of the whole, and of the parts
+
+
+class Cutter:
+    """Cuts the steps of a main worker's ``script`` that have too few micro-batches for the helpers of its ``dealer``.
+
+    A step is cut only while that is measured to pay, and after an audit in which the parts have given the gradient and the
+    records of the whole. If the run ``is_exact``, a model with batch norm is not cut. Only the script's thread calls it.
+    """
+
+    def __init__(self, dealer: Dealer, script: Script, is_exact: bool) -> None:
+        self.obstacle = ""
+        """What in the script forbids cuts, to follow the word "since"; empty if nothing does."""
+        self.is_in_use = False
+        """Whether any audit has had parts."""
+        self._dealer = dealer
+        self._script = script
+        self._is_exact = is_exact
+        self._norms = [each for each in script.model.modules() if isinstance(each, nn.modules.batchnorm._BatchNorm)]
+        self._has_batch_norm = bool(self._norms)
+        self._weighing = Weighing()
+        self._owed = PROOFS  # audits that must pass before a step is cut
+        self._least = LEAST
+        self._trims: bool | None = None  # None: no audit has had any padding to trim
+        self._has_cut = False
+        self._trials: dict[int, OpenTrial] = {}  # by step
+        self._rest, self._ban = Backoff(FIRST_REST, LONGEST_REST), Backoff(FIRST_BAN, LONGEST_BAN)
+        self._overhead = RunningMedian()  # the share of a micro-batch's time that even its smallest part would take
+        self._whole_pace = RunningMedian()  # of the main worker
+        self._parts_in_a_row = 0  # of the main worker
+
+    # before a step
+
+    def cut(self, micro_batches: list[Any], is_following: bool = False) -> CutStep | None:
+        """How to cut the ``micro_batches`` of the dealer's next step, or of the one that ``is_following``. None: not at all."""
+        dealer, measures = self._dealer, self._dealer.measures
+        examples = self._examples(micro_batches)
+        planned = [worker for worker, helper in dealer.helpers.items() if helper.is_planned]
+        plan, gain = self._planned(examples, micro_batches, planned, trims=bool(self._trims))
+        needed = LEAST_GAIN if measures.is_cutting else CLEAR_GAIN
+        measures.is_cutting = not self._owed and self._measured(gain) >= needed
+        if plan is None or not measures.is_cutting:
+            if gain >= CLEAR_GAIN:
+                self._ask_for_audit()
+            return None
+        free = planned if is_following else dealer.free_for_next_step()
+        if free != planned:
+            plan, gain = self._planned(examples, micro_batches, free, trims=bool(self._trims))
+        return None if plan is None or self._measured(gain) < needed else self._weighed(plan, examples)
+
+    def _measured(self, gain: float) -> float:
+        """What the overhead of parts leaves of a plan's ``gain``."""
+        overhead = min(max(0.0, self._overhead.usual()), 1.0)
+        return gain / (overhead * gain + 1 - overhead) if gain else 0.0
+
+    def _examples(self, micro_batches: list[Any]) -> list[Examples]:
+        """Those of each micro-batch, if the step has too few for its workers and may be cut; else an empty list."""
+        helpers, count = self._dealer.helpers.values(), len(micro_batches)
+        workers = 1 + len(helpers)
+        if not helpers or count >= 2 * workers or self._ban.is_paused(self._dealer.step):
+            return []
+        obstacle = self.obstacle
+        if any(helper.audits.parts > 1 for helper in helpers):
+            obstacle = "a helper has another batch size"
+        if self._is_exact and self._has_batch_norm:
+            obstacle = "batch norm would then differ from that of the script alone, which --exact rules out"
+        examples = [] if obstacle else list(map(Examples, micro_batches))
+        if examples and not any(each.count for each in examples):
+            obstacle = "they have no tensors with one entry for each example"
+        if obstacle:
+            self._tell(obstacle, count)
+            return []
+        has_single_examples = all(each.count < 2 * LEAST for each in examples)
+        return [] if has_single_examples and count >= workers else examples
+
+    def _planned(
+        self, examples: list[Examples], micro_batches: list[Any], helpers: Sequence[int], trims: bool
+    ) -> tuple[CutPlan | None, float]:
+        """The best plan that cuts anything, and the factor by which it would be faster if parts cost nothing."""
+        if not (examples and helpers):
+            return None, 0.0
+        dealer, sizes = self._dealer, sizes_of(micro_batches)
+        shapes = [each.shape(size, trims and self._may_trim) for each, size in zip(examples, sizes, strict=True)]
+        speeds = dealer.measures.speeds(helpers, dealer.coding, is_linear=True)
+        plan = plan_cuts(shapes, speeds, self._least_for(shapes))
+        if len(plan.cuts) == len(shapes):
+            return None, 0.0
+        return plan, dealer.seconds_uncut(sizes, speeds) / (plan.seconds + dealer.measures.between)
+
+    @property
+    def _may_trim(self) -> bool:
+        """Padding would count in batch norm, and compiled code is made for its width."""
+        return not (self._has_batch_norm or has_compiled())
+
+    def _least_for(self, shapes: Sequence[BatchShape]) -> int:
+        if self._has_batch_norm:
+            return LEAST_NORMED
+        return 1 if self._owed and all(len(shape.rows) < 2 * LEAST for shape in shapes) else self._least
+
+    def _weighed(self, plan: CutPlan, examples: list[Examples]) -> CutStep | None:
+        """The step with the weights of its parts; None if audits have not shown what these are."""
+        cuts, weights, rules = list[Cut](), dict[int, Weights](), self._weighing.rules
+        for index, each in enumerate(examples):
+            parts = [cut for cut in plan.cuts if cut.micro_batch == index]
+            if len(parts) > 1:
+                weights[index] = weights_of(each.counts(rules), parts)
+                if (factors := self._weighing.for_gradient(weights[index])) is None:
+                    self._ask_for_audit()
+                    return None
+                if not all(factors):  # a mean over no tokens is NaN
+                    return None
+                parts = [cut._replace(weight=factor) for cut, factor in zip(parts, factors, strict=True)]
+            cuts += parts
+        self._has_cut = True
+        return CutStep(plan._replace(cuts=cuts), weights)
+
+    # during a step
+
+    def note_pass(self, size: float, whole: float, seconds: float) -> None:
+        """Record that the main worker has computed this ``size`` of a micro-batch whose size is ``whole``."""
+        is_part = size < whole
+        self._has_batch_norm = any(norm.training for norm in self._norms)
+        if not is_part and self._parts_in_a_row:
+            self._whole_pace.clear()
+        self._parts_in_a_row = self._parts_in_a_row + 1 if is_part else 0
+        if not is_part:
+            self._whole_pace.append(seconds / size)
+        elif self._parts_in_a_row <= TIMED and self._whole_pace.usual():
+            self._overhead.append((seconds / self._whole_pace.usual() - size) / (whole - size))
+
+    def join_records(self, step: CutStep, part: StepPart) -> list[int]:
+        """Give a ``part`` the records that the cut micro-batches of its ``step`` would have had whole. Returns the
+        micro-batches for which those are not certain, so that the main worker must repeat them."""
+        uncertain = []
+        for index, weights in step.weights.items():
+            parts = [part.take_records_of(k) for k, cut in enumerate(step.plan.cuts) if cut.micro_batch == index]
+            names = dict.fromkeys(name for records in parts for name in records)
+            whole = {
+                name: self._weighing.whole(name, [each.get(name, []) for each in parts], weights) for name in names
+            }
+            if None in whole.values():
+                uncertain.append(index)
+                self._ask_for_audit()
+            else:
+                part.add_whole(index, {name: list(values or ()) for name, values in whole.items()})
+        return uncertain
+
+    # audits
+
+    def _ask_for_audit(self) -> None:
+        self._dealer.auditor.is_wanted |= not (self._rest.is_paused(self._dealer.step) or self._is_on_trial)
+
+    @property
+    def _is_on_trial(self) -> bool:
+        return any(step in helper.jobs for step in self._trials for helper in self._dealer.helpers.values())
+
+    def extended(self, audit: Audit, micro_batches: list[Any], index: int) -> Audit:
+        """An ``audit`` in which the helper also computes the micro-batch with this ``index`` in parts, if cuts may pay."""
+        examples, step = self._examples(micro_batches), self._dealer.step
+        _, gain = self._planned(examples, micro_batches, list(self._dealer.helpers), trims=bool(self._trims))
+        if not examples or examples[index].count < 2 or not (gain >= CLEAR_GAIN or self._dealer.measures.is_cutting):
+            return audit
+        count, size = examples[index].count, sizes_of(micro_batches)[index]
+        shape = examples[index].shape(size, trims=self._trims is not False and self._may_trim)
+        middle = count // 2 | (count > 2 * LEAST)  # an odd number also splits examples that come in pairs
+        spans = (0, middle), (middle, count)
+        cuts = [shape.cut(index, *span)._replace(weight=TRIAL_WEIGHT) for span in spans]
+        sizes = [size, *(shape.size_of(*span) for span in spans)]
+        self._trials = {step: OpenTrial(cuts, weights_of(examples[index].counts(), cuts), sizes)}
+        self._rest.pause(step)
+        self.is_in_use = True
+        # The whole and its parts show carried state as well as a newcomer's repeated micro-batch does.
+        return audit._replace(cuts=cuts, preludes=audit.preludes if len(audit.preludes) > 1 else [])
+
+    def judge(self, step: int, result: AuditResult | None) -> None:
+        """Take a helper's ``result`` for the audit of a ``step``."""
+        if result is None or not result.parts or (trial := self._trials.pop(step, None)) is None:
+            return
+        whole, *parts = result.parts
+        if len(parts) != len(trial.cuts) or not math.isfinite(sum(whole.sketch)):  # as in a scaler's first steps
+            self._rest.recover()
+            return
+        least = ABSORBED * max(TRIAL_WEIGHT * math.hypot(*each.sketch) for each in parts)
+        limit = limit_of(result, result, Bits.DENSE, 1, self._is_exact)
+        excess = self._weighing.add(distances_of(trial.weights, result.parts, least), limit)
+        worst, name = max((each, name) for name, each in excess.items())
+        if worst <= 1:
+            is_conclusive = excess[GRADIENT] * limit <= ROUNDING
+            self._pass(trial, [each.seconds for each in result.parts], is_conclusive)
+        elif self._has_cut and worst <= GROSS:
+            self._owed = PROOFS
+        else:
+            self._fail(trial, OTHER_GRADIENT if excess[GRADIENT] > 1 else OTHER_RECORD.format(name), has_differed=True)
+
+    def note_failure(self, step: int) -> None:
+        """Record that a helper's script has failed on a part, in this ``step``."""
+        self._fail(self._trials.pop(step, None), "the script has failed on a part of one", has_differed=False)
+
+    def _pass(self, trial: OpenTrial, seconds: list[float], is_conclusive: bool) -> None:
+        if self._owed:
+            self._rest.recover()
+        self._owed = 0 if is_conclusive else max(0, self._owed - 1)
+        self._least = min(self._least, *(len(cut.rows) for cut in trial.cuts))
+        self._trims = any(cut.trims for cut in trial.cuts) or self._trims
+        if not self._dealer.measures.is_cutting:
+            self._overhead.clear()
+        size = sum(trial.sizes[1:]) / trial.sizes[0]
+        self._overhead.append((sum(seconds[1:]) / seconds[0] - size) / (len(trial.cuts) - size))
+
+    def _fail(self, trial: OpenTrial | None, cause: str, has_differed: bool) -> None:
+        self._owed = PROOFS
+        if trial is not None and self._trims is None and any(cut.trims for cut in trial.cuts):
+            self._trims = False  # the padding may count, and the next audit keeps it
+            self._rest.recover()
+        elif has_differed and self._has_cut:
+            self._dealer.auditor.rule_out_script(f"micro-batches were cut, but {cause}", LATE_ADVICE)
+        else:
+            self._ban.pause(self._dealer.step)
+            self._tell(cause, self._dealer.measures.micro_batches)
+
+    def _tell(self, cause: str, micro_batches: int) -> None:
+        if micro_batches <= len(self._dealer.helpers):
+            self._script.warn("cuts", NOT_CUT.format(cause))

@@ -1,0 +1,261 @@
+"""Divides an evaluation among the workers. `calls` says what a helper computes of a batch.
+
+The main worker reads a *window* of batches ahead. It evaluates them from the front, in their order, while helpers get jobs from
+the back, and so the two meet wherever their speeds put them. It never waits: a result that has not come is computed again.
+The loader's last batch is never read ahead, since libraries end their loops by it.
+
+Each helper first repeats a call of the main worker's, and its results count only if that gives the same.
+"""
+
+import math
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, field
+from itertools import islice
+from typing import Any, NamedTuple, Protocol
+
+from torch import Tensor, nn
+
+from ...runtime.protocol.accounts.jobs import MOST_PACKED
+from ..audits import COARSE, ROUNDING
+from ..dealer import Dealer
+from ..measures import PACKING_RATE
+from ..plan import MAIN
+from .awaited import has_compiled
+from .calls import Call, ForwardCalls, are_close, batch_norm_buffers, leaves_by_path
+from .packing import CannotTravel, Destination, KnownClasses, half_of, pack, unpack
+
+WINDOW, WINDOW_BYTES = 256, 1 << 26
+"""The most batches in a window, and the most bytes of their calls and results."""
+LOADING = 0.25
+"""A window ends when reading it has taken this share of the time that its batches will take."""
+QUEUED = 2
+"""The jobs that a helper has at a time. Only between two of its own batches can the main worker give out another."""
+LEAST_SAVING = 0.1
+"""The share of an evaluation's time that helpers must promise to save."""
+DIFFERS = (
+    "worker {} gets another result for a batch of an evaluation, so it takes no part in that. Look for random numbers, and "
+    "for state that the evaluation reads or changes"
+)
+
+
+class EvaluationLink(Protocol):
+    """What a divided evaluation needs of the main worker's loop."""
+
+    dealer: Dealer
+
+    def seconds_to_update(self, helpers: Sequence[int]) -> float:
+        """Those until these ``helpers`` can have the exact weights; inf if they cannot."""
+
+    def give_calls(self, helper: int, packed: bytes, answer: Callable[[list[bytes]], None]) -> None:
+        """Send a job with the exact weights. ``answer`` gets its results, or none, in a later call of `take_news`."""
+
+    def take_news(self) -> None: ...
+
+
+class OwnCall(NamedTuple):
+    """The first call of an evaluation, which the main worker has made and helpers repeat."""
+
+    call: Call
+    result: Any
+    seconds: float
+    call_bytes: int
+    result_bytes: int
+    destination: Destination
+    limit: float  # by which rounding may change the result
+
+
+@dataclass
+class Assistant:
+    """A helper in one evaluation."""
+
+    slowness: float  # its time for a batch, over the main worker's
+    is_checked: bool = False
+    jobs: list[list[int]] = field(default_factory=list)  # the batches of each. -1 stands for the first call.
+
+
+class DividedEvaluation:
+    """One pass of the main worker over an evaluation's batches, for this ``model``. Only the script's thread calls it.
+
+    The script loops over `batches`. If an integration knows the call for a batch, it passes that to `answer`. Otherwise the
+    evaluation looks for a forward pass by itself. ``warn`` takes a subject and a text, and ``now`` returns the time.
+    """
+
+    def __init__(
+        self, link: EvaluationLink, model: nn.Module, warn: Callable[[str, str], None], now: Callable[[], float]
+    ) -> None:
+        self._link = link
+        self._model = model
+        self._warn = warn
+        self._now = now
+        self._classes = KnownClasses()  # of the results
+        self._own: OwnCall | None = None
+        self._is_decided = False
+        self._assistants: dict[int, Assistant] = {}
+        self._index = 0  # of the batch that the script has
+        self._calls: dict[int, Call] = {}  # of the window, by batch
+        self._results: dict[int, bytes] = {}
+        self._back = 0  # the batches from here to the window's end are given out
+
+    def batches(
+        self, batches: Iterator[Any], count: int, call_of: Callable[[Any], Call | None] | None = None
+    ) -> Iterator[Any]:
+        """Yield ``batches``, of which the script takes at least ``count``. ``call_of`` returns the call for one."""
+        if call_of is not None:
+            yield from self._read(batches, 0, count, call_of)
+        elif count > 1 and not has_compiled():  # compiled code would see the search, and compile again
+            forwards = ForwardCalls(self._model, self.answer)
+            for batch in islice(batches, 1):
+                with forwards.watching(batch):
+                    yield batch
+            with forwards.answering():
+                yield from self._read(batches, 1, count, forwards.call_of)
+        yield from batches
+
+    def _read(
+        self, batches: Iterator[Any], first: int, count: int, call_of: Callable[[Any], Call | None]
+    ) -> Iterator[Any]:
+        """Yield the batches from the ``first`` up to the one before the last."""
+        window: list[Any] = []
+        for self._index in range(first, count - 1):
+            if self._own is not None and not self._is_decided:
+                self._choose_assistants(self._own, count - self._index)
+            if not window and not (window := self._next_window(batches, count - 1 - self._index, call_of)):
+                break
+            self._deal()
+            yield window.pop(0)
+        self._calls, self._assistants, self._is_decided = {}, {}, True
+
+    def _next_window(self, batches: Iterator[Any], most: int, call_of: Callable[[Any], Call | None]) -> list[Any]:
+        if self._own is None or not self._assistants:
+            return list(islice(batches, 1))
+        own, began, window = self._own, self._now(), []
+        for batch in islice(batches, min(most, WINDOW, 1 + WINDOW_BYTES // (own.call_bytes + own.result_bytes))):
+            window.append(batch)
+            if self._now() - began > own.seconds * (1 + LOADING * len(window)):
+                break
+        calls = enumerate(map(call_of, window), self._index)
+        self._calls = {index: call for index, call in calls if call is not None}
+        self._results, self._back = {}, self._index + len(window)
+        return window
+
+    def answer[T](self, call: Call, compute: Callable[[], T]) -> T:
+        """The result of a ``call`` for the present batch. Unless a helper has sent it, ``compute`` gives it."""
+        if self._own is None and not self._is_decided:
+            return self._make_first(call, compute)
+        expected, packed = self._calls.pop(self._index, None), self._results.pop(self._index, b"")
+        if self._own is not None and packed and are_close(call, expected, 0.0):
+            with suppress(CannotTravel, ValueError):
+                (result,) = unpack(packed, self._classes, self._own.destination)
+                return result  # type: ignore[no-any-return]
+        return compute()
+
+    def _make_first[T](self, call: Call, compute: Callable[[], T]) -> T:
+        """Make a call, and keep copies of it and of its result, since the script may change both."""
+        packed = self._packed(tuple(call))
+        began, result = self._now(), compute()
+        data = self._packed(result)  # which waits for the device
+        seconds = self._now() - began
+        self._is_decided = not (packed and data)
+        if not self._is_decided:
+            tensors = (leaf for leaf in leaves_by_path(result).values() if isinstance(leaf, Tensor))
+            devices = [tensor.device for tensor in tensors if not tensor.is_cpu]
+            destination = Destination(devices[0], moves_all=True) if devices else Destination()
+            is_coarse = bool(devices or call.autocast or half_of(self._model))
+            copies = (unpack(each, self._classes)[0] for each in (packed, data))
+            sizes = len(packed), len(data)
+            self._own = OwnCall(
+                Call(*next(copies)), next(copies), seconds, *sizes, destination, COARSE if is_coarse else ROUNDING
+            )
+        return result
+
+    def _packed(self, *items: Any) -> bytes:
+        try:
+            return pack(items, self._classes)
+        except CannotTravel:
+            return b""
+
+    def _choose_assistants(self, own: OwnCall, count: int) -> None:
+        """Take the helpers that save time on ``count`` further batches, although weights, calls and results have to travel."""
+        self._is_decided = True
+        self._link.take_news()
+        dealer, measures = self._link.dealer, self._link.dealer.measures
+        helpers = [worker for worker in measures.timed if dealer.helpers[worker].is_planned]
+        speeds, found = measures.speeds(helpers, dealer.coding, is_linear=True), {}
+        for worker in helpers:
+            times, link = measures.helpers[worker], measures.link
+            down = max(len(helpers) * times.down.seconds(own.call_bytes), link.out.seconds(own.call_bytes))
+            up = max(len(helpers) * times.up.seconds(own.result_bytes), link.back.seconds(own.result_bytes))
+            travel = down + up + (own.call_bytes + own.result_bytes) / PACKING_RATE
+            if travel < own.seconds:
+                found[worker] = Assistant(speeds[worker].pace / speeds[MAIN].pace + travel / own.seconds)
+        if found:
+            alone, rate = count * own.seconds, sum(1 / each.slowness for each in found.values())
+            shared = alone - self._link.seconds_to_update(list(found)) - own.seconds
+            self._assistants = found if shared * rate / (1 + rate) >= LEAST_SAVING * alone else {}
+
+    def _deal(self) -> None:
+        """Give each helper what it can compute before the main worker comes to it. Half of that will do for now."""
+        if self._own is None or not self._assistants:
+            return
+        self._link.take_news()
+        most = max(1, MOST_PACKED // 4 // max(self._own.call_bytes, self._own.result_bytes))
+        for _ in range(QUEUED):
+            for worker, each in list(self._assistants.items()):
+                checks = [] if each.is_checked or each.jobs else [-1]
+                gap = (self._back - self._index) / len(self._assistants)
+                possible = (gap - each.slowness * sum(map(len, [*each.jobs, checks]))) / (1 + each.slowness)
+                if len(each.jobs) < QUEUED and possible >= 1:
+                    stop, self._back = self._back, self._back - min(math.ceil(possible / 2), most)
+                    self._give(worker, self._own, [*checks, *filter(self._calls.__contains__, range(self._back, stop))])
+
+    def _give(self, worker: int, own: OwnCall, indices: list[int]) -> None:
+        calls = [tuple(self._calls.get(index, own.call)) for index in indices]
+        if packed := self._packed(batch_norm_buffers(self._model), calls):
+            self._assistants[worker].jobs.append(indices)
+            self._link.give_calls(worker, packed, lambda results: self._take(worker, own, indices, results))
+
+    def _take(self, worker: int, own: OwnCall, indices: list[int], results: list[bytes]) -> None:
+        if (assistant := self._assistants.get(worker)) is None:
+            return
+        assistant.jobs.remove(indices)
+        found = dict(zip(indices, results, strict=False))
+        if found.get(-1):
+            with suppress(CannotTravel):
+                assistant.is_checked = are_close([own.result], unpack(found[-1], self._classes), own.limit)
+            if not assistant.is_checked:
+                self._warn(f"evaluation {worker}", DIFFERS.format(worker))
+        if assistant.is_checked and found:
+            self._results |= found
+        else:
+            del self._assistants[worker]
+
+
+class DividedLoader:
+    """Stands for an evaluation's ``loader``, of which a script takes ``count`` batches. A loop over it is a `DividedEvaluation`
+    if ``divide`` returns one. ``call_of`` is that of `DividedEvaluation.batches`."""
+
+    def __init__(
+        self,
+        loader: Any,
+        count: int,
+        divide: Callable[[], DividedEvaluation | None],
+        call_of: Callable[[Any], Call | None] | None = None,
+    ) -> None:
+        self.evaluation: DividedEvaluation | None = None
+        """That of the last loop."""
+        self._loader = loader
+        self._count = count
+        self._divide = divide
+        self._call_of = call_of
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(vars(self).get("_loader"), name)
+
+    def __len__(self) -> int:
+        return len(self._loader)
+
+    def __iter__(self) -> Iterator[Any]:
+        self.evaluation = self._divide()
+        batches: Iterator[Any] = iter(self._loader)
+        return batches if self.evaluation is None else self.evaluation.batches(batches, self._count, self._call_of)
