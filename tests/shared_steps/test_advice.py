@@ -79,11 +79,10 @@ def follow(clock, launch: Launch, advice: str, **changes: Any) -> tuple[Seen, Se
     ("launch", "advice", "changes"),
     [
         (Launch((4, 4), (2, 2), (0.25, 0.05)), "launch on the machine of worker 1", {"pace": (0.05, 0.25)}),
-        (Launch((4, 4), (3, 3)), "halve the batch size and double the", {"batch": (2, 2), "accumulate": (6, 6)}),
         (Launch(latency=0.05), "use machines that are closer to each other", {"latency": 0.0002}),
         (Launch(latency=0.05, steps=96), "use a larger batch", {"batch": (24, 24), "steps": 8}),
     ],
-    ids=["a faster main worker", "smaller micro-batches", "less latency", "a larger batch"],
+    ids=["a faster main worker", "less latency", "a larger batch"],
 )
 def test_the_cure_of_a_bottleneck_makes_the_run_faster(clock, launch, advice, changes):
     before, after = follow(clock, launch, advice, **changes)
@@ -106,20 +105,12 @@ def test_so_does_one_for_which_the_virtual_clock_has_no_cost(situation, advice, 
     assert before.prospect.seconds > NOTABLE * after.prospect.seconds
 
 
-def test_share_steps_always_gives_the_lone_model_at_the_speed_that_was_named(clock):
-    launch = Launch(latency=0.09, steps=240)
-    before, after = follow(clock, launch, "(--share-steps always) would give", flags={"share_steps": "always"})
-    torch.testing.assert_close(after.weights, launch.script(None))
-    named = float(re.search(r"one worker, up to (\S+) times as fast", before.terminal)[1])
-    assert 0.85 * named < 240 * 0.8 / after.seconds <= named
-
-
-def test_the_accumulation_that_is_advised_gives_the_lone_model_at_the_speed_that_was_named(clock):
-    launch = Launch((8, 8), (1, 1), steps=60)
-    before, after = follow(clock, launch, "turn the batch of 8 into 2 x 4", batch=(2, 2), accumulate=(4, 4))
-    torch.testing.assert_close(after.weights, launch.script(None))
-    named = float(re.search(r"To be up to (\S+) times as fast", before.terminal)[1])
-    assert 60 * 0.8 / after.seconds == pytest.approx(named, rel=0.1)
+def test_share_steps_never_gives_the_throughput_that_was_named(clock):
+    launch = Launch(latency=0.5, steps=480)
+    before, after = follow(clock, launch, "--share-steps never would have", flags={"share_steps": "never"})
+    torch.testing.assert_close(before.weights, launch.script(None))
+    named = float(re.search(r"would have up to (\S+) times the throughput", before.terminal)[1])
+    assert 0.85 * named < 480 * 0.8 / after.seconds <= named
 
 
 def centred(x, own):
@@ -157,6 +148,6 @@ def test_the_cure_for_a_helper_lets_it_help_and_brings_the_promise(clock, launch
 
 
 def test_share_steps_never_lets_a_guest_with_another_accumulation_take_whole_steps(clock):
-    before, after = follow(clock, UNEVEN, "launch with --share-steps never", flags={"share_steps": "never"})
+    before, after = follow(clock, UNEVEN, "a new run with --share-steps never for", flags={"share_steps": "never"})
     assert before.share == 0
     assert after.share > 0.3

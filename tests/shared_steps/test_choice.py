@@ -1,12 +1,11 @@
-"""Whether a run shares its steps, which coding it takes, and which limit it names."""
+"""Which coding a run with shared steps takes, which limit it names, and when it says so."""
 
 import pytest
 import torch
 
-from offbeat.auto.outlook import accumulation_advice
 from offbeat.shared_steps.auditor import AuditFindings
 from offbeat.shared_steps.buckets import BucketLayout
-from offbeat.shared_steps.choice import LASTING_STEPS, ModeSelector, Prospect, limits
+from offbeat.shared_steps.choice import Announcer, Prospect, limits
 from offbeat.shared_steps.codings import PackerPair
 from offbeat.shared_steps.measures import Measures
 from offbeat.shared_steps.plan import WorkerSpeed
@@ -73,7 +72,7 @@ def test_workers_on_one_machine_keep_at_least_eight_bits():
         ({"coding": 0.5, "mbit": 25_000, "codings": CODINGS[:1]}, "packing and unpacking the messages takes"),
         ({"coding": 0.5}, "quantizing the messages takes"),
         ({"pace": 0.2, "count": 2}, "launch on the machine of worker 1"),
-        ({"pace": 2.0, "count": 2}, "halve the batch size and double the accumulation"),
+        ({"pace": 2.0, "count": 2}, None),
     ],
 )
 def test_the_real_limit_is_named(situation, words):
@@ -81,49 +80,44 @@ def test_the_real_limit_is_named(situation, words):
     assert limit is None if words is None else words in f"{limit.cause}: {limit.cure}"
 
 
-def choices(judge, phases, steps_left=10_000, seconds=2.0):
-    """Each turn of the run, with its step. A phase has a number of steps and the `Measures` in them."""
-    found, shares, step = [], True, 0
-    for steps, measures in phases:
-        evidence = measures and measures.evidence(SHORTEST)
-        for step in range(step + 1, step + steps + 1):  # noqa: B020
-            judge.judge(evidence, step, seconds * step, steps_left)
-            found += [(step, judge.shares)] * (judge.shares != shares)
-            shares = judge.shares
-    return found
+def notices(phases, is_forced=True, most_workers=8):
+    """All that is said in steps with this evidence."""
+    announcer = Announcer(is_forced)
+    return [text for step, each in enumerate(phases, 1) if (text := announcer.notice(each, step, most_workers))]
 
 
-def test_whole_steps_need_lasting_evidence_of_a_clear_gain_in_a_long_run():
-    bad, good = measured(mbit=50), measured()
-    assert choices(ModeSelector(False), [(100, bad)]) == [(LASTING_STEPS + 1, False)]
-    assert not choices(ModeSelector(False), [(20, bad), (1, good)] * 5)
-    assert not choices(ModeSelector(False), [(100, bad)], seconds=0.1)
-    assert not choices(ModeSelector(False), [(100, bad)], steps_left=60)
-    assert not choices(ModeSelector(False), [(100, measured(mbit=0.05))], steps_left=1000)
-    assert not choices(ModeSelector(True), [(100, bad)])
-    assert 1.25 < measured(mbit=200).evidence(SHORTEST).prospect.shared < 1.5
-    assert not choices(ModeSelector(False), [(100, measured(mbit=200))])
+def test_a_run_that_gains_nothing_says_once_what_whole_steps_would_give_and_cost():
+    bad, good = measured(mbit=5, pace=2.0).evidence(SHORTEST), measured().evidence(SHORTEST)
+    alone, suggestion, shared, again = notices([bad] * 20 + [good] * 20 + [bad] * 20, is_forced=False)
+    assert "takes its steps alone" in alone
+    assert "--share-steps never would have up to 1.5 times the throughput" in suggestion
+    assert "another and often worse model" in suggestion
+    assert "2 workers share" in shared
+    assert again == alone
 
 
-def test_a_run_returns_when_the_cause_has_gone_and_is_then_slower_to_give_up():
-    bad = measured(mbit=50)
-    assert choices(ModeSelector(False), [(40, bad), (20, measured()), (60, bad), (1, None)]) == [
-        (25, False), (49, True), (109, False), (121, True)
-    ]  # fmt: skip
+@pytest.mark.parametrize(
+    ("situation", "options"),
+    [({}, {}), ({"mbit": 5, "pace": 20.0}, {}), ({"mbit": 5}, {"is_forced": True}), ({"mbit": 5}, {"most_workers": 1})],
+    ids=["sharing pays", "a slow helper", "the user has chosen", "a short run"],
+)
+def test_whole_steps_are_not_suggested_in_vain(situation, options):
+    (told,) = notices([measured(**situation).evidence(SHORTEST)] * 20, **{"is_forced": False} | options)
+    assert "--share-steps" not in told
 
 
 def test_a_speed_up_is_told_once_and_again_after_a_lasting_change():
-    judge, slow, fast = ModeSelector(True), measured(pace=9).evidence(SHORTEST), measured().evidence(SHORTEST)
+    slow, fast = measured(pace=9).evidence(SHORTEST), measured().evidence(SHORTEST)
     phases = [slow] * 5 + [fast] * 3 + [slow] * 5 + [fast] * 30
-    told = [choice.text for step, each in enumerate(phases, 1) if (choice := judge.judge(each, step, step, 1000))]
+    told = notices(phases)
     assert [text[:30] for text in told] == ["worker 0 takes its steps alone", "2 workers share the 4 micro-ba"]
 
 
 def test_random_numbers_and_rounding_are_told_when_they_are_found_and_stay_in_the_promise():
-    judge, exact = ModeSelector(True), measured().evidence(CODINGS[0])
+    exact = measured().evidence(CODINGS[0])
     random = exact._replace(audits=AuditFindings(is_random=True))
     phases = [exact, random, random, random._replace(coding=SHORTEST), random, random._replace(coding=SHORTEST)]
-    told = [choice.text for step, each in enumerate(phases, 1) if (choice := judge.judge(each, step, step, 1000))]
+    told = notices(phases)
     assert [text.split("as it would alone")[1].partition(".")[0] for text in told] == [
         "", ", apart from its random numbers", ", apart from quantization and its random numbers"
     ]  # fmt: skip
@@ -135,9 +129,9 @@ def test_random_numbers_and_rounding_are_told_when_they_are_found_and_stay_in_th
 @pytest.mark.parametrize("is_forced", [False, True])
 @pytest.mark.parametrize("lapse", ["", "a restart has lost the state of the optimizer"])
 def test_a_notice_has_at_most_three_sentences_and_keeps_its_caveats(mbit, is_ahead, is_forced, lapse):
-    judge, evidence = ModeSelector(is_forced), measured(mbit=mbit).evidence(SHORTEST)
+    evidence = measured(mbit=mbit).evidence(SHORTEST)
     evidence = evidence._replace(prospect=evidence.prospect._replace(is_ahead=is_ahead), lapse=lapse, gap=0.02)
-    told = [choice.text for step in range(1, 40) if (choice := judge.judge(evidence, step, 2 * step, 1e9))]
+    told = notices([evidence] * 40, is_forced)
     assert max(map(sentences, told)) <= 3
     if mbit == 200:
         assert (lapse in told[0], "one step ahead" in told[0]) == (True, is_ahead)
@@ -147,18 +141,7 @@ def test_no_speed_up_is_promised_if_there_is_next_to_none():
     evidence = measured().evidence(SHORTEST)
     evidence = evidence._replace(prospect=evidence.prospect._replace(serial=100.0))
     assert 1 < evidence.prospect.shared < 1.05
-    assert "hardly faster than worker 0 alone" in ModeSelector(True).judge(evidence, 1, 1, 1000).text
-
-
-def test_advice_that_may_change_the_model_says_so():
-    assert "batch norm" in accumulation_advice(8, 2.0, 1, WorkerSpeed(2.0, up=0.1))
-    assert "batch norm" in measured(pace=2.0, count=2).evidence(SHORTEST).limit().cure
-
-
-def test_a_script_without_accumulation_is_told_how_to_share_if_that_would_pay():
-    assert "turn the batch of 8 into 2 x 4" in accumulation_advice(8, 2.0, 1, WorkerSpeed(2.0, up=0.1))
-    assert not accumulation_advice(8, 2.0, 1, WorkerSpeed(2.0, up=5.0))
-    assert not accumulation_advice(1, 2.0, 1, WorkerSpeed(2.0))
+    assert "hardly faster than worker 0 alone" in notices([evidence])[0]
 
 
 @pytest.mark.parametrize(("pace", "is_named"), [(0.95, False), (0.5, True)])
@@ -168,14 +151,6 @@ def test_only_a_clearly_faster_helper_is_a_reason_to_launch_elsewhere(pace, is_n
 
 
 def test_the_promise_says_what_was_checked():
-    judge, checked = ModeSelector(True), measured().evidence(SHORTEST)._replace(audits=AuditFindings(passed=12))
-    told = [choice.text for step in range(1, 7) if (choice := judge.judge(checked, step, step, 1000))]
+    checked = measured().evidence(SHORTEST)._replace(audits=AuditFindings(passed=12))
+    told = notices([checked] * 6)
     assert ["as it would alone" in text and "(12 audits found no difference)" in text for text in told] == [True]
-
-
-def test_turns_that_a_gap_prevents_name_it_and_no_flag():
-    judge, evidence = ModeSelector(False), measured(count=1).evidence(SHORTEST)._replace(gap=0.18)
-    alone, whole = (choice.text for step in range(1, 40) if (choice := judge.judge(evidence, step, 2 * step, 1e9)))
-    assert "steps alone, since taking turns would change a gradient by about 18 %" in alone
-    assert "(local SGD), since taking turns would change a gradient by about 18 %" in whole
-    assert "--share-steps" not in whole

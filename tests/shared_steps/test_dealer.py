@@ -130,7 +130,7 @@ def test_a_silent_helper_costs_one_wait_as_long_as_its_share_and_gets_no_moves()
         dealer.end(now)
         assert not dealer.audience()
     assert now == 3 * 8 + 4
-    assert dealer.verdict(now, 1000) is None
+    assert not dealer.notice(now, 1000)
 
 
 def test_an_early_job_is_expected_by_the_end_of_the_one_before_and_may_take_twice_as_long_on_the_link():

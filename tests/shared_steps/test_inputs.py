@@ -192,16 +192,6 @@ def test_a_slow_link_does_not_bring_such_a_guest_to_whole_steps(clock):
     assert pair.run.machine.records.steps == {0: 240}
 
 
-def test_such_a_guest_leaves_if_the_others_go_on_without_the_main_worker(clock, monkeypatch):
-    monkeypatch.setattr("offbeat.shared_steps.host.roles.FORCED_AWAY", 30.0)
-    pair = Pair(clock)
-    guest = clock.start(pair.script, 1, VARIANTS["one corrected label"])
-    pair.script(0, until=5)
-    with pytest.raises(ValueError, match="the run now takes whole steps"):
-        guest.result()
-    assert pair.run.machine.records.steps == {0: 5}
-
-
 def test_random_masks_travel_so_the_run_is_the_lone_one(clock):
     pair = Pair(clock)
     torch.testing.assert_close(pair.train(Masked(ROWS), Masked(ROWS)), pair.script(None, Masked(ROWS)))

@@ -9,6 +9,7 @@ import torch
 from torch import nn
 
 import offbeat as ob
+from offbeat.errors import RunRefused
 from offbeat.model.block_parameters import parameters_of
 from offbeat.runtime.protocol.config import RunConfig
 from offbeat.runtime.rendezvous import Rendezvous
@@ -116,19 +117,19 @@ def test_a_user_can_ask_for_whole_steps(clock):
     assert team.steps[0] + team.steps[1] == 24
 
 
-@pytest.mark.parametrize("in_blocks", [False, True])
-def test_a_long_run_takes_whole_steps_while_its_link_is_bad(clock, in_blocks):
-    with small_blocks(128) if in_blocks else nullcontext():
-        team = Team(clock, latency=1.5)
-        scripts = [clock.start(partial(team.train, data=DATA.repeat(9, 1, 1)), worker) for worker in range(2)]
-        clock.wait_until(lambda: team.steps.get(1, 0) >= 3, "steps of the guest", seconds=1200)
-        assert team.has_said("take whole steps (local SGD), since a job and its answer take")
-        clock.world.random_delay = lambda: 0.0002
-        main, guest = (script.result() for script in scripts)
-    assert team.has_said("share their steps again")
+def test_a_long_run_trains_alone_while_its_link_is_bad(clock):
+    team, data = Team(clock, latency=1.5), DATA.repeat(9, 1, 1)
+    scripts = [clock.start(partial(team.train, data=data), worker) for worker in range(2)]
+    clock.wait_until(lambda: team.steps.get(0, 0) >= 100, "steps of the main worker", seconds=1200)
+    assert team.has_said("takes its steps alone")
+    before = team.computed[1]
+    clock.world.random_delay = lambda: 0.0002
+    main, guest = (script.result() for script in scripts)
+    assert team.has_said("--share-steps never would have up to 2.0 times the throughput")
+    assert team.steps == {0: 216}
+    assert team.computed[1] > before + 50
     assert torch.equal(main, guest)
-    assert team.steps[0] + team.steps[1] == team.run.machine.leases.used == 216
-    assert team.steps[1] < 50
+    torch.testing.assert_close(main, team.train(None, data=data))
 
 
 def test_a_short_run_keeps_the_lone_model_on_a_bad_link(clock):
@@ -169,9 +170,8 @@ def test_a_run_follows_a_change_of_the_accumulation(clock, wish):
 
     team = Team(clock, wish=wish)
     clock.map(train, range(2))
-    assert team.has_said("since a step now has only one micro-batch")
-    assert all(team.computed[1, epoch] > 8 for epoch in range(3))
-    assert team.steps[1] == team.computed[1, 1]
+    assert all(team.computed[1, epoch] > 8 for epoch in (0, 2))
+    assert team.steps == {0: 8 + 32 + 16}
 
 
 def test_a_slow_loader_is_named_and_the_helper_keeps_up(clock):
@@ -215,20 +215,67 @@ def test_a_micro_batch_that_a_helper_skips_is_computed_elsewhere(clock, fails_in
     assert RunStatus(team.run.server.status()).shares[1] > 0.1
 
 
-@pytest.mark.parametrize("script", [{"accumulate": 1}, {"shares": False}])
-def test_a_run_without_micro_batches_to_share_says_so(clock, script):
+def test_a_loop_without_share_steps_takes_whole_steps_and_says_so(clock):
     team = Team(clock)
-    clock.map(lambda worker: team.train(worker, **script, data=DATA.repeat(2, 1, 1)), range(2))
-    assert team.has_said("the workers take whole steps (local SGD), because shared ones need gradient accumulation")
-    assert team.has_said("turn the batch of 4 into 1 x 4") == ("accumulate" in script)
+    clock.map(lambda worker: team.train(worker, shares=False, data=DATA.repeat(2, 1, 1)), range(2))
+    assert team.has_said("the workers take whole steps (local SGD), because shared ones need replica.share_steps()")
+    assert team.steps[1] > 0
 
 
-def test_a_model_with_batch_norm_is_not_advised_to_split_its_batch(clock):
+@pytest.mark.parametrize("options", [{}, {"wish": "always"}, {"is_exact": True}])
+def test_steps_of_one_micro_batch_are_shared_too(clock, options):
+    team = Team(clock, **options)
+    main, guest = clock.map(partial(team.train, accumulate=1), range(2))
+    torch.testing.assert_close(main, team.train(None, accumulate=1))
+    assert torch.equal(main, guest)
+    assert team.steps == {0: 24}
+
+
+def test_a_guest_takes_no_step_while_the_main_worker_evaluates_first(clock):
+    def train(worker):
+        replica = team.replica(worker)
+        replica.share_steps()
+        with torch.no_grad():
+            for _ in replica.shard(DATA[:4]):
+                compute(replica, 0.1)
+        clock.sleep(30.0 * (worker == 0))
+        for micro_batches in replica.shard(DATA, epoch=0, accumulate=4):
+            for x in micro_batches:
+                compute(replica, 1.0)
+                replica.model(x).square().mean().backward()
+            replica.step()
+        replica.finish()
+
     team = Team(clock)
-    team.layer = lambda *sizes: nn.Sequential(nn.Flatten(0, -2), nn.BatchNorm1d(40), nn.Linear(*sizes))
-    clock.map(lambda worker: team.train(worker, accumulate=1, data=DATA.repeat(2, 1, 1)), range(2))
-    assert team.has_said("the workers take whole steps (local SGD), because shared ones need gradient accumulation")
-    assert not any("turn the batch" in text for text in team.run.notices())
+    clock.map(train, range(2))
+    assert team.steps == {0: 24}
+
+
+def in_one_piece(team, worker):
+    """A script that cannot share its steps."""
+    replica = team.replica(worker)
+    replica.share_steps()
+    for micro_batches in replica.shard(DATA, epoch=0, accumulate=4):
+        compute(replica, 1.0)
+        replica.model(torch.stack(micro_batches.all)).square().mean().backward()
+        replica.step()
+    replica.finish()
+
+
+def test_a_script_that_cannot_share_is_refused_before_its_first_step(clock):
+    team = Team(clock)
+    for script in [clock.start(in_one_piece, team, worker) for worker in range(2)]:
+        with pytest.raises(RunRefused, match=r"does not loop over .* --share-steps never .* or name a --method"):
+            script.result()
+    assert not any(team.steps.values())
+
+
+@pytest.mark.parametrize("cure", [{"wish": "never"}, {"method": ob.AddedMoves()}, {"workers": 1}])
+def test_such_a_script_runs_with_each_cure(clock, cure):
+    team, workers = Team(clock, **cure), range(cure.get("workers", 2))
+    clock.map(partial(in_one_piece, team), workers)
+    assert sum(team.steps.values()) == 24
+    assert all(team.steps[worker] for worker in workers)
 
 
 @pytest.mark.parametrize("change", [0.0, 1.0])
@@ -262,7 +309,7 @@ def test_forcing_a_script_that_cannot_share_is_not_silent(clock):
     assert team.has_said("--share-steps always has no effect")
 
 
-def test_an_exact_run_has_the_lone_weights_on_a_link_that_calls_for_whole_steps(clock):
+def test_an_exact_run_has_the_lone_weights_on_a_bad_link(clock):
     team, data = Team(clock, latency=1.5, is_exact=True), DATA.repeat(6, 1, 1)
     main, guest = clock.map(partial(team.train, data=data), range(2))
     torch.testing.assert_close(main, team.train(None, data=data), rtol=0, atol=1e-7)
@@ -273,7 +320,6 @@ def test_an_exact_run_has_the_lone_weights_on_a_link_that_calls_for_whole_steps(
 @pytest.mark.parametrize(
     ("method", "script", "cause"),
     [
-        (None, {"accumulate": 1}, "the script accumulates no gradients"),
         (None, {"shares": False}, "the script does not call share_steps"),
         (ob.ASGD(), {}, "the run has a method without them"),
     ],
@@ -286,18 +332,19 @@ def test_an_exact_run_refuses_a_script_that_cannot_share(clock, method, script, 
     assert not any(team.steps.values())
 
 
-def test_the_guest_of_an_exact_run_takes_no_step_while_the_main_worker_is_away(clock, monkeypatch):
-    monkeypatch.setattr(sharing, "FORCED_AWAY", 20.0)
-    team = Team(clock, is_exact=True)
+@pytest.mark.parametrize("is_exact", [False, True])
+def test_helpers_wait_while_the_main_worker_is_long_away(clock, is_exact):
+    team = Team(clock, is_exact=is_exact)
     guest = clock.start(team.train, 1)
     team.train(0, until=5)
-    clock.sleep(60.0)
+    clock.sleep(700.0)
+    assert team.has_said("the other workers wait for")
     assert torch.equal(team.train(0), guest.result())
     assert team.steps == {0: 24}
     assert not any("whole steps" in text for text in team.run.notices())
 
 
-def test_a_run_that_is_being_stopped_announces_no_whole_steps(clock):
+def test_a_run_that_is_being_stopped_announces_no_wait(clock):
     team = Team(clock)
     guest = clock.start(team.train, 1)
     team.train(0, until=5)
@@ -307,19 +354,15 @@ def test_a_run_that_is_being_stopped_announces_no_whole_steps(clock):
     assert torch.equal(team.train(0), guest.result())
 
 
-def test_helpers_take_whole_steps_while_the_main_worker_is_long_away(clock, monkeypatch):
+def test_helpers_give_up_a_main_worker_that_stays_away(clock, monkeypatch):
     monkeypatch.setattr(sharing, "AWAY", 30.0)
     team = Team(clock)
     guest = clock.start(team.train, 1)
     team.train(0, until=5)
-    clock.sleep(25)
-    assert team.has_said("the other workers wait for")
+    with pytest.raises(RunRefused, match=r"away for 30 s.*Resume the run"):
+        guest.result()
+    assert team.has_said("They give up after 30 s")
     assert team.steps == {0: 5}
-    clock.wait_until(lambda: team.steps.get(1, 0) >= 3, "steps of the guest")
-    assert torch.equal(team.train(0), guest.result())
-    assert team.steps[0] + team.steps[1] == 24
-    assert team.steps[1] < 8
-    assert team.computed[1] > 4 * team.steps[1] + 20
 
 
 def test_the_loop_of_a_helper_without_a_job_runs_once(clock):

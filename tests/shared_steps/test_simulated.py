@@ -7,6 +7,7 @@ import torch
 
 import offbeat as ob
 from offbeat.cli.predict import _with_shared_steps
+from offbeat.errors import WorkerLost
 from offbeat.predict.fit import fit
 from offbeat.shared_steps import buckets
 
@@ -72,13 +73,10 @@ def test_the_link_decides_the_coding(link, words):
 
 
 @pytest.mark.parametrize("steps", [60, 200])
-def test_only_a_long_run_on_a_bad_link_takes_whole_steps(steps):
+def test_a_run_on_a_bad_link_keeps_its_way_and_names_the_other(short_runs, steps):
     run = on_link(7, gradients=steps)
-    assert (
-        (1 in run.trace.column("worker"))
-        == any("take whole steps" in n.text for n in run.trace.notices)
-        == (steps > 100)
-    )
+    assert 1 not in run.trace.column("worker")
+    assert sum("--share-steps never" in n.text for n in run.trace.notices) == (steps > 100)
     assert run.seconds < 1.05 * steps
 
 
@@ -93,14 +91,17 @@ def test_a_user_can_force_either_way():
         ob.simulate(ob.ASGD(), SMALL, gradients=8, share_steps="always")
 
 
-@pytest.mark.parametrize("returns", [False, True])
-def test_the_others_take_whole_steps_while_worker_0_is_gone(returns):
-    events = ob.Crash(0, 3.0), *[ob.Join(0, 8.0)] * returns
-    run = ob.simulate(METHOD, SMALL, ob.Cluster(3, events=events), gradients=80)
-    workers = run.trace.column("worker").tolist()
-    assert len(workers) == 80
-    assert {1, 2} < set(workers)
-    assert set(workers[-10:]) == ({0} if returns else {1, 2})
+def test_the_others_wait_while_worker_0_is_gone():
+    alone = ob.simulate(METHOD, SMALL, ob.Cluster(1), gradients=80)
+    cluster = ob.Cluster(3, events=(ob.Crash(0, 3.0), ob.Leave(2, 5.0), ob.Join(0, 8.0)))
+    run = ob.simulate(METHOD, SMALL, cluster, gradients=80, ahead="never")
+    torch.testing.assert_close(run.x, alone.x, rtol=0, atol=1e-9)
+    seconds = run.trace.column("seconds")
+    assert not ((seconds > 3) & (seconds < 8)).any()
+    assert run.trace.column("share_1")[seconds > 8].nansum() > 20
+    assert not run.trace.column("share_2")[seconds > 8].nansum()
+    with pytest.raises(WorkerLost, match=r"worker 0 has the optimizer of the shared steps.*add a Join"):
+        ob.simulate(METHOD, SMALL, ob.Cluster(3, events=(ob.Crash(0, 3.0),)), gradients=80)
 
 
 def test_advise_knows_what_working_ahead_gains():

@@ -20,7 +20,7 @@ from offbeat.runtime.protocol.wire.frames import Corrupt
 from offbeat.runtime.protocol.wire.framing import NOTHING, Decoder, PayloadPlace
 from offbeat.shared_steps.claims import JobExtent
 from offbeat.shared_steps.codecs import Bits
-from offbeat.shared_steps.times import Timing, Transit
+from offbeat.shared_steps.times import Timing
 from tests.support.host_machine import HostHarness, decode_frames, frame_bytes
 
 TEXTS = ["", "7", "DanaZero()", "__import__('os').mkdir('mine')", "(" * 50, "\0", "ü" * 9, "x" * 3000, "127.0.0.1:1"]
@@ -40,7 +40,7 @@ EXAMPLES = (
     f.ResultPart(b"part"), f.SetValues(True), f.Outline(b"entries", 1),
     f.HelperJoined(1, False), f.HelperLeft(1), f.Jobs({}), f.JobDone(1, Timing({0: 0.1})), f.JobDropped(1, 1),
     f.Publish(0, 1, Bits.FOUR, [1]), f.MovePiece(1, 0, Bits.FOUR, 1.0), f.PieceTaken(), f.GradientPiece(1, 0, Bits.FOUR, 1.0),
-    f.WholeSteps(1, 0.5, Transit()), f.CheckpointPart("1-000000000001", 0, 9), f.PartTaken(),
+    f.CheckpointPart("1-000000000001", 0, 9), f.PartTaken(),
     f.EarlyJob(HelperJob(1, Lease(0, 0, 0), 1, [0], is_early=True)),
     f.JobClaim(1, 1, {0: 0.1}, 1.0), f.ExtendJob(1, 1, JobExtent([0, 1], True), 1.0),
     f.CommonState(1, [("slow.u", "torch.float32", [2])]),

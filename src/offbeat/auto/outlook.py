@@ -10,9 +10,7 @@ from collections.abc import Mapping
 from ..core.clocked import Costs, Standby
 from ..methods.added_moves.plan import CROWDED
 from ..methods.added_moves.times import Bottleneck
-from ..shared_steps.buckets import BUCKETS
-from ..shared_steps.choice import FEWER, LARGER, NO_GAIN, NOTABLE, SPLIT, Prospect
-from ..shared_steps.plan import BACKWARD, FORWARD, MAIN, WorkerSpeed
+from ..shared_steps.choice import FEWER, LARGER, NO_GAIN
 from ..trace import Event
 
 ROUNDS, SECONDS = 5, 10.0
@@ -29,11 +27,9 @@ SLOW_STEPS = 2.0
 """A worker whose steps take this many times as long as the fastest one's is told that it stands by because of them."""
 THE_REST = "The speed-up at the same loss is usually lower"
 WHY_WHOLE = (
-    "the workers take whole steps (local SGD), because shared ones need gradient accumulation, and in your own loop "
-    "share_steps()"
+    "the workers take whole steps (local SGD), because shared ones need replica.share_steps() and a loop over "
+    "shard(..., accumulate=)"
 )
-SHORTEST = 1.65, 4.1
-"""The bits for each parameter in the shortest move and gradient of a shared step."""
 SHARED = "the workers share cores, so one alone would be faster than it is here"
 OWN_CORES = "give each worker a core of its own"
 ADVICE = {
@@ -57,7 +53,6 @@ class Outlook:
         self._forecast_exchange = QUICK  # the seconds that the last forecast has named
         self._costs: dict[int, Costs] = {}  # of each worker's last message; the newest comes last
         self._may_share = False  # whether the script has offered micro-batches, so that the run has named its way
-        self._batch = 0  # the examples in a step of one minibatch, if they are known
         self._crowding = 0.0  # the last `Costs.crowding` that was known
         self._began: dict[int, float] = {}  # when each worker's first exchange began
 
@@ -66,8 +61,6 @@ class Outlook:
         current pass ``in_pass``, if these are known. A pass ends with an exchange that does not overlap with steps."""
         figures, overall = event.extra, event.extra.get("worth", 0.0)
         self._may_share |= "micro_batches" in figures
-        if 0 < figures.get("batch", 0) < 1e9:
-            self._batch = int(figures["batch"])
         if figures.get("exchange", math.nan) >= 0:
             self._began.setdefault(event.worker, event.seconds - figures["exchange"])
         if figures.get("cost_crowding", 0.0) > 0:
@@ -97,20 +90,8 @@ class Outlook:
         figures["crowding"] = self._crowding
         texts = _verdict(figures, overall, shortest, event.compute, *self._advice(figures))
         if is_first and not self._may_share:
-            texts.append(". ".join(filter(None, [WHY_WHOLE, self._how_to_share(figures, event.compute)])))
+            texts.append(WHY_WHOLE)
         return texts
-
-    def _how_to_share(self, figures: Mapping[str, float], step: float) -> str:
-        """How to divide the script's batch, if shared steps of these seconds would pay; else empty."""
-        helpers = int(figures["planned"]) - 1
-        if not (self._batch and step > 0 and figures["size"] > 1 and figures["bits"] > 0):
-            return ""
-        wire = max((costs.wire for costs in self._costs.values()), default=0.0)
-        bit = wire / (2 * figures["bits"] * helpers)  # seconds for one bit of each parameter
-        down, up = (bit * bits for bits in SHORTEST)
-        pace, delay = step * helpers / (figures["size"] - 1), max(0.0, figures["exchange"] - wire)
-        speed = WorkerSpeed(pace, 0.0, delay, down, up, FORWARD, BACKWARD, BUCKETS)
-        return accumulation_advice(self._batch, step, helpers, speed)
 
     def _advice(self, figures: Mapping[str, float]) -> tuple[str, list[str]]:
         """A clause that names the bottleneck of the exchanges, empty if it is unknown, and the cures."""
@@ -123,23 +104,6 @@ class Outlook:
         elif bottleneck == Bottleneck.LATENCY and self._crowding > CROWDED:  # that includes every unexplained wait
             name, cures = f"waits for a free core, or {name}", [OWN_CORES, LARGER]
         return name and f", mostly because of {name}", cures
-
-
-def accumulation_advice(batch: int, step: float, helpers: int, helper: WorkerSpeed) -> str:
-    """For a script whose ``step`` of these seconds has one ``batch``: how to share it with ``helpers``, each with the
-    speed of ``helper`` for a whole step. Empty if that would not pay."""
-    count = next((count for count in (4, 3, 2, 5) if batch % count == 0), 0)
-    if not count:
-        return ""
-    speeds = {MAIN: WorkerSpeed(step)} | dict.fromkeys(range(1, helpers + 1), helper)
-    prospect = Prospect([[1 / count] * count], speeds)
-    if prospect.shared < NOTABLE or prospect.favours_whole():
-        return ""
-    return (
-        f"To be up to {prospect.shared:.1f} times as fast as one worker, turn the batch of {batch} into "
-        f"{batch // count} x {count}: a batch size of {batch // count}, and a gradient accumulation of {count}. That "
-        f"{SPLIT}"
-    )
 
 
 def why_standing_by(standby: Standby) -> str:

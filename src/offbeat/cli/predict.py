@@ -196,17 +196,17 @@ def _gains(record: Fit, counts: Sequence[int], preset: Preset, estimate: bool) -
 
 def _with_shared_steps(record: Fit, micro_batches: int, counts: Sequence[int], preset: Preset) -> str:
     """What each of the ``counts`` of machines gains by sharing steps."""
-    steps = f"of {micro_batches} micro-batches" if micro_batches > 1 else "in turns"
+    steps = f"of {micro_batches} micro-batches" if micro_batches > 1 else "of one micro-batch"
     lines, note = [f"With shared steps {steps}, you get the model of one machine up to"], ""
     for count in counts:
-        best = lockstep = sharing_prospect(record, micro_batches, count, preset)
+        lockstep = sharing_prospect(record, micro_batches, count, preset)
         line = f"  {lockstep.shared:.1f} times as fast with {count} machines"
         if gain_ahead(lockstep) >= CLEAR_GAIN:
             best = lockstep._replace(is_ahead=True)
             note = "Helpers work ahead only if the run finds a small gradient error. That changes the model a little. "
             line += f", or {best.shared:.1f} times if helpers work one step ahead"
-        lines.append(f"{line}, so the automatic mode would take whole steps" if best.favours_whole() else line)
-    return "\n".join([*lines, f"{note}The rest is about whole steps."])
+        lines.append(line)
+    return "\n".join([*lines, f"{note}The rest is about whole steps (--share-steps never)."])
 
 
 def _how_many(record: Fit, most: int, preset: Preset) -> str:

@@ -205,7 +205,7 @@ class Harness:
     # steps
 
     def keep_whole_steps(self, obstacle: str) -> None:
-        """Do not share steps. The ``obstacle`` follows the word "since" on the terminal."""
+        """Say that the script can only take whole steps, which refuses a run that is to share them: see `SharedSteps.rule_out`."""
         self._sharing.rule_out(obstacle)
 
     def give_out_jobs(self, gives: bool) -> None:

@@ -281,7 +281,7 @@ class ModelSync:
         return x
 
     def change_engine(self, change: Callable[[], None]) -> None:
-        """Let the main worker take or give up its engine by ``change``, and write the parameters that it then has."""
+        """Let the main worker take its engine by ``change``, and write the parameters that it then has."""
         joins = self.worker.joins
         with self.exchanging():
             change()

@@ -1,6 +1,5 @@
-"""Shared steps or whole ones: which are faster at the same loss, what limits them, and the lines that tell the user."""
+"""How fast shared steps are, what limits them, and the lines that tell the user."""
 
-import math
 from collections.abc import Callable, Mapping, Sequence
 from operator import itemgetter
 from typing import Literal, NamedTuple, get_args
@@ -8,22 +7,11 @@ from typing import Literal, NamedTuple, get_args
 from .auditor import AuditFindings
 from .codecs import Bits
 from .codings import Coding
-from .gaps import LIMIT
 from .plan import MAIN, WorkerSpeed, seconds_ahead, seconds_in_lockstep
 from .times import total_computing
 
 Wish = Literal["auto", "always", "never"]
 """Whether a user wants steps to be shared."""
-ADDED_POWER, ADDED_MOST = 0.6, 1.7
-"""See `Prospect.whole`. `docs/decisions/shared-steps.md` has the reasons."""
-CLEAR, CLOSE = 1.25, 1.1
-"""Whole steps must seem `CLEAR` times as fast as shared ones to be chosen. The run returns below `CLOSE` times."""
-LASTING_STEPS, LASTING_SECONDS = 24, 30.0
-"""For how long they must seem so. Both double whenever the run has returned."""
-SHORT_RUN = 100
-"""With fewer steps left, whole ones do not make up for their warm-up and their last round."""
-LOST_EXCHANGES = 3
-"""The exchanges that whole steps cannot hide: at their start and at the run's end."""
 NOTABLE = 1.15
 """The factor by which a cure must speed up the run to be named, and by which a speed-up must change to be told again."""
 STEADY = 8
@@ -32,16 +20,6 @@ NO_GAIN = 1.05
 """A speed-up below this counts as none."""
 FEWER = "train fewer parameters (which changes the model)"
 LARGER = "use a larger batch (which changes the model)"
-SPLIT = "changes the model only if it has batch norm, or a loss that compares the examples of a batch"
-"""What follows from smaller micro-batches."""
-
-
-class StepChoice(NamedTuple):
-    """Whether the run shares its steps from now on, and the notice that tells the user. The engine must follow it before its
-    next step. The ``text`` is empty if there is nothing to tell."""
-
-    shares: bool
-    text: str
 
 
 def checked_wish(name: str, value: object) -> Wish:
@@ -50,11 +28,6 @@ def checked_wish(name: str, value: object) -> Wish:
     if value not in wishes:
         raise ValueError(f"{name} = {value!r}: must be auto, always or never")
     return wishes[wishes.index(value)]
-
-
-def whole_steps(cause: str) -> str:
-    """The line that says why a run does not share its steps."""
-    return f"the workers take whole steps (local SGD), since {cause}"
 
 
 class Prospect(NamedTuple):
@@ -90,16 +63,10 @@ class Prospect(NamedTuple):
         """The speed-up of shared steps."""
         return self.alone(self.fastest) / self.seconds
 
-    def whole(self, steps_left: float = math.inf) -> float:
-        """The speed-up at the same loss that whole steps can expect in the rest of the run, if a step's batch is large."""
-        step = self.alone(self.fastest)
-        throughput = sum(step / self.alone(worker) for worker in self.speeds)
-        exchange = max(speed.delay + (len(self.speeds) - 1) * (speed.down + speed.up) for speed in self.speeds.values())
-        lost = LOST_EXCHANGES * exchange / (max(1.0, steps_left) * step)
-        return float(1 / (1 / min(throughput**ADDED_POWER, ADDED_MOST) + lost))
-
-    def favours_whole(self, steps_left: float = math.inf) -> bool:
-        return steps_left >= SHORT_RUN and self.whole(steps_left) >= CLEAR * self.shared
+    def throughput(self, workers: int) -> float:
+        """That of this many of the fastest ``workers``, if each took steps of its own and never waited."""
+        seconds = sorted(map(self.alone, self.speeds))[:workers]
+        return sum(seconds[0] / each for each in seconds)
 
     def with_speeds(self, change: Callable[[int, WorkerSpeed], WorkerSpeed]) -> Prospect:
         return self._replace(speeds={worker: change(worker, speed) for worker, speed in self.speeds.items()})
@@ -116,28 +83,16 @@ class SpeedLimit(NamedTuple):
 
 def limits(prospect: Prospect) -> list[SpeedLimit]:
     """Those that follow from a ``prospect`` alone. Its measurer knows the parts of each `WorkerSpeed.delay`."""
-    speeds, fastest, count = prospect.speeds, prospect.fastest, len(prospect.steps[-1])
+    speeds, fastest = prospect.speeds, prospect.fastest
+    if prospect.alone(MAIN) < NOTABLE * prospect.alone(fastest):  # a swap of equals can only find a luckier plan
+        return []
     swapped = {MAIN: speeds[fastest], fastest: speeds[MAIN]}
-    halves = [[size / 2 for size in sizes for _ in range(2)] for sizes in prospect.steps]
     slow_main = SpeedLimit(
         f"worker {fastest} is faster than worker 0, which computes a part of every step",
         f"launch on the machine of worker {fastest}",
         prospect.with_speeds(lambda w, s: s._replace(pace=swapped.get(w, s).pace, floor=swapped.get(w, s).floor)),
     )
-    too_few = SpeedLimit(
-        f"{count} micro-batches are too few for these workers" if count > 1 else "a step has only one micro-batch",
-        f"halve the batch size and double the accumulation (which {SPLIT})",
-        prospect._replace(steps=halves).with_speeds(_with_lower_floor(halves)),
-    )
-    if prospect.alone(MAIN) < NOTABLE * prospect.alone(fastest):  # a swap of equals can only find a luckier plan
-        return [too_few]
-    return [slow_main, too_few]
-
-
-def _with_lower_floor(steps: Sequence[Sequence[float]]) -> Callable[[int, WorkerSpeed], WorkerSpeed]:
-    """A floor that is just the time of the smallest micro-batches so far need not hold for smaller ones."""
-    smallest = 2 * min(map(min, steps))
-    return lambda _, speed: speed if speed.floor > NOTABLE * smallest * speed.pace else speed._replace(floor=0.0)
+    return [slow_main]
 
 
 def worst_of(prospect: Prospect, candidates: Sequence[SpeedLimit]) -> SpeedLimit | None:
@@ -147,8 +102,8 @@ def worst_of(prospect: Prospect, candidates: Sequence[SpeedLimit]) -> SpeedLimit
 
 
 class Evidence(NamedTuple):
-    """What the main worker knows before a step: all that `ModeSelector` chooses by, and all that limits the promise of its
-    notice. The bottleneck is a function, because finding it takes many plans, and only a notice needs it."""
+    """What the main worker knows before a step: all that a notice says, and all that limits its promise. The bottleneck is a
+    function, because finding it takes many plans, and only a notice needs it."""
 
     prospect: Prospect
     coding: Coding
@@ -158,18 +113,6 @@ class Evidence(NamedTuple):
     lapse: str = ""  # what a restart has lost
     gap: float | None = None  # the last one that was measured, if working ahead would pay
     was_ahead: bool = False  # whether any gradient so far was early
-
-    @property
-    def has_turns(self) -> bool:
-        """Whether steps can only be shared by taking turns."""
-        return len(self.prospect.steps[-1]) == 1
-
-    @property
-    def against_turns(self) -> str:
-        """The gap as a cause, if that is what keeps the workers from taking turns."""
-        if self.gap is None or self.gap <= LIMIT or self.prospect.is_ahead or not self.has_turns:
-            return ""
-        return f"taking turns would change a gradient by {_percent(self.gap)}"
 
     @property
     def apart(self) -> list[str]:
@@ -215,52 +158,38 @@ class Announcement(NamedTuple):
     caveat: str = ""
 
 
-class ModeSelector:
-    """Chooses between shared and whole steps, again at each step, and words the notices about that.
+class Announcer:
+    """Words the notices about the speed and the result of shared steps, and says when one is due.
 
-    It changes its choice only after the other way has seemed better for a while, and waits longer after each return, so a run
-    does not flip back and forth. If it ``is_forced``, the run shares its steps in any case.
+    If sharing ``is_forced``, the user has chosen it already, and hears nothing of whole steps.
     """
 
     def __init__(self, is_forced: bool) -> None:
-        self.shares = True
-        self._is_forced = is_forced
-        self._patience = 1  # the factor of `LASTING_STEPS` and `LASTING_SECONDS`
-        self._against: tuple[int, float] | None = None  # the step and the time since which the other way seems better
+        self._may_suggest = not is_forced  # whole steps, which it does once
         self._told = Announcement()
         self._apart: set[str] = set()  # all that a line has named of `Evidence.apart`
         self._changed: int | None = None  # the step since which that speed-up seems wrong
 
-    def judge(self, evidence: Evidence | None, step: int, now: float, steps_left: float) -> StepChoice | None:
-        """The choice for this ``step`` if there is something to tell. Without ``evidence``, no helper is timed."""
-        if evidence is None:
-            self._against = None
-            return None if self.shares else self._turn(StepChoice(True, ""))
-        prospect = evidence.prospect
-        if not self.shares:
-            is_over = prospect.whole() < CLOSE * prospect.shared
-            if self._has_lasted(is_over, step, now, STEADY / LASTING_STEPS):
-                self._patience *= 2
-                return self._turn(StepChoice(True, "the workers share their steps again, since that is now as fast"))
-            return None
-        is_better = not self._is_forced and prospect.favours_whole(steps_left)
-        if self._has_lasted(is_better, step, now, self._patience):
-            return self._turn(StepChoice(False, _against_sharing(evidence)))
-        return self._news(evidence, step) if evidence.is_known else None
+    def notice(self, evidence: Evidence, step: int, most_workers: int) -> str:
+        """What is to be said before this ``step``; usually nothing. Whole steps could use the ``most_workers``."""
+        if not evidence.is_known:
+            return ""
+        return self._news(evidence, step) or self._suggestion(evidence.prospect, most_workers)
 
-    def _has_lasted(self, holds: bool, step: int, now: float, factor: float) -> bool:
-        if not holds:
-            self._against = None
-            return False
-        first_step, began = self._against = self._against or (step, now)
-        return step - first_step >= factor * LASTING_STEPS and now - began >= factor * LASTING_SECONDS
+    def _suggestion(self, prospect: Prospect, most_workers: int) -> str:
+        """What whole steps would give and cost, after a notice has said that sharing does not pay."""
+        if not self._may_suggest or max(self._told.speedup, prospect.shared) >= NO_GAIN:
+            return ""
+        if (throughput := prospect.throughput(most_workers)) < NOTABLE:
+            return ""
+        self._may_suggest = False
+        return (
+            f"a new run with --share-steps never would have up to {throughput:.1f} times the throughput of the fastest "
+            "worker. It would take whole steps (local SGD), and end with another and often worse model"
+        )
 
-    def _turn(self, choice: StepChoice) -> StepChoice:
-        self.shares, self._against, self._told = choice.shares, None, Announcement()
-        return choice
-
-    def _news(self, evidence: Evidence, step: int) -> StepChoice | None:
-        """The line for shared steps: for each further helper, for each new caveat, and after a lasting change."""
+    def _news(self, evidence: Evidence, step: int) -> str:
+        """The line for each further helper, for each new caveat, and after a lasting change."""
         prospect, told = evidence.prospect, self._told
         news = Announcement(len(prospect.speeds), prospect.shared, prospect.is_ahead, evidence.caveat)
         has_changed = max(news.speedup, told.speedup) > NOTABLE**2 * min(news.speedup, told.speedup)
@@ -268,39 +197,24 @@ class ModeSelector:
         is_told = news.workers <= told.workers and (news.is_ahead, news.caveat) == (told.is_ahead, told.caveat)
         is_told &= self._apart.issuperset(evidence.apart)
         if is_told and step < (self._changed or step) + STEADY:
-            return None
+            return ""
         self._apart.update(evidence.apart)
         self._told, self._changed = news, None
-        return StepChoice(True, _for_sharing(evidence))
+        return _for_sharing(evidence)
 
 
 def _for_sharing(evidence: Evidence) -> str:
     prospect, limit = evidence.prospect, evidence.limit()
     seconds = prospect.seconds
     if seconds >= prospect.alone(MAIN):
-        cause = evidence.against_turns or "sharing them would be no faster"
-        sentences = [f"worker 0 takes its steps alone, since {cause}", "It tries again later"]
+        sentences = ["worker 0 takes its steps alone, since sharing them would be no faster", "It tries again later"]
     else:
         speed = f"up to {prospect.alone(prospect.fastest) / seconds:.1f} times as fast as the fastest alone"
         if prospect.alone(MAIN) < NO_GAIN * seconds:
             speed = "hardly faster than worker 0 alone, so the others get few jobs or none"
         count = len(prospect.steps[-1])
-        way = (
-            "take turns to compute the steps" if evidence.has_turns else f"share the {count} micro-batches of each step"
-        )
+        way = f"share the {count} micro-batches of each step" if count > 1 else "share the steps"
         sentences = [f"{len(prospect.speeds)} workers {way} with {evidence.coding}, {speed}", *evidence.promise]
     if limit is not None and len(sentences) < 3:  # what changes the result matters more than speed
         sentences.append(f"The bottleneck is that {limit.cause}: to gain more, {limit.cure}")
-    return ". ".join(sentences)
-
-
-def _against_sharing(evidence: Evidence) -> str:
-    prospect, limit = evidence.prospect, evidence.limit()
-    cause = evidence.against_turns or ("sharing them gains little" if limit is None else limit.cause)
-    sentences = [whole_steps(cause)]
-    if not evidence.has_turns:  # that flag means lockstep, in which one micro-batch cannot be shared
-        speedup = prospect._replace(is_ahead=False).shared
-        flag = "Shared steps (--share-steps always) would give nearly the model of one worker"
-        sentences.append(f"{flag}, up to {speedup:.1f} times as fast")
-    sentences.append("The run returns to shared steps when they pay" + (f": for that, {limit.cure}" if limit else ""))
     return ". ".join(sentences)

@@ -1,12 +1,13 @@
-"""`RunReview`: what the main worker concludes between its steps, for the run's way, its terminal and its trace."""
+"""`RunReview`: what the main worker concludes between its steps, for the run's terminal and its trace."""
 
 import math
 from collections.abc import Iterator, Mapping
 from functools import partial
 from statistics import median_low
 
+from ..methods.added_moves.fleet import most_workers
 from .auditor import PROOFS, Auditor
-from .choice import ModeSelector, StepChoice
+from .choice import Announcer
 from .codings import Coding
 from .helpers import FAULTS, Helper
 from .lag import Lag
@@ -21,13 +22,13 @@ SLOW_ANSWER = 10.0
 
 
 class RunReview:
-    """Looks at the ``helpers``, ``measures``, ``lag`` and ``auditor`` of a `Dealer`, which calls it, and deals nothing. If it
-    ``is_forced``, the run shares its steps even where whole ones are faster."""
+    """Looks at the ``helpers``, ``measures``, ``lag`` and ``auditor`` of a `Dealer`, which calls it, and deals nothing. See
+    `Announcer` for ``is_forced``."""
 
     def __init__(
         self, helpers: Mapping[int, Helper], measures: Measures, lag: Lag, auditor: Auditor, is_forced: bool
     ) -> None:
-        self.judge = ModeSelector(is_forced)
+        self._announcer = Announcer(is_forced)
         self._helpers, self._measures, self._lag, self._auditor = helpers, measures, lag, auditor
         self._since: dict[str, int] = {}  # by subject: the step from which on it has held
         self._told: set[str] = set()
@@ -63,14 +64,9 @@ class RunReview:
         self._behind = {worker: seconds - least for worker, seconds in behind.items()}
         return least
 
-    def verdict(
-        self, step: OpenStep, coding: Coding, now: float, steps_left: float | None, lapse: str
-    ) -> StepChoice | None:
-        """See `Dealer.verdict`, which is called after this ``step``."""
+    def notice(self, step: OpenStep, coding: Coding, now: float, steps_left: float | None, lapse: str) -> str:
+        """See `Dealer.notice`, which is called after this ``step``."""
         lag, number = self._lag, step.number
-        left = number if steps_left is None else steps_left
-        if any(helper.has_other_data for helper in self._helpers.values()):
-            left = 0  # it could take no whole step
         evidence = self._measures.evidence(coding, [w for w, each in self._helpers.items() if not each.is_planned])
         if evidence is not None:
             prospect = evidence.prospect._replace(keeps_last=step.ends.keeps_last)
@@ -85,10 +81,12 @@ class RunReview:
                 audits=self._auditor.findings,
                 lapse=lapse,
             )
-        choice = self.judge.judge(evidence, number, now, left)
-        if choice is None and self.judge.shares and (text := self._holdup(number, now, coding)):
-            return StepChoice(True, text)
-        return choice
+            workers = most_workers(0 if steps_left is None else number + steps_left, number)
+            if any(helper.has_other_data for helper in self._helpers.values()):
+                workers = 1  # it could take no whole step
+            if text := self._announcer.notice(evidence, number, workers):
+                return text
+        return self._holdup(number, now, coding)
 
     def _holdup(self, step: int, now: float, coding: Coding) -> str:
         """What has kept the run in lockstep or a helper idle until this ``step``, if that is new to the user; empty if there is none.
@@ -116,8 +114,6 @@ class RunReview:
             is_timed = self._measures.helpers[worker].jobs > 0
             waited = max((now - job.began for job in helper.jobs.values()), default=0.0)
             is_left_out = helper.is_planned and step > helper.last_share + 2
-            # With one micro-batch and no lag, no helper can have a share, however fast it is.
-            could_share = self._measures.micro_batches > 1 or self._lag.is_on
             if helper.faults >= FAULTS:
                 subject = "faults"
                 cause = f"{FAULTS} of its jobs in a row have brought no usable gradient: see its log"
@@ -129,7 +125,7 @@ class RunReview:
                 cause = (
                     f"it has not answered its first job after {waited:.0f} s: its link, or its script's start, is slow"
                 )
-            elif is_timed and is_left_out and could_share:
+            elif is_timed and is_left_out:
                 subject = "slow"
                 cause = self._measures.slowness_of(worker, coding)
             else:

@@ -26,7 +26,7 @@ from ..core.server import ParameterServer
 from ..kernels.vector import dense
 from ..methods.look_ahead import look_ahead
 from ..shared_steps.buckets import BucketLayout
-from ..shared_steps.choice import StepChoice, Wish
+from ..shared_steps.choice import Wish
 from ..shared_steps.claims import JobCourse, JobExtent
 from ..shared_steps.codecs import Bits
 from ..shared_steps.codings import PackerPair
@@ -35,23 +35,22 @@ from ..shared_steps.lag import lag_wish
 from ..shared_steps.messages import BucketPiece, GradientSum, Mirror, Remainder, devices_of
 from ..shared_steps.open_step import Ends
 from ..shared_steps.plan import BACKWARD, FORWARD, MAIN
-from ..shared_steps.times import Timing, Transit, TransitMeter
+from ..shared_steps.times import Timing, TransitMeter
 from ..trace import Notice
 from .recorder import Recorder
 from .transport import Transport
 from .workers import Computed, SimulatedWorker
 
 
-def shareable(method: Method, problem: Problem, wish: Wish, ahead: Wish | None = None) -> Accumulated | None:
-    """``problem``, if the run begins with shared steps. Raises ``ValueError`` if a user's ``wish`` cannot be met."""
-    least = 2 if lag_wish(ahead, wish, bits=None) == "never" else 1  # helpers can take turns
-    accumulated = problem if isinstance(problem, Accumulated) and problem.micro_batches >= least else None
+def shareable(method: Method, problem: Problem, wish: Wish) -> Accumulated | None:
+    """``problem``, if the run shares its steps. Raises ``ValueError`` if a user's ``wish`` cannot be met."""
+    accumulated = problem if isinstance(problem, Accumulated) else None
     if wish != "always":
         return accumulated if wish == "auto" and isinstance(method, Automatic) else None
     if accumulated is None or not isinstance(method, Automatic | ClockedMethod):
         raise ValueError(
             f"share_steps = 'always' with {method.name} and {type(problem).__name__}: use Automatic or AddedMoves, and "
-            "Accumulated(problem, micro_batches) with at least 2"
+            "Accumulated(problem, micro_batches)"
         )
     return accumulated
 
@@ -67,44 +66,8 @@ class JobStage(NamedTuple):
     step_time: Callable[[int], float]  # draws the seconds of a whole step of a worker
     crashes: Callable[[int, int, float], bool]  # whether a worker crashes in its part of a step, of these seconds
     record: Callable[[SimulatedWorker, Computed, Tensor], bool]  # a gradient; returns whether the run goes on with it
-    give_up: Callable[[], None]  # lets all take whole steps
-
-
-class SimulatedChoice:
-    """Holds the `Dealer` of a simulated run at the model ``x`` [d], and notes its choices in the trace. It lasts for the whole
-    run: while the workers take whole steps, it times those, to find when to share again."""
-
-    def __init__(self, stage: JobStage, x: Tensor, bits: float | None, is_forced: bool, ahead: Wish | None) -> None:
-        shapes = list(shapes_of(stage.problem).values()) or [x.shape]
-        self.packers = PackerPair.of(BucketLayout(shapes, [x.dtype] * len(shapes)))
-        wish = lag_wish(ahead, "always" if is_forced else "auto", bits)
-        self.dealer = Dealer(self.packers.codings(bits), is_forced, ahead=wish)
-        self._stage = stage
-
-    def begin_step(self, rate: float = 0.0) -> StepChoice | None:
-        """Begin a step of worker 0, with this learning ``rate``. Returns the way of the run if there is news of it, which
-        the trace gets too."""
-        stage = self._stage
-        trace, now = stage.recorder.trace, stage.transport.clock.now
-        if (verdict := self.dealer.verdict(now, stage.steps - len(trace))) is not None and verdict.text:
-            trace.note(Notice(now, len(trace), "choice", verdict.text))
-        dealer, sizes = self.dealer, [1.0] * stage.problem.micro_batches
-        dealer.lag.guard.note_rates([rate])
-        following = sizes if dealer.wants_following() and len(trace) + 1 < stage.steps else None
-        dealer.begin(sizes, now, ends=Ends(keeps_last=dealer.lag.wish == "never"), following=following)
-        return verdict
-
-    def favours_sharing(self, worker: int, computed: Computed) -> bool:
-        """Record a whole step of a ``worker``. Returns whether the run is to share its steps."""
-        if (costs := computed.costs) is not None:
-            transit, latency, transport = Transit(), 0.0, self._stage.transport
-            if worker != MAIN:
-                transit = Transit(costs.bytes / transport.scale, costs.wire)
-                latency = 2 * transport.traffic.latency(SERVER, worker)
-            self.dealer.measures.add_whole_step(worker, computed.compute, transit, latency)
-        if worker == MAIN:
-            self.begin_step()
-        return self.dealer.review.judge.shares
+    wish: Wish  # the user's ``share_steps``
+    ahead: Wish | None
 
 
 @dataclass(eq=False)
@@ -145,28 +108,22 @@ class SimulatedSharing:
     """Takes the shared steps of the ``main`` worker, which alone has joined the ``server``, with these first ``helpers``.
 
     It runs in events of the virtual clock, from its creation until the last step or `close`. After each step the server has the
-    main worker's weights, so the run can change to whole steps between any two.
+    main worker's weights. Once it is closed, it only keeps track of who would help.
     """
 
-    def __init__(
-        self,
-        stage: JobStage,
-        choice: SimulatedChoice,
-        server: ParameterServer,
-        main: SimulatedWorker,
-        helpers: Iterable[int],
-    ) -> None:
+    def __init__(self, stage: JobStage, server: ParameterServer, main: SimulatedWorker, helpers: Iterable[int]) -> None:
         self.main = main
         self.helpers: dict[int, SimulatedHelper] = {}
         self._stage = stage
-        self._choice = choice
-        self._dealer = choice.dealer
-        self._packers = packers = choice.packers
         self._server = server
         self._clock = stage.transport.clock
         self._method = cast(ClockedMethod, server.method)
         self._dtype = stage.problem.x0().dtype
         self._x = self._own = x = server.x()  # of the present step: its point, and the main worker's gradient
+        shapes, bits = list(shapes_of(stage.problem).values()) or [x.shape], self._method.most_bits
+        self._packers = packers = PackerPair.of(BucketLayout(shapes, [x.dtype] * len(shapes)))
+        ahead = lag_wish(stage.ahead, stage.wish, bits)
+        self._dealer = Dealer(packers.codings(bits), stage.wish == "always", ahead=ahead)
         self._devices = devices_of(packers.moves, packers.buckets.tensors(x))
         self._mirror = Mirror(packers.moves, x, self._devices)
         self._sum = GradientSum(packers.gradients, self._devices)
@@ -200,9 +157,6 @@ class SimulatedSharing:
     def close(self) -> None:
         """Take no further step."""
         self._is_over = True
-        self._dealer.drop_early()
-        for worker in self.helpers:
-            self._dealer.leave(worker, stays_in_run=True)
 
     # the main worker
 
@@ -210,9 +164,13 @@ class SimulatedSharing:
         if self._is_over or len(self._stage.recorder.trace) >= self._stage.steps:
             self._is_over = True
             return
-        if (verdict := self._choice.begin_step(self._rate())) is not None and not verdict.shares:
-            self._stage.give_up()
-            return
+        stage, dealer, now = self._stage, self._dealer, self._clock.now
+        trace, sizes = stage.recorder.trace, [1.0] * stage.problem.micro_batches
+        if text := dealer.notice(now, stage.steps - len(trace)):
+            trace.note(Notice(now, len(trace), "choice", text))
+        dealer.lag.guard.note_rates([self._rate()])
+        following = sizes if dealer.wants_following() and len(trace) + 1 < stage.steps else None
+        dealer.begin(sizes, now, ends=Ends(keeps_last=dealer.lag.wish == "never"), following=following)
         self._x = self._method.params(self.main.node.state)
         self._own = torch.zeros_like(self._x)
         self._loss = self._computed = 0.0

@@ -63,7 +63,7 @@ from .recorder import Recorder
 from .reductions import Reductions
 from .run import Run
 from .server_visits import ServerVisits
-from .shared_steps import JobStage, SimulatedChoice, SimulatedSharing, shareable
+from .shared_steps import JobStage, SimulatedSharing, shareable
 from .speedup import Alone, Speedup, fastest_step, recipe_of, speedup_at, stretched
 from .timed_rounds import TimedRounds
 from .timing_only import run_server, stand_in, timing_only
@@ -116,7 +116,7 @@ def simulate(
         speedup: Whether to measure `Run.speedup`. One machine then runs ``optimizer``, or else the method's rule, at
             several lengths: usually 2 to 4 times ``gradients`` in total. An `Alone` keeps these runs for later calls.
         share_steps: Whether the workers share the micro-batches of an `Accumulated` problem's steps: "always", "never",
-            or with "auto" if the method is `Automatic` and finds that it pays.
+            or with "auto" if the method is `Automatic`.
         ahead: Whether the helpers of shared steps work one step ahead: "always", "never", or with "auto" while that pays
             and their gradients stay close to the true ones. None: as ``offbeat launch`` without ``--ahead``.
 
@@ -222,12 +222,10 @@ class Simulation:
         if isinstance(method, Local) and not isinstance(method, Automatic) and changes:
             field = "events" if cluster.events else "faults"
             refuse(cluster, field, changes, f"{method.name!r} sends no messages, so no worker can join or leave")
-        self.is_sharing_forced = checked_wish("share_steps", share_steps) == "always"
+        self.wish = checked_wish("share_steps", share_steps)
         self.ahead = None if ahead is None else checked_wish("ahead", ahead)
-        self.accumulated = shareable(method, problem, share_steps, ahead) if changes or cluster.workers > 1 else None
-        self.shared: SimulatedSharing | None = None  # while the workers share their steps
-        self.choice: SimulatedChoice | None = None  # from then on
-        self.called: dict[int, Node] = {}  # the workers that hand in their whole steps, to share again
+        self.accumulated = shareable(method, problem, share_steps) if changes or cluster.workers > 1 else None
+        self.shared: SimulatedSharing | None = None  # if the workers share their steps
         size = getattr(problem, "parameters", None)  # of a problem that only takes time: x0 represents them
         problem = problem if size else widened(problem)
         self.problem, self.cluster, self.gradients, self.seed = problem, cluster, gradients, seed
@@ -399,8 +397,7 @@ class Simulation:
             return
         if (shared := self.shared) is not None:
             shared.close()
-        present = sorted({n for n, w in self.workers.items() if w.returning or not w.leaving} | self.called.keys())
-        self.called = {}
+        present = sorted(n for n, w in self.workers.items() if w.returning or not w.leaving)
         for worker in list(self.workers.values()):
             self._end_loop(worker)
             if worker.node.id not in present:
@@ -427,8 +424,6 @@ class Simulation:
         server = self.population.server
         if main is None:
             self.population.begin([main := Node(MAIN, self.method)])
-        else:
-            main.state = self.method.following(main.state, server.join(MAIN))
         stage = JobStage(
             self.accumulated,
             self.gradients,
@@ -437,31 +432,10 @@ class Simulation:
             self._step_time,
             self._crashes_helper,
             self._record_shared,
-            self._take_whole_steps,
+            self.wish,
+            self.ahead,
         )
-        self.choice = self.choice or SimulatedChoice(
-            stage, server.x(), self.method.most_bits, self.is_sharing_forced, self.ahead
-        )
-        self.shared = SimulatedSharing(stage, self.choice, server, self._new_worker(main), helpers)
-
-    def _call_back(self) -> None:
-        """Let all workers hand in their whole steps, so that they can share again."""
-        for number, worker in self.workers.items():
-            if not worker.leaving:
-                self.called[number], worker.leaving = worker.node, True
-        if self.visits:
-            self.visits.review()
-
-    def _share_if_called(self) -> None:
-        """Share the steps again, once no worker takes whole ones."""
-        if not self.called or self.workers:
-            return
-        called, self.called = self.called, {}
-        if MAIN in called:
-            self._share(called.keys() - {MAIN}, called[MAIN])
-        else:
-            for number in called:
-                self._enter(number)
+        self.shared = SimulatedSharing(stage, server, self._new_worker(main), helpers)
 
     def _record_shared(self, main: SimulatedWorker, computed: Computed, g: Tensor) -> bool:
         self.steps[MAIN] = main.steps
@@ -480,25 +454,16 @@ class Simulation:
             self.clock.at(event.at, 0, self._on_member, event)
         return True
 
-    def _on_helper(self, shared: SimulatedSharing, event: MemberEvent) -> None:
+    def _on_sharer(self, shared: SimulatedSharing, event: MemberEvent) -> None:
+        """The helpers wait while worker 0 is away. It comes back with the state of its last step."""
         what = {Join: "joined", Leave: "left", Crash: "crashed"}[type(event)]
         self.trace.note(Incident(self.clock.now, event.worker, what))
-        (shared.join if isinstance(event, Join) else shared.leave)(event.worker)
-
-    def _take_whole_steps(self) -> None:
-        """End the sharing. The helpers have followed the model, so they begin at once."""
-        shared, self.shared = self.shared, None
-        assert shared is not None
-        assert isinstance(self.population, ServerPopulation)
-        assert isinstance(self.method, ClockedMethod)
+        if event.worker != MAIN:
+            (shared.join if isinstance(event, Join) else shared.leave)(event.worker)
+            return
         shared.close()
-        main, server = shared.main.node, self.population.server
-        server.leave(MAIN)  # its times were not those of whole steps
-        main.state = self.method.following(main.state, server.join(MAIN))
-        nodes = [Node(number, self.method) for number in shared.helpers]
-        self.population.begin(nodes)
-        for node in main, *nodes:
-            self._start(node, node.id)
+        if isinstance(event, Join):
+            self._share(shared.helpers, shared.main.node)
 
     # members
 
@@ -527,17 +492,9 @@ class Simulation:
         """Let a worker join, leave or crash."""
         if len(self.trace) >= self.gradients:
             return  # events after the last gradient have no effect
-        if self.shared is not None and event.worker != MAIN:
-            self._on_helper(self.shared, event)
-            return
         if self.shared is not None:
-            self._take_whole_steps()
-        is_away = event.worker not in self.workers
-        if self.called.pop(event.worker, None) is not None and is_away:
-            self.trace.note(Incident(self.clock.now, event.worker, "left" if isinstance(event, Leave) else "crashed"))
+            self._on_sharer(self.shared, event)
             return
-        if self.choice is not None and not isinstance(event, Join):
-            self.choice.dealer.leave(event.worker)
         if isinstance(event, Join) and event.worker in self.workers:  # it still computes its last gradient
             self.workers[event.worker].returning = True
         elif isinstance(event, Join):
@@ -584,8 +541,7 @@ class Simulation:
         if self.visits:
             self.visits.catch_up()
         self._end_loop(worker)
-        if worker.node.id not in self.called:
-            self.trace.note(Incident(self.clock.now, worker.node.id, what, lost, undone))
+        self.trace.note(Incident(self.clock.now, worker.node.id, what, lost, undone))
         orderly = what == "left"
         self.one_way.return_all(worker, orderly)
         self._answer_without(worker, self.population.leave(worker.node, orderly))
@@ -593,7 +549,6 @@ class Simulation:
             self._start(newcomer, newcomer.id)
         if worker.returning:
             self._on_member(Join(worker.node.id, self.clock.now))
-        self._share_if_called()
 
     def _answer_without(self, worker: SimulatedWorker, replies: Mapping[int, Message]) -> None:
         """Answer the requests that have waited for a ``worker`` that is gone. ``replies`` are those of the server."""
@@ -753,11 +708,6 @@ class Simulation:
                 self.trace.note(load)
         if self.pilot.change is not None:
             self.clock.at(self.clock.now, 0, self._change_method)
-        elif self.choice is not None and self.shared is None:
-            shares = self.choice.favours_sharing(worker.node.id, computed)
-            is_led = MAIN in self.called or (MAIN in self.workers and not self.workers[MAIN].leaving)
-            if shares and is_led and self.granted < self.gradients:
-                self._call_back()
         if self.watch:
             self.watch(event)
 
@@ -859,6 +809,9 @@ class Simulation:
         """The failure of a run in which no event is left before its last gradient."""
         left, now = self._progress_text(), f"{self.clock.now:.6g} s"
         waiting = [self._wait_text(w) for w in self.workers.values()]
+        if self.shared is not None:
+            cause = f"worker 0 has the optimizer of the shared steps, and is gone at {now}"
+            return WorkerLost(f"{cause}, {left}: add a Join for it, or pass share_steps='never'", self.trace)
         if not waiting:
             return WorkerLost(f"no worker is left at {now}, {left}: add a Join or remove a Leave", self.trace)
         return Deadlock(f"all workers wait for each other at {now}, {left}: {'; '.join(waiting)}", self.trace)

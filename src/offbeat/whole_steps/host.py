@@ -76,9 +76,6 @@ class ClockedServerMachine(ServerMachine):
         return is_near(session, self.config)
 
     def _first_reply(self, session: WorkerSession, version: int | None) -> Message:
-        return self._join_server(session, version)
-
-    def _join_server(self, session: WorkerSession, version: int | None) -> Message:
         near = self._is_near(session)
         invites = self.config.has_invitation
         if near:
@@ -210,7 +207,8 @@ class ClockedServerMachine(ServerMachine):
             return {}
         size = session.reply_bytes + visit.bytes
         wire = report.wire + session.wire
-        self._note_exchange(session, report, size, wire)
+        if not self._is_near(session):
+            self._turns.observe(session.reply_bytes, report.wire)
         crowding = 0.0 if report.load is None else report.load.crowding
         usage = self.records.usage_with(session.worker, report, visit.push.gradients)
         costs = Costs(
@@ -225,11 +223,6 @@ class ClockedServerMachine(ServerMachine):
         )
         self.started.inform(session.worker, costs)
         return costs.figures()
-
-    def _note_exchange(self, session: WorkerSession, report: f.Progress, size: int, wire: float) -> None:
-        """A worker's last exchange has had ``size`` bytes, which have been on its link for ``wire`` seconds."""
-        if not self._is_near(session):
-            self._turns.observe(session.reply_bytes, report.wire)
 
     def _not_finite(self, session: WorkerSession, visit: Visit, error: NotFinite) -> Refusal:
         # no gradient is to blame, because the workers skip those that are not finite

@@ -523,7 +523,8 @@ class AccelerateTraining(StepCount, LibraryWorker):
 
     def after_backward(self) -> None:
         if self._steps is not None and self._feed is not None:
-            self._feed.after_backward(self._depth > 0, self.has_read_length)
+            is_accumulating = self._depth > 0 or self.accelerator.gradient_accumulation_steps == 1
+            self._feed.after_backward(is_accumulating, self.has_read_length)
 
     def read_step_loss(self) -> float:
         self._knows_step_loss = True

@@ -20,15 +20,9 @@ VERDICT = 10.0
 """Seconds for which a newcomer whose data are in doubt waits for the comparison, before it trains on them."""
 SAMPLING = 0.005
 """The share of its time that the main worker may spend on further samples of the same data set."""
-RETURN = 30.0
-"""Seconds for which a helper with other data waits for shared steps, if the run has none."""
 OTHER_DATA = (
     "its training data differ from those of worker 0, or are in another order. Only that worker's data count: this one can "
     "help with shared steps, but takes no whole ones"
-)
-NO_WHOLE_STEPS = (
-    "the run now takes whole steps, in which each worker trains on its own data, and those of this one differ from the "
-    "data of worker 0. Copy the data files again, set a seed before data are shuffled or split, and join again"
 )
 
 
@@ -137,15 +131,3 @@ class DataComparison:
                 Path(self._copy_to, OTHER_DATA_MARK).write_text(
                     f"This machine has helped, and {OTHER_DATA}.\n", "utf-8"
                 )
-
-    def await_shared_steps(self, is_to_help: Callable[[], bool]) -> None:
-        """Wait until a worker with other data ``is_to_help`` again, as after a restart of the run. Raises ``ValueError`` if
-        that does not come."""
-        worker, end = self._worker, self._worker.now() + RETURN
-        while not (is_to_help() or worker.left):
-            if worker.now() > end or worker.conduct.is_stopped():
-                worker.report.warnings.append(f"it is refused, because {NO_WHOLE_STEPS}")
-                raise ValueError(NO_WHOLE_STEPS)
-            with worker.waiting():
-                worker.sleep(0.5)
-            self._request(CheckIn())

@@ -141,7 +141,7 @@ class Shard[T]:
         if passes.is_at_limit:
             passes.length.note_pass_after_end()
         is_training = torch.is_grad_enabled()
-        may_share = is_training and self._sharing is not None and self._sharing.may_share(self._accumulate or 1)
+        may_share = is_training and self._steps is not None and self._steps.may_share
         plan = plan._replace(is_training=is_training, may_share=may_share)
         return plan._replace(start=max(plan.start, passes.cursor.start), stop=stop)
 
@@ -169,32 +169,21 @@ class Shard[T]:
             yield from map(self._as_whole_step, items)
 
     def _by_role(self, steps: SharedSteps, leased: LeasedPass, skip: int) -> Generator[MicroBatches[Any]]:
-        """The ``steps`` of a pass for training. This chooses the loop of the worker's role, and again when that changes."""
-        worker = self._passes.worker
+        """The ``steps`` of a pass for training, in the loop of the worker's role. One that has joined a restarted host
+        before the main worker may learn only within the pass that it is to help."""
         if isinstance(leased, ResizedPass):
-            steps.rule_out("their batch sizes differ")
+            steps.rule_out("its steps have another size than the run's", f"Give a step {leased.size} examples again")
         steps.begin_pass(self._accumulate or 1)
         needs_step = self._is_watched or self._plan.needs_step
-
-        def is_to_help() -> bool:
-            return steps.is_to_help
-
         with leased.opened(skip):
-            while True:
-                if is_to_help():
-                    with closing(HelpedPass(leased.indexed, leased.share, steps.model, needs_step)) as helped:
-                        while not helped.has_ended:
-                            yield from steps.run(steps.job(helped))
-                    if is_to_help() or worker.left:  # otherwise the run has gone over to whole steps
-                        return
-                elif worker.has_other_data and not worker.left:
-                    self._passes.comparison.await_shared_steps(is_to_help)
-                else:
-                    with closing(leased.items(until=is_to_help)) as items:
-                        for micro_batches in items:
-                            yield from steps.run(steps.own_step(leased.as_step(micro_batches)))
-                    if not is_to_help():
-                        return
+            if not steps.is_to_help:
+                with closing(leased.items(until=lambda: steps.is_to_help)) as items:
+                    for micro_batches in items:
+                        yield from steps.run(steps.own_step(leased.as_step(micro_batches)))
+            if steps.is_to_help:
+                with closing(HelpedPass(leased.indexed, leased.share, steps.model, needs_step)) as helped:
+                    while not helped.has_ended:
+                        yield from steps.run(steps.job(helped))
 
     def _track_order(self, key: PassKey, resumes: bool) -> None:
         """See `RunOrigins.track`. Runs on other data, or with another model, have another subject."""
@@ -239,9 +228,6 @@ class Shard[T]:
                 if isinstance(current, IndexedPass) and passes.worker.has_other_data:
                     first, length = current.first, current.opening.length
                 passes.note_beginning(key, first, length, skip, plan.is_whole_run)
-            if self._sharing is not None and is_training and isinstance(source, DataSource):
-                batching = source.batching if (self._accumulate or 1) == 1 else None
-                self._sharing.batch = 0 if batching is None else batching.size
             with closing(items):
                 for item in items:
                     guard.unfinished = True  # the end of a nested pass has reset it

@@ -47,8 +47,8 @@ from .record import ScriptRecord
 from .rule import SimulatedRule
 
 WHOLE_STEPS = (
-    "this simulates whole steps (local SGD). A launched run of this script would share its steps unless its links are too "
-    "slow, and then trains about the model of the script alone"
+    "this simulates whole steps (local SGD). A launched run of this script would share its steps, and train about the "
+    "model of the script alone"
 )
 
 

@@ -5,6 +5,7 @@ takes each complete move. `StepFrameHandler` handles the frames of such a run.
 """
 
 import math
+from typing import Any
 
 from ...checkpoints.line import name_of
 from ...core.method import Message
@@ -12,7 +13,6 @@ from ...core.server import NotFinite
 from ...kernels.vector import is_large
 from ...shared_steps.codecs import Bits
 from ...shared_steps.host.handler import CompleteMove, MethodServer, StepFrameHandler
-from ...shared_steps.times import Transit
 from ...whole_steps.host import SHORT_ROUND, ClockedServerMachine
 from .accounts.jobs import Role
 from .accounts.requests import AskCheckpoint, CheckpointTerms
@@ -34,7 +34,6 @@ class AutomaticServerMachine(ClockedServerMachine):
         self.checkpoints = 0  # that the main worker has begun
         server = MethodServer(
             lambda: self.started,
-            self._join_server,
             self._leave_server,
             self._send_reply,
             self._adopt,
@@ -62,10 +61,9 @@ class AutomaticServerMachine(ClockedServerMachine):
             self.shared.after_event()
         super()._after_event()
 
-    def _note_exchange(self, session: WorkerSession, report: f.Progress, size: int, wire: float) -> None:
-        super()._note_exchange(session, report, size, wire)
-        latency = max(0.0, session.reported_at - session.replied_at - report.since_reply - report.wire)
-        self.shared.broker.note_round(session.worker, report, Transit(size, min(max(0.0, wire), 1e9)), latency)
+    def _continue_from(self, content: dict[str, Any]) -> None:
+        super()._continue_from(content)
+        self.shared.broker.keep_way()
 
     # shared steps
 

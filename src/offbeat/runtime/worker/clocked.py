@@ -117,7 +117,7 @@ class ClockedWorker(Worker):
         first_engine: Callable[[ClockedWorker], Engine],
     ) -> None:
         self.role = Role.STEPS
-        """The last `Bulletin.role`, by which the script's loop and the engine are chosen."""
+        """The last `Bulletin.role`, by which the script's loop and the engine are chosen. A helper stays one."""
         self.wants_checkpoint = False  # and its `Bulletin.wants_checkpoint`
         self._first_engine = first_engine
         self._per_step = 1  # minibatches in the last step
@@ -132,7 +132,9 @@ class ClockedWorker(Worker):
 
     def learn(self, bulletin: Bulletin) -> None:
         super().learn(bulletin)
-        if bulletin.role is not None:
+        is_helper = self.role in (Role.CALLED, Role.HELPS)
+        # a host that has been restarted says `Role.STEPS` until it hears from the main worker
+        if bulletin.role is not None and not (is_helper and bulletin.role is Role.STEPS):
             self.role = bulletin.role
             self.wants_checkpoint = bulletin.wants_checkpoint
 
@@ -154,19 +156,6 @@ class ClockedWorker(Worker):
         self.run_loop(loop(self.node.method, self.node))
         pages.trim()
         self.engine = engine()
-
-    def attach(self, reply: Message, keeps_progress: bool) -> None:
-        """Build the method's state from a first ``reply`` of the server, and take the first engine again. If the worker
-        ``keeps_progress``, it goes on with its own weights and its optimizer."""
-        self._reset_engine()
-        if not keeps_progress:
-            self.terms = self.terms._replace(step=self.node.step)
-            self._start_loop(reply)
-            return
-        state = self.method.following(self.node.state, reply)
-        self.node.method = self.method
-        self.node.state = self.method.moved(state, self.x, True)
-        self.run_loop(loop(self.method, self.node))
 
     def _reset_engine(self) -> None:
         self.engine.close()

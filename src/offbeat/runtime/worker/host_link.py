@@ -92,7 +92,6 @@ class HostLink:
         self.outlines: deque[f.Outline] = deque(maxlen=0)  # a `RunCopy` puts its own here
         self.take_part: Callable[[f.CheckpointPart, Tensor], None] | None = None  # a `RunCopy` sets it
         self.news: deque[HelperNews] = deque()
-        self.whole_steps: dict[int, f.WholeSteps] = {}  # the last about each worker, until it is taken
         self.pieces: PieceTaker | None = None  # without one, pieces are dropped
         self.early_jobs: deque[HelperJob] = deque(maxlen=2)  # one may come before the script has taken the last
         self.last_job = 0  # see `AskJob.last_job`
@@ -145,8 +144,6 @@ class HostLink:
                 elif isinstance(frame, f.JobClaim | f.ExtendJob):
                     if self.pieces is not None:
                         self.pieces.take_dealing(frame)
-                elif isinstance(frame, f.WholeSteps):
-                    self.whole_steps[frame.worker % MAX_NEWS] = frame
                 elif isinstance(frame, f.MovePiece | f.GradientPiece):
                     if self.pieces is not None and isinstance(payload, Tensor):
                         self._take_piece(self.pieces, frame, payload, wire)

@@ -1,4 +1,4 @@
-"""`StepFrameHandler`: handles the frames of shared steps, and moves workers out of the method's server and back.
+"""`StepFrameHandler`: handles the frames of shared steps, and moves workers out of the method's server.
 
 A helper's `AskJob` is answered when there is something to do. The main worker *leads* from its `Lead` on: it then owns
 the model, and its moves reach the helpers by the `MoveRelay`. The host's own copy follows afterwards.
@@ -17,7 +17,7 @@ from ...core.clocked import ClockedMethod
 from ...core.method import Message
 from ...core.server import ParameterServer
 from ...runtime.protocol.accounts.jobs import Role
-from ...runtime.protocol.accounts.requests import AddPart, AskJob, AskMove, Assignment, DeclareSharing, Lead
+from ...runtime.protocol.accounts.requests import AddPart, Announce, AskJob, AskMove, Assignment, DeclareSharing, Lead
 from ...runtime.protocol.hosting.admission import Admission
 from ...runtime.protocol.hosting.outlines import OLD_COPY
 from ...runtime.protocol.hosting.records import Records
@@ -50,7 +50,6 @@ class MethodServer(NamedTuple):
     """What shared steps need of the rest of their host. The first arguments are sessions."""
 
     server: Callable[[], ParameterServer]
-    join: Callable[[Any, int | None], Message]  # a worker that holds this version; returns its first reply
     leave: Callable[[Any, bool], None]  # with whether it keeps what compression has held back
     send_reply: Callable[[Any, Message], None]
     adopt: Callable[[Any, CompleteMove], None]
@@ -141,7 +140,7 @@ class StepFrameHandler:
     def remove(self, session: Session) -> None:
         """Forget a worker that leaves."""
         self._asking.pop(session, None)
-        self.broker.remove(session.worker, stays=False)
+        self.broker.remove(session.worker)
         if session.worker == MAIN:
             self._arriving = None
 
@@ -150,7 +149,7 @@ class StepFrameHandler:
         self.broker.helpers[session.worker] = HostedHelper()
 
     def _on_declare_sharing(self, request: DeclareSharing) -> None:
-        self.broker.lead(request, self._admission.automatic is not None)
+        self.broker.choose_way(request, self._admission.automatic is not None)
         for worker, session in self._sessions.items():
             has_begun = session.moments or self._records.leases.roster.stay(worker).current is not None
             if self.broker.role(worker) is Role.CALLED and not has_begun:
@@ -158,15 +157,13 @@ class StepFrameHandler:
 
     def _on_lead(self, session: Session, request: Lead) -> None:
         answer, reply = self._records.answer(session, request), None
-        if request.leads and self.broker.is_ready and not self.is_leading:
+        if self.broker.is_ready and not self.is_leading:
             self._method.leave(session, True)
             reply = self._method.server().model_since(request.version)
             for other, asking in list(self._asking.items()):  # while the method still has the updates that they lack
                 is_helper = other.worker in self.broker.helpers
                 if is_helper and self._moves.followers[other.worker].version != self._version:
                     self._answer(other, asking.answer, needs_model=True)
-        elif not request.leads and self.is_leading:
-            reply = self._method.join(session, request.version)
         self._send(session, answer, reply)
 
     # frames
@@ -184,8 +181,12 @@ class StepFrameHandler:
         is_main = session.worker == MAIN
         match frame:
             case f.AskHost(DeclareSharing() as request):
-                session.require(is_main and bool(request.micro_batches or not self.is_leading), "sends DeclareSharing")
+                session.require(is_main, "sends DeclareSharing")
                 self._on_declare_sharing(request)
+                return False
+            case f.AskHost(Announce(text)):
+                session.require(is_main, "sends Announce")
+                self._records.announce_choice(text)
                 return False
             case f.AskHost(AddPart(part)) if is_main:
                 self.broker.note_sum(part.key)
@@ -259,6 +260,9 @@ class StepFrameHandler:
     def _on_ask_job(self, session: Session, request: AskJob) -> None:
         self._records.add_leases(session, session.take_report())
         answer = self._records.answer(session, request)
+        if self.broker.takes_whole_steps:  # it has helped in an earlier run at this address
+            answer.bulletin.refused = "the run takes whole steps, and this worker has shared them so far: join again"
+        answer.bulletin.waits |= not (self.broker.is_on or answer.bulletin.refused)
         if answer.bulletin.waits or answer.bulletin.refused:
             self._send(session, answer, None)
             return
@@ -282,9 +286,6 @@ class StepFrameHandler:
     def _answer_if_due(self, session: Session, asking: HeldJobRequest) -> None:
         broker, worker = self.broker, session.worker
         request, answer, until = asking
-        if not broker.is_on or worker not in broker.helpers:
-            self._release(session, answer)
-            return
         try:
             if parts := broker.parts_of(worker, request):
                 main = self._sessions.get(MAIN, session)
@@ -304,14 +305,6 @@ class StepFrameHandler:
         if answer.job is not None or answer.is_over or self._now() >= until:
             has_old_copy = session.keeps_copy and self._now() > session.outlined_at + OLD_COPY
             self._answer(session, answer, answer.job is not None or answer.is_over or has_old_copy)
-
-    def _release(self, session: Session, answer: Assignment) -> None:
-        """Let a helper join the method's server anew."""
-        self._moves.flush(session.worker)
-        version = self._moves.followers[session.worker].version
-        self.broker.remove(session.worker, stays=True)
-        self._method.leave(session, False)
-        self._send(session, answer, self._method.join(session, version))
 
     def _answer(self, session: Session, answer: Assignment, needs_model: bool) -> None:
         """Answer an `AskJob`. If the helper ``needs_model``, the moves that it lacks follow, or else the model does."""

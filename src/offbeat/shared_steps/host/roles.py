@@ -1,6 +1,6 @@
 """`JobBroker`: the host's part in shared steps. It knows each worker's `Role`, and passes jobs and gradients on.
 
-The main worker says whether steps are shared, and makes all plans: see `shared_steps`. The host guarantees it one answer
+The way of a run is fixed when its main worker first offers its steps. That worker makes all plans: see `shared_steps`. The host guarantees it one answer
 to each job: the helper's `JobDone`, or a `JobDropped`, or a `HelperLeft`. No job is in the run's accounts, since the
 lease of its step stays with the main worker.
 """
@@ -8,32 +8,34 @@ lease of its step stays with the main worker.
 import math
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
-from statistics import median_low
 
 from msgspec.structs import replace
 from torch import Tensor
 
 from ...runtime.protocol.accounts.jobs import HelperJob, Role
 from ...runtime.protocol.accounts.minibatches import PassKey
-from ...runtime.protocol.accounts.note_table import FORCED_SHARING, SHARING
+from ...runtime.protocol.accounts.note_table import FORCED_SHARING, HAS_SHARED, SHARING
 from ...runtime.protocol.accounts.note_values import Unshared
 from ...runtime.protocol.accounts.requests import AskJob, DeclareSharing
 from ...runtime.protocol.hosting.records import Records
 from ...runtime.protocol.hosting.sessions import Session
 from ...runtime.protocol.wire import frames as f
 from ...runtime.protocol.wire.events import Effect, Transmit
-from ..choice import whole_steps
 from ..plan import MAIN
 from ..times import Transit, TransitMeter
 from .relay import MoveRelay
 
-AWAY, FORCED_AWAY = 600.0, 86400.0
-"""Seconds for which helpers wait for a main worker that is away, before they take whole steps: in the automatic mode,
-and if the user has asked for shared steps or a helper has other data."""
+AWAY, AWAY_UNLAUNCHED = 86400.0, 600.0
+"""Seconds for which helpers wait for a main worker that is away, before the run ends: with a launcher, which restarts that
+worker, and without one."""
 NOTICEABLE = 5.0
 """Seconds after which the terminal says that they wait."""
 UNASKED = 20.0
 """Seconds for which a helper gets early jobs without asking. Then it asks once, to get the run's news and its outline."""
+WHOLE = "the workers take whole steps (local SGD), since {}"
+STAYS_SHARED = (
+    "--share-steps never has no effect, since the run has begun with shared steps. For whole steps, start a new run"
+)
 
 
 @dataclass
@@ -77,9 +79,7 @@ class JobBroker:
         self._leases = records.leases
         self._notes = records.dispatcher.notes
         self._is_led = False  # whether the main worker has said since it joined that it shares its steps
-        self._may_return = False  # see `DeclareSharing`
         self._away_since = math.inf  # of the main worker
-        self._is_suspended = False  # because that has lasted too long
         self._serial = 0  # of the last job
         self._summed: PassKey | None = None  # the last pass after which the main worker has asked for a sum
 
@@ -87,8 +87,11 @@ class JobBroker:
 
     @property
     def is_on(self) -> bool:
-        micro_batches = self._notes.value(SHARING)
-        return self._is_exact or (isinstance(micro_batches, int) and not self._is_suspended)
+        return self._is_exact or isinstance(self._notes.value(SHARING), int)
+
+    @property
+    def takes_whole_steps(self) -> bool:
+        return self._notes.value(SHARING) is Unshared.WHOLE
 
     @property
     def _is_exact(self) -> bool:
@@ -105,16 +108,42 @@ class JobBroker:
             return Role.STEPS
         return Role.LEADS if worker == MAIN else Role.CALLED
 
-    def lead(self, request: DeclareSharing, is_automatic: bool) -> None:
-        """Follow the main worker's choice."""
-        self._notes.set(FORCED_SHARING, request.is_forced)
-        if not (request.is_forced or is_automatic):
+    def keep_way(self) -> None:
+        """Note the way of a stored run whose accounts have just been loaded, so that it holds in later launches too. One that
+        has taken no step, or has only had one worker, may still take either."""
+        steps = self._records.steps
+        if self._notes.value(HAS_SHARED) is not None or not any(steps.values()):
             return
-        self._is_led, self._may_return = bool(request.micro_batches), request.may_return
-        self._is_suspended = False
-        if request.micro_batches or self._notes.value(SHARING) is not Unshared.WHOLE:
-            self._records.announce_choice(request.text)
-        self._notes.set(SHARING, request.micro_batches or Unshared.WHOLE)
+        if (sharing := self._notes.value(SHARING)) is not None:
+            self._notes.set(HAS_SHARED, sharing is not Unshared.WHOLE)
+        elif self._records.dispatcher.line.number:
+            self._notes.set(HAS_SHARED, True)
+        elif any(count for worker, count in steps.items() if worker != MAIN):
+            self._notes.set(HAS_SHARED, False)
+
+    def choose_way(self, request: DeclareSharing, is_automatic: bool) -> None:
+        """Fix the way of the run, unless it has one. Refuse the run if it is to share steps that cannot be shared."""
+        notes, wish = self._notes, request.wish
+        is_wanted = wish == "always" or (is_automatic and wish == "auto")
+        way = notes.value(HAS_SHARED) if notes.value(SHARING) is None else not self.takes_whole_steps
+        notes.set(FORCED_SHARING, wish == "always")
+        if self._is_exact and way is False:
+            self._records.dispatcher.refuse_run(
+                MAIN,
+                "--exact needs shared steps, but its run has begun with whole ones. Leave out --exact, or start a new run",
+            )
+        elif not (is_wanted if way is None else way):
+            if not self.takes_whole_steps and (is_wanted or is_automatic):
+                cause = "the run has begun with them" if is_wanted else "--share-steps never says so"
+                self._records.announce_choice(WHOLE.format(cause))
+            notes.set(SHARING, Unshared.WHOLE)
+        elif request.obstacle:
+            self._records.dispatcher.refuse_run(MAIN, request.obstacle)
+        elif request.micro_batches:
+            if wish == "never":
+                self._records.announce_once(STAYS_SHARED)
+            self._is_led = True
+            notes.set(SHARING, request.micro_batches)
 
     def parts_of(self, worker: int, request: AskJob) -> int:
         """How many of a helper's micro-batches make one of the main worker's. With 0 it stands by, and the terminals
@@ -134,7 +163,7 @@ class JobBroker:
             flag = "--exact" if self._is_exact else "--share-steps always"
             raise ValueError(f"{cause}: {cure}, or leave out {flag}")
         self._records.announce_once(
-            f"{cause}, so it stands by. To use it, {cure}, or launch with --share-steps never for whole steps"
+            f"{cause}, so it stands by. To use it, {cure}, or launch a new run with --share-steps never for whole steps"
         )
         if self.helpers[worker].is_introduced:
             self.helpers[worker] = HostedHelper()
@@ -142,46 +171,36 @@ class JobBroker:
         return 0
 
     def watch_main(self, now: float) -> None:
-        """Let the helpers take whole steps if the main worker has been away for too long."""
+        """Say that the helpers wait for a main worker that is away, and end the run if that lasts too long."""
         lifecycle = self._records.lifecycle
         is_away = MAIN not in self._sessions and MAIN not in lifecycle.finished
         if lifecycle.is_stopping or not (is_away and self.helpers and self.is_on):
             self._away_since = math.inf
             return
         self._away_since = min(self._away_since, now)
-        has_other_data = any(stay.has_other_data for stay in self._leases.roster.present.values())
-        patience = FORCED_AWAY if self._is_forced or has_other_data else AWAY
-        if not lifecycle.config.has_launcher:
-            patience = lifecycle.patience
-        name = self._records.dispatcher.name_of(MAIN)
-        if now >= self._away_since + patience and not self._is_exact:
-            self._is_suspended = True
-            self._records.announce_choice(whole_steps(f"{name} has been away for {patience:g} s"))
+        patience = AWAY if lifecycle.config.has_launcher else AWAY_UNLAUNCHED
+        dispatcher = self._records.dispatcher
+        if now >= self._away_since + patience:
+            cause = f"it has been away for {patience:g} s, and only it has the optimizer of the shared steps"
+            dispatcher.refuse_run(MAIN, f"{cause}. Resume the run when that worker can join")
         elif now >= self._away_since + NOTICEABLE:
-            then = "" if self._is_exact else f". After {patience:g} s they take whole steps until it is back"
             self._records.announce_once(
-                f"the other workers wait for {name}, which has the optimizer of the shared steps{then}"
+                f"the other workers wait for {dispatcher.name_of(MAIN)}, which has the optimizer of the shared steps. "
+                f"They give up after {patience:g} s"
             )
 
-    def remove(self, worker: int, stays: bool) -> None:
-        """Forget a worker that has left, or that ``stays`` to take whole steps."""
+    def remove(self, worker: int) -> None:
+        """Forget a worker that has left."""
         if worker == MAIN:
-            self._is_led = self._may_return = False
+            self._is_led = False
             self._summed = None
             self.helpers.update({other: HostedHelper() for other in self.helpers})
             self.moves.abort()
             return
         self.moves.followers.pop(worker, None)
         helper = self.helpers.pop(worker, None)
-        is_known = helper is not None and helper.is_introduced
-        if is_known or (self._may_return and not stays):
-            self._tell_main(f.HelperLeft(worker, stays))
-
-    def note_round(self, worker: int, report: f.Progress, transit: Transit, latency: float) -> None:
-        """Tell the main worker the times of a round of whole steps, if it may return to shared ones."""
-        seconds = [each for each in report.compute if 0 < each < 1e9]
-        if self._may_return and seconds:
-            self._tell_main(f.WholeSteps(worker, median_low(seconds), transit, min(latency, 1e9)))
+        if helper is not None and helper.is_introduced:
+            self._tell_main(f.HelperLeft(worker))
 
     # jobs
 

@@ -1,20 +1,18 @@
-"""`SharedSteps`: gives a script the loop of its role, and tells the host whether steps are shared."""
+"""`SharedSteps`: gives a script the loop of its role, and offers its steps to the host."""
 
 from collections.abc import Iterator
-from functools import cached_property
 from typing import Any
 
-from torch import nn
-
+from ...errors import RunRefused
 from ...kernels import background
-from ...runtime.protocol.accounts.note_table import SENDS_DATA, TAKES_TURNS, WISHES
+from ...runtime.protocol.accounts.note_table import HAS_SHARED, SENDS_DATA, WISHES
 from ...runtime.protocol.accounts.note_values import SharingWishes
-from ...runtime.protocol.accounts.requests import AskEpoch, DeclareSharing
+from ...runtime.protocol.accounts.requests import Announce, AskEpoch, DeclareSharing
 from ...runtime.rendezvous import Rendezvous
 from ...runtime.worker.clocked import ClockedWorker
 from ...runtime.worker.driver import Driver
 from ...runtime.worker.lease_book import Stage
-from ..choice import Wish, whole_steps
+from ..choice import Wish
 from ..lag import lag_wish
 from ..plan import MAIN
 from ..worker.participant import SharingParticipant
@@ -35,11 +33,16 @@ UNFINISHED = (
     "workers: call step() after that loop, and leave it without break"
 )
 NO_EFFECT = (
-    "--share-steps always has no effect. It needs the automatic mode or added-moves, and a Trainer that accumulates "
-    "gradients, or a loop of your own that calls replica.share_steps(): see docs/guide/shared-steps.md"
+    "--share-steps always has no effect. It needs the automatic mode or added-moves, and in a loop of your own "
+    "replica.share_steps() and shard(..., accumulate=): see docs/guide/shared-steps.md"
 )
 NOT_EXACT = (
     "--exact needs shared steps, but {}. Leave out --exact, or see docs/guide/shared-steps.md for what to change"
+)
+FOR_WHOLE = "Launch a new run with --share-steps never for whole steps (local SGD), or name a --method"
+NO_LONGER = (
+    "its run has begun with shared steps, and its script no longer calls replica.share_steps(). Call that again, or start "
+    "a new run"
 )
 
 
@@ -48,14 +51,12 @@ class SharedSteps:
 
     The script's thread calls `begin_pass` before a pass for training. For each step it then chooses a loop: `job` while the
     worker `is_to_help`, and else `own_step`. `run` gives the script that step, and `takes_step` and `after_step` are called
-    around its optimizer. The role can change between any two steps.
+    around its optimizer. The host fixes the way of the run when the main worker first offers its steps.
     """
 
     def __init__(self, worker: Driver, script: Script, wishes: Rendezvous) -> None:
         self.is_enabled = False
         """Whether the script expects `MicroBatches`."""
-        self.batch = 0
-        """The examples in a step of the last pass for training, if that has one minibatch; else 0."""
         self.model = script.model
         self.settings = LoopSettings()
         self.state = StateWatch(script.model)
@@ -70,14 +71,15 @@ class SharedSteps:
         self._wish: Wish = "always" if self._is_exact else lasting.share_steps or "auto"
         self._ahead: Wish | None = "never" if self._is_exact else lasting.ahead
         self._local_data = wishes.local_data
-        self._obstacle = "--share-steps never says so" if self._wish == "never" and self._is_main else ""
+        self._obstacle = ""  # why this worker cannot share its steps, and what to change
         self._micro_batches = 0  # in a step of the last pass
         self._offered = 0  # `AskJob.micro_batches` in that pass
-        self._declared: tuple[int, bool] | None = None  # the worker's `joins`, and whether it has then asked to share
+        self._declared: int | None = None  # the worker's `joins` when it has last offered its steps
         self._leader: LeaderLoop | None = None
         self._helper: HelperLoop | None = None
         self._part: StepPart | None = None  # of the present step
-        self._has_told_batch = False
+        is_resumed = self._is_main and self._participant is not None and worker.terms.step > 0
+        self._has_shared = is_resumed and script.notes.read(HAS_SHARED) is True
         if self._is_exact and self._participant is None:
             raise ValueError(NOT_EXACT.format("the run has a method without them"))
 
@@ -101,18 +103,21 @@ class SharedSteps:
         self.is_enabled = True
         self.settings.scaler = scaler if scaler is not None and scaler.is_enabled() else None
 
-    def rule_out(self, obstacle: str) -> None:
-        """Let all workers take whole steps. The ``obstacle`` follows the word "since" on the terminal."""
+    def rule_out(self, obstacle: str, cure: str = FOR_WHOLE) -> None:
+        """Say that this worker cannot share its steps. The ``obstacle`` follows the word "since" on the terminal.
+
+        In a run that is to share them, a helper then stands by, and the main worker raises `RunRefused`.
+        """
         if not self._obstacle:
-            self._obstacle = obstacle
-            if not self._is_step_shared:  # else its jobs are to be completed first
-                self._declare()
+            if self._is_exact:
+                self._obstacle = NOT_EXACT.format(obstacle)
+            else:
+                self._obstacle = f"it cannot share its steps, since {obstacle}. {cure}"
+            self._declare()
 
     def spare_last(self) -> None:
-        """See `Harness.spare_last`. With helpers that work ahead, a step of one micro-batch can then be shared too."""
+        """See `Harness.spare_last`."""
         self.settings.keeps_last = False
-        if self._is_main and self._participant is not None and self._lag_wish() != "never":
-            self._script.notes.write(TAKES_TURNS, True)
 
     def _lag_wish(self) -> Wish:
         assert self._participant is not None
@@ -142,35 +147,27 @@ class SharedSteps:
 
     # passes
 
-    def may_share(self, micro_batches: int) -> bool:
-        """Whether steps with this many ``micro_batches`` may be shared. All workers give the same answer."""
-        return self.is_enabled and self._participant is not None and self._are_enough(micro_batches)
-
-    def _are_enough(self, micro_batches: int) -> bool:
-        return micro_batches > 1 or (micro_batches == 1 and self._takes_turns)
-
-    @cached_property
-    def _takes_turns(self) -> bool:
-        """The main worker has decided that before any pass begins."""
-        may_take_turns = self._participant is not None and not self.settings.keeps_last
-        return may_take_turns and self._script.notes.read(TAKES_TURNS) is True
+    @property
+    def may_share(self) -> bool:
+        """Whether the run may be one that shares its steps. All workers give the same answer."""
+        return self.is_enabled and self._participant is not None
 
     def begin_pass(self, micro_batches: int) -> None:
         """Begin a pass for training, whose steps have ``micro_batches`` parts."""
         participant = self._participant
-        if participant is None and not self._obstacle and (micro_batches > 1 or not self.settings.keeps_last):
+        if participant is None and not self._obstacle and self._wish != "never":
             self._worker.note_shareable()
         if participant is not None and self._is_main and not self._micro_batches:
             self._agree_on_data()
         if micro_batches != self._micro_batches:
             self._micro_batches = micro_batches
             self._declare()
-        if participant is not None and self._is_shareable:
+        if participant is not None and not self._is_main:
+            self._script.request(AskEpoch())  # brings this worker's role
+        if participant is not None and (self._worker.owns_run or self.is_to_help):
             background.stop_warming()  # that memory is for whole steps
             with self._worker.waiting():  # else the first job would count the compiler's time
                 participant.packers.moves.kernels(participant.devices[0])
-        if participant is not None and not self._is_main and self._are_enough(micro_batches):
-            self._script.request(AskEpoch())  # waits for the main worker's choice, and brings this one's role
         self._offered = 0 if self._obstacle else micro_batches
 
     def _agree_on_data(self) -> None:
@@ -180,36 +177,23 @@ class SharedSteps:
             notes.write(SENDS_DATA, False)
         self._local_data = not notes.agree(SENDS_DATA, self._worker.terms.step == 0)
 
-    @property
-    def _is_shareable(self) -> bool:
-        return self._are_enough(self._micro_batches) and not self._obstacle
-
-    @property
-    def _wants_to_share(self) -> bool:
-        return self._is_shareable and self._leader is not None and self._leader.dealer.review.judge.shares
-
-    def _declare(self, text: str = "") -> None:
-        """At the main worker, tell the host whether steps are shared."""
+    def _declare(self) -> None:
+        """At the main worker, offer the steps to the host. Raises `RunRefused` if that needs them, and there is an obstacle."""
         worker, participant = self._worker, self._participant
-        has_news = self._are_enough(self._micro_batches) or self._declared is not None
-        if participant is None or worker.left or not (self._is_main and has_news):
+        if participant is None or worker.left or not self._is_main:
             return
-        is_forced = self._wish == "always"
-        if self._leader is None and not self._obstacle:
+        try:
+            self._script.request(DeclareSharing(self._micro_batches, self._wish, self._obstacle))
+        except RunRefused as refusal:
+            worker.refusal = str(refusal)
+            raise
+        if self._leader is None and worker.owns_run:
             parts = participant, self._script, self.settings, self.state
-            self._leader = LeaderLoop(*parts, is_forced, self._lag_wish(), may_send=not self._local_data)
-        shares = self._wants_to_share
-        if not shares and participant.leading is not None:
-            self._script.change_engine(participant.resign)
-        if not (self._is_shareable or self._is_exact):
-            text = whole_steps(self._obstacle or "a step now has only one micro-batch")
-        may_return = self._is_shareable and not shares
-        self._script.request(DeclareSharing(self._micro_batches if shares else 0, is_forced, text, may_return))
-        has_rejoined = self._declared is not None and self._declared[0] != worker.joins
-        if self._leader is not None and has_rejoined:
+            self._leader = LeaderLoop(*parts, self._wish != "auto", self._lag_wish(), may_send=not self._local_data)
+        if self._leader is not None and self._declared != worker.joins:
             for helper in list(self._leader.dealer.measures.helpers):  # a new connection knows none
                 self._leader.dealer.leave(helper)
-        self._declared = worker.joins, shares
+        self._declared = worker.joins
 
     # the three loops
 
@@ -228,19 +212,16 @@ class SharedSteps:
     def own_step(self, own: OwnStep) -> StepLoop:
         """The loop for a step that this worker has leased. It leads that step, or takes it whole."""
         worker, leader = self._worker, self._leader
-        if self._helper is not None:
-            self._helper.pause()
         self._script.begin_step(worker.owns_run, None if leader is None else leader.dealer.auditor.sound_steps())
         if leader is None or worker.left:
             return whole_step(own.micro_batches)
-        if self._declared != (worker.joins, self._wants_to_share):
+        if self._declared != worker.joins:
             self._declare()
-        if self._is_shareable and (verdict := leader.verdict()) is not None:
-            self._declare(verdict.text)
+        if text := leader.notice():
+            self._script.request(Announce(text))
         ticket = worker.book.last_begun  # None if the worker has had to join again meanwhile
         if worker.owns_run and ticket is not None:
             return leader.step(own, ticket.lease)
-        leader.note_whole_step(own)
         return whole_step(own.micro_batches)
 
     def run(self, loop: StepLoop) -> Iterator[MicroBatches[Any]]:
@@ -295,12 +276,14 @@ class SharedSteps:
             self.rule_out("the script does not loop over the micro-batches that it is given")
         if not self._is_main:
             return
-        if self._is_exact and not (self._is_shareable and part is not None):
-            cause = (
-                "the script accumulates no gradients" if self.is_enabled else "the script does not call share_steps()"
-            )
-            raise RuntimeError(NOT_EXACT.format(self._obstacle or cause))
-        if self._wish == "always" and self._leader is None and not self._obstacle:
+        if self._is_exact and part is None:
+            cause = "the script does not call share_steps()"
+            if self.is_enabled:
+                cause = "the script takes a step outside of a loop over shard(..., accumulate=)"
+            raise RuntimeError(NOT_EXACT.format(cause))
+        if self._has_shared and not self.is_enabled:
+            self._script.refuse(NO_LONGER)
+        if self._wish == "always" and self._declared is None and not self._obstacle:
             self._script.warn("share steps", NO_EFFECT)
 
     def after_step(self) -> None:
@@ -315,11 +298,5 @@ class SharedSteps:
         """Of the present step, for the trace."""
         if self._leader is not None and self._is_step_shared:
             return self._leader.dealer.figures()
-        if self._micro_batches > 1:
-            return {"micro_batches": float(self._micro_batches)}
-        is_new = self._participant is not None and not self._has_told_batch
-        self._has_told_batch = True
-        if not (is_new and self.batch > 1):
-            return {}
-        has_batch_norm = any(isinstance(each, nn.modules.batchnorm._BatchNorm) for each in self._script.model.modules())
-        return {} if has_batch_norm else {"batch": float(self.batch)}  # from which the host advises to split it
+        is_offered = self._micro_batches > 1 or (self._micro_batches > 0 and self._participant is not None)
+        return {"micro_batches": float(self._micro_batches)} if is_offered else {}

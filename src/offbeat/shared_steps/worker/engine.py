@@ -12,7 +12,6 @@ from ...runtime.protocol.accounts.requests import Grant, HostRequest, Response
 from ...runtime.protocol.wire.frames import Progress
 from ...runtime.worker.clocked import Engine
 from ...runtime.worker.driver import Conduct
-from ...runtime.worker.exchange import own_copy
 from ...runtime.worker.host_link import HostLink
 from ...runtime.worker.lease_book import LeaseBook
 from ..codings import PackerPair
@@ -88,8 +87,3 @@ class MirrorEngine(Engine):
         self.is_closed = True
         self._host.pieces = None
         self._coder.close()
-
-    def last_model(self) -> Tensor:
-        """The mirror [d] in main memory, for a worker that gives this engine up."""
-        self.held()
-        return own_copy(self.mirror.vector())

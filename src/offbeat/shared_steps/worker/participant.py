@@ -1,4 +1,4 @@
-"""`SharingParticipant`: gives a worker the engine of its role in shared steps, and takes it away again."""
+"""`SharingParticipant`: gives a worker the engine of its role in shared steps."""
 
 import weakref
 from collections.abc import Callable
@@ -91,7 +91,7 @@ class SharingParticipant:
         def ask() -> None:
             worker.use_early_reply()
             held = worker.held()
-            if held is None or not worker.ask_now(Lead(True, held[0])).has_model:
+            if held is None or not worker.ask_now(Lead(held[0])).has_model:
                 worker.run_loop(loop(worker.method, worker.node))
                 return
             reply = worker.remote.receive_model()(held[1])
@@ -105,18 +105,6 @@ class SharingParticipant:
         worker.after_reply(ask)
         pages.trim()
 
-    def resign(self) -> None:
-        """Give up the engine `LeaderEngine`. What its moves have dropped goes into the next round."""
-        worker = self.worker
-
-        def ask() -> None:
-            engine = self.leading
-            if engine is not None and worker.ask_now(Lead(False, engine.version)).has_model:
-                worker.attach(worker.remote.receive_model()(engine.last_model()), keeps_progress=True)
-
-        worker.master()
-        worker.after_reply(ask)
-
     def await_news(self, until: float) -> None:
         """Wait until there is news about a helper, or for the time ``until``."""
         host = self.worker.host
@@ -125,7 +113,7 @@ class SharingParticipant:
     # a helper
 
     def ask_job(self, opening: Opening, micro_batches: int) -> HelperJob | None:
-        """Wait for a job in a pass. None: the pass is over, or the worker's role has changed, and it has the run's model.
+        """Wait for a job in a pass. None: the pass is over, and the worker has the run's model.
 
         Raises ``ValueError`` if the host refuses this worker, and `LinkLost` if that is asked to stop.
         """
@@ -192,18 +180,15 @@ class SharingParticipant:
         return engine
 
     def _follow(self, engine: HelperEngine, answer: Assignment) -> None:
-        """Take the model that comes with an ``answer``. A helper that is released takes whole steps from there."""
+        """Take the model that comes with an ``answer``."""
         worker = self.worker
-        if answer.has_model and worker.role is not Role.HELPS:
-            worker.attach(worker.remote.receive_model()(engine.last_model()), keeps_progress=False)
-        else:
-            if answer.has_model:
-                began, completed = worker.now(), worker.remote.receive_model()
-                engine.load(lambda x: worker.model_in(completed(x)))
-                engine.downloaded += worker.now() - began
-            elif answer.job is None:
-                engine.held()
-            worker.move_to(engine.mirror.vector())
+        if answer.has_model:
+            began, completed = worker.now(), worker.remote.receive_model()
+            engine.load(lambda x: worker.model_in(completed(x)))
+            engine.downloaded += worker.now() - began
+        elif answer.job is None:
+            engine.held()
+        worker.move_to(engine.mirror.vector())
         worker.begin_gradient()
 
     def end_job(self, engine: HelperEngine, done: f.JobDone) -> None:

@@ -16,7 +16,7 @@ STORED = {
     "forced sharing of steps": ["true", "false"],
     "wishes for shared steps": ['{"share_steps": "always", "ahead": null}'],
     "findings of shared steps": ['{"of_script": "", "barred": {"1": "it differs"}, "doubted": [2], "sound_steps": 7}'],
-    "workers may take turns": ["true"],
+    "the run has shared its steps": ["true", "false"],
     "steps of the run": ["60"],
     "epochs of the run": ["[0, 3]"],
     "epoch of worker 0": ["0"],
@@ -79,7 +79,6 @@ def test_a_new_launch_may_have_other_settings_and_keeps_the_progress():
     assert dropped == {
         "sharing of steps",
         "forced sharing of steps",
-        "workers may take turns",
         "steps of the run",
         "epochs of the run",
         "settings at the start",

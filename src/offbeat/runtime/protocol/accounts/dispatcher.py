@@ -15,7 +15,7 @@ from .jobs import Role
 from .leases import Leases
 from .main_passes import MainPasses
 from .minibatches import MAIN, Opening, PassKey
-from .note_table import LACKING, TABLE
+from .note_table import LACKING, SHARING, TABLE
 from .notes import Notes
 from .origins import SEEDED, Origins
 from .pass_table import KEPT
@@ -127,7 +127,9 @@ class Dispatcher:
         if isinstance(request, r.AskMainPass) or (isinstance(request, r.AskOrigin) and request.offer):
             key = PassKey(request.series, request.number)
             is_known = key in self.main_passes if isinstance(request, r.AskMainPass) else self.origins.of(key)
-            stay.is_ahead = not is_known and self._awaits_main(worker, key)
+            # until the way of the run is known, a step of this worker might be a whole one in a run that shares them
+            is_open = isinstance(request, r.AskMainPass) and worker != MAIN and self.notes.value(SHARING) is None
+            stay.is_ahead = not is_known and (is_open or self._is_to_help(worker)) and self._awaits_main(key)
             return stay.is_ahead
         if opening is None:
             return False
@@ -137,15 +139,15 @@ class Dispatcher:
     def _is_to_help(self, worker: int) -> bool:
         return self.role_of(worker) in (Role.HELPS, Role.CALLED)
 
-    def _awaits_main(self, worker: int, key: PassKey) -> bool:
-        """Whether a worker is to help in a pass to which the main worker has yet to come."""
+    def _awaits_main(self, key: PassKey) -> bool:
+        """Whether the main worker has yet to come to a pass."""
         leases = self.leases
         main = leases.roster[MAIN]
         has_come = (
             main.has_finished or main.may_return or leases.roster.stay(MAIN).reached.get(key.series, -1) >= key.number
         )
         is_open = not (leases.passes.is_over(key) or leases.is_closed)
-        return self._is_to_help(worker) and key.has_positions and is_open and not has_come
+        return key.has_positions and is_open and not has_come
 
     def _done(self, series: int) -> r.DoneSoFar:
         done = self.leases.done(series)
@@ -246,7 +248,7 @@ class Dispatcher:
                 return r.Assignment()
             case r.AskMove() | r.Lead():
                 return r.Assignment()
-            case r.CheckIn() | r.AskStandby() | r.DeclareSharing() | r.RefuseRun():
+            case r.CheckIn() | r.AskStandby() | r.DeclareSharing() | r.Announce() | r.RefuseRun():
                 pass
             case _:
                 assert_never(request)

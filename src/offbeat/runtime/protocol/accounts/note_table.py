@@ -15,12 +15,12 @@ SHARING: Note[int | v.Unshared] = Note(
     "sharing of steps", int | v.Unshared, Writer.HOST, Lifetime.LAUNCH, Spelling.PLAIN
 )
 """The micro-batches in a step that the workers share."""
+HAS_SHARED = Note("the run has shared its steps", bool, Writer.HOST, Lifetime.FOLDER)
+"""The way in which several workers have begun the run, once that is resumed. False: with whole steps."""
 FORCED_SHARING = Note("forced sharing of steps", bool, Writer.HOST, Lifetime.LAUNCH)
 """Whether the user has asked for that, by ``--share-steps always``."""
 WISHES = Note("wishes for shared steps", v.SharingWishes, Writer.MAIN, Lifetime.FOLDER)
 FINDINGS = Note("findings of shared steps", v.Findings, Writer.MAIN, Lifetime.FOLDER)
-TAKES_TURNS = Note("workers may take turns", bool, Writer.MAIN, Lifetime.LAUNCH)
-"""Whether even steps of one micro-batch are shared, by helpers that work ahead."""
 MAX_STEPS = Note("steps of the run", int, Writer.MAIN, Lifetime.LAUNCH)
 """The step at which the main worker's script ends the training."""
 EPOCH_RANGE = Note("epochs of the run", v.EpochRange, Writer.MAIN, Lifetime.LAUNCH)

@@ -6,7 +6,7 @@ from typing import Any, Literal, NamedTuple, NotRequired, TypedDict
 
 
 class Unshared(StrEnum):
-    WHOLE = "whole"  # the run has given up sharing its steps
+    WHOLE = "whole"  # the run takes whole steps
 
 
 @dataclass(frozen=True)

@@ -189,16 +189,20 @@ class CompareData(PassRequest[Noted]):
 
 
 class DeclareSharing(HostRequest[Noted]):
-    """Says whether the main worker shares its steps. The `Bulletin.role` of the answer says whether it may."""
+    """Offers the main worker's steps for sharing. The `Bulletin.role` of the answer says which way the run takes."""
 
     micro_batches: Count
-    """In a step; 0: all workers are to take whole steps."""
-    is_forced: bool = False
-    """Whether the user has asked for shared steps."""
-    text: Short = ""
-    """The reason, for the terminals."""
-    may_return: bool = False
-    """Whether whole steps are its own choice, so that it wants `WholeSteps` frames to review that."""
+    """In a step; 0: it has begun no pass."""
+    wish: Literal["auto", "always", "never"] = "auto"
+    """The user's."""
+    obstacle: Short = ""
+    """Why its script cannot share its steps, and what to change. It refuses a run that is to share them."""
+
+
+class Announce(HostRequest[Noted]):
+    """Shows a notice of the main worker about its shared steps on the terminals."""
+
+    text: Short
 
 
 class MainPass(Response):
@@ -212,15 +216,14 @@ class MainPass(Response):
 
 
 class AskMainPass(HostRequest[MainPass]):
-    """Requests the main worker's form of a pass. A worker that is to help waits until that one has come there."""
+    """Requests the main worker's form of a pass. A worker that may have to help waits until that one has come there."""
 
     series: int
     number: Count
 
 
 class Assignment(Response):
-    """What a helper does next. Without a job or an end, it asks again, unless its role has changed. With a job or an
-    end, the moves that it lacks follow."""
+    """What a helper does next. Without a job or an end, it asks again. With either, the moves that it lacks follow."""
 
     job: HelperJob | None = None
     is_over: bool = False
@@ -250,10 +253,8 @@ class AskMove(HostRequest[Assignment]):
 
 
 class Lead(HostRequest[Assignment]):
-    """Requests that the main worker own the run's model from now on, or without ``leads`` that it join the method's
-    server again. If that is granted, a `Reply` follows."""
+    """Requests that the main worker own the run's model from now on. If that is granted, a `Reply` follows."""
 
-    leads: bool
     version: Count | None = None
     """Of the server's model that it holds."""
 
@@ -431,7 +432,7 @@ class AskTally(HostRequest[OwnTally]):
 AnyRequest = (
     CheckIn | LeaseRequest | AskPlace | EndPass | SkipFirst | KeepLast | CompareData | AskEpoch | StopRun | AskDone
     | ContinueFrom | ReadNote | WriteNote | ShareRates | AddPart | AskTally | AskStandby | Tell | DeclareSharing | AskJob
-    | StayNear | Lead | AskMove | AskOrigin | AskCheckpoint | AskMainPass | RefuseRun | PassBarrier
+    | Announce | StayNear | Lead | AskMove | AskOrigin | AskCheckpoint | AskMainPass | RefuseRun | PassBarrier
 )  # fmt: skip
 RequestAtEnd = ReadNote | WriteNote | Tell | AddPart
 """What a worker may ask after it has left."""

@@ -29,7 +29,7 @@ from ....shared_steps.audits import AuditResult
 from ....shared_steps.claims import JobExtent
 from ....shared_steps.codecs import Bits
 from ....shared_steps.helpers import WeightRead
-from ....shared_steps.times import Seconds, Timing, Transit
+from ....shared_steps.times import Seconds, Timing
 from ....trace import Load
 from ..accounts.jobs import HelperJob, InputProblem, Packed
 from ..accounts.minibatches import Lease, Opening
@@ -876,8 +876,6 @@ class HelperLeft(Frame, tag=64):
     """Host to the main worker, at any time: a worker has left, or no longer helps. Its job will not be done."""
 
     worker: Count
-    stays: bool = False
-    """Whether it takes whole steps."""
 
 
 class Jobs(Frame, tag=65):
@@ -969,18 +967,6 @@ class GradientPiece(Frame, tag=71):
     """As in `MovePiece`."""
     worker: Count = 0
     """The helper. The host sets it."""
-
-
-class WholeSteps(Frame, tag=72):
-    """Host to the main worker, at any time after the run has chosen whole steps: the times in a worker's last round."""
-
-    worker: Count
-    seconds: Seconds
-    """Of a step."""
-    transit: Transit
-    """Of its message and of the reply before."""
-    latency: Seconds = 0.0
-    """Of both together."""
 
 
 # a guest's copy of a checkpoint
