@@ -19,9 +19,8 @@ feedback, and balances the script's micro-batches by their lengths and the PCs' 
 
 The *speed-up* is the time of the program alone on the fastest PC, divided by the run's time. Both are measured, on the same
 texts, and leave out the first eight steps. Where speeds vary, the PC alone has their mean. The speed-up does not count what
-working ahead costs in loss, which `ahead` measures. A run that changes to whole steps trains quite another model, so its
-figure stays out of the table. The *bits* are counted on the links: all that a PC sends in a timed step, on average, for
-each parameter.
+working ahead costs in loss, which `ahead` measures. The *bits* are counted on the links: all that a PC sends in a timed
+step, on average, for each parameter.
 
 A *cell* is one way in one row, and takes one to four minutes. With `--store`, each cell replaces its predecessor in
 `benchmarks/results` as soon as it ends, and records its commit. So the manual's table can be measured in parts.
@@ -119,20 +118,19 @@ class Result(NamedTuple):
     step: float  # the mean seconds of one
     bits: float  # that a PC sends in one, for each parameter
     loss: float  # on held-out texts, at the end
-    took_all: bool  # whether the first PC took every step of the run
     passes: list[list[list[float]]]  # for each PC: the begin, the end and the step of each micro-batch
     early: float = 0.0  # the share of the steps with an early gradient
     choices: tuple[str, ...] = ()  # what a run of offbeat has said of its way to train
 
     @classmethod
-    def of(cls, results: Sequence[dict[str, Any]], took_all: bool = True) -> Result:
+    def of(cls, results: Sequence[dict[str, Any]]) -> Result:
         """From what the scripts of a run have handed in."""
         first = results[0]
         ends, sent = first["ends"][WARM_UP - 1 :], first["sent"][WARM_UP - 1 :]
         passes = [[each for each in result["passes"] if each[2] > WARM_UP] for result in results]
         steps = len(ends) - 1
         bits = 8 * (sent[-1] - sent[0]) / steps / len(results) / first["parameters"]
-        return cls((ends[-1] - ends[0]) / steps, bits, first["loss"], took_all, passes)
+        return cls((ends[-1] - ends[0]) / steps, bits, first["loss"], passes)
 
     @property
     def helped(self) -> float:
@@ -166,13 +164,13 @@ class Settings:
             results, trace = machines.with_offbeat(["--trainer", *script], FLAGS[way]), machines.trace()
         early = fmean(event.extra.get("early", 0.0) > 0 for event in list(trace)[WARM_UP:])
         choices = tuple(" ".join(notice.text.split()) for notice in trace.notices if notice.what == "choice")
-        return Result.of(results, not trace.column("worker").any())._replace(early=early, choices=choices)
+        return Result.of(results)._replace(early=early, choices=choices)
 
 
 def rows_of(way: str, result: Result, group: str) -> list[Row]:
     """The figures of one cell."""
     name, row = WAYS[way], partial(Row, group=group, peer=way not in FLAGS)
-    rows = [row(f"{name}: {'a step' if result.took_all else 'a whole step'}", "s", (result.step,), less=True)]
+    rows = [row(f"{name}: a step", "s", (result.step,), less=True)]
     rows.append(row(f"{name}: held-out loss", "loss", (result.loss,), note=f"{result.loss:.4f}", less=True))
     if way != "alone":
         rows.append(row(f"{name}: sent for a parameter", "bits", (result.bits,), less=True))
@@ -249,9 +247,8 @@ def with_speed_ups(measured: Iterator[list[Row]]) -> list[Row]:
         if way == WAYS["alone"]:
             alone[group] = step.median
         elif group in alone and others:
-            figure = "speed-up" if step.what.endswith(": a step") else "throughput of whole steps"
             rows.append(
-                replace(step, what=f"{way}: {figure}", unit="x", values=(alone[group] / step.median,), less=False)
+                replace(step, what=f"{way}: speed-up", unit="x", values=(alone[group] / step.median,), less=False)
             )
         rows += [step, *others]
     return rows

@@ -4,7 +4,7 @@
 
 Each PC is a network namespace behind a link of a real rate, and is bound to one core. So the host's work takes time from
 the first PC's training. Both run an unchanged program for a Hugging Face Trainer, by `offbeat launch --invite --trainer`
-and `offbeat join --trainer`.
+and `offbeat join --trainer`. A job that does not accumulate takes whole steps, by `--share-steps never`.
 
 A run's time lasts from its first step until the first PC has the final model. Its *throughput* is its steps in a second,
 in units of one PC alone. Its *worth* is the share of its steps with which that PC reaches its loss on held-out data. For
@@ -136,7 +136,8 @@ class Contest:
 
     def with_offbeat(self, keep: Path | None = None) -> Result:
         with self._machines(2, rate_of(self.megabits), keep) as machines:
-            result = Result.of(machines.with_offbeat(["--trainer", *self._program(self.steps)]))
+            flags = () if self.accumulates else ("--share-steps", "never")
+            result = Result.of(machines.with_offbeat(["--trainer", *self._program(self.steps)], flags))
             trace = machines.trace()
             ahead = sum(event.extra.get("early", 0) > 0 for event in trace) / len(trace)
             return result._replace(reported=trace.throughput().figures()["relative_work"], ahead=ahead)

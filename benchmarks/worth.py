@@ -9,8 +9,8 @@ the job's learning rate and half of it, which later seeds try only if it has won
 and their processors cost nothing in an exchange.
 
 For a job that accumulates, the worth is cut off at 1. Beside it stands DDP with the accumulation divided among the
-workers. That takes the steps of one machine, so its speed-up is derived from its bytes. With all three values of
-`--share-steps`, the automatic choice is compared with the better forced one.
+workers. That takes the steps of one machine, so its speed-up is derived from its bytes. Several values of `--share-steps`
+compare shared steps with whole ones.
 
 A run takes a few minutes of one core. This benchmark needs the extra `trainers`, and the data of `benchmarks/support/jobs.py`.
 """
@@ -42,7 +42,7 @@ from .support import jobs
 from .support.alone import needed_alone
 from .support.divided import derived_speed_up
 from .support.jobs import CLIP, JOBS
-from .support.measure import Row, over
+from .support.measure import Row
 
 LINK = 7.0
 """The steps for which the dense model is on a link."""
@@ -199,16 +199,11 @@ def rows_of(trial: Trial, seeds: int, wishes: Sequence[str]) -> list[Row]:
     job = JOBS[trial.job]
     group = f"{job.about}, {trial.workers} workers, link {trial.link:g}"
     rows = list[Row]()
-    speed_ups = dict[str, Row]()
     for wish in wishes if job.micro_batches > 1 else ["auto"]:
         found = [trial._replace(seed=seed, share_steps=wish).figures() for seed in range(seeds)]
         worths, values = zip(*found, strict=True)
         way = "" if wish == "auto" else f"{wish} shared: "
-        speed_ups[wish] = Row(f"{way}speed-up", "x", values, group)
-        rows += [Row(f"{way}worth", "x", worths, group), speed_ups[wish]]
-    if len(speed_ups) == len(WISHES):
-        better = max(speed_ups["always"], speed_ups["never"], key=lambda row: row.median)
-        rows.append(over(speed_ups["auto"], better, "automatic / better forced", group))
+        rows += [Row(f"{way}worth", "x", worths, group), Row(f"{way}speed-up", "x", values, group)]
     if job.micro_batches > 1:
         theirs = derived_speed_up(job.micro_batches, trial.workers, trial.link)
         rows.append(Row("DDP: speed-up", "x", (theirs,), group, "derived", peer=True))

@@ -244,7 +244,7 @@ def test_the_median_texts_are_as_long_as_alpacas_with_any_seed() -> None:
     assert sum(first) / len(first) == pytest.approx(200, rel=0.02)
 
 
-def median_result(seconds, *counts, took_all=True):
+def median_result(seconds, *counts):
     """A run of 20 steps of these ``seconds``, in which each PC computes one of these ``counts`` of micro-batches."""
     ends = [100.0 * min(step, median.WARM_UP) + seconds * step for step in range(1, 21)]
     passes = [
@@ -253,10 +253,10 @@ def median_result(seconds, *counts, took_all=True):
     ]
     sent = [10**6 * min(step, median.WARM_UP) + 50 * len(counts) * step for step in range(1, 21)]
     common = {"ends": ends, "sent": sent, "parameters": 100, "loss": 3.0}
-    return median.Result.of([common | {"passes": each} for each in passes], took_all)
+    return median.Result.of([common | {"passes": each} for each in passes])
 
 
-def test_the_median_job_has_a_speed_up_only_if_the_first_pc_takes_every_step() -> None:
+def test_the_median_job_has_a_speed_up_for_each_way() -> None:
     def figures(ours):
         results = {"alone": median_result(6, 4), "default": ours, "ddp": median_result(4, 2, 2)}
         rows = median.with_speed_ups(median.rows_of(way, result, "") for way, result in results.items())
@@ -264,8 +264,6 @@ def test_the_median_job_has_a_speed_up_only_if_the_first_pc_takes_every_step() -
 
     shared = figures(median_result(3, 3, 1))
     assert [shared[what] for what in ("speed-up", "DDP: speed-up", "micro-batches at other PCs")] == [2, 1.5, 25]
-    whole = figures(median_result(3, 4, 4, took_all=False))
-    assert ("speed-up" in whole, whole["throughput of whole steps"]) == (False, 2)
 
 
 def store_cells(folder, monkeypatch, origin, names, results):
@@ -298,8 +296,6 @@ def test_cells_of_the_median_job_are_merged_and_keep_their_origins(tmp_path, mon
         "- default (two PCs whose speeds halve in spells): 40 timed steps on B.",
         "- default (two equal PCs): 40 timed steps on C.",
     ]
-    _, table = store("D", ["two"], {"default": median_result(3, 4, 4, took_all=False)})
-    assert "| two equal PCs | - | **1.50** (4.0 bits) | - | - |" in table
 
 
 def test_an_interrupted_median_benchmark_keeps_the_cells_that_have_ended(tmp_path, monkeypatch) -> None:

@@ -22,7 +22,7 @@ from tests.system.twins.pcs import pcs  # noqa: F401
 
 pytestmark = pytest.mark.usefixtures("pcs")  # each PC has its own random generators
 PROMISE = "The script trains as it would alone"
-ROWS = torch.randn(2000, 8, generator=torch.Generator().manual_seed(0))
+ROWS = torch.randn(4000, 8, generator=torch.Generator().manual_seed(0))
 
 
 class Seen(NamedTuple):

@@ -2,6 +2,7 @@
 
 from collections import Counter
 from contextlib import nullcontext, suppress
+from dataclasses import replace
 from functools import partial
 
 import pytest
@@ -59,6 +60,12 @@ class Team:
                 return replica.leave(done=False)
         replica.finish()
         return next(replica.model.parameters()).detach().float()
+
+    def relaunch(self, clock, wish="auto", **config):
+        """Stop the run, and resume it with other flags."""
+        self.run.stop()
+        self.run = clock.serve(replace(self.run.server.config, **config), resume=True, restarted=True)
+        self.wish = wish
 
     @property
     def steps(self):
@@ -363,6 +370,72 @@ def test_helpers_give_up_a_main_worker_that_stays_away(clock, monkeypatch):
         guest.result()
     assert team.has_said("They give up after 30 s")
     assert team.steps == {0: 5}
+
+
+def begin(clock, team, workers=2, **script):
+    """Let a run take its first steps, as a script with fewer epochs does."""
+    clock.map(partial(in_epochs, team, 1, **script), range(workers))
+
+
+def in_epochs(team, epochs, worker, shares=True):
+    replica = team.replica(worker)
+    if shares:
+        replica.share_steps()
+    for _ in replica.epochs(epochs):
+        for micro_batches in replica.shard(DATA, accumulate=4):
+            for x in micro_batches:
+                compute(replica, 1.0)
+                (replica.model(x).square().mean() / 4).backward()
+            replica.step()
+    replica.finish()
+
+
+@pytest.mark.parametrize(("wish", "shares"), [("never", True), ("auto", False)])
+def test_a_run_of_whole_steps_keeps_them_in_every_later_launch(clock, wish, shares):
+    team = Team(clock, wish=wish, workers=2)
+    begin(clock, team, shares=shares)
+    team.relaunch(clock)  # in which no script begins
+    for epochs, wish in (2, "auto"), (3, "always"):
+        team.relaunch(clock, wish)
+        before = team.steps[1]
+        clock.map(partial(in_epochs, team, epochs), range(2))
+        assert team.steps[1] > before
+    assert any("(local SGD), since the run has begun with them" in text for text in team.run.notices())
+    team.relaunch(clock, is_exact=True)
+    with pytest.raises(RunRefused, match="--exact needs shared steps, but its run has begun with whole ones"):
+        clock.map(partial(in_epochs, team, 4), range(2))
+
+
+def test_a_run_of_shared_steps_keeps_them_in_a_later_launch(clock):
+    team = Team(clock, workers=2)
+    begin(clock, team)
+    team.relaunch(clock, "never")
+    clock.map(partial(in_epochs, team, 2), range(2))
+    assert team.has_said("--share-steps never has no effect")
+    assert team.steps == {0: 48}
+    team.relaunch(clock)
+    with pytest.raises(RunRefused, match=r"no longer calls replica\.share_steps"):
+        clock.map(partial(in_epochs, team, 3, shares=False), range(2))
+    assert team.steps == {0: 48}
+
+
+@pytest.mark.parametrize("wish", ["auto", "never"])
+def test_a_run_that_has_had_one_worker_may_take_either_way(clock, wish):
+    team = Team(clock, workers=1)
+    begin(clock, team, workers=1)
+    team.relaunch(clock, wish, workers=2)
+    clock.map(partial(in_epochs, team, 2), range(2))
+    assert (team.steps == {0: 48}) == (wish == "auto")
+
+
+def test_a_run_that_was_refused_at_its_first_step_can_be_resumed_with_the_cure(clock):
+    team = Team(clock, workers=2)
+    for script in [clock.start(in_one_piece, team, worker) for worker in range(2)]:
+        with pytest.raises(RunRefused):
+            script.result()
+    team.relaunch(clock, "never")
+    clock.map(partial(in_one_piece, team), range(2))
+    assert sum(team.steps.values()) == 24
 
 
 def test_the_loop_of_a_helper_without_a_job_runs_once(clock):

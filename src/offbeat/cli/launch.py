@@ -79,10 +79,10 @@ class LaunchCommand(Command):
     """Train with several workers: offbeat launch [OPTIONS] SCRIPT [ARGUMENTS], or -m MODULE, or --task TASK."""
 
     DETAILS: ClassVar = (
-        "With gradient accumulation, the workers divide each step's micro-batches, and the main worker (rank 0) runs "
-        "the optimizer. These shared steps are data parallel: synchronous where that is fast, and at most one step "
-        "stale where waiting costs. On very slow links, and for most scripts without accumulation, each worker takes "
-        "whole steps of its own (local SGD).\n\n"
+        "The workers divide each step's micro-batches, and the main worker (rank 0) runs the optimizer. These shared "
+        "steps are data parallel: synchronous where that is fast, and at most one step stale where waiting costs. With "
+        "--share-steps never, and in a loop without share_steps(), each worker takes whole steps of its own (local "
+        "SGD).\n\n"
         "Try offbeat launch --workers 2 train.py. Add --invite to let other machines join, and --trainer for an "
         "unchanged program with a Hugging Face Trainer.\n\n"
         "The last two groups of flags are only for --method and --task. Name one before --help to see its own."
@@ -114,7 +114,8 @@ class LaunchCommand(Command):
     --trainer trl sft --config sft.yaml."""
     share_steps: Wish = "auto"
     """Whether the workers divide the micro-batches of each step (data parallelism), or take whole steps of their own
-    (local SGD), which gives another model. With auto, they share unless whole steps are clearly faster."""
+    (local SGD), which gives another model. With auto, they share unless you name a method, or your own loop does not
+    call share_steps(). A resumed run keeps its way."""
     ahead: Annotated[
         Wish | None,
         Parameter(show_default="auto; never with --share-steps always or --exact"),

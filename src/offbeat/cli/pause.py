@@ -32,8 +32,7 @@ class Pause(Command):
 
     DETAILS: ClassVar = (
         "If you pause a guest, the run continues without it. If you pause the first machine of a run with shared steps, "
-        "the others wait. By default they do so for ten minutes, and then take whole steps (local SGD), which changes "
-        "the result."
+        "the others wait for up to a day."
     )
 
     folder: Positional[Path]

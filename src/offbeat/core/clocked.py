@@ -167,7 +167,7 @@ class ClockedMethod(ServerMethod):
 
     @abstractmethod
     def following(self, w: Any, reply: Message) -> Any:
-        """The state of a worker that continues from the model of a `completed` first ``reply``, with its optimizer."""
+        """A state whose `held` model is that of a `completed` first ``reply``. A detached worker reads the model from it."""
 
     @abstractmethod
     def may_stand_by(self, w: Any) -> bool:

@@ -705,8 +705,7 @@ class Replica(Optimizer):
         as it would alone, and the others compute some of its gradients. Their `step` does nothing, and their optimizers
         need no memory. Micro-batches must not depend on each other.
 
-        The automatic mode takes whole steps while these are clearly faster, and says so. The same loop works then, and
-        also alone.
+        The same loop works alone, with a named method, and with ``--share-steps never``.
         """
         self._sharing.enable(scaler)
         self._checkpoints.scaler = scaler if scaler is not None and scaler.is_enabled() else None

@@ -24,7 +24,7 @@ The decisions:
     auditor.py     when a step is audited, and whose gradients count after that
     audits.py      whether a helper gets the gradients of the script alone, and if not, why
     review.py      what the main worker concludes between its steps, and what holds the run up
-    choice.py      whether sharing pays, and what limits it
+    choice.py      how much sharing gains, what limits it, and the notices about that
 
 The messages:
 

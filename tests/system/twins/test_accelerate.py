@@ -1,11 +1,13 @@
 """Twins of a script for accelerate."""
 
+from functools import partial
 from random import Random
 
 import pytest
 import torch
 from torch.utils.data import DataLoader
 
+from offbeat.errors import RunRefused
 from tests.system.twins.rows import Outcome, Row, Seat, compare, table
 
 pytest.importorskip("accelerate")
@@ -90,9 +92,48 @@ def test_a_script_is_its_twin(row, pcs, tmp_path):
     compare(row, pcs, tmp_path)
 
 
-def test_a_script_with_two_backward_passes_for_a_micro_batch_keeps_whole_steps(pcs, tmp_path):
-    pcs.train(lambda rendezvous, paced: script(Seat(rendezvous, tmp_path, paced), backwards=2))
-    assert any("take whole steps" in text and "backward once" in text for text in pcs.run.notices())
+def test_a_script_with_two_backward_passes_for_a_micro_batch_is_refused(pcs, tmp_path):
+    with pytest.raises(RunRefused, match=r"backward once .* --share-steps never"):
+        pcs.train(lambda rendezvous, paced: script(Seat(rendezvous, tmp_path, paced), backwards=2))
+    assert not any(pcs.run.machine.records.steps.values())
+
+
+def test_such_a_script_takes_whole_steps_if_it_is_asked_to(pcs, tmp_path):
+    pcs.train(lambda rendezvous, paced: script(Seat(rendezvous, tmp_path, paced), backwards=2), share_steps="never")
+    assert pcs.run.machine.records.steps[1] > 5
+
+
+def without_accumulation(rendezvous, paced, optimizers=1):
+    """As accelerate's own tutorial has it, without ``accumulate``."""
+    torch.manual_seed(0)
+    accelerator, model = Accelerator(cpu=True, rendezvous=rendezvous), paced(torch.nn.Linear(4, 1))
+    groups = [model.parameters()] if optimizers == 1 else [[model.weight], [model.bias]]
+    loader = torch.utils.data.DataLoader(torch.randn(96, 4), 4)
+    model, loader, *each = accelerator.prepare(model, loader, *(torch.optim.SGD(group, 0.1) for group in groups))
+    for _ in accelerator.epochs(1):
+        for x in loader:
+            accelerator.backward((model(x) - 1).square().mean())
+            for optimizer in each:
+                optimizer.step()
+                optimizer.zero_grad()
+    accelerator.end_training()
+    return model.weight.detach()
+
+
+def test_a_script_without_accumulation_shares_its_steps(pcs):
+    alone, main, _ = pcs.train(without_accumulation)
+    torch.testing.assert_close(main, alone)
+    assert pcs.run.machine.records.steps == {0: 24}
+
+
+def test_a_script_with_several_optimizers_is_refused(pcs):
+    with pytest.raises(RunRefused, match=r"several optimizers.* --share-steps never"):
+        pcs.train(partial(without_accumulation, optimizers=2))
+    assert not pcs.computed
+
+
+def test_several_optimizers_take_whole_steps_if_they_are_asked_to(pcs):
+    pcs.train(partial(without_accumulation, optimizers=2), share_steps="never")
     assert pcs.run.machine.records.steps[1] > 5
 
 

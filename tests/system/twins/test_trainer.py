@@ -9,6 +9,7 @@ from torch import nn
 from torch.utils.data import IterableDataset
 
 from offbeat._base.transformers_version import numbers
+from offbeat.errors import RunRefused
 from tests.system.twins.rows import Outcome, Row, compare, run_row, table
 
 transformers = pytest.importorskip("transformers")
@@ -320,7 +321,16 @@ def test_the_rest_of_a_stream_is_a_step_although_an_older_trainer_alone_drops_it
     assert any(REST in text for text in pcs.run.notices())
 
 
-def test_a_trainer_that_generates_for_several_micro_batches_keeps_whole_steps(pcs, tmp_path):
-    _, _, guest = pcs.train(lambda place, paced: trained(trainer(tmp_path, model=paced(Net()), kind=Generating), place))
-    assert any("take whole steps" in text and "Generating generates" in text for text in pcs.run.notices())
+def generating(folder, place, paced):
+    return trained(trainer(folder, model=paced(Net()), kind=Generating), place)
+
+
+def test_a_trainer_that_generates_for_several_micro_batches_is_refused(pcs, tmp_path):
+    with pytest.raises(RunRefused, match=r"Generating generates .* --share-steps never"):
+        pcs.train(partial(generating, tmp_path))
+    assert not pcs.computed
+
+
+def test_such_a_trainer_takes_whole_steps_if_it_is_asked_to(pcs, tmp_path):
+    _, _, guest = pcs.train(partial(generating, tmp_path), share_steps="never")
     assert guest.replica.state

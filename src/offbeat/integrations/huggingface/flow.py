@@ -21,7 +21,7 @@ else:
 ACTIONS = "should_save", "should_evaluate", "should_log"
 NOT_COMPUTED = (
     "the callback {} has failed with {!r} after a step that another worker has computed, whose forward pass it may need. "
-    "Let it skip such a step, or accumulate gradients and launch with --share-steps always --ahead never"
+    "Let it skip such a step, or launch with --ahead never"
 )
 Tell = Callable[[str, Any], Any]
 """Passes the event of this name to all callbacks. It gets the trainer's ``control``, and returns it."""
