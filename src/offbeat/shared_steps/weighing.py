@@ -9,7 +9,7 @@ examples, the batch cannot be cut.
 import math
 from collections.abc import Mapping, Sequence
 
-from .audits import ROUNDING, PassResult
+from .audits import PassResult
 from .cuts import Cut
 
 SUM, EXAMPLES = "sum", "examples"
@@ -18,8 +18,9 @@ GRADIENT = ""
 """Stands for the gradient among the names of records."""
 TIE = 1e-6
 """Rules whose results differ by less than this fraction count as equally good."""
-NOISIER = 10.0
-"""The factor by which rounding may change a record more than it has changed the gradient."""
+NOISIER, FINEST = 10.0, 1e-5
+"""Rounding may change a record by `NOISIER` times as much as it has changed the gradient, and by `FINEST` in any case. A
+function of a mean, such as a perplexity, is nearly a mean too, so the limit must be tight."""
 Weights = Mapping[str, Sequence[float]]
 """By rule: the weight of each part of one micro-batch."""
 
@@ -63,18 +64,19 @@ class Weighing:
         return {rule for name in self._distances for rule in self._best(name)}
 
     def add(self, distances: Mapping[str, Mapping[str, float]], limit: float) -> dict[str, float]:
-        """Add the `distances_of` an audit, in which rounding may have changed the gradient by this ``limit``. Returns by which
-        factor the best rule for each name is further from the whole than that explains. If any is, all audits are forgotten."""
-        excess = {}
-        of_records = min(limit, max(ROUNDING, NOISIER * min(distances[GRADIENT].values(), default=0.0)))
+        """Add the `distances_of` an audit, in which rounding may have changed the gradient by this ``limit``. Returns the
+        least distance of each name for which no rule remains. If there is any, all audits are forgotten."""
+        failed = {}
+        of_records = min(limit, max(FINEST, NOISIER * min(distances[GRADIENT].values(), default=0.0)))
         for name, new in distances.items():
             old, most = self._distances.get(name) or dict.fromkeys(new, 0.0), limit if name == GRADIENT else of_records
             shared = {rule: new[rule] for rule in old.keys() & new.keys() if not math.isnan(new[rule])}
             self._distances[name] = {rule: old[rule] + each for rule, each in shared.items() if each <= most}
-            excess[name] = min(shared.values(), default=math.inf) / most
-        if not all(self._distances.values()):
+            if not self._distances[name]:
+                failed[name] = min(shared.values(), default=math.inf)
+        if failed:
             self._distances.clear()
-        return excess
+        return failed
 
     def _best(self, name: str) -> list[str]:
         distances = self._distances.get(name, {})

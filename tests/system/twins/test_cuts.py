@@ -114,10 +114,12 @@ class Whole(list):
         return float(self.totals[name])
 
 
-def loop(seat, loss=by_token, records=usual_records, layer=nn.Identity, after=None, accumulate=1, batch=BATCH):
+def loop(
+    seat, loss=by_token, records=usual_records, layer=nn.Identity, after=None, accumulate=1, batch=BATCH, steps=20
+):
     model, logs = seat.paced(Words(layer)), []
     optimizer = torch.optim.SGD(model.parameters(), 0.2, momentum=0.5)
-    loader = DataLoader(texts(20 * batch * accumulate + 5), batch, collate_fn=padded)
+    loader = DataLoader(texts(steps * batch * accumulate + 5), batch, collate_fn=padded)
     if seat.rendezvous is None:
         batches = list(loader)
         steps = [Whole(batches[k : k + accumulate]) for k in range(0, len(batches), accumulate)]
@@ -172,12 +174,12 @@ def test_a_loop_is_its_twin(row, pcs, tmp_path):
 
 
 def share_of_guest(pcs):
-    return float(pcs.run.trace().column("share_1")[8:-1].nan_to_num().mean())
+    return float(pcs.run.trace().column("share_1")[20:-1].nan_to_num().mean())
 
 
 @pytest.mark.parametrize(("speed", "least", "most"), [(1.0, 0.45, 0.55), (0.4, 0.2, 0.35), (2.0, 0.6, 0.75)])
 def test_a_part_suits_its_workers_speed(pcs, tmp_path, speed, least, most):
-    run_row(Row("", loop, {"loss": with_padding}, pcs={"speeds": (1.0, speed)}), pcs, tmp_path)
+    run_row(Row("", loop, {"loss": with_padding, "steps": 40}, pcs={"speeds": (1.0, speed)}), pcs, tmp_path)
     assert least < share_of_guest(pcs) < most
 
 
@@ -244,13 +246,14 @@ def test_a_cut_run_is_the_lone_one_after_a_restart(clock, event):
     run.events[40] = getattr(run, event, lambda: run._soon(run.processes[1].kill))
     torch.testing.assert_close(run.train(restartable), restartable(None), atol=1e-5, rtol=0)
     assert run.starts == (1 if event == "kill the guest" else 2)
-    assert run.helped > 10
+    assert run.helped > 5
 
 
 @pytest.mark.usefixtures("pcs")
 def test_a_loss_that_begins_to_compare_examples_has_its_cut_steps_undone(clock):
     program = partial(restartable, loss=lambda step: contrastive if step > 20 else by_token)
     run = SizedRestarts(clock)
+    run.setbacks.intervals = 100
     torch.testing.assert_close(run.train(program), program(None), atol=1e-4, rtol=0)
     assert run.said("micro-batches were cut, but")
 

@@ -92,7 +92,8 @@ class StepFeed:
         return bool(self._hidden)
 
     def _hide_gradients(self) -> None:
-        self.step.part.peek()  # which ends the present pass
+        if self._returned is None:
+            self.step.part.peek()  # which ends the present pass
         self._hidden = [(parameter, parameter.grad) for parameter in self._harness.replica.model.parameters()]
         for parameter, _ in self._hidden:
             parameter.grad = None

@@ -38,9 +38,7 @@ OTHER_GRADIENT = (
     "their parts do not add up to the gradient of the whole, as with a loss that compares examples or draws noise"
 )
 OTHER_RECORD = "their parts do not add up to what the script records or logs as {!r}, which is no sum or mean"
-LATE_ADVICE = (
-    "Earlier audits of cut batches have not shown that. To use the helpers, accumulate two micro-batches for each"
-)
+LATE_ADVICE = "To use the helpers, accumulate two micro-batches for each worker, so that none is cut"
 
 
 class CutStep(NamedTuple):
@@ -239,19 +237,16 @@ class Cutter:
             return
         least = ABSORBED * max(TRIAL_WEIGHT * math.hypot(*each.sketch) for each in parts)
         limit = limit_of(result, result, Bits.DENSE, 1, self._is_exact)
-        excess = self._weighing.add(distances_of(trial.weights, result.parts, least), limit)
-        worst, name = max((each, name) for name, each in excess.items())
-        if worst <= 1:
-            is_conclusive = excess[GRADIENT] * limit <= ROUNDING
-            self._pass(trial, [each.seconds for each in result.parts], is_conclusive)
-        elif self._has_cut and worst <= GROSS:
-            self._owed = PROOFS
+        distances = distances_of(trial.weights, result.parts, least)
+        if failed := self._weighing.add(distances, limit):
+            cause = OTHER_GRADIENT if GRADIENT in failed else OTHER_RECORD.format(min(failed))
+            self._fail(trial, cause, is_gross=max(failed.values()) > GROSS * limit)
         else:
-            self._fail(trial, OTHER_GRADIENT if excess[GRADIENT] > 1 else OTHER_RECORD.format(name), has_differed=True)
+            self._pass(trial, [each.seconds for each in result.parts], min(distances[GRADIENT].values()) <= ROUNDING)
 
     def note_failure(self, step: int) -> None:
         """Record that a helper's script has failed on a part, in this ``step``."""
-        self._fail(self._trials.pop(step, None), "the script has failed on a part of one", has_differed=False)
+        self._fail(self._trials.pop(step, None), "the script has failed on a part of one", is_gross=False)
 
     def _pass(self, trial: OpenTrial, seconds: list[float], is_conclusive: bool) -> None:
         if self._owed:
@@ -264,16 +259,21 @@ class Cutter:
         size = sum(trial.sizes[1:]) / trial.sizes[0]
         self._overhead.append((sum(seconds[1:]) / seconds[0] - size) / (len(trial.cuts) - size))
 
-    def _fail(self, trial: OpenTrial | None, cause: str, has_differed: bool) -> None:
+    def _fail(self, trial: OpenTrial | None, cause: str, is_gross: bool) -> None:
+        """Stop cutting. If a difference ``is_gross``, the steps that were cut are undone."""
         self._owed = PROOFS
         if trial is not None and self._trims is None and any(cut.trims for cut in trial.cuts):
             self._trims = False  # the padding may count, and the next audit keeps it
             self._rest.recover()
-        elif has_differed and self._has_cut:
-            self._dealer.auditor.rule_out_script(f"micro-batches were cut, but {cause}", LATE_ADVICE)
+        elif is_gross and self._has_cut:
+            self.undo(cause)
         else:
             self._ban.pause(self._dealer.step)
             self._tell(cause, self._dealer.measures.micro_batches)
+
+    def undo(self, cause: str) -> None:
+        """Make a finding of a ``cause`` that has made cut steps wrong."""
+        self._dealer.auditor.rule_out_script(f"micro-batches were cut, but {cause}", LATE_ADVICE)
 
     def _tell(self, cause: str, micro_batches: int) -> None:
         if micro_batches <= len(self._dealer.helpers):

@@ -4,7 +4,8 @@ The main worker reads a *window* of batches ahead. It evaluates them from the fr
 the back, and so the two meet wherever their speeds put them. It never waits: a result that has not come is computed again.
 The loader's last batch is never read ahead, since libraries end their loops by it.
 
-Each helper first repeats a call of the main worker's, and its results count only if that gives the same.
+A helper's first job ends with the call that the main worker has begun with, and its results count only if both get the same.
+So they also differ if a call draws random numbers, or depends on earlier ones.
 """
 
 import math
@@ -207,7 +208,7 @@ class DividedEvaluation:
                 possible = (gap - each.slowness * sum(map(len, [*each.jobs, checks]))) / (1 + each.slowness)
                 if len(each.jobs) < QUEUED and possible >= 1:
                     stop, self._back = self._back, self._back - min(math.ceil(possible / 2), most)
-                    self._give(worker, self._own, [*checks, *filter(self._calls.__contains__, range(self._back, stop))])
+                    self._give(worker, self._own, [*filter(self._calls.__contains__, range(self._back, stop)), *checks])
 
     def _give(self, worker: int, own: OwnCall, indices: list[int]) -> None:
         calls = [tuple(self._calls.get(index, own.call)) for index in indices]

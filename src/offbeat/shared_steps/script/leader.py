@@ -33,7 +33,7 @@ from .slicing import GradientScale
 from .state import StateWatch
 from .statistics import BatchNormMerger
 
-STRAY_BACKWARD = "the script or its optimizer computes another gradient after them, which would get only a part"
+STRAY_BACKWARD = "the script or its optimizer computes another gradient after them, perhaps from a part"
 FIRST_NEEDED = "the script prepares something in the first one"
 
 
@@ -137,6 +137,8 @@ class LeaderLoop:
             # The script clips the gradient, and its optimizer steps.
             while True:
                 yield None
+                if part.is_cut and self._scale.has_seen_stray:
+                    self._cutter.undo(STRAY_BACKWARD)
                 self.publish_if_due()
         finally:
             self._close_probe()
