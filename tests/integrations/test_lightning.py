@@ -497,7 +497,8 @@ def test_without_a_method_moves_are_added(serve: Serve, tmp_path: Path) -> None:
                 begun.set()
             time.sleep(0.02)
 
-    trainer = make_trainer(tmp_path, OffbeatStrategy(rendezvous=run.rendezvous(0)), callbacks=[Record()], max_epochs=4)
+    strategy = OffbeatStrategy(rendezvous=run.rendezvous(0, share_steps="never"))
+    trainer = make_trainer(tmp_path, strategy, callbacks=[Record()], max_epochs=4)
     with ThreadPoolExecutor(1) as pool:
         helped = pool.submit(help_out)
         trainer.fit(module, loader(), loader(2))

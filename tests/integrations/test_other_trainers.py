@@ -8,6 +8,7 @@ from typing import Any
 import pytest
 import torch
 
+from offbeat.errors import RunRefused
 from offbeat.runtime.protocol.config import RunConfig
 from tests.support.virtual_runs import Clock
 
@@ -46,6 +47,8 @@ TRL = {
 """The data and the settings of each trainer, and the further argument that it gets. Experimental ones have a module."""
 NEEDS_VLLM = {"AsyncGRPO"}
 REFUSED = "iw_opd.IWOPD"
+GENERATING = "GRPO", "RLOO", "Distillation", "gmpo.GMPO", "gold.GOLD", "sdft.SDFT", "sdpo.SDPO"
+"""These cannot share their steps."""
 NAMES = [*(name for name in TRL if name != REFUSED), "sentence-transformers"]
 
 
@@ -114,12 +117,20 @@ def test_it_trains_as_without_offbeat_alone_and_takes_the_same_steps_in_a_run(na
     assert checkpoints(alone).keys() == checkpoints(plain).keys()
 
     run = clock.serve(RunConfig(has_invitation=True))
-    worker = distribute(trainer_of(name, models, tmp_path / "worker"), rendezvous=run.rendezvous(0))
+    place = run.rendezvous(0, share_steps="never" if name in GENERATING else None)
+    worker = distribute(trainer_of(name, models, tmp_path / "worker"), rendezvous=place)
     worker.train()
     assert not torch.equal(weights(worker), before)
     ours, theirs = ([(line["step"], line.get("learning_rate")) for line in figures(one)] for one in (worker, plain))
     assert ours == theirs
     assert checkpoints(worker).keys() >= checkpoints(plain).keys()
+
+
+def test_grpo_is_refused_in_a_run_that_would_share_its_steps(models, clock: Clock, tmp_path):
+    run = clock.serve(RunConfig(has_invitation=True))
+    with pytest.raises(RunRefused, match=r"GRPOTrainer generates the data .* --share-steps never"):
+        distribute(trainer_of("GRPO", models, tmp_path), rendezvous=run.rendezvous(0)).train()
+    assert not run.machine.gradients
 
 
 @pytest.mark.parametrize(("worker", "is_guest", "evaluates"), [(0, False, True), (1, False, False), (1, True, True)])

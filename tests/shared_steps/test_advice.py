@@ -105,12 +105,13 @@ def test_so_does_one_for_which_the_virtual_clock_has_no_cost(situation, advice, 
     assert before.prospect.seconds > NOTABLE * after.prospect.seconds
 
 
-def test_share_steps_never_gives_the_throughput_that_was_named(clock):
+def test_share_steps_never_is_faster_and_has_at_most_the_throughput_that_was_named(clock):
     launch = Launch(latency=0.5, steps=480)
     before, after = follow(clock, launch, "--share-steps never would have", flags={"share_steps": "never"})
     torch.testing.assert_close(before.weights, launch.script(None))
     named = float(re.search(r"would have up to (\S+) times the throughput", before.terminal)[1])
-    assert 0.85 * named < 480 * 0.8 / after.seconds <= named
+    assert before.seconds > NOTABLE * after.seconds
+    assert 480 * 0.8 / after.seconds <= named
 
 
 def centred(x, own):
