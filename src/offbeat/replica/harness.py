@@ -19,6 +19,7 @@ from ..runtime.protocol.accounts.minibatches import EPOCHS, PassKey
 from ..runtime.protocol.accounts.requests import AskTally, ContinueFrom
 from ..runtime.worker.run_notes import RunNotes
 from ..shared_steps.open_step import First
+from ..shared_steps.script.evaluation import DividedEvaluation
 from ..shared_steps.script.micro_batches import MicroBatches
 from .data.passes import PassPlan
 from .data.reduction import may_wait, reduce, reduce_steps
@@ -257,6 +258,18 @@ class Harness:
     def call_before_jobs(self, callback: Callable[[], None]) -> None:
         """Let a helper call this before it waits for a step, if the pass has a further one."""
         self._sharing.settings.before_job = callback
+
+    def divide_evaluation(self) -> DividedEvaluation | None:
+        """Begin a loop over an evaluation's batches. None unless this is the main worker of shared steps, and has helpers."""
+        return self._sharing.divide_evaluation()
+
+    def add_evaluator(self, name: str, function: Callable[..., Any]) -> None:
+        """Let a helper call this ``function`` for each `Call` of an evaluation that has this ``name`` as its target."""
+        self._sharing.settings.evaluators[name] = function
+
+    def help_evaluate(self) -> None:
+        """After the last step of a pass, let a helper stay for an evaluation that the main worker may begin."""
+        self._sharing.help_evaluate()
 
     def await_weights(self) -> None:
         """Call this before offbeat itself reads the weights after a step. A script that does so keeps helpers in lockstep."""

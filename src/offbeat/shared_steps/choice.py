@@ -41,10 +41,15 @@ class Prospect(NamedTuple):
     coding: float = 0.0  # by the main worker, while it does not compute
     is_ahead: bool = False  # whether helpers work one step ahead
     keeps_last: bool = True  # see `Ends`
+    uncut: Sequence[Sequence[float]] = ()  # the sizes of the micro-batches, if those of the steps are of their parts
 
     def alone(self, worker: int) -> float:
         """Of a step that this ``worker`` takes alone."""
-        return total_computing(self.speeds[worker], self.steps) / len(self.steps) + self.loading + self.serial
+        return (
+            total_computing(self.speeds[worker], self.uncut or self.steps) / len(self.steps)
+            + self.loading
+            + self.serial
+        )
 
     @property
     def fastest(self) -> int:
@@ -112,6 +117,7 @@ class Evidence(NamedTuple):
     audits: AuditFindings = AuditFindings()
     lapse: str = ""  # what a restart has lost
     gap: float | None = None  # the last one that was measured, if working ahead would pay
+    has_cut_norm: bool = False  # whether batch norm has had a part of a micro-batch
     was_ahead: bool = False  # whether any gradient so far was early
 
     @property
@@ -119,6 +125,7 @@ class Evidence(NamedTuple):
         """In what the script differs from its lone run, although all works as it should."""
         is_exact = self.coding.move is self.coding.gradient is Bits.DENSE
         differences = [] if is_exact else ["quantization"]
+        differences += ["batch norm within each part"] if self.has_cut_norm else []
         return [*differences, "its random numbers"] if self.audits.is_random else differences
 
     @property
@@ -213,7 +220,7 @@ def _for_sharing(evidence: Evidence) -> str:
         if prospect.alone(MAIN) < NO_GAIN * seconds:
             speed = "hardly faster than worker 0 alone, so the others get few jobs or none"
         count = len(prospect.steps[-1])
-        way = f"share the {count} micro-batches of each step" if count > 1 else "share the steps"
+        way = "cut the batch of each step" if prospect.uncut else f"share the {count} micro-batches of each step"
         sentences = [f"{len(prospect.speeds)} workers {way} with {evidence.coding}, {speed}", *evidence.promise]
     if limit is not None and len(sentences) < 3:  # what changes the result matters more than speed
         sentences.append(f"The bottleneck is that {limit.cause}: to gain more, {limit.cure}")

@@ -299,6 +299,7 @@ class Dealer:
             step.take_back(worker)
             return False
         step.counted[worker] += count
+        step.shares[worker] = sum(job.sizes.values()) / sum(step.sizes) if step.is_cut else count / len(step.sizes)
         if job.is_early:
             step.early += count
             self.lag.has_counted = True
@@ -369,7 +370,7 @@ class Dealer:
         self._following = None if following is None else OpenStep(number + 1, following, ends)
         measures = self.measures
         self._present.uncut = uncut or sizes
-        measures.add_step(sizes, len(self._present.uncut))
+        measures.add_step(sizes, self._present.uncut)
         for capacity in measures.capacities.values():
             capacity.begin(self.step)
         measures.loading.append(loading)

@@ -45,19 +45,23 @@ class Measures:
         self.micro_batches = 0
         """Of a typical step."""
         self._codings = codings
-        self._are_cut = False  # the last steps
+        self._uncut: deque[Sequence[float]] = deque(maxlen=TYPICAL)  # of the last steps, if those were cut
         self._steps: deque[Sequence[float]] = deque(maxlen=TYPICAL)
 
-    def add_step(self, sizes: Sequence[float], micro_batches: int) -> None:
-        """Add the ``sizes`` of a step's ``micro_batches``, or of their parts. The short last step of an epoch is not typical,
-        nor is an uncut one among cut ones."""
-        is_cut = len(sizes) > micro_batches
-        if micro_batches < self.micro_batches or (self.is_cutting and not is_cut and self._steps):
+    def add_step(self, sizes: Sequence[float], uncut: Sequence[float] = ()) -> None:
+        """Add the ``sizes`` of a step's micro-batches, or of the parts of those that are ``uncut``. The short last step of an
+        epoch is not typical, nor is an uncut one among cut ones."""
+        count = len(uncut or sizes)
+        is_cut = len(sizes) > count
+        if count < self.micro_batches or (self.is_cutting and not is_cut and self._steps):
             return
-        if is_cut != self._are_cut:
+        if is_cut != bool(self._uncut):
             self._steps.clear()
-        self.micro_batches, self._are_cut = micro_batches, is_cut
+            self._uncut.clear()
+        self.micro_batches = count
         self._steps.append(sizes)
+        if is_cut:
+            self._uncut.append(uncut)
 
     @property
     def between(self) -> float:
@@ -155,7 +159,7 @@ class Measures:
         if not (helpers and self._steps and self.own.samples):
             return None
         times = self.loading.usual(), self.serial.usual(), self.coding.usual()
-        prospect = Prospect(list(self._steps), self.speeds(helpers, self._codings[-1]), *times)
+        prospect = Prospect(list(self._steps), self.speeds(helpers, self._codings[-1]), *times, uncut=list(self._uncut))
         is_known = all(self.helpers[worker].jobs >= EVIDENCE for worker in helpers)
         return Evidence(prospect, coding, is_known, partial(self.limit_of, prospect))
 

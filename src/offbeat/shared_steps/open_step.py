@@ -36,8 +36,10 @@ class OpenStep:
         """By helper."""
         self.counted: Counter[int] = Counter()
         """How many micro-batches each worker has contributed."""
+        self.shares: dict[int, float] = {}
+        """The fraction of the step that each helper has contributed."""
         self.early = 0
-        """How many of those were computed at an estimate of the weights."""
+        """How many micro-batches were computed at an estimate of the weights."""
         self.gap: float | None = None
         """If a helper has measured it."""
         self.is_audited = False

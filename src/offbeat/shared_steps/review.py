@@ -28,6 +28,8 @@ class RunReview:
     def __init__(
         self, helpers: Mapping[int, Helper], measures: Measures, lag: Lag, auditor: Auditor, is_forced: bool
     ) -> None:
+        self.has_cut_norm = False
+        """See `Evidence`."""
         self._announcer = Announcer(is_forced)
         self._helpers, self._measures, self._lag, self._auditor = helpers, measures, lag, auditor
         self._since: dict[str, int] = {}  # by subject: the step from which on it has held
@@ -39,13 +41,13 @@ class RunReview:
         longer than the main one has, and ``share_N`` is the fraction that worker N has contributed. ``early`` is the
         fraction with a lag of one step, and ``early_gap`` a measurement of the gap. ``audits`` have passed since the last
         step, and ``differences`` have failed. The others describe a helper's usual link."""
-        figures = {"micro_batches": float(len(step.sizes)), **self._auditor.figures}
+        figures = {"micro_batches": float(len(step.uncut)), **self._auditor.figures}
         self._auditor.figures.clear()
         if not (self._helpers or step.counted.keys() - {MAIN}):
             return figures
         speeds = self._measures.speeds(self._measures.timed, coding)
         figures["spared"] = self._time_alone(step, coding) - step.own_seconds
-        figures |= {f"share_{worker}": n / len(step.sizes) for worker, n in step.counted.items() if worker != MAIN}
+        figures |= {f"share_{worker}": share for worker, share in step.shares.items()}
         if step.early:
             figures["early"] = step.early / len(step.sizes)
         if step.gap is not None:
@@ -58,7 +60,7 @@ class RunReview:
     def _time_alone(self, step: OpenStep, coding: Coding) -> float:
         """The seconds by which a ``step`` lengthens the run of the fastest worker alone. That is one worker for all steps, and
         not whichever is ahead at the moment."""
-        times = self._measures.lone_times(step.sizes, coding)
+        times = self._measures.lone_times(step.uncut, coding)
         behind = {worker: self._behind.get(worker, 0.0) + seconds for worker, seconds in times.items()}
         least = min(behind.values())
         self._behind = {worker: seconds - least for worker, seconds in behind.items()}
@@ -77,6 +79,7 @@ class RunReview:
                 limit=partial(self._measures.limit_of, prospect),
                 is_known=evidence.is_known and not lag.is_open(number),
                 gap=lag.guard.gap if lag.pays and lag.is_possible else None,
+                has_cut_norm=self.has_cut_norm,
                 was_ahead=lag.has_counted,
                 audits=self._auditor.findings,
                 lapse=lapse,

@@ -223,7 +223,7 @@ class SimulatedSharing:
     def _step(self) -> None:
         main, node, server = self.main, self.main.node, self._server
         self._sum.add_to(torch.split(self._own, self._packers.buckets.sizes), self._accepted)
-        self._dealer.end(self._clock.now, lambda: float(self._own.norm()))
+        self._dealer.end(self._clock.now)
         g = self._stage.problem.clipped(self._own)
         waited = max(0.0, self._clock.now - self._began - self._computed)
         computed = Computed(main.steps, self._x, self._loss, self._computed, waited, shared=self._dealer.figures())

@@ -312,8 +312,13 @@ def lightning_fit(seat, is_manual=False):
     trainer = twins.L.Trainer(
         strategy=twins.OffbeatStrategy(rendezvous=seat.rendezvous) if seat.rendezvous else "auto",
         logger=twins.L.pytorch.loggers.CSVLogger(seat.folder),
-        **{"accelerator": "cpu", "max_epochs": 3, "gradient_clip_val": 0.1, "log_every_n_steps": 1},
-        **{"inference_mode": False, "enable_progress_bar": False, "enable_model_summary": False},
+        accelerator="cpu",
+        max_epochs=3,
+        gradient_clip_val=0.1,
+        log_every_n_steps=1,
+        inference_mode=False,
+        enable_progress_bar=False,
+        enable_model_summary=False,
     )
     module = Module(seat.paced(twins.Net()))
     trainer.fit(

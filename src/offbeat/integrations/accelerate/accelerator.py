@@ -250,6 +250,10 @@ class _Worker(AcceleratorBase):
         super().backward(loss, **kwargs)
         self._offbeat.after_backward()
 
+    def unscale_gradients(self, *args: Any, **kwargs: Any) -> None:
+        if not self._offbeat.hides_gradients:
+            super().unscale_gradients(*args, **kwargs)
+
     def clip_grad_norm_(self, parameters: Any, max_norm: float, norm_type: float = 2) -> Any:
         if not self._offbeat.clips_mean:
             self._offbeat.norm = super().clip_grad_norm_(parameters, max_norm, norm_type)

@@ -20,7 +20,6 @@ from torch import Tensor, nn
 from torch.utils.data import RandomSampler, SequentialSampler, SubsetRandomSampler, WeightedRandomSampler
 
 from ..._base.log import WORKER
-from ...core.memory import is_out_of_memory
 from ...replica.data.passes import PassPlan
 from ...replica.exit import failed
 from ...replica.harness import Harness
@@ -488,14 +487,12 @@ class AccelerateTraining(StepCount, LibraryWorker):
     @contextlib.contextmanager
     def accumulating(self) -> Iterator[None]:
         """The context of ``accumulate``. After the worker's last step, its exit ends the training. A helper that runs out
-        of memory in it gives its job back, and goes on after it."""
+        of memory in it, or fails on a part, gives its job back, and goes on after it."""
         self._depth += 1
         try:
             yield
-        except RuntimeError as error:
-            if not is_out_of_memory(error) or self._depth > 1:
-                raise
-            if self._steps is None or self._feed is None or not self._feed.give_up():
+        except Exception as error:
+            if self._depth > 1 or self._steps is None or self._feed is None or not self._feed.give_up(error):
                 raise
             self._minibatches = 0
             self._losses.clear()
@@ -506,7 +503,8 @@ class AccelerateTraining(StepCount, LibraryWorker):
 
     def add_loss(self, loss: Tensor) -> None:
         self._gradients += 1
-        self._minibatches += self._is_new and not (self._feed is not None and self._feed.step.part.is_audit)
+        part = None if self._feed is None else self._feed.step.part
+        self._minibatches += self._is_new and not (part is not None and (part.is_audit or part.is_part))
         self._is_new = False
         if self._steps is not None and self._feed is not None and loss.numel() == 1:
             super().add_loss(loss)
@@ -523,8 +521,12 @@ class AccelerateTraining(StepCount, LibraryWorker):
 
     def after_backward(self) -> None:
         if self._steps is not None and self._feed is not None:
-            is_accumulating = self._depth > 0 or self.accelerator.gradient_accumulation_steps == 1
-            self._feed.after_backward(is_accumulating, self.has_read_length)
+            self._feed.after_backward(self._depth > 0, self.has_read_length)
+
+    @property
+    def hides_gradients(self) -> bool:
+        """See `StepFeed`."""
+        return self._feed is not None and self._feed.hides_gradients
 
     def read_step_loss(self) -> float:
         self._knows_step_loss = True
@@ -533,8 +535,8 @@ class AccelerateTraining(StepCount, LibraryWorker):
     def _mean_loss(self) -> Tensor | None:
         if self._feed is None or not (received := self._feed.step.part.received["loss"]):
             return super()._mean_loss()
-        self._is_helped = True
-        return torch.tensor(self._feed.step.total("loss") / (len(self._losses) + len(received)))
+        self._is_helped, step = True, self._feed.step
+        return torch.tensor(step.total("loss") / (len(step.part.records["loss"]) + len(received)))
 
     def step(self, optimizer: Any, own_step: Callable[..., None], closure: Any) -> None:
         """Take the step of a prepared ``optimizer``, which accelerate would take by ``own_step``."""
@@ -592,7 +594,7 @@ class AccelerateTraining(StepCount, LibraryWorker):
         assert self._feed is not None
         self._close_losses()
         self._taken += 1
-        self._own += self._feed.step.part.taken / len(self._feed.step)
+        self._own += (self._feed.step.part.taken - self._feed.step.part.missing) / len(self._feed.step)
         self._has_stepped = self._is_unseen = True
         self.steps, self.is_step_open = self.replica.global_step, not self._depth
         if self._steps is not None and not self._steps.has_more():

@@ -35,6 +35,7 @@ from .checkpoints import (
     remember_run,
     start_at,
 )
+from .evaluation import TrainerEvaluation
 from .flow import RunFlow
 from .logs import RunLogs
 from .sharing import OperationCounts, TrainerStep
@@ -68,6 +69,7 @@ class TrainerRun(LibraryWorker):
         self.operations = OperationCounts(trainer)
         self.shared_step: TrainerStep | None = None  # the present step, if the workers share it
         self.sums: TrainerSums | None = None  # None unless the run has several workers
+        self.evaluation: TrainerEvaluation | None = None  # likewise
         self.lacks_tokens = False  # whether TRL's count of them misses the steps of other workers
         self.is_computing = False  # inside of `computing`
         self.step_length = 0  # the minibatches of the present step
@@ -85,6 +87,11 @@ class TrainerRun(LibraryWorker):
     def is_in_run(self) -> bool:
         """Whether the worker has joined, and has not left."""
         return self._harness is not None and not self._harness.has_left
+
+    @property
+    def has_more_steps(self) -> bool:
+        """Whether the present epoch has a further step for this worker."""
+        return self.flow.steps is not None and self.flow.steps.has_more()
 
     @property
     def is_main_process(self) -> bool:

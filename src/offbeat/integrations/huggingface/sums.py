@@ -177,6 +177,17 @@ class TrainerSums:
         if advances and (history.attribute in self._steering or is_unproven) and history.attribute != STATE:
             self._report(f"trainer.{name}")
 
+    def undo(self, records: list[tuple[str, float]]) -> None:
+        """Take back what the last micro-batch has added, by its ``records``."""
+        for attribute in self._reads:
+            for name, place in _places_in(vars(self._trainer), attribute):
+                for record, number in records:
+                    if record == APPENDED + name:
+                        place.value.pop()
+                    elif record == ADDED + name:
+                        place.add(-number)
+                        self._histories[name].left_at = float(place.value)
+
     def add(self, received: Mapping[str, list[float]]) -> None:
         """At the main worker, add what the helpers have recorded in a step."""
         attributes = {name: vars(self._trainer).get(name) for name in self._changed.keys() | self._reads}

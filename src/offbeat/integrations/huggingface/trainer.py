@@ -46,6 +46,7 @@ from .checkpoints import (
     saved_step,
     start_at,
 )
+from .evaluation import TrainerEvaluation
 from .flow import RunHandler
 from .sharing import STATE_CURE, TrainerStep, obstacle, watch_readers
 
@@ -294,6 +295,7 @@ class _Distributed(TrainerBase):
         run.harness.advise_on_state(STATE_CURE)
         if run.sums is not None:
             run.harness.watch_state("trainer", self, run.sums.carried)
+            run.evaluation = TrainerEvaluation(self, run.harness, super().prediction_step)
         watch_readers(self, run.harness)
         if reason := obstacle(self):
             run.harness.keep_whole_steps(reason)
@@ -413,7 +415,10 @@ class _Distributed(TrainerBase):
         run = self._offbeat
         control, replica = self.control, self.replica
         assert replica is not None
-        if control.should_training_stop:
+        is_evaluated = self.args.eval_strategy != "no"
+        if is_evaluated and (control.should_training_stop or (control.should_evaluate and not run.has_more_steps)):
+            run.harness.help_evaluate()
+        if control.should_training_stop and not (is_evaluated and run.harness.leads):  # else helpers stay for that
             run.finish()
         if not replica.main:
             if control.should_evaluate and run.result is None:
@@ -522,6 +527,21 @@ class _Distributed(TrainerBase):
             metrics = super().evaluate(*args, **kwargs)
         self._offbeat.report_evaluation(metrics)
         return metrics
+
+    def evaluation_loop(self, dataloader: Any, *args: Any, **kwargs: Any) -> Any:
+        run = self._offbeat
+        if run.evaluation is None or not (run.harness.leads and has_length(dataloader)):
+            return super().evaluation_loop(dataloader, *args, **kwargs)
+        loader: Any = run.evaluation.divided(dataloader)
+        try:
+            return super().evaluation_loop(loader, *args, **kwargs)
+        finally:
+            run.evaluation.end()
+            self.callback_handler.eval_dataloader = dataloader
+
+    def prediction_step(self, *args: Any, **kwargs: Any) -> Any:
+        evaluation = self._offbeat.evaluation
+        return (super() if evaluation is None else evaluation).prediction_step(*args, **kwargs)
 
     def predict(self, *args: Any, **kwargs: Any) -> Any:
         with self._offbeat.shipped(), self._offbeat.process.complete():

@@ -541,11 +541,11 @@ class _Epoch:
         is_last = fit.is_over or steps.epoch + 1 >= fit.epochs
         summable = {} if is_stopped else self._logs.summable(self._is_shared)
         fit.logs = None
+        if fit.validates:
+            fit.harness.help_evaluate()
         if summable or not is_last:
             next(steps, None)  # the pass ends, and the model gets the shipped parameters
             self._logs.add_up(summable, has_all_steps=self._taken_to == steps.end)
-        if fit.validates:
-            fit.harness.help_evaluate()
         if is_last:
             steps.close()
             if not (fit.validates and fit.harness.leads):  # else the helpers stay for the last validation

@@ -298,9 +298,11 @@ class StepFrameHandler:
             return
         key = request.opening.key
         answer.job = broker.take_job(worker, request)
-        answer.is_over = answer.job is None and broker.is_over(key)
+        answer.is_over = answer.job is None and (
+            broker.has_gone_on(worker, key) if request.is_lingering else broker.is_over(key)
+        )
         answer.is_led = not answer.is_over and broker.is_led_in(key)
-        if answer.job is not None:
+        if answer.job is not None and not answer.job.is_evaluation:
             self._records.dispatcher.sums.note_taker(key, worker)
         if answer.job is not None or answer.is_over or self._now() >= until:
             has_old_copy = session.keeps_copy and self._now() > session.outlined_at + OLD_COPY

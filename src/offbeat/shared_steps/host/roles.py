@@ -224,6 +224,7 @@ class JobBroker:
             helper = self.helpers.get(worker)
             if helper is not None and helper.is_introduced:  # else a `HelperLeft` is on its way
                 self._drop_offers(worker, helper.offered[:-1])
+                self._drop_offers(worker, [each for each in helper.offered if each.is_evaluation > job.is_evaluation])
                 self._serial += 1
                 helper.offered.append(
                     job._replace(packed=b"" if job.fingerprints else frame.packed, serial=self._serial)
@@ -258,17 +259,18 @@ class JobBroker:
         self._summed = key
 
     def take_job(self, worker: int, request: AskJob) -> HelperJob | None:
-        """The job for a helper that asks now. One of a later pass waits until the helper has come there."""
+        """The job for a helper that asks now. One of a later pass waits until the helper has come there, but that of an
+        evaluation belongs to no pass."""
         helper = self.helpers[worker]
         key = request.opening.key
         for job in [job for job in helper.taken if job.serial <= request.last_job or job.lease.key != key]:
             self._tell_main(f.JobDropped(worker, job.number))  # its script has left the step
             helper.taken.remove(job)
         if not helper.taken and helper.offered:
-            if helper.offered[0].lease.key == key:
+            if helper.offered[0].is_evaluation or (helper.offered[0].lease.key == key and not request.is_lingering):
                 helper.taken.append(helper.offered.pop(0))
                 helper.late, helper.meter = self._now() - helper.offered_at, TransitMeter()
-            elif not self.is_over(key):
+            elif not (request.is_lingering or self.is_over(key)):
                 self._drop_offers(worker, list(helper.offered))
         helper.asked_at = self._now()
         return next(iter(helper.taken), None)
@@ -303,6 +305,12 @@ class JobBroker:
         if pass_ is None or pass_.is_exhausted or (leases.left <= 0 and not leases.leased):
             return True
         return leases.roster.stay(MAIN).reached.get(key.series, -1) > key.number and not pass_.leased
+
+    def has_gone_on(self, worker: int, key: PassKey) -> bool:
+        """Whether the main worker will give a helper that lingers after a pass no further job of an evaluation."""
+        if not self._is_led or self.helpers[worker].offered or MAIN in self._records.lifecycle.finished:
+            return True
+        return key == self._summed or self._leases.roster.stay(MAIN).reached.get(key.series, -1) > key.number
 
     def _drop_offers(self, worker: int, jobs: list[HelperJob]) -> None:
         for job in jobs:

@@ -167,6 +167,7 @@ class Cutter:
                 parts = [cut._replace(weight=factor) for cut, factor in zip(parts, factors, strict=True)]
             cuts += parts
         self._has_cut = True
+        self._dealer.review.has_cut_norm |= self._has_batch_norm
         return CutStep(plan._replace(cuts=cuts), weights)
 
     # during a step

@@ -16,6 +16,7 @@ from ..choice import Wish
 from ..lag import lag_wish
 from ..plan import MAIN
 from ..worker.participant import SharingParticipant
+from .evaluation import DividedEvaluation
 from .helper import HelperLoop
 from .interface import JobData, LoopSettings, OwnStep, Script
 from .leader import LeaderLoop
@@ -132,6 +133,17 @@ class SharedSteps:
         """See `Harness.await_weights`."""
         if self._helper is not None:
             self._helper.after_step.await_weights()
+
+    # evaluations
+
+    def divide_evaluation(self) -> DividedEvaluation | None:
+        """See `Harness.divide_evaluation`."""
+        return None if self._leader is None or self._worker.left else self._leader.divide_evaluation()
+
+    def help_evaluate(self) -> None:
+        """See `Harness.help_evaluate`."""
+        if self._helper is not None:
+            self._helper.linger()
 
     # the device's memory
 

@@ -112,18 +112,20 @@ class SharingParticipant:
 
     # a helper
 
-    def ask_job(self, opening: Opening, micro_batches: int) -> HelperJob | None:
-        """Wait for a job in a pass. None: the pass is over, and the worker has the run's model.
+    def ask_job(self, opening: Opening, micro_batches: int, patience: float | None = None) -> HelperJob | None:
+        """Wait for a job in a pass. None: the pass is over, and the worker has the run's model. With a ``patience`` in
+        seconds, it waits only for the job of an evaluation: see `AskJob.is_lingering`.
 
         Raises ``ValueError`` if the host refuses this worker, and `LinkLost` if that is asked to stop.
         """
         worker = self.worker
         worker.book.open_pass(None)
-        answer = worker.patiently(lambda: worker.after_reply(lambda: self._ask_job(opening, micro_batches)))
+        until = None if patience is None else worker.now() + patience
+        answer = worker.patiently(lambda: worker.after_reply(lambda: self._ask_job(opening, micro_batches, until)))
         raise_refusal(answer.bulletin.refused)
         return answer.job
 
-    def _ask_job(self, opening: Opening, micro_batches: int) -> Assignment:
+    def _ask_job(self, opening: Opening, micro_batches: int, until: float | None) -> Assignment:
         worker = self.worker
         worker.engine.hand_in()
         if self.helping is not None and worker.host.last_job and self.helping.review_memory():
@@ -136,10 +138,15 @@ class SharingParticipant:
         engine = self.helping or self._become_helper()
         engine.go_on()
         while True:
-            answer = self._early_answer(opening)
+            answer = self._early_answer(opening) if until is None else None
             if answer is None:
                 request = AskJob(
-                    opening, micro_batches, engine.version, worker.has_other_data, self.worker.host.last_job
+                    opening,
+                    micro_batches,
+                    engine.version,
+                    worker.has_other_data,
+                    worker.host.last_job,
+                    until is not None,
                 )
                 answer = worker.ask_now(request)
                 worker.learn(answer.bulletin)
@@ -152,7 +159,9 @@ class SharingParticipant:
                 if answer.job is None:
                     self.decline(job)
                     continue
-            if self.choose_job is not None:
+            if until is not None:
+                answer.is_over |= worker.now() >= until
+            elif self.choose_job is not None and not (job and job.is_evaluation):
                 answer.job = self.choose_job(opening, answer, worker.now())
             has_nothing = answer.job is None and not (answer.is_over or answer.bulletin.refused)
             is_idle = worker.role is Role.HELPS and has_nothing

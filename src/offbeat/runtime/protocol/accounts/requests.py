@@ -245,6 +245,8 @@ class AskJob(PassRequest[Assignment]):
     """Whether its own data differ from the main worker's."""
     last_job: Count = 0
     """The `HelperJob.serial` of the last one that it has taken. An `EarlyJob` may have crossed this request."""
+    is_lingering: bool = False
+    """Whether it is done with the pass, and takes only jobs of an evaluation until the main worker goes on."""
 
 
 class AskMove(HostRequest[Assignment]):

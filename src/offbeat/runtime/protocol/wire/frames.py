@@ -911,6 +911,8 @@ class JobDone(Frame, tag=66):
     """Whether its script has read the weights after the step of its previous job; None if it has not come that far."""
     problem: InputProblem | None = None
     """Why it has given the job back, if that is for its micro-batches."""
+    results: list[Packed] = []
+    """Of the calls in the job of an evaluation. An empty one has failed."""
     worker: Count = 0
     """The helper. The host sets it."""
 
