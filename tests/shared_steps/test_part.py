@@ -106,7 +106,7 @@ def test_a_copy_calls_no_code_of_the_scripts_classes():
 )
 def test_each_micro_batch_of_a_job_counts_once_after_its_preludes(preludes, parts, expected):
     job, course = HelperJob(1, Lease(0, 0, 0), 1, [3], parts=parts), JobCourse(JobExtent([3], is_open=True))
-    passes = list(passes_of(job, preludes, lambda: course, lambda done: course.extend(JobExtent([3, 4]))))
+    passes = list(passes_of(job, preludes, [], lambda: course, lambda done: course.extend(JobExtent([3, 4]))))
     marked = (f"{'+' * each.follows}{each.own}{'-' * (not each.counts)}{'.' * each.ends_prelude}" for each in passes)
     assert " ".join(marked) == expected
     assert [each.has_queued for each in passes] == [True] * (len(passes) - 1) + [False]

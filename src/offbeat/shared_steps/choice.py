@@ -56,12 +56,16 @@ class Prospect(NamedTuple):
         return min(self.speeds, key=self.alone)
 
     @property
+    def between(self) -> float:
+        """What the main worker does between two steps."""
+        return self.coding + self.loading + self.serial
+
+    @property
     def seconds(self) -> float:
         """Of a shared step. The main worker does not deal if it is faster alone."""
-        between = self.coding + self.loading + self.serial
         if self.is_ahead:
-            return min(seconds_ahead(self.steps, self.speeds, between, self.keeps_last), self.alone(MAIN))
-        return min(seconds_in_lockstep(self.steps, self.speeds) + between, self.alone(MAIN))
+            return min(seconds_ahead(self.steps, self.speeds, self.between, self.keeps_last), self.alone(MAIN))
+        return min(seconds_in_lockstep(self.steps, self.speeds) + self.between, self.alone(MAIN))
 
     @property
     def shared(self) -> float:

@@ -5,6 +5,7 @@ from statistics import median
 
 from .choice import Prospect, Wish
 from .gaps import GapGuard
+from .plan import MAIN
 
 DEFAULT: Wish = "auto"
 """What a user wants who has not said so."""
@@ -26,8 +27,17 @@ def lag_wish(ahead: Wish | None, share_steps: Wish, bits: float | None) -> Wish:
 
 
 def gain_ahead(prospect: Prospect) -> float:
-    """The factor by which a run with this ``prospect`` is faster working ahead than in lockstep."""
-    return prospect._replace(is_ahead=False).seconds / prospect._replace(is_ahead=True).seconds
+    """The factor by which a run with this ``prospect`` is faster working ahead than in lockstep.
+
+    Cuts balance each step anyway. Working ahead then only wins back the time for which helpers wait between two steps.
+    """
+    lockstep, ahead = (prospect._replace(is_ahead=each).seconds for each in (False, True))
+    helpers = [speed for worker, speed in prospect.speeds.items() if worker != MAIN]
+    if prospect.uncut and helpers:
+        waiting = prospect.between + max(speed.delay + len(helpers) * (speed.down + speed.up) for speed in helpers)
+        rates = {worker: 1 / prospect.alone(worker) for worker in prospect.speeds}
+        ahead = max(ahead, lockstep - waiting * (1 - rates[MAIN] / sum(rates.values())))
+    return lockstep / ahead
 
 
 class Lag:

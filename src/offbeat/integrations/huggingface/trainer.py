@@ -540,8 +540,9 @@ class _Distributed(TrainerBase):
             self.callback_handler.eval_dataloader = dataloader
 
     def prediction_step(self, *args: Any, **kwargs: Any) -> Any:
-        evaluation = self._offbeat.evaluation
-        return (super() if evaluation is None else evaluation).prediction_step(*args, **kwargs)
+        if self._offbeat.evaluation is None:
+            return super().prediction_step(*args, **kwargs)
+        return self._offbeat.evaluation.prediction_step(*args, **kwargs)
 
     def predict(self, *args: Any, **kwargs: Any) -> Any:
         with self._offbeat.shipped(), self._offbeat.process.complete():

@@ -24,8 +24,8 @@ MAX_OWNERS = 256
 """How many objects inside of a data set are searched for random generators."""
 MOST_DIGESTED, BLOCK = 1 << 14, 64
 """The most examples that the digests of a sample cover, and how many one digest does after the `SINGLES`."""
-PATIENCE = 1.0
-"""Seconds for further digests after the `SINGLES`. None are begun if reading those has taken a quarter of that."""
+PATIENCE = 0.5
+"""Seconds for further digests after the `SINGLES`. None are begun if reading those has taken half of that."""
 
 
 Digests = tuple[int, int]
@@ -64,7 +64,7 @@ def sample_of(
         columns += _columns([row.fields for row in rows])
         if now is not None:
             digests = [row.digests for row in rows]
-            later = (reading.digests for reading in readings) if now() - began <= PATIENCE / 4 else None
+            later = (reading.digests for reading in readings) if now() - began <= PATIENCE / 2 else None
             columns += _digests(digests[: len(singles)], digests[len(singles) :], later, now)
     return columns
 

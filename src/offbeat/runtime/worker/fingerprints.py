@@ -11,7 +11,7 @@ from array import array
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from enum import Enum
-from functools import cache
+from functools import cache, lru_cache
 from numbers import Number
 from pathlib import PurePath
 from types import ModuleType
@@ -126,29 +126,35 @@ def contents_of(item: Any, outer: tuple[int, ...] = (), seen: dict[int, Any] | N
     seen = {} if seen is None else seen
     if _is_value(item):
         yield from _of_value(item)
-    elif isinstance(item, list | tuple) and (numbers := _packed(item)) is not None:
+    elif isinstance(item, (list, tuple)) and (numbers := _packed(item)) is not None:
         yield repr(len(item)).encode()
         yield numbers
     elif not (id(item) in outer or id(item) in seen or len(outer) == DEEPEST):
-        if not isinstance(item, list | tuple | Mapping):
+        if not isinstance(item, (list, tuple, dict, Mapping)):
             seen[id(item)] = item
         entries = _entries(item)
         yield repr(len(entries)).encode()
+        outer = *outer, id(item)
         for entry in entries:
-            yield from contents_of(entry, (*outer, id(item)), seen)
+            yield from contents_of(entry, outer, seen)
 
 
 def _is_value(item: Any) -> bool:
     """Whether ``item`` is read as a whole."""
-    kinds = Tensor | str | PurePath | bytes | Number | Enum | type | ModuleType | None
-    return isinstance(item, kinds) or hasattr(type(item), "__array_interface__")  # also an image of PIL
+    return _is_class_of_values(type(item))
+
+
+@lru_cache(1024)
+def _is_class_of_values(kind: type) -> bool:
+    values = Tensor | str | PurePath | bytes | Number | Enum | type | ModuleType | None
+    return issubclass(kind, values) or hasattr(kind, "__array_interface__")  # also an image of PIL
 
 
 def _of_value(item: Any) -> Iterator[Content]:
-    if isinstance(item, Tensor):
-        yield from _of_tensor(item)
-    elif isinstance(item, str | PurePath):
+    if isinstance(item, (str, PurePath)):
         yield from _of_text(str(item))
+    elif isinstance(item, Tensor):
+        yield from _of_tensor(item)
     elif isinstance(item, bytes):
         yield item
     elif isinstance(item, float):
@@ -163,19 +169,20 @@ def _of_value(item: Any) -> Iterator[Content]:
 
 def _packed(items: Sequence[Any]) -> bytes | Tensor | None:
     """A list of numbers as one piece; None if it has anything else."""
-    with suppress(TypeError, OverflowError):
-        if items and type(items[0]) is int:
+    first = type(items[0]) if items else None
+    if first is int:
+        with suppress(TypeError, OverflowError):
             return array("q", items).tobytes()
-        if items and all(type(item) is float for item in items):
-            return torch.frombuffer(array("d", items), dtype=torch.float64)
+    if first is float and all(type(item) is float for item in items):
+        return torch.frombuffer(array("d", items), dtype=torch.float64)
     return None
 
 
 def _entries(item: Any) -> list[Any]:
     """What a container or an object holds directly. An entry with a name is a pair."""
-    if isinstance(item, list | tuple):
+    if isinstance(item, (list, tuple)):
         return list(item)
-    if isinstance(item, set | frozenset):
+    if isinstance(item, (set, frozenset)):
         return sorted(item, key=repr)
     if isinstance(item, Mapping):
         return [(key, item[key]) for key in sorted(item, key=str)]
@@ -233,7 +240,10 @@ def _spread_pieces(flat: Any) -> list[Any]:
 
 def _of_text(text: str) -> Iterator[Content]:
     """Each machine keeps its files in a folder of its own. So a path counts by its last part, and by the file itself."""
-    path = PATH.fullmatch(text) if "/" in text or "\\" in text else None
+    if "/" not in text and "\\" not in text:
+        yield text.encode(errors="surrogatepass")
+        return
+    path = PATH.fullmatch(text)
     is_folder = len(text) < 1000 and os.path.isabs(text) and os.path.isdir(text)
     if path and (path["root"] or os.path.isfile(text)):
         yield NamedFile(_excerpt(text))

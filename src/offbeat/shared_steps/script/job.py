@@ -20,7 +20,7 @@ from .arrivals import WeightArrivals
 from .backward import BackwardWatch
 from .interface import Script
 from .part import StepPart
-from .probe import AuditProbe, devices_in, frozen_in, seed_streams
+from .probe import AuditProbe, devices_in, frozen_in, is_steady, seed_streams
 from .slicing import GradientScale
 from .statistics import BatchNormMerger
 
@@ -57,10 +57,14 @@ class JobPass(NamedTuple):
 
 
 def passes_of(
-    job: HelperJob, preludes: list[list[int]], course: Callable[[], JobCourse], claim: Callable[[int], None]
+    job: HelperJob,
+    preludes: list[list[int]],
+    tried: list[Cut],
+    course: Callable[[], JobCourse],
+    claim: Callable[[int], None],
 ) -> Iterator[JobPass]:
-    """Those of the ``preludes`` of a ``job``, and then those that count, for as long as its latest ``course`` has more.
-    ``claim`` gets the number of micro-batches that are done."""
+    """Those of the ``preludes`` of a ``job``, those of the cuts that are ``tried``, and then those that count, for as long as
+    its latest ``course`` has more. ``claim`` gets the number of micro-batches that are done."""
 
     def parts_of(index: int, follows: bool, place: int | None, has_more: bool, ends: bool) -> Iterator[JobPass]:
         cut = job.cuts[index] if job.cuts else Cut(index)
@@ -72,10 +76,9 @@ def passes_of(
     for prelude in preludes:
         for k, index in enumerate(prelude):
             yield from parts_of(index, k > 0, None, has_more=True, ends=k == len(prelude) - 1)
-    if job.audit is not None and (cuts := job.audit.cuts):
-        for cut in Cut(cuts[0].micro_batch), *cuts:
-            for each in parts_of(cut.micro_batch, False, None, has_more=True, ends=True):
-                yield each._replace(cut=cut, is_trial=True)
+    for cut in tried:
+        for each in parts_of(cut.micro_batch, False, None, has_more=True, ends=True):
+            yield each._replace(cut=cut, is_trial=True)
     place = 0
     while place < len((known := course()).extent.indices):
         if known.begin(place):
@@ -129,7 +132,13 @@ class JobWork:
         probe = partial(AuditProbe, model=script.model, flat=weights, scale=scale)
         self._probe = None if audit is None else probe(audit._replace(cuts=[]))
         self._trial = probe(audit._replace(has_dropout=False)) if audit is not None and audit.cuts else None
-        self._tried: list[PassResult] = []  # of the trial's passes
+        self._cuts = [] if audit is None else audit.cuts  # of the trial's passes
+        self._tried: list[PassResult] = []
+        self._whole: Cut | None = None  # of those, if its pass in the job will do for the trial too
+        if self._cuts and is_steady(script.model):
+            self._whole = Cut(self._cuts[0].micro_batch)
+        elif self._cuts:
+            self._cuts = [Cut(self._cuts[0].micro_batch), *self._cuts]
         self._is_on_part = False  # whether the present pass is cut
         self._factor = (job.scale or 1.0) / scale  # for its gradient
         self._present: int | None = None  # the micro-batch that the script has
@@ -146,7 +155,9 @@ class JobWork:
 
     def passes(self) -> Iterator[JobPass]:
         """See `passes_of`."""
-        return passes_of(self._job, self._preludes, self._updated_course, self._claim)
+        for each in passes_of(self._job, self._preludes, self._cuts, self._updated_course, self._claim):
+            is_whole = each.counts and self._whole == Cut(each.micro_batch)
+            yield each._replace(cut=self._whole) if is_whole else each
 
     def _claim(self, done: int) -> None:
         self._engine.claim(self._job, done, self._computed)
@@ -232,6 +243,9 @@ class JobWork:
             # A script may set its gradients itself.
             sets_gradients = has_backward is False and not self._has_had_backward and self._weights.has_gradients()
             self._probe.end(has_backward or sets_gradients)
+            if self._whole is not None and each.cut == self._whole:
+                sketch = self._probe.last_sketch if has_backward else []
+                self._tried.insert(0, PassResult(sketch, part.take_records_of(each.micro_batch), seconds))
         if each.ends_prelude:  # nothing stays of it but the probe's sketches
             self._weights.zero_grad(set_to_none=not self._weights.keeps_gradients)
             records.clear()

@@ -71,6 +71,7 @@ class LeaderLoop:
         self._state = state
         self._evaluations = 0  # `Script.evaluations` at the last step
         self._lease: Lease | None = None  # of that step
+        self._has_divided = False  # any evaluation
         self._numbers = count(FIRST_EVALUATION)
         self._awaited: dict[tuple[int, int], Callable[[list[bytes]], None]] = {}  # by an evaluation's helper and job
         # of the present step:
@@ -165,7 +166,7 @@ class LeaderLoop:
         # The main worker has a part of a step's only micro-batch in any case.
         ends = Ends(settings.first if len(sizes) > 1 else "free", keeps_last, settings.needs_notice)
         self._cutter.obstacle = self._against_cuts(ends)
-        following = self._early.prepare(own.micro_batches, own.peek if may_look_ahead else None)
+        following = self._early.prepare(own.micro_batches, partial(self._peek, own) if may_look_ahead else None)
         loading = own.loading + (now() - began if following else 0.0)
         self._micro_batches = own.micro_batches
         self._cut = cut_early if dealer.has_early_jobs(ends) else self._cutter.cut(own.micro_batches)
@@ -176,6 +177,13 @@ class LeaderLoop:
             self._evaluations = self._script.evaluations
             if not dealer.early_helpers:  # or the audit would cost those their lead too
                 self._auditor.note_evaluation()
+
+    def _peek(self, own: OwnStep) -> tuple[Any, Lease] | None:
+        """See `OwnStep.peek`. A helper that had computed the last step of a pass early would wait for that step's move, and
+        so miss an evaluation before it."""
+        loaded, opening = own.peek(), self._worker.book.current_pass
+        is_last = loaded and opening and loaded[1].minibatch + 1 in (opening.length, opening.limit)
+        return None if is_last and self._has_divided else loaded
 
     def _against_cuts(self, ends: Ends) -> str:
         """See `Cutter.obstacle`."""
@@ -466,7 +474,7 @@ class LeaderLoop:
                 self._publish(engine, list(self.dealer.helpers), Bits.DENSE)
             if engine is not None and not engine.is_closed and self._lease is not None:
                 job = HelperJob(next(self._numbers), self._lease, self._script.position, [0], engine.version)
-                self._awaited[helper, job.number] = answer
+                self._awaited[helper, job.number], self._has_divided = answer, True
                 engine.give_out({helper: job}, packed)
 
     def _answer_calls(self, helper: int, number: int, results: list[bytes]) -> None:

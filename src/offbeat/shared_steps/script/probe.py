@@ -105,6 +105,15 @@ class AuditProbe:
         return AuditResult(platform, self._is_random, self._runs, *details)
 
 
+def is_steady(model: nn.Module) -> bool:
+    """Whether an audit with cuts would find neither dropout to turn off nor batch norm to fix."""
+    return not any(
+        isinstance(each, nn.modules.batchnorm._BatchNorm)
+        or (isinstance(each, nn.modules.dropout._DropoutNd) and each.p)
+        for each in model.modules()
+    )
+
+
 def frozen_in(flat: Parameters) -> list[int]:
     return [k for k, p in enumerate(flat.tensors) if not p.requires_grad]
 
