@@ -94,9 +94,7 @@ GAINS = {
     "uneven": Case("two PCs, one 0.4 times as fast", (1.0, 0.4)),
     "four": Case("four equal PCs", FOUR),
     "wifi": Case("two equal PCs, Wi-Fi of 300 Mbit/s that fades", TWO, megabits=300.0, link=links.wifi),
-    "plain": Case(  # which has nothing to share in lockstep
-        "two equal PCs, no accumulation", TWO, "plain", without=("exact", "lockstep")
-    ),
+    "plain": Case("two equal PCs, no accumulation", TWO, "plain"),
 }
 LIMITS = {
     "evaluations": Case("four equal PCs, four evaluations", FOUR, evaluations=4),

@@ -132,7 +132,7 @@ class Invitation:
             err.print(f"and paste this invitation when it asks\n\n  {self.word}\n")
         if sends_data:
             err.print(
-                "offbeat: machines that join can read your training data. To prevent that, launch with --local-data"
+                "offbeat: machines that join can read your training data, and those of evaluations. To prevent that, launch with --local-data"
             )
         if not is_private:
             err.print(f"offbeat: this output is not a terminal, so the invitation is only in {shown(folder / FILE)}")

@@ -19,7 +19,7 @@ from torch.optim.swa_utils import AveragedModel
 from .._base import porting
 from .._base.log import WORKER
 from ..core.method import Method, ServerMethod
-from ..errors import LinkLost
+from ..errors import LinkLost, MustRestart
 from ..launcher.hosting import worker_folder
 from ..model.block_parameters import parameters_of
 from ..model.layout import unwrapped_name
@@ -768,6 +768,9 @@ class Replica(Optimizer):
         self._shippings += 1
         try:
             yield
+        except MustRestart:
+            shows = False  # the worker has dropped its own parameters
+            raise
         finally:
             self._shippings -= 1
             if self._evaluating and not (was_evaluating or self.worker.left):

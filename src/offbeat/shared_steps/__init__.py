@@ -9,6 +9,8 @@ A helper may also get an *early* job for the next step, which it computes at an 
 The decisions:
 
     plan.py        who would best compute which micro-batch
+    cuts.py        where to cut a step that has too few of them
+    weighing.py    what each part then counts
     claims.py      how much of that a helper gets at once, and how it asks for more
     outlook.py     when each worker will be free
     times.py       what the main worker has measured of workers and links

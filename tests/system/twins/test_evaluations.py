@@ -7,13 +7,15 @@ import torch
 from torch import nn
 from torch.utils.data import DataLoader
 
+from tests.support.restarts import Restarts
 from tests.system.twins.pcs import PCs, own_globals
-from tests.system.twins.rows import Outcome, Row, compare, table
+from tests.system.twins.rows import Outcome, Row, Seat, compare, table
 
 transformers, L = pytest.importorskip("transformers"), pytest.importorskip("lightning")
 from offbeat.integrations.lightning import OffbeatStrategy  # noqa: E402
 from tests.integrations.test_huggingface import Net, examples, trainer  # noqa: E402
 from tests.system.twins import test_lightning, test_trainer  # noqa: E402
+from tests.system.twins.test_ahead import run_twins  # noqa: E402
 
 pytestmark = pytest.mark.filterwarnings("ignore::UserWarning:lightning", "ignore::FutureWarning")
 BATCHES = 21
@@ -174,3 +176,51 @@ def test_the_guest_takes_a_part_of_each_evaluation_and_the_run_is_its_twin(row, 
 def test_the_main_worker_computes_what_is_late_or_different(row, pcs, tmp_path):
     compare(row, pcs, tmp_path)
     assert pcs.evaluated[1]
+
+
+@pytest.mark.parametrize("ahead", ["never", "always"])
+def test_an_evaluation_before_the_last_step_is_divided_too(pcs, tmp_path, ahead):
+    run_twins(pcs, tmp_path, classifier, ahead, max_steps=17)
+    assert pcs.evaluated[0] < 0.65 * 3 * BATCHES
+
+
+class EvaluatingRestarts(Restarts):
+    """Its ``event`` happens in the main worker's fourth batch of its second evaluation."""
+
+    def __init__(self, clock, event):
+        super().__init__(clock)
+        self.event, self.evaluated = getattr(self, event), Counter()
+        self.own_batches = 0  # of the main worker, since its last micro-batch
+        self.evaluations = 0
+
+    def kill_guest(self):
+        self._soon(self.processes[1].kill)
+
+    def _paced(self, worker, model):
+        def evaluate(*_):
+            if not worker:
+                self.own_batches = 0 if torch.is_grad_enabled() else self.own_batches + 1
+                self.evaluations += self.own_batches == 1
+                if (self.evaluations, self.own_batches) == (2, 4):
+                    self.event()
+            if not torch.is_grad_enabled():
+                self.evaluated[worker] += 1
+                process.sleep(self.second / 3)
+
+        process = self.processes[worker]
+        model.register_forward_pre_hook(evaluate)
+        return super()._paced(worker, model)
+
+
+@pytest.mark.parametrize("event", ["kill_guest", "kill", "cut_power", "stop", "cut"])
+@pytest.mark.usefixtures("pcs")
+def test_evaluations_are_the_lone_ones_after_a_failure_in_one_of_them(clock, tmp_path, event):
+    def program(rendezvous, paced=lambda model: model):
+        folder = tmp_path / ("alone" if rendezvous is None else str(rendezvous.worker))
+        history, _ = classifier(Seat(rendezvous, folder, paced), max_steps=32).logs
+        return {line["step"]: (line["eval_loss"], line["eval_ordered"]) for line in history if "eval_loss" in line}
+
+    run, alone = EvaluatingRestarts(clock, event), program(None)
+    torch.testing.assert_close(run.train(program), alone, atol=0, rtol=1e-4)
+    assert (run.starts == 1) == (event == "kill_guest")
+    assert run.evaluated[1] > (0.4 if event == "kill_guest" else 1.3) * BATCHES

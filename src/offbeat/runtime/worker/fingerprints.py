@@ -141,7 +141,8 @@ def contents_of(item: Any, outer: tuple[int, ...] = (), seen: dict[int, Any] | N
 
 def _is_value(item: Any) -> bool:
     """Whether ``item`` is read as a whole."""
-    return _is_class_of_values(type(item))
+    kind: type = type(item)
+    return _is_class_of_values(kind)
 
 
 @lru_cache(1024)
