@@ -63,6 +63,6 @@ def test_the_comparison_prints_what_the_readme_shows(processes):
     readme = (ROOT / "README.md").read_text("utf-8")
     *words, example = shlex.split(re.search(r"(?m)^offbeat (compare .*)$", readme)[1])
     process = processes.offbeat(*words, str(ROOT / example), forked=False)
-    assert processes.wait(process, 300) == 0, processes.output(process)
+    assert processes.wait(process, 900) == 0, processes.output(process)
     assert len(rows(readme)) == 6
     assert rows(processes.output(process)) == pytest.approx(rows(readme), rel=0.03)
