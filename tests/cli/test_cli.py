@@ -190,7 +190,7 @@ def test_help_of_launch_begins_with_the_default_route_and_ends_with_a_method_and
 ) -> None:
     text = " ".join(output(capsys, "launch", "--help").split())
     parts = (
-        "the workers divide each step's micro-batches",
+        "The workers divide each step's micro-batches",
         "--workers INT",
         "--invite --no-invite",
         "Only with --method",

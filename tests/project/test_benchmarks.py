@@ -11,7 +11,21 @@ import pytest
 import torch
 
 import offbeat as ob
-from benchmarks import automatic, ddp, gpu, internet, median, pace, pairs, race, real, shared_cost, straggler, worth
+from benchmarks import (
+    automatic,
+    cuts,
+    ddp,
+    gpu,
+    internet,
+    median,
+    pace,
+    pairs,
+    race,
+    real,
+    shared_cost,
+    straggler,
+    worth,
+)
 from benchmarks.__main__ import benchmarks, main
 from benchmarks.support import namespaces, page, recipes, stacks, twins
 from benchmarks.support.alone import needed_alone, seconds_alone, speed_up
@@ -424,6 +438,7 @@ def test_all_scripts_exist_and_are_used() -> None:
         "gradient_clock.py",
         "small_jobs.py",
         race.ACCUMULATING_SCRIPT,
+        cuts.SCRIPT.name,
         ddp.SCRIPT.name,
         median.SCRIPT.name,
         shared_cost.SCRIPT.name,

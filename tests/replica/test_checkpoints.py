@@ -121,8 +121,8 @@ def test_a_resume_keeps_the_flags_that_it_does_not_give(clock, given, is_exact):
     torch.testing.assert_close(found["0.weight"], Script(lr=0.005, epochs=1)(None)["0.weight"], atol=5e-3, rtol=0)
 
 
-@pytest.mark.parametrize(("given", "is_shared"), [({}, False), ({"share_steps": "auto"}, True)])
-def test_so_it_does_with_the_wishes_for_shared_steps(clock, given, is_shared):
+@pytest.mark.parametrize("given", [{}, {"share_steps": "auto"}])
+def test_a_run_with_whole_steps_keeps_them_whatever_a_later_launch_says(clock, given):
     run = Restarts(clock)
     run.options = {"share_steps": "never"}
     run.train(Script(epochs=1))
@@ -130,7 +130,8 @@ def test_so_it_does_with_the_wishes_for_shared_steps(clock, given, is_shared):
     run.options = given
     run.runs.append(clock.serve(run.config, resume=True, port=1, restarted=True))
     run.train(Script())
-    assert bool(run.run.machine.records.helped.get(1)) == is_shared
+    assert not run.run.machine.records.helped.get(1)
+    assert run.run.machine.records.steps[1]
 
 
 @pytest.mark.parametrize("method", [ob.Automatic(), ob.LocalSGD(period=2), ob.AllReduce()], ids=lambda each: each.name)

@@ -1,6 +1,6 @@
 """Each piece of advice about shared steps is followed, and then does what the terminal has said.
 
-`tests/system/twins/test_turns.py` follows that for a callback."""
+`tests/system/twins/test_trainer_callbacks.py` follows that for a callback."""
 
 import re
 from collections.abc import Callable

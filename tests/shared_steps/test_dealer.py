@@ -8,8 +8,6 @@ from random import Random
 import pytest
 import torch
 
-from offbeat.shared_steps.auditor import Auditor
-from offbeat.shared_steps.audits import AuditResult
 from offbeat.shared_steps.buckets import BucketLayout
 from offbeat.shared_steps.codecs import Bits
 from offbeat.shared_steps.codings import PackerPair
@@ -164,40 +162,6 @@ def test_an_early_job_is_expected_by_the_end_of_the_one_before_and_may_take_twic
     *_, (wait, free) = actions(9.0)
     count = len(ahead.jobs[1].indices)
     assert wait.until == pytest.approx(max(free, 8.0 + count + 0.75) + count + 0.75)
-
-
-@pytest.mark.parametrize("due", [20, 21])
-def test_an_audit_costs_workers_that_take_turns_one_turn(due):
-    dealer = with_helpers(1, auditor=Auditor(["weight"]), ahead="always")
-    dealer.lag.guard.is_due = lambda step: False
-    now, turns, audits = 0.0, "", []
-    for step in range(1, 31):
-        if step == due:
-            dealer.auditor.note_evaluation()
-        dealer.begin([1.0], now, ends=Ends(keeps_last=False), following=[1.0])
-        reports = []
-        while (action := dealer.next(now)) is not None:
-            if isinstance(action, Deal):
-                audits += [step] * len(action.audits)
-                reports.append((dealer.step, action.audits.get(1)))
-            elif isinstance(action, DealAhead):
-                reports.append((dealer.step + 1, None))
-            elif isinstance(action, Add):
-                turns += "h" * dealer.accepts(1, 1.0, lambda: 1.0)
-            else:
-                now, turns = now + 1, turns + "m"
-        for number, audit in reports:
-            finding = AuditResult("", False, [{0: [1.0]}])
-            if audit:
-                dealer.auditor.add_own(number, finding, Bits.DENSE)
-            dealer.report(1, number, Timing({0: 1.0}), now, audit and finding)
-        dealer.end(now, lambda: 1.0)
-        dealer.note_move([1], now, now)
-    assert len(audits) == 2
-    assert due <= audits[1] <= due + 1
-    assert "hmmh" in turns[10:]
-    assert turns[10:].count("mm") == 1
-    assert "mmm" not in turns[10:]
 
 
 def test_a_helper_with_slow_first_jobs_is_tried_again_although_the_main_worker_has_nothing_to_spare():

@@ -127,10 +127,10 @@ def test_a_plan_for_a_step_ahead_takes_about_as_much_work_as_one_for_lockstep(mo
     assert len(calls) - lockstep < 2 * lockstep
 
 
-def test_working_ahead_hides_the_optimizer_and_lets_two_workers_take_turns():
+def test_working_ahead_hides_the_optimizer():
     speeds = {MAIN: WorkerSpeed(1.0), 1: WorkerSpeed(1.0)}
     assert seconds_ahead([[1.0] * 6], speeds, 2.0, keeps_last=True) == pytest.approx(4.0)
-    assert seconds_ahead([[1.0]], speeds, 0.0, keeps_last=False) == pytest.approx(0.5)
+    assert seconds_ahead([[1.0]], speeds, 0.0, keeps_last=False) == pytest.approx(1.0)
     assert seconds_ahead([[1.0]], speeds, 0.0, keeps_last=True) == pytest.approx(1.0)
 
 
@@ -153,12 +153,6 @@ def test_a_slow_link_no_longer_holds_a_simulated_run_back():
 @pytest.mark.parametrize("options", [{"link": 0.01}, {"rate": 1.5}], ids=["no gain", "a large gap"])
 def test_a_simulated_run_stays_in_lockstep_without_a_gain_or_with_a_large_gap(options):
     assert simulated("auto", **options).trace.column("lag").max() == 0
-
-
-def test_two_simulated_workers_take_turns():
-    run = simulated("auto", micro_batches=1, link=0.05)
-    assert 1 not in run.trace.column("worker")
-    assert run.seconds < 0.7 * 60
 
 
 def test_each_micro_batch_counts_once_beside_crashes():

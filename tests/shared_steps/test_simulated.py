@@ -109,7 +109,11 @@ def test_advise_knows_what_working_ahead_gains():
     run = on_link(1.5, gradients=120, ahead="always")
     found = re.search(r"or (\S+) times if helpers work one step ahead", _with_shared_steps(record, 8, [2], None))
     assert float(found[1]) == pytest.approx(120 / run.seconds, rel=0.1)
-    assert "1.0 times as fast with 2 machines, or" in _with_shared_steps(record, 1, [2], None)
+
+
+def test_advise_counts_on_cut_batches():
+    record = fit(on_link(0.01, gradients=32).trace)
+    assert "are cut, you get the model of one machine up to\n  2.0 times" in _with_shared_steps(record, 1, [2], None)
 
 
 def test_advise_repeats_the_speed_up_of_a_record_with_shared_steps():

@@ -1,6 +1,7 @@
 """A run with shared steps on the virtual clock, whose main worker and host a test disturbs at a chosen micro-batch."""
 
 import contextlib
+import re
 from collections import Counter
 from collections.abc import Callable
 from dataclasses import replace
@@ -15,6 +16,7 @@ from offbeat.checkpoints.file import OF_RUN
 from offbeat.errors import MustRestart
 from offbeat.runtime.protocol.config import RunConfig
 from offbeat.runtime.rendezvous import Rendezvous
+from offbeat.shared_steps.script.slicing import Examples
 from tests.support.setbacks import Setbacks
 from tests.support.virtual_runs import Clock, VirtualRun
 from tests.support.world import Process
@@ -42,8 +44,10 @@ class Restarts:
         self.starts = 0  # of the main worker
         self.before_start: Callable[[], object] = lambda: None
         self.has_folder = True
+        self.expected = "the script fails"  # a pattern for the errors after which the main worker starts again
         self.options: dict[str, Any] = {"share_steps": "always"}  # of each rendezvous
         self.second = 1.0  # of a micro-batch
+        self.batch = 0  # its examples, if a part takes less time
         self._happened: list[Callable[[], object]] = []
         self.results: dict[int, Any] = {}
 
@@ -77,7 +81,7 @@ class Restarts:
             self.before_start()
             process = self._start(program, 0)
             self.clock.wait_until(lambda process=process: not process.alive, "the main worker's end", 3000)
-            if isinstance(error := process.result, Exception) and "the script fails" not in str(error):
+            if isinstance(error := process.result, Exception) and not re.search(self.expected, str(error)):
                 raise error
             assert not isinstance(error, MustRestart) or self.config.has_launcher
             self.clock.sleep(1.0)
@@ -101,16 +105,16 @@ class Restarts:
         return self.processes[worker]
 
     def _paced(self, worker: int, model: nn.Module) -> nn.Module:
-        def compute(module: nn.Module, args: Any) -> None:
+        def compute(module: nn.Module, args: Any, kwargs: Any) -> None:
             if module.training and torch.is_grad_enabled():
                 self.computed[worker] += 1
                 if not worker and (event := self.events.pop(self.computed[0], None)):
                     self._happened.append(event)
                     event()
-                process.sleep(self.second)
+                process.sleep(self.second * (Examples((args, kwargs)).count / self.batch if self.batch else 1))
 
         process = self.processes[worker]
-        model.register_forward_pre_hook(compute)
+        model.register_forward_pre_hook(compute, with_kwargs=True)
         return model
 
     # events

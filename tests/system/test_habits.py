@@ -8,7 +8,7 @@ for library in "accelerate", "lightning", "transformers":
     pytest.importorskip(library)
 from tests.system.habits import habits as h  # noqa: E402
 from tests.system.habits.checks import violations  # noqa: E402
-from tests.system.habits.draws import AHEAD, EXACT, LOCKSTEP, PATHS, RESUME, TURNS, Draw, draw  # noqa: E402
+from tests.system.habits.draws import AHEAD, CUT, EXACT, LOCKSTEP, PATHS, RESUME, Draw, draw  # noqa: E402
 from tests.system.habits.runs import run_twins  # noqa: E402
 
 pytestmark = pytest.mark.filterwarnings("ignore::UserWarning:lightning", "ignore::FutureWarning")
@@ -20,11 +20,11 @@ FIXED = {
     "float16 data beside bfloat16 weights": Draw("loop", EXACT, (h.HalfData, h.FrozenBfloatBase)),
     "one look at the weights": Draw("loop", AHEAD, (h.LooksOnce,)),
     "a look after each step": Draw("accelerate", AHEAD, (h.LooksAlways,)),
-    "the copy of the best model": Draw("trainer", TURNS, (h.KeepsBest,)),
+    "the copy of the best model": Draw("trainer", CUT, (h.ByteImages, h.KeepsBest)),
     "carried state": Draw("loop", EXACT, (h.CarriesState,)),
     "state within a step": Draw("trainer", LOCKSTEP, (h.CarriesStateWithinSteps,)),
     "doubt in an exact run": Draw("accelerate", EXACT, (h.OwnNumpyGenerator,)),
-    "a callback reads the last pass": Draw("trainer", TURNS, (h.KeepsLastLoss, h.HookKeepsLast), delay=1.5),
+    "a callback reads the last pass": Draw("trainer", CUT, (h.KeepsLastLoss, h.HookKeepsLast), delay=1.5),
     "a hook collects": Draw("lightning", EXACT, (h.HookCollects, h.ModelCounts, h.Sums)),
     "gradients after the step": Draw("accelerate", RESUME, (h.ReadsGradients,)),
     "an epoch's sum after a resume": Draw("lightning", RESUME, (h.Sums,), event="stop"),
@@ -34,11 +34,12 @@ FIXED = {
     "one by a count": Draw("loop", EXACT, (h.ActsAtOwnCount,)),
     "documents": Draw("loop", LOCKSTEP, (h.ClearsAtDocuments,), micro_batches=3),
     "pairs": Draw("accelerate", EXACT, (h.ClearsUnlessItFollows,), micro_batches=2),
-    "state after a warm-up": Draw("trainer", TURNS, (h.CarriesLate,)),
+    "state after a warm-up": Draw("trainer", CUT, (h.CarriesLate,)),
+    "state that fails at the main worker": Draw("loop", CUT, (h.CarriesLate,), guests=2),
     "state now and then": Draw("loop", EXACT, (h.CarriesSometimes,)),
     "the accumulated gradient": Draw("lightning", EXACT, (h.FollowsGradient,)),
     "a pruned model in bfloat16": Draw("loop", LOCKSTEP, (h.BfloatModel, h.PrunesOnce)),
-    "a reference follows in turns": Draw("trainer", TURNS, (h.FollowsWithReference,)),
+    "a reference follows cut steps": Draw("trainer", CUT, (h.FollowsWithReference,)),
 }
 """Scripts that have shown a fault. They stay the same when a new habit changes the draws."""
 

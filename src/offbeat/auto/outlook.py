@@ -26,10 +26,7 @@ HELD_BACK = 0.75
 SLOW_STEPS = 2.0
 """A worker whose steps take this many times as long as the fastest one's is told that it stands by because of them."""
 THE_REST = "The speed-up at the same loss is usually lower"
-WHY_WHOLE = (
-    "the workers take whole steps (local SGD), because shared ones need replica.share_steps() and a loop over "
-    "shard(..., accumulate=)"
-)
+WHY_WHOLE = "the workers take whole steps (local SGD), because shared ones need replica.share_steps() in your own loop"
 SHARED = "the workers share cores, so one alone would be faster than it is here"
 OWN_CORES = "give each worker a core of its own"
 ADVICE = {

@@ -196,7 +196,7 @@ def _gains(record: Fit, counts: Sequence[int], preset: Preset, estimate: bool) -
 
 def _with_shared_steps(record: Fit, micro_batches: int, counts: Sequence[int], preset: Preset) -> str:
     """What each of the ``counts`` of machines gains by sharing steps."""
-    steps = f"of {micro_batches} micro-batches" if micro_batches > 1 else "of one micro-batch"
+    steps = f"of {micro_batches} micro-batches" if micro_batches > 1 else "whose batches are cut"
     lines, note = [f"With shared steps {steps}, you get the model of one machine up to"], ""
     for count in counts:
         lockstep = sharing_prospect(record, micro_batches, count, preset)

@@ -88,7 +88,7 @@ def estimated_throughput(fit: Fit, workers: int, preset: Preset = None) -> float
 
 
 def sharing_prospect(fit: Fit, micro_batches: int, workers: int, preset: Preset = None) -> Prospect:
-    """That of shared steps of ``micro_batches`` parts, in lockstep."""
+    """That of shared steps of this many ``micro_batches``, in lockstep. If they are too few, they are cut into equal parts."""
     network = machines_like(fit, workers, preset).network
     shapes = [(math.ceil(fit.parameters / BUCKETS),)] * BUCKETS  # a record does not have the real ones
     coding = PackerPair.of(BucketLayout(shapes, [torch.float32] * BUCKETS)).codings()[-1]
@@ -96,7 +96,10 @@ def sharing_prospect(fit: Fit, micro_batches: int, workers: int, preset: Preset 
     pace = fit.alone / micro_batches
     helper = WorkerSpeed(pace, 0.0, 2 * network.latency, down, up, FORWARD, BACKWARD, coding.pieces)
     speeds = dict(enumerate([WorkerSpeed(pace), *[helper] * (workers - 1)]))
-    return Prospect([[1.0] * micro_batches], speeds, keeps_last=False)
+    steps = [[1.0] * micro_batches]
+    if micro_batches >= workers:
+        return Prospect(steps, speeds, keeps_last=False)
+    return Prospect([[micro_batches / workers] * workers], speeds, keeps_last=False, uncut=steps)
 
 
 def useful_machines(fit: Fit, most: int, preset: Preset = None) -> tuple[int, int]:

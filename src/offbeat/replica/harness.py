@@ -21,6 +21,7 @@ from ..runtime.worker.run_notes import RunNotes
 from ..shared_steps.open_step import First
 from ..shared_steps.script.evaluation import DividedEvaluation
 from ..shared_steps.script.micro_batches import MicroBatches
+from ..shared_steps.script.steps import FOR_WHOLE
 from .data.passes import PassPlan
 from .data.reduction import may_wait, reduce, reduce_steps
 from .data.run_length import RunLength
@@ -205,9 +206,9 @@ class Harness:
 
     # steps
 
-    def keep_whole_steps(self, obstacle: str) -> None:
+    def keep_whole_steps(self, obstacle: str, cure: str = FOR_WHOLE) -> None:
         """Say that the script can only take whole steps, which refuses a run that is to share them: see `SharedSteps.rule_out`."""
-        self._sharing.rule_out(obstacle)
+        self._sharing.rule_out(obstacle, cure)
 
     def give_out_jobs(self, gives: bool) -> None:
         """Say whether the main worker may give out micro-batches yet. Helpers wait meanwhile."""

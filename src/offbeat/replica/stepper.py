@@ -31,11 +31,12 @@ MAX_EMPTY_STEPS = 8
 """How many steps in a row may find no gradient at all."""
 MAX_OVERFLOWS = 30
 """How many steps in a row a scaler may skip. By then it has divided its scale by a billion, so the scale is not the cause."""
-RIVALS = (
-    "its script steps {} optimizers itself. If they are rivals, as in a GAN, whole steps give a worse generator than one "
+FOR_RIVALS = (
+    "If they are rivals, as in a GAN, whole steps give a worse generator than one "
     'machine: launch with --method "local-sgd(period=2)", as docs/recipes/gan.md explains. If they minimize one loss, launch '
     "with --method added-moves"
 )
+RIVALS = "its script steps {} optimizers itself. " + FOR_RIVALS
 
 
 class _NotFinite(Exception):

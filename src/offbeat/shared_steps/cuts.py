@@ -61,7 +61,7 @@ class CutPlan(NamedTuple):
 
 def plan_cuts(shapes: Sequence[BatchShape], speeds: Mapping[int, WorkerSpeed], least: int) -> CutPlan:
     """The plan for micro-batches with these ``shapes`` that ends soonest. A part has at ``least`` that many examples."""
-    row, total = _Row(shapes, least), sum(shape.size for shape in shapes)
+    row, total = _ExampleRow(shapes, least), sum(shape.size for shape in shapes)
     helpers = sorted(speeds.keys() - {MAIN}, key=lambda worker: speeds[worker].seconds([total / len(speeds)], 1))
     best = row.plan([], speeds[MAIN])
     for count in range(1, len(helpers) + 1):
@@ -71,7 +71,7 @@ def plan_cuts(shapes: Sequence[BatchShape], speeds: Mapping[int, WorkerSpeed], l
     return best
 
 
-class _Row:
+class _ExampleRow:
     """The examples of all micro-batches in a row. A *place* is the number of examples before a point of that row."""
 
     def __init__(self, shapes: Sequence[BatchShape], least: int) -> None:

@@ -263,7 +263,7 @@ class Dealer:
         capacity, sizes = self.measures.capacities[worker], job.sizes
         capacity.add(sizes[index] for index in timing.computed if index in sizes)
         failed = min((sizes[index] for index in timing.failed if index in sizes), default=None)
-        if timing.has_failed_on_part:
+        if timing.has_failed_on_part or timing.has_failed_after_part:
             return
         if failed is not None and capacity.fail(failed, self.step, min(self._present.sizes), timing.is_broken_off):
             self.too_small.append(worker)

@@ -308,7 +308,7 @@ def test_a_second_training_is_refused(tmp_path):
     assert len(simulated.trace) == 4
 
 
-@pytest.mark.parametrize(("name", "accumulate", "is_told"), [(None, 4, True), (None, 1, False), ("slowmo", 4, False)])
+@pytest.mark.parametrize(("name", "accumulate", "is_told"), [(None, 4, True), (None, 1, True), ("slowmo", 4, False)])
 def test_a_script_that_could_share_its_steps_is_told_once(tmp_path, caplog, name, accumulate, is_told):
     script = Script(Simulated(tmp_path, name, 4))
     script.replica.share_steps()

@@ -4,7 +4,7 @@ import math
 import re
 from collections.abc import Iterator
 
-from .draws import RESUME, Draw
+from .draws import RESUME, UNEQUAL, Draw
 from .habits import MODEL
 from .runs import Twins
 
@@ -27,7 +27,10 @@ def _is_said(pattern: str, twins: Twins) -> bool:
 
 
 def _crashes(draw: Draw, twins: Twins) -> Iterator[str]:
+    """A script that carries state may fail on a part, which only some libraries let a helper survive."""
     for worker, error in twins.errors.items():
+        if draw.fails_on_parts and UNEQUAL in str(error):
+            continue
         yield f"worker {worker} has ended with {error!r}"
 
 
@@ -62,9 +65,11 @@ def _results(draw: Draw, twins: Twins) -> Iterator[str]:
 
 def _excuses(draw: Draw, twins: Twins) -> Iterator[str]:
     """Each warning must be about a habit that the script has."""
-    patterns = [pattern for habit in draw.habits for pattern in (habit.cause, habit.lockstep) if pattern]
-    if draw.mode is RESUME or any(habit.is_rare for habit in draw.habits):
+    patterns = [pattern for habit in draw.habits for pattern in (habit.cause, habit.lockstep, habit.uncut) if pattern]
+    if draw.mode is RESUME or draw.is_rare:
         patterns.append(RESTART.pattern)
+    if draw.fails_on_parts:
+        patterns.append("failed on a part|has ended with RuntimeError")
     for notice in twins.trace.notices:
         is_excuse = notice.what != "choice" or CAVEAT.search(notice.text)
         if is_excuse and not any(re.search(pattern, notice.text) for pattern in patterns):
@@ -91,7 +96,8 @@ def _help(draw: Draw, twins: Twins) -> Iterator[str]:
     is_in_lockstep = any(_is_said(habit.lockstep, twins) for habit in draw.habits)
     if draw.mode.works_ahead and early < EARLY and not is_in_lockstep:
         yield f"only {early:.0%} of the micro-batches are early, and no true cause is named"
-    has_none_to_spare = is_in_lockstep and draw.accumulate == 1
+    is_uncut = any(_is_said(habit.uncut, twins) for habit in draw.habits)
+    has_none_to_spare = (is_uncut or is_in_lockstep) and draw.accumulate == 1
     if helped < HELPED and not has_none_to_spare:
         yield f"helpers compute only {helped:.0%} of the steps"
 

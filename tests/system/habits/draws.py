@@ -4,8 +4,21 @@ from dataclasses import dataclass, field
 from random import Random
 from typing import Any
 
-from .habits import HABITS, WAYS, ActsAtOwnCount, BfloatModel, CarriesStateWithinSteps, FollowsGradient, Habit, Sums
+from .habits import (
+    HABITS,
+    WAYS,
+    ActsAtOwnCount,
+    BfloatModel,
+    CarriesState,
+    CarriesStateWithinSteps,
+    ClearsAtDocuments,
+    ClearsUnlessItFollows,
+    FollowsGradient,
+    Habit,
+)
 
+UNEQUAL = "must match the size of tensor"
+"""Words of the error of a script that carries state from a part into a batch of another size."""
 SECOND = 0.25
 """The virtual seconds of a micro-batch."""
 
@@ -24,10 +37,11 @@ class Mode:
 EXACT = Mode("exact")
 LOCKSTEP = Mode("lockstep", options={"ahead": "never"})
 AHEAD = Mode("ahead", 0.03, works_ahead=True, optimizer_seconds=2 * SECOND)  # with which working ahead pays
-TURNS = Mode("turns", 0.03, works_ahead=True)
+CUT = Mode("cut")
+NEED_SEVERAL = CarriesStateWithinSteps, ClearsUnlessItFollows, ActsAtOwnCount, FollowsGradient
+"""Habits of steps with several micro-batches."""
 RESUME = Mode("resume", options={"ahead": "never"})
-PATHS = [(way, mode) for way in WAYS for mode in (EXACT, LOCKSTEP, AHEAD, RESUME)] + [("trainer", TURNS)] * 3
-"""Only a Trainer takes turns."""
+PATHS = [(way, mode) for way in WAYS for mode in (EXACT, LOCKSTEP, AHEAD, RESUME)] + [(way, CUT) for way in WAYS]
 
 
 @dataclass(frozen=True)
@@ -38,7 +52,7 @@ class Draw:
     mode: Mode
     habits: tuple[type[Habit], ...]
     micro_batches: int = 4
-    """Of a step, unless the workers take turns."""
+    """Of a step, unless its only one is cut."""
     guests: int = 1
     delay: float = 0.0
     """Seconds after which the guests start."""
@@ -47,14 +61,23 @@ class Draw:
 
     @property
     def accumulate(self) -> int:
-        return 1 if self.mode is TURNS else self.micro_batches
+        return 1 if self.mode is CUT else self.micro_batches
+
+    @property
+    def fails_on_parts(self) -> bool:
+        return self.mode is CUT and any(issubclass(habit, CarriesState) for habit in self.habits)
+
+    @property
+    def is_rare(self) -> bool:
+        """See `Habit.is_rare`. What happens at every few micro-batches is rare if a step has only one."""
+        return any(habit.is_rare or (self.mode is CUT and habit is ClearsAtDocuments) for habit in self.habits)
 
     @property
     def steps(self) -> int:
         """A run that works ahead needs time to begin with that, and to return to it. A rare habit needs several audits."""
-        if any(habit.is_rare for habit in self.habits):
+        if self.is_rare:
             return 240
-        return 80 if self.mode.works_ahead else 32
+        return 80 if self.mode.works_ahead or self.mode is CUT else 32
 
     def __str__(self) -> str:
         event = f" after {self.event}" if self.mode is RESUME else ""
@@ -66,9 +89,7 @@ class Draw:
 def fits(habit: type[Habit], way: str, mode: Mode) -> bool:
     if mode is RESUME and habit.has_state:
         return False
-    if mode is TURNS and habit is Sums:  # a Trainer with its own compute_loss takes no turns
-        return False
-    if mode is TURNS and habit in (CarriesStateWithinSteps, ActsAtOwnCount, FollowsGradient):  # they need several
+    if mode is CUT and habit in NEED_SEVERAL:
         return False
     if mode.works_ahead and habit is BfloatModel:  # its rounding may pass for a gap
         return False

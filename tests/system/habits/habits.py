@@ -37,6 +37,8 @@ class Habit:
     """Whether it acts only in some steps, so that an audit may take long to find it. The run then goes back."""
     lockstep = ""
     """If it may keep helpers from working ahead: a pattern for the words with which the terminal must say so."""
+    uncut = ""
+    """The same if it may keep the run from cutting batches."""
 
     def __init__(self, script: Script) -> None:
         self.script = script
@@ -258,6 +260,7 @@ class CarriesState(Habit):
     kind = "passes"
     has_state = stops_helpers = True
     cause = "depend on each other"
+    uncut = "do not add up"
     state: Tensor | float = 0.0
 
     def hidden(self, features):
@@ -352,6 +355,7 @@ class OwnGenerator(Habit):
     kind = "passes"
     has_state = stops_helpers = True
     cause = "own generator"
+    uncut = "draws noise"
 
     def __init__(self, script):
         super().__init__(script)
@@ -373,6 +377,7 @@ class OwnNumpyGenerator(OwnGenerator):
 class Dropout(Habit):
     kind = "passes"
     may_change = MODEL  # as with another seed, which needs no warning
+    uncut = "draws noise"
 
     def hidden(self, features):
         return nn.functional.dropout(features, 0.1)

@@ -15,8 +15,8 @@ from tests.support.restarts import Restarts
 from tests.support.virtual_runs import virtual_clock
 from tests.system.twins.pcs import own_globals
 
-from .draws import EXACT, RESUME, SECOND, Draw
-from .script import Notes, Script
+from .draws import EXACT, RESUME, SECOND, UNEQUAL, Draw
+from .script import BATCH, Notes, Script
 from .ways import TRAIN
 
 
@@ -50,13 +50,16 @@ def run_twins(draw: Draw, folder: Path) -> Twins:
         alone = train(Notes(), None, lambda model: model)
         run = Restarts(clock, guests=draw.guests, is_exact=draw.mode is EXACT, every=12 * SECOND)
         run.options, run.second, run.before_start = draw.mode.options, SECOND, GradientState._reset_state
+        run.batch = BATCH
+        if draw.fails_on_parts:
+            run.expected = UNEQUAL
         if draw.mode is RESUME:
             run.events[25] = getattr(run, draw.event)
-        if is_rare := any(habit.is_rare for habit in draw.habits):  # the run may go back to its start
+        if is_rare := draw.is_rare:  # the run may go back to its start
             run.setbacks.intervals = draw.steps
         notes = Notes(places=dict(alone.notes.places))
         shared = run.train(lambda rendezvous, paced: train(notes, rendezvous, paced))
-        assert run.starts == (2 if draw.mode is RESUME else 1) or (is_rare and run.starts == 2)
+        assert run.starts == (2 if draw.mode is RESUME else 1) or (is_rare and run.starts <= 2 + draw.fails_on_parts)
         results = {worker: process.result for worker, process in run.processes.items()}
         errors = {worker: result for worker, result in results.items() if isinstance(result, BaseException)}
         return Twins(alone, shared, run.run.trace(), RunStatus(run.run.server.status()).shares, errors)

@@ -29,12 +29,13 @@ class PCs:
         self.clock, self.computed, self.stalls = clock, Counter[int](), ()
         self.seed = 0
         """The ``--seed`` of the run."""
+        self.method: ob.Method = ob.Automatic()
         self.delay = 0.0
         """Seconds after which the guest starts."""
 
     @cached_property
     def run(self) -> VirtualRun:
-        return self.clock.serve(RunConfig(ob.Automatic(), has_invitation=True, seed=self.seed))
+        return self.clock.serve(RunConfig(self.method, has_invitation=True, seed=self.seed))
 
     def train(self, program: Callable[..., Any], **options: Any) -> list[Any]:
         """The results of ``program(rendezvous, paced)`` alone, at the main worker and at the guest. ``paced`` makes a

@@ -7,6 +7,7 @@ import pytest
 import torch
 from torch.utils.data import DataLoader
 
+import offbeat as ob
 from offbeat.errors import RunRefused
 from tests.system.twins.rows import Outcome, Row, Seat, compare, table
 
@@ -127,13 +128,14 @@ def test_a_script_without_accumulation_shares_its_steps(pcs):
 
 
 def test_a_script_with_several_optimizers_is_refused(pcs):
-    with pytest.raises(RunRefused, match=r"several optimizers.* --share-steps never"):
+    with pytest.raises(RunRefused, match=r"several optimizers.* --method added-moves"):
         pcs.train(partial(without_accumulation, optimizers=2))
     assert not pcs.computed
 
 
-def test_several_optimizers_take_whole_steps_if_they_are_asked_to(pcs):
-    pcs.train(partial(without_accumulation, optimizers=2), share_steps="never")
+def test_several_optimizers_take_whole_steps_with_the_method_that_the_refusal_names(pcs):
+    pcs.method = ob.AddedMoves()
+    pcs.train(partial(without_accumulation, optimizers=2))
     assert pcs.run.machine.records.steps[1] > 5
 
 

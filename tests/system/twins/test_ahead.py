@@ -52,8 +52,8 @@ def logged(outcome):
 
 @pytest.mark.parametrize(
     "options",
-    [{}, {"gradient_accumulation_steps": 1, "data": examples(120)}, {"max_steps": 50, "data": Stream(160)}],
-    ids=["accumulation", "turns", "a stream"],
+    [{}, {"max_steps": 50, "data": Stream(160)}],
+    ids=["accumulation", "a stream"],
 )
 def test_a_trainer_logs_saves_and_calls_back_as_alone(options, pcs, tmp_path):
     alone, main, early = twins(pcs, tmp_path, classifier, **GENTLE | options)
@@ -64,12 +64,6 @@ def test_a_trainer_logs_saves_and_calls_back_as_alone(options, pcs, tmp_path):
     assert [path.name for path in sorted((tmp_path / "0").glob("check*"))] == [
         path.name for path in sorted((tmp_path / "None").glob("check*"))
     ]
-
-
-def test_two_pcs_take_turns_by_themselves(pcs, tmp_path):
-    options = {"gradient_accumulation_steps": 1, "data": examples(120), "save_strategy": "no"}
-    assert twins(pcs, tmp_path, classifier, ahead="auto", **GENTLE | options)[2] > 0.3
-    assert "2 workers share the steps" in pcs.run.notices()[-1]
 
 
 def test_a_trainer_with_code_of_its_own_for_a_micro_batch_can_tell_the_last(tmp_path):

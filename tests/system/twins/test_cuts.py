@@ -174,7 +174,10 @@ def test_a_loop_is_its_twin(row, pcs, tmp_path):
 
 
 def share_of_guest(pcs):
-    return float(pcs.run.trace().column("share_1")[20:-1].nan_to_num().mean())
+    """In the steps between the audits."""
+    shares = pcs.run.trace().column("share_1")[20:-1]
+    assert shares.isnan().float().mean() < 1 / 3
+    return float(shares.nanmean())
 
 
 @pytest.mark.parametrize(("speed", "least", "most"), [(1.0, 0.45, 0.55), (0.4, 0.2, 0.35), (2.0, 0.6, 0.75)])
@@ -223,16 +226,9 @@ def restartable(rendezvous, paced=lambda model: model, layer=nn.Identity, loss=l
 
 
 class SizedRestarts(Restarts):
-    def _paced(self, worker, model):
-        def compute(module, args):
-            self.computed[worker] += 1
-            if not worker and (event := self.events.pop(self.computed[0], None)):
-                event()
-            process.sleep(len(args[0]) / BATCH)
-
-        process = self.processes[worker]
-        model.register_forward_pre_hook(compute)
-        return model
+    def __init__(self, clock, **config):
+        super().__init__(clock, **config)
+        self.batch = BATCH
 
     @property
     def helped(self):
@@ -256,6 +252,20 @@ def test_a_loss_that_begins_to_compare_examples_has_its_cut_steps_undone(clock):
     run.setbacks.intervals = 100
     torch.testing.assert_close(run.train(program), program(None), atol=1e-4, rtol=0)
     assert run.said("micro-batches were cut, but")
+
+
+@pytest.mark.usefixtures("pcs")
+def test_a_script_that_begins_to_fail_on_parts_gets_past_that_step_after_a_restart(clock):
+    def of_whole(logits, batch):
+        if len(logits) not in (BATCH, 5):
+            raise RuntimeError("the script fails")
+        return by_token(logits, batch)
+
+    program = partial(restartable, loss=lambda step: of_whole if step > 30 else by_token)
+    run = SizedRestarts(clock)
+    run.setbacks.intervals = 100
+    torch.testing.assert_close(run.train(program), program(None), atol=1e-4, rtol=0)
+    assert run.starts == 2
 
 
 @pytest.mark.usefixtures("pcs")

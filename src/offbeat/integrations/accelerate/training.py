@@ -25,6 +25,7 @@ from ...replica.exit import failed
 from ...replica.harness import Harness
 from ...replica.process import process_of
 from ...replica.replica import Replica
+from ...replica.stepper import FOR_RIVALS
 from ...runtime.protocol.accounts.epoch_sums import MAX_NUMBERS
 from ...runtime.protocol.accounts.note_table import PLACE, RHYTHM
 from ...runtime.protocol.accounts.note_values import Rhythm
@@ -235,7 +236,7 @@ class AccelerateTraining(StepCount, LibraryWorker):
         self.harness.give_out_jobs(False)
         self.harness.announce_last()
         if len(optimizers) > 1:
-            self.harness.keep_whole_steps("the script has several optimizers")
+            self.harness.keep_whole_steps("the script has several optimizers", FOR_RIVALS)
         for prepared in accelerator._schedulers:
             replica.schedule(prepared.scheduler)
         self.harness.adopt_schedulers()

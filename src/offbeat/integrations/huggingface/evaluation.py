@@ -8,9 +8,9 @@ from collections.abc import Callable, Mapping
 from typing import Any
 
 from ...replica.harness import Harness
-from ...shared_steps.script.calls import Call
+from ...shared_steps.script.calls import EvaluationCall
 from ...shared_steps.script.evaluation import DividedLoader
-from .sharing import TOKENS, overrides
+from .sharing import added_metrics, overrides
 
 PREDICTION = "Trainer.prediction_step"
 
@@ -36,10 +36,12 @@ class TrainerEvaluation:
     def end(self) -> None:
         self._loader = None
 
-    def _call_of(self, inputs: Any) -> Call | None:
+    def _call_of(self, inputs: Any) -> EvaluationCall | None:
         if not isinstance(inputs, Mapping):
             return None
-        return Call(PREDICTION, (dict(inputs), getattr(self._trainer, "_gen_kwargs", None), *self._options), {})
+        return EvaluationCall(
+            PREDICTION, (dict(inputs), getattr(self._trainer, "_gen_kwargs", None), *self._options), {}
+        )
 
     def prediction_step(self, model: Any, inputs: Any, *args: Any, **kwargs: Any) -> Any:
         """The result of that call at the main worker, with what it adds to TRL's metrics."""
@@ -63,11 +65,7 @@ class TrainerEvaluation:
 
     def _predicted(self, model: Any, inputs: Any, args: Any, kwargs: Any) -> tuple[Any, dict[str, list[float]]]:
         """The result of a prediction step, and the metrics that it has added, which are taken out again."""
-        counts, added = {name: len(values) for name, values in self._metrics.items()}, {}
+        counts = {name: len(values) for name, values in self._metrics.items()}
         with self._harness.process.complete():
             result = self._predict(model, inputs, *args, **kwargs)
-        for name, values in self._metrics.items():
-            if name != TOKENS:
-                added[name] = values[counts.get(name, 0) :]
-                del values[counts.get(name, 0) :]
-        return result, added
+        return result, added_metrics(self._metrics, counts, takes_out=True)

@@ -90,6 +90,17 @@ class OperationCounts:
         return self._known[main.numel()]
 
 
+def added_metrics(metrics: dict[str, list[float]], counts: dict[str, int], takes_out: bool) -> dict[str, list[float]]:
+    """What TRL has added to its ``metrics`` since these had such ``counts``. It divides by the length of each list, so one
+    that is emptied goes too."""
+    added = {name: values[counts.get(name, 0) :] for name, values in metrics.items() if name != TOKENS}
+    for name in added if takes_out else ():
+        del metrics[name][counts.get(name, 0) :]
+        if name not in counts:
+            del metrics[name]
+    return added
+
+
 class TrainerStep:
     """A ``step`` of a ``trainer``, whose ``get_batch_samples`` has made these ``inputs`` of it."""
 
@@ -138,11 +149,8 @@ class TrainerStep:
         if is_part:
             records = [(name, number) for name, number in records if not name.startswith(PROVEN)]
             sums.undo(records)
-        for name, values in self._metrics.items():
-            if name != TOKENS:
-                records += [(METRIC + name, value) for value in values[counts.get(name, 0) :]]
-                if is_part:
-                    del values[counts.get(name, 0) :]
+        for name, values in added_metrics(self._metrics, counts, takes_out=is_part).items():
+            records += [(METRIC + name, value) for value in values]
         self._step.record(**{LOSS: loss})
         for name, number in records:
             self._step.record(**{name: number})

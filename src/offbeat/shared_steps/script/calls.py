@@ -1,6 +1,6 @@
 """The calls of which an evaluation consists, as far as a helper makes them in the main worker's place.
 
-A helper runs none of the script's evaluation. It only makes a `Call` for each batch, which is a forward pass or a function
+A helper runs none of the script's evaluation. It only makes a `EvaluationCall` for each batch, which is a forward pass or a function
 that an integration has named. The main worker runs all code around that, and gets the call's result from the helper. So
 logs, metrics, lists and files are what they are alone.
 """
@@ -20,7 +20,7 @@ from .slicing import mapped
 from .state import StateWatch
 
 
-class Call(NamedTuple):
+class EvaluationCall(NamedTuple):
     """A call of the ``target``: a function in `LoopSettings.evaluators`, or else the ``forward`` of a module with that name."""
 
     target: str
@@ -108,24 +108,22 @@ class ForwardCalls:
     with a function that makes it.
     """
 
-    def __init__(self, model: nn.Module, answer: Callable[[Call, Callable[[], Any]], Any]) -> None:
+    def __init__(self, model: nn.Module, answer: Callable[[EvaluationCall, Callable[[], Any]], Any]) -> None:
         self._model = model
         self._answer = answer
-        self._pattern: Call | None = None
+        self._pattern: EvaluationCall | None = None
 
     @contextmanager
     def watching(self, batch: Any) -> Iterator[None]:
         """The context in which the script evaluates its first ``batch``."""
         tensors = {path: leaf for path, leaf in leaves_by_path(batch).items() if isinstance(leaf, Tensor)}
+        see = torch.compiler.disable(self._see)  # type: ignore[no-untyped-call]
         with ExitStack() as hooks:
             for name, module in self._model.named_modules():
                 if not isinstance(module, torch.jit.ScriptModule) and next(module.parameters(), None) is not None:
-                    hooks.enter_context(
-                        module.register_forward_pre_hook(partial(self._see, name, tensors), with_kwargs=True)
-                    )
+                    hooks.enter_context(module.register_forward_pre_hook(partial(see, name, tensors), with_kwargs=True))
             yield
 
-    @torch.compiler.disable  # type: ignore[untyped-decorator]
     def _see(self, name: str, tensors: dict[str, Tensor], _: nn.Module, args: Any, kwargs: Any) -> None:
         def source(_: str, leaf: Any) -> Any:
             if not isinstance(leaf, Tensor):
@@ -138,12 +136,14 @@ class ForwardCalls:
             if _Source in kinds and not any(issubclass(kind, Tensor) for kind in kinds):
                 self._pattern = pattern
 
-    def call_of(self, batch: Any) -> Call | None:
+    def call_of(self, batch: Any) -> EvaluationCall | None:
         """The call that the script is expected to make with a ``batch``."""
         if self._pattern is None:
             return None
         leaves = leaves_by_path(batch)
-        call: Call = mapped(self._pattern, lambda _, leaf: leaves.get(leaf.path) if isinstance(leaf, _Source) else leaf)
+        call: EvaluationCall = mapped(
+            self._pattern, lambda _, leaf: leaves.get(leaf.path) if isinstance(leaf, _Source) else leaf
+        )
         return call
 
     @contextmanager
@@ -168,7 +168,7 @@ class ForwardCalls:
                 vars(module)["forward"] = own
 
 
-def _call_of(name: str, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Call:
+def _call_of(name: str, args: tuple[Any, ...], kwargs: dict[str, Any]) -> EvaluationCall:
     devices = (kind for kind in ("cuda", "xpu", "mps", "cpu") if torch.is_autocast_enabled(kind))
     dtype = next((str(torch.get_autocast_dtype(kind)).removeprefix("torch.") for kind in devices), None)
-    return Call(name, args, kwargs, dtype)
+    return EvaluationCall(name, args, kwargs, dtype)

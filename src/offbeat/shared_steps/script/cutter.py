@@ -38,6 +38,7 @@ OTHER_GRADIENT = (
     "their parts do not add up to the gradient of the whole, as with a loss that compares examples or draws noise"
 )
 OTHER_RECORD = "their parts do not add up to what the script records or logs as {!r}, which is no sum or mean"
+FAILS = "the script has failed on a part of one"
 LATE_ADVICE = "To use the helpers, accumulate two micro-batches for each worker, so that none is cut"
 
 
@@ -66,6 +67,9 @@ class Cutter:
     def __init__(self, dealer: Dealer, script: Script, is_exact: bool) -> None:
         self.obstacle = ""
         """What in the script forbids cuts, to follow the word "since"; empty if nothing does."""
+        self.is_paused = False
+        """Whether there are no cuts for now, and no audits with any."""
+        self.has_cut = False
         self.is_in_use = False
         """Whether any audit has had parts."""
         self._dealer = dealer
@@ -77,7 +81,7 @@ class Cutter:
         self._owed = PROOFS  # audits that must pass before a step is cut
         self._least = LEAST
         self._trims: bool | None = None  # None: no audit has had any padding to trim
-        self._has_cut = False
+        self._has_failed = False  # on a part, which rules out cuts for good
         self._trials: dict[int, OpenTrial] = {}  # by step
         self._rest, self._ban = Backoff(FIRST_REST, LONGEST_REST), Backoff(FIRST_BAN, LONGEST_BAN)
         self._overhead = RunningMedian()  # the share of a micro-batch's time that even its smallest part would take
@@ -112,9 +116,9 @@ class Cutter:
         """Those of each micro-batch, if the step has too few for its workers and may be cut; else an empty list."""
         helpers, count = self._dealer.helpers.values(), len(micro_batches)
         workers = 1 + len(helpers)
-        if not helpers or count >= 2 * workers or self._ban.is_paused(self._dealer.step):
+        if not helpers or count >= 2 * workers or self.is_paused or self._ban.is_paused(self._dealer.step):
             return []
-        obstacle = self.obstacle
+        obstacle = FAILS if self._has_failed else self.obstacle
         if any(helper.audits.parts > 1 for helper in helpers):
             obstacle = "a helper has another batch size"
         if self._is_exact and self._has_batch_norm:
@@ -166,7 +170,7 @@ class Cutter:
                     return None
                 parts = [cut._replace(weight=factor) for cut, factor in zip(parts, factors, strict=True)]
             cuts += parts
-        self._has_cut = True
+        self.has_cut = True
         self._dealer.review.has_cut_norm |= self._has_batch_norm
         return CutStep(plan._replace(cuts=cuts), weights)
 
@@ -210,8 +214,13 @@ class Cutter:
     def _is_on_trial(self) -> bool:
         return any(step in helper.jobs for step in self._trials for helper in self._dealer.helpers.values())
 
-    def extended(self, audit: Audit, micro_batches: list[Any], index: int) -> Audit:
-        """An ``audit`` in which the helper also computes the micro-batch with this ``index`` in parts, if cuts may pay."""
+    def extended(self, audit: Audit, helper: int, micro_batches: list[Any], index: int) -> Audit:
+        """An ``audit`` in which the ``helper`` also computes the micro-batch with this ``index`` in parts, if cuts may pay.
+
+        A script that carries state may fail on a part. So a helper that can work without cuts first has an audit without them.
+        """
+        if self._dealer.helpers[helper].audits.owed and len(micro_batches) > len(self._dealer.helpers):
+            return audit
         examples, step = self._examples(micro_batches), self._dealer.step
         _, gain = self._planned(examples, micro_batches, list(self._dealer.helpers), trims=bool(self._trims))
         if not examples or examples[index].count < 2 or not (gain >= CLEAR_GAIN or self._dealer.measures.is_cutting):
@@ -246,8 +255,15 @@ class Cutter:
             self._pass(trial, [each.seconds for each in result.parts], min(distances[GRADIENT].values()) <= ROUNDING)
 
     def note_failure(self, step: int) -> None:
-        """Record that a helper's script has failed on a part, in this ``step``."""
-        self._fail(self._trials.pop(step, None), "the script has failed on a part of one", is_gross=False)
+        """Record that a helper's script has failed on a part, in this ``step``. That may end its process, so it is tried
+        again only with the padding. If earlier audits have passed, the script has changed since at some unknown step."""
+        trial = self._trials.pop(step, None)
+        self._dealer.auditor.is_wanted |= trial is None  # to find any state that the part has met
+        self._has_failed |= not self._blames_padding(trial)
+        self._fail(trial, FAILS, is_gross=trial is not None)
+
+    def _blames_padding(self, trial: OpenTrial | None) -> bool:
+        return trial is not None and self._trims is None and any(cut.trims for cut in trial.cuts)
 
     def _pass(self, trial: OpenTrial, seconds: list[float], is_conclusive: bool) -> None:
         if self._owed:
@@ -263,10 +279,10 @@ class Cutter:
     def _fail(self, trial: OpenTrial | None, cause: str, is_gross: bool) -> None:
         """Stop cutting. If a difference ``is_gross``, the steps that were cut are undone."""
         self._owed = PROOFS
-        if trial is not None and self._trims is None and any(cut.trims for cut in trial.cuts):
+        if self._blames_padding(trial):
             self._trims = False  # the padding may count, and the next audit keeps it
             self._rest.recover()
-        elif is_gross and self._has_cut:
+        elif is_gross and self.has_cut:
             self.undo(cause)
         else:
             self._ban.pause(self._dealer.step)

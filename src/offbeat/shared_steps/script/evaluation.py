@@ -23,7 +23,7 @@ from ..dealer import Dealer
 from ..measures import PACKING_RATE
 from ..plan import MAIN
 from .awaited import has_compiled
-from .calls import Call, ForwardCalls, are_close, batch_norm_buffers, leaves_by_path
+from .calls import EvaluationCall, ForwardCalls, are_close, batch_norm_buffers, leaves_by_path
 from .packing import CannotTravel, Destination, KnownClasses, half_of, pack, unpack
 
 WINDOW, WINDOW_BYTES = 256, 1 << 26
@@ -57,7 +57,7 @@ class EvaluationLink(Protocol):
 class OwnCall(NamedTuple):
     """The first call of an evaluation, which the main worker has made and helpers repeat."""
 
-    call: Call
+    call: EvaluationCall
     result: Any
     seconds: float
     call_bytes: int
@@ -94,12 +94,12 @@ class DividedEvaluation:
         self._is_decided = False
         self._assistants: dict[int, Assistant] = {}
         self._index = 0  # of the batch that the script has
-        self._calls: dict[int, Call] = {}  # of the window, by batch
+        self._calls: dict[int, EvaluationCall] = {}  # of the window, by batch
         self._results: dict[int, bytes] = {}
         self._back = 0  # the batches from here to the window's end are given out
 
     def batches(
-        self, batches: Iterator[Any], count: int, call_of: Callable[[Any], Call | None] | None = None
+        self, batches: Iterator[Any], count: int, call_of: Callable[[Any], EvaluationCall | None] | None = None
     ) -> Iterator[Any]:
         """Yield ``batches``, of which the script takes at least ``count``. ``call_of`` returns the call for one."""
         if call_of is not None:
@@ -114,7 +114,7 @@ class DividedEvaluation:
         yield from batches
 
     def _read(
-        self, batches: Iterator[Any], first: int, count: int, call_of: Callable[[Any], Call | None]
+        self, batches: Iterator[Any], first: int, count: int, call_of: Callable[[Any], EvaluationCall | None]
     ) -> Iterator[Any]:
         """Yield the batches from the ``first`` up to the one before the last."""
         window: list[Any] = []
@@ -127,7 +127,9 @@ class DividedEvaluation:
             yield window.pop(0)
         self._calls, self._assistants, self._is_decided = {}, {}, True
 
-    def _next_window(self, batches: Iterator[Any], most: int, call_of: Callable[[Any], Call | None]) -> list[Any]:
+    def _next_window(
+        self, batches: Iterator[Any], most: int, call_of: Callable[[Any], EvaluationCall | None]
+    ) -> list[Any]:
         if self._own is None or not self._assistants:
             return list(islice(batches, 1))
         own, began, window = self._own, self._now(), []
@@ -140,7 +142,7 @@ class DividedEvaluation:
         self._results, self._back = {}, self._index + len(window)
         return window
 
-    def answer[T](self, call: Call, compute: Callable[[], T]) -> T:
+    def answer[T](self, call: EvaluationCall, compute: Callable[[], T]) -> T:
         """The result of a ``call`` for the present batch. Unless a helper has sent it, ``compute`` gives it."""
         if self._own is None and not self._is_decided:
             return self._make_first(call, compute)
@@ -151,7 +153,7 @@ class DividedEvaluation:
                 return result  # type: ignore[no-any-return]
         return compute()
 
-    def _make_first[T](self, call: Call, compute: Callable[[], T]) -> T:
+    def _make_first[T](self, call: EvaluationCall, compute: Callable[[], T]) -> T:
         """Make a call, and keep copies of it and of its result, since the script may change both."""
         packed = self._packed(tuple(call))
         began, result = self._now(), compute()
@@ -166,7 +168,12 @@ class DividedEvaluation:
             copies = (unpack(each, self._classes)[0] for each in (packed, data))
             sizes = len(packed), len(data)
             self._own = OwnCall(
-                Call(*next(copies)), next(copies), seconds, *sizes, destination, COARSE if is_coarse else ROUNDING
+                EvaluationCall(*next(copies)),
+                next(copies),
+                seconds,
+                *sizes,
+                destination,
+                COARSE if is_coarse else ROUNDING,
             )
         return result
 
@@ -241,7 +248,7 @@ class DividedLoader:
         loader: Any,
         count: int,
         divide: Callable[[], DividedEvaluation | None],
-        call_of: Callable[[Any], Call | None] | None = None,
+        call_of: Callable[[Any], EvaluationCall | None] | None = None,
     ) -> None:
         self.evaluation: DividedEvaluation | None = None
         """That of the last loop."""

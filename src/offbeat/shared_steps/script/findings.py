@@ -37,6 +37,16 @@ class FindingsKeeper:
         for text in texts:
             script.warn(text, f"{text}. That was found earlier in this run")
 
+    @property
+    def uncut_until(self) -> int:
+        """See `Findings.uncut_until`."""
+        return self._kept.uncut_until
+
+    def keep_uncut(self, steps: int) -> None:
+        """Let later processes cut no batch until the run has taken these ``steps``."""
+        self._kept.uncut_until = steps
+        self._script.notes.write(FINDINGS, self._kept)
+
     def act(self) -> None:
         """After a step, tell the user of new findings, and keep them. If they affect any steps, this raises `MustRestart`,
         or `RunRefused` if the run cannot go back."""

@@ -43,6 +43,7 @@ class HelperLoop:
         self._state = state  # to which only integrations report here
         self._statistics = BatchNormMerger(script.model)
         self._position = 0  # of its last job
+        self._follows_part = False  # see `JobWork`
         self._asked: tuple[Opening, int] | None = None  # the pass of its last request, and the micro-batches of a step
         self._overlap = JobOverlap(
             WeightArrivals(script.model, weights, buckets.last_of, participant.worker.now),
@@ -82,6 +83,7 @@ class HelperLoop:
         answer = partial(self._answer, engine)
         parts = engine, self._script, self._statistics, self._overlap
         work = JobWork(job, len(micro_batches), scale, *parts, answer, self._settings.needs_notice)
+        work.follows_part = self._follows_part
         if job.position > self._position + 1:
             work.expect_missed_hooks()
         self._position = job.position
@@ -101,6 +103,7 @@ class HelperLoop:
                 work.send_gradient(part.records)
         finally:
             work.close()
+            self._follows_part = work.follows_part
             data.share.minibatches += part.taken / len(micro_batches)
             data.share.audited += (part.taken if job.is_shadow else part.audited + part.missing) / len(micro_batches)
 

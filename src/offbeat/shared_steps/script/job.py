@@ -114,6 +114,8 @@ class JobWork:
     ) -> None:
         audit = Audit(job.seed, preludes=[job.indices[:1]]) if job.measures else job.audit
         self.is_closed = False
+        self.follows_part = False
+        """Whether the script's last complete pass has had a part, in this job or in an earlier one."""
         self._job = job
         self._preludes = [] if audit is None else [[k for k in each if k in job.indices] for each in audit.preludes]
         self._sends = audit is None or audit.sends_gradient
@@ -224,7 +226,7 @@ class JobWork:
         self._unsent = []
 
     def end_pass(self, each: JobPass, part: StepPart) -> None:
-        self._present, records = None, part.records
+        self._present, records, self.follows_part = None, part.records, self._is_on_part
         self._scale.end()
         has_backward = self._backward.end()  # None: it has broken off
         self._weights.synchronize()
@@ -321,22 +323,30 @@ class JobWork:
         skipped = {k for places in self._skipped.values() for k in places.get(name, ())}
         return [float(number) for k, number in enumerate(numbers) if k not in skipped]
 
-    def give_up(self, lacks_memory: bool) -> None:
-        """`close` after an error that the script has caught."""
-        self._timing = self._timing._replace(has_failed_on_part=self._is_on_part and not lacks_memory)
+    def give_up(self, lacks_memory: bool) -> bool:
+        """`close` after an error that the script has caught, unless neither a lack of memory nor a part explains that."""
+        if not (lacks_memory or self._is_on_part or self.follows_part):
+            return False
+        if not lacks_memory:
+            self._blame_part()
         if self._present is not None:
             self._failed.append(self._present)
         self._present = None
         self.close()
         self._weights.zero_grad(set_to_none=not self._weights.keeps_gradients)
+        return True
+
+    def _blame_part(self) -> None:
+        is_after = self.follows_part and not self._is_on_part
+        self._timing = self._timing._replace(has_failed_on_part=self._is_on_part, has_failed_after_part=is_after)
 
     def close(self) -> None:
         """Give the job up, unless it has ended."""
         failed = self._failed if self._present is None else [*self._failed, self._present]
         is_broken_off = self._present is not None
-        # A counting part may have been left for any reason, and the main worker repeats it.
-        on_part = self._timing.has_failed_on_part or (is_broken_off and self._is_on_part and self._trial is not None)
-        timing = Timing({}, failed=tuple(failed), is_broken_off=is_broken_off, has_failed_on_part=on_part)
+        if is_broken_off and self._job.audit is not None:  # a pass that counts may have been left for any reason
+            self._blame_part()
+        timing = self._timing._replace(computed={}, failed=tuple(failed), is_broken_off=is_broken_off)
         self._end(JobDone(self._job.number, timing))
 
     def _end(self, done: JobDone) -> None:

@@ -2,14 +2,18 @@
 
 import math
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from functools import cache, cached_property, partial
 from itertools import count
 from typing import Any
 
+from ...core.memory import is_out_of_memory
+from ...errors import LinkLost, MustRestart, RunRefused
 from ...runtime.protocol.accounts.jobs import FIRST_EVALUATION, HelperJob
 from ...runtime.protocol.accounts.minibatches import Lease
 from ...runtime.protocol.wire import frames as f
-from ..auditor import Auditor
+from ..auditor import OF_SCRIPT, Auditor
+from ..audits import DifferenceCause
 from ..choice import Wish
 from ..claims import JobExtent
 from ..codecs import Bits
@@ -34,6 +38,10 @@ from .state import StateWatch
 from .statistics import BatchNormMerger
 
 STRAY_BACKWARD = "the script or its optimizer computes another gradient after them, perhaps from a part"
+FAILS_AFTER_PART = (
+    "the script's micro-batches depend on each other: one has failed after a smaller one",
+    OF_SCRIPT[DifferenceCause.ORDER][1],
+)
 FIRST_NEEDED = "the script prepares something in the first one"
 
 
@@ -71,6 +79,8 @@ class LeaderLoop:
         self._state = state
         self._evaluations = 0  # `Script.evaluations` at the last step
         self._lease: Lease | None = None  # of that step
+        self._has_had_part = False  # in its latest pass
+        self._is_whole_after_part = False  # while the script computes such a micro-batch
         self._has_divided = False  # any evaluation
         self._numbers = count(FIRST_EVALUATION)
         self._awaited: dict[tuple[int, int], Callable[[list[bytes]], None]] = {}  # by an evaluation's helper and job
@@ -166,6 +176,7 @@ class LeaderLoop:
         # The main worker has a part of a step's only micro-batch in any case.
         ends = Ends(settings.first if len(sizes) > 1 else "free", keeps_last, settings.needs_notice)
         self._cutter.obstacle = self._against_cuts(ends)
+        self._cutter.is_paused = self._worker.node.step < self._findings.uncut_until
         following = self._early.prepare(own.micro_batches, partial(self._peek, own) if may_look_ahead else None)
         loading = own.loading + (now() - began if following else 0.0)
         self._micro_batches = own.micro_batches
@@ -224,6 +235,8 @@ class LeaderLoop:
         self._cutter.judge(frame.number, frame.finding)
         if timing.has_failed_on_part:
             self._cutter.note_failure(frame.number)
+        if timing.has_failed_after_part:
+            self._auditor.rule_out_script(*FAILS_AFTER_PART)
         if frame.problem is not None:
             self._inputs.examine(helper, frame.number, frame.problem)
 
@@ -262,7 +275,7 @@ class LeaderLoop:
         for helper, (indices, is_open) in deal.jobs.items():
             parts = dealer.helpers[helper].audits.parts
             if (audit := deal.audits.get(helper)) is not None and not jobs:  # one helper is enough to try parts
-                audit = self._cutter.extended(audit, self._micro_batches, min(indices))
+                audit = self._cutter.extended(audit, helper, self._micro_batches, min(indices))
             job = common._replace(indices=indices, is_open=is_open, audit=audit, parts=parts)
             jobs[helper] = self._inputs.complete(job, helper)
         engine.give_out(jobs, self._inputs.packed)
@@ -324,10 +337,12 @@ class LeaderLoop:
     def _compute(self, index: int, part: StepPart) -> StepLoop:
         """Let the script compute the micro-batch or the part with the dealer's ``index``."""
         cut, began = self._cut_at(index), self._worker.now()
+        self._is_whole_after_part, self._has_had_part = self._has_had_part and not cut.rows, bool(cut.rows)
         begin, end = partial(self._begin_micro_batch, index, part), self._end_micro_batch
         yield MicroPass(
             cut.micro_batch, self.dealer.has_queued, True, begin, end, None, cut if cut.rows else None, index
         )
+        self._is_whole_after_part = False
         self._note_computed(index)
         self._cutter.note_pass(*self.dealer.sizes_of(index, cut.micro_batch), self._worker.now() - began)
         self._end_micro_batch()
@@ -482,6 +497,16 @@ class LeaderLoop:
             answer(results)
 
     # findings
+
+    def note_error(self, error: Exception) -> None:
+        """Record that an ``error`` ends the script. A part may be the cause, so after a restart the run passes this step
+        without cuts. State that a part has left for a whole micro-batch is a finding, as it is at a helper."""
+        if self._is_whole_after_part and isinstance(error, RuntimeError) and not is_out_of_memory(error):
+            self._auditor.rule_out_script(*FAILS_AFTER_PART)
+        if self._cutter.has_cut:
+            with suppress(LinkLost, MustRestart, RunRefused):
+                self._findings.keep_uncut(self._worker.node.step + 1)
+                self._findings.act()
 
     def _tell_findings(self) -> None:
         warn = self._script.warn

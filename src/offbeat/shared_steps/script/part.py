@@ -37,7 +37,7 @@ class MicroPass(NamedTuple):
     counts: bool = True  # otherwise it is only for an audit or a measurement, and its gradient is dropped
     begin: Callable[[], None] = nothing  # is called right before the script's code for it
     end: Callable[[], None] = nothing  # and after that code, perhaps twice
-    give_up: Callable[[bool], None] | None = None  # leaves the rest to the main worker; True: for lack of memory
+    give_up: Callable[[bool], bool] | None = None  # see `StepPart.give_up`. It takes whether memory has run out.
     cut: Cut | None = None  # if its records are kept apart: it is a part, or the whole that parts are compared with
     part: int = 0  # the index under which they are kept
 
@@ -171,12 +171,9 @@ class StepPart:
 
     def give_up(self, error: Exception) -> bool:
         """After an ``error`` in a micro-batch, leave the rest to the main worker. Returns False unless this is a helper, and
-        it has run out of memory or has had a part."""
+        it has run out of memory, or its present or its last pass has had a part."""
         present, lacks_memory = self._present, isinstance(error, RuntimeError) and is_out_of_memory(error)
-        if present is None or present.give_up is None or not (lacks_memory or (present.cut and present.cut.rows)):
-            return False
-        present.give_up(lacks_memory)
-        return True
+        return present is not None and present.give_up is not None and present.give_up(lacks_memory)
 
     def after_step(self) -> None:
         """Say that the script has called ``step``, after the part `has_ended`."""

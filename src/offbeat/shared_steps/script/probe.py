@@ -3,7 +3,7 @@
 import math
 import random
 import sys
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
 from functools import partial
 from typing import Any
 
@@ -56,10 +56,10 @@ class AuditProbe:
         self._seeded = [get_state() for _, get_state, _ in _streams(self._devices)]
 
     def _turn_off_dropout(self) -> None:
-        for module in self._model.modules():
-            if isinstance(module, nn.modules.dropout._DropoutNd):
-                self._restorers.append(partial(setattr, module, "p", module.p))
-                module.p = 0.0
+        for module, name in _dropout_rates(self._model):
+            if self._audit.cuts or isinstance(module, nn.modules.dropout._DropoutNd):
+                self._restorers.append(partial(setattr, module, name, getattr(module, name)))
+                setattr(module, name, 0.0)
 
     def _fix_batch_norm(self) -> None:
         """Let it use its running statistics, so that no example depends on the others. A script may call ``train`` in each
@@ -107,11 +107,18 @@ class AuditProbe:
 
 def is_steady(model: nn.Module) -> bool:
     """Whether an audit with cuts would find neither dropout to turn off nor batch norm to fix."""
-    return not any(
-        isinstance(each, nn.modules.batchnorm._BatchNorm)
-        or (isinstance(each, nn.modules.dropout._DropoutNd) and each.p)
-        for each in model.modules()
-    )
+    has_batch_norm = any(isinstance(each, nn.modules.batchnorm._BatchNorm) for each in model.modules())
+    return not (has_batch_norm or any(_dropout_rates(model)))
+
+
+def _dropout_rates(model: nn.Module) -> Iterator[tuple[nn.Module, str]]:
+    """Each rate above 0, as a module and its attribute. Outside of ``nn.Dropout``, as in attention and stochastic depth,
+    they are known only by their names. So those are turned off only in passes whose gradients never count."""
+    for module in model.modules():
+        is_dropout = isinstance(module, nn.modules.dropout._DropoutNd)
+        for name, value in list(vars(module).items()):
+            if (name == "p" if is_dropout else "drop" in name) and isinstance(value, float) and 0 < value <= 1:
+                yield module, name
 
 
 def frozen_in(flat: Parameters) -> list[int]:

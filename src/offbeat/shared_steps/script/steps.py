@@ -35,7 +35,7 @@ UNFINISHED = (
 )
 NO_EFFECT = (
     "--share-steps always has no effect. It needs the automatic mode or added-moves, and in a loop of your own "
-    "replica.share_steps() and shard(..., accumulate=): see docs/guide/shared-steps.md"
+    "replica.share_steps(): see docs/guide/shared-steps.md"
 )
 NOT_EXACT = (
     "--exact needs shared steps, but {}. Leave out --exact, or see docs/guide/shared-steps.md for what to change"
@@ -255,6 +255,8 @@ class SharedSteps:
         """Record that an ``error`` ends the script. Its traceback may keep the step open until the worker has left."""
         if self._part is not None:
             self._part.abandon()
+        if self._leader is not None and isinstance(error, Exception):
+            self._leader.note_error(error)
         if self.is_to_help and isinstance(error, Exception):  # the run goes on as if nothing was
             self._worker.report.warnings.append(f"its script has ended with {type(error).__name__}")
 
@@ -291,7 +293,7 @@ class SharedSteps:
         if self._is_exact and part is None:
             cause = "the script does not call share_steps()"
             if self.is_enabled:
-                cause = "the script takes a step outside of a loop over shard(..., accumulate=)"
+                cause = "the script takes a step outside of its loop over the micro-batches"
             raise RuntimeError(NOT_EXACT.format(cause))
         if self._has_shared and not self.is_enabled:
             self._script.refuse(NO_LONGER)

@@ -15,7 +15,9 @@ STORED = {
     "sharing of steps": ["8", "whole"],
     "forced sharing of steps": ["true", "false"],
     "wishes for shared steps": ['{"share_steps": "always", "ahead": null}'],
-    "findings of shared steps": ['{"of_script": "", "barred": {"1": "it differs"}, "doubted": [2], "sound_steps": 7}'],
+    "findings of shared steps": [
+        '{"of_script": "", "barred": {"1": "it differs"}, "doubted": [2], "sound_steps": 7, "uncut_until": 9}'
+    ],
     "the run has shared its steps": ["true", "false"],
     "steps of the run": ["60"],
     "epochs of the run": ["[0, 3]"],

@@ -25,6 +25,8 @@ class Findings:
     barred: dict[str, str] = field(default_factory=dict)  # by worker: it has affected steps, and never helps again
     doubted: list[int] = field(default_factory=list)  # workers that have not, and may help after a restart
     sound_steps: int | None = None  # until the run has gone back: the steps that it may keep
+    uncut_until: int = 0
+    """The steps before which no batch is cut, since the main worker's script has failed there in a run with cuts."""
 
 
 class Per(StrEnum):

@@ -1,4 +1,4 @@
-"""What a Trainer without accumulation logs, and what its run reports, when two PCs take turns."""
+"""What a Trainer without accumulation logs, and what its run reports, when two PCs cut its batches."""
 
 from unittest.mock import Mock
 
@@ -6,7 +6,9 @@ import pytest
 import torch
 
 from offbeat.watch.status import RunStatus
+from tests.system.twins.pcs import own_globals
 from tests.system.twins.rows import Outcome
+from tests.system.twins.test_cuts import SizedPCs
 
 transformers = pytest.importorskip("transformers")
 from offbeat.integrations.huggingface.sharing import watch_readers  # noqa: E402
@@ -17,8 +19,15 @@ from tests.system.twins.test_trainer import after_steps, language_model, trained
 pytestmark = pytest.mark.filterwarnings("ignore::FutureWarning")
 
 
+@pytest.fixture
+def pcs(clock, monkeypatch):
+    with own_globals(monkeypatch):
+        yield SizedPCs(clock)
+
+
 def test_each_log_has_its_tokens_and_the_summary_has_the_guests_share(pcs, tmp_path):
     options = {"gradient_accumulation_steps": 1, "logging_steps": 1, "learning_rate": 1e-3, "save_strategy": "no"}
+    options["per_device_train_batch_size"] = 4
     alone, main, _ = run_twins(pcs, tmp_path, language_model, "always", **options)
     assert [line.get("num_tokens") for line in main.logs] == [line.get("num_tokens") for line in alone.logs]
     share = float(pcs.run.trace().column("share_1").nan_to_num().mean())
@@ -68,7 +77,7 @@ def warnings_of(pcs):
 
 
 @pytest.mark.parametrize("take", [dict.get, dict.pop])
-def test_a_callback_that_reads_what_a_pass_has_left_gets_the_lone_values_and_no_worker_takes_turns(pcs, tmp_path, take):
+def test_a_callback_that_reads_what_a_pass_has_left_gets_the_lone_values_and_nothing_is_cut(pcs, tmp_path, take):
     alone, main, _ = run_twins(pcs, tmp_path, logging_parts, "always", take=take)
     assert any("model.parts['fit']" in text for text in warnings_of(pcs))
     assert main.logs == pytest.approx(alone.logs, abs=1e-5)
@@ -97,7 +106,7 @@ class Storing(transformers.Trainer):
         self.stored = {}
 
     def _prepare_inputs(self, inputs):
-        self.stored.setdefault("train", {}).setdefault("size/x", []).append(float(inputs["x"].norm()))
+        self.stored.setdefault("train", {}).setdefault("size/x", []).append(float(inputs["x"].abs().sum()))
         return super()._prepare_inputs(inputs)
 
     def log(self, logs, *args, **kwargs):
