@@ -20,7 +20,7 @@ from .support.measure import Row
 from .support.record import Record
 
 SCRIPT = Path(__file__).parent / "peers" / "cut_images.py"
-BATCH, EPOCHS, SEEDS = 64, 3, (0, 1, 2)
+BATCH, EPOCHS, SEEDS = 64, 2, (0, 1, 2)
 WAYS = {"the script alone": 1, "two workers": 2}
 """Each with its number of workers."""
 
@@ -31,7 +31,7 @@ def train(workers: int, seed: int) -> tuple[float, float]:
         run, result = Path(folder, "run"), Path(folder, "result.json")
         launch = ["-m", "offbeat", "launch", "--workers", str(workers), "--ahead", "never", "--out", str(run)]
         words = [sys.executable, *launch * (workers > 1), SCRIPT, *map(str, (BATCH, EPOCHS, seed)), result]
-        variables = os.environ | {"OMP_NUM_THREADS": "1", "PYTHONPATH": str(SCRIPT.parents[2])}
+        variables = os.environ | {"OMP_NUM_THREADS": "1"}
         subprocess.run(words, env=variables, check=True, timeout=3600)
         shares = [0.0]
         if workers > 1:

@@ -5,13 +5,21 @@ import json
 from pathlib import Path
 
 import torch
+from torch import nn
 from torch.nn.functional import cross_entropy
-from torch.utils.data import DataLoader
+from torch.utils.data import DataLoader, TensorDataset
 
 import offbeat as ob
-from benchmarks.peers.ddp_job import conv
+from offbeat.tasks import cifar
+from offbeat.tasks.data import folder
 
-EXAMPLES, RATE = 50_000, 0.05
+RATE = 0.05
+
+
+def block(inputs: int, outputs: int) -> nn.Module:
+    return nn.Sequential(
+        nn.Conv2d(inputs, outputs, 3, padding=1, bias=False), nn.BatchNorm2d(outputs), nn.ReLU(), nn.MaxPool2d(2)
+    )
 
 
 def main() -> None:
@@ -22,7 +30,10 @@ def main() -> None:
     args = parser.parse_args()
 
     torch.manual_seed(args.seed)
-    model, optimizer, train, test = conv(EXAMPLES, ranks=1)
+    data = cifar.load10(folder())
+    train, test = (TensorDataset(x / 64 - 2, y) for x, y in (data.train, data.test))
+    model = nn.Sequential(block(3, 16), block(16, 32), block(32, 64), nn.Flatten(), nn.Linear(1024, 10))
+    optimizer = torch.optim.SGD(model.parameters(), RATE, momentum=0.9, weight_decay=5e-4)
     loader = DataLoader(train, args.batch, shuffle=True)
     steps = args.epochs * len(loader)
     schedule = torch.optim.lr_scheduler.OneCycleLR(optimizer, RATE, steps, pct_start=0.15, cycle_momentum=False)
