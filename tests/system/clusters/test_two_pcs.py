@@ -42,7 +42,7 @@ def invited(guest: Terminal, word: str) -> Terminal:
 
 @pytest.fixture
 def machines(tmp_path: Path) -> Iterator[Machines]:
-    """Each machine has the page's script, in which a gate holds each step. Its steps are whole, so all are in the trace."""
+    """Each machine has the page's script, in which a gate holds each step."""
     script = tutorial_script(epochs=50, batch=32, accumulate=1, sleep=0)
     made = Machines(tmp_path, "desktop", *GUESTS)
     try:
@@ -60,14 +60,15 @@ def machines(tmp_path: Path) -> Iterator[Machines]:
 
 @pytest.fixture
 def start(machines: Machines) -> Iterator[Start]:
-    """Starts a command on a machine, in that machine's own folder and with a terminal of its own."""
+    """Starts a command on a machine, in that machine's own folder and with a terminal of its own. Steps are whole, so that
+    the trace has those of each PC."""
 
     def start(name: str, command: str) -> Terminal:
         program, *words = shlex.split(command)
         assert program == "offbeat"
         folder, variables = (
             machines.folder / name,
-            {"CI": "", "TERM": "xterm", "COLUMNS": "120", "PYTHONPATH": str(ROOT)},
+            {"CI": "", "TERM": "xterm", "COLUMNS": "120", "PYTHONPATH": str(ROOT), "OFFBEAT_SHARE_STEPS": "never"},
         )
         # in a session of its own, or Ctrl-C would end nsenter, and with it the terminal
         words = [*machines.enter(name, folder), "setsid", "--ctty", "--wait", sys.executable, "-m", "offbeat", *words]

@@ -17,7 +17,9 @@ from tests.support.terminals import Terminal, free_port
 
 WINDOWS = str(ROOT / "build/wine/python")
 SCRIPT = tutorial_script(batch=32, accumulate=1, sleep=0)
-"""Its steps are whole, so that the trace has those of each PC."""
+LAUNCH = "launch", "--invite", "--advertise", "127.0.0.1"
+WHOLE = "--share-steps", "never"
+"""So that the trace has the steps of each PC."""
 STOPS = """
     if __import__("os").path.exists("enough"):
         replica.stop()
@@ -51,7 +53,7 @@ def test_two_pcs_train_stop_resume_and_get_the_same_model(pythons: tuple[str, st
         wait_until(lambda: gradient_counts(trace)[1] >= before + 30, "30 steps of the guest", 300)
 
     port = str(free_port())  # another test could take the usual one before the resume
-    with host.offbeat("launch", "--invite", "--advertise", "127.0.0.1", "--port", port) as first:
+    with host.offbeat(*LAUNCH, *WHOLE, "--port", port) as first:
         invitation = first.wait_for(r"(?s)offbeat join train\.py --epochs 5000.*(ob1\w+)\s")[1]
         with guest.offbeat("join", OFFBEAT_INVITATION=invitation) as second:
             second.wait_for("this machine is b")
@@ -59,7 +61,7 @@ def test_two_pcs_train_stop_resume_and_get_the_same_model(pythons: tuple[str, st
             first.press_ctrl_c()
             assert "it is killed" not in first.wait(INTERRUPTED)
             second.wait_for("and then continues by itself")
-            with host.offbeat("launch", "--invite", "--advertise", "127.0.0.1", "--resume") as resumed:
+            with host.offbeat(*LAUNCH, "--resume") as resumed:
                 resumed.wait_for(invitation)
                 second.wait_for("the host is back")
                 wait_for_guest()
@@ -81,7 +83,7 @@ def test_a_windows_guest_carries_on_without_the_host_and_invites_the_third_pc(tm
         wait_until(lambda: sum(n >= 60 for n in gradient_counts(trace).values()) == workers, "steps of all PCs", 600)
 
     with ExitStack() as terminals:
-        with host.offbeat("launch", "--invite", "--advertise", "127.0.0.1") as first:  # its end cuts the power
+        with host.offbeat(*LAUNCH, *WHOLE) as first:  # its end cuts the power
             old = first.wait_for(r"(ob1\w+)\s")[1]
             guests = [terminals.enter_context(pc.offbeat("join", OFFBEAT_INVITATION=old)) for pc in (heir, third)]
             wait_for_steps(host.folder / "runs/launch/trace.jsonl", 3)
