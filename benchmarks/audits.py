@@ -17,9 +17,9 @@ import torch
 from torch import Tensor, nn
 from torch.utils._python_dispatch import TorchDispatchMode
 
+from offbeat.core.tiles import Bits
 from offbeat.model.parameters import Parameters
 from offbeat.shared_steps.buckets import BucketLayout
-from offbeat.shared_steps.codecs import Bits
 from offbeat.shared_steps.codings import PackerPair
 from offbeat.shared_steps.messages import Mirror
 from offbeat.shared_steps.script.probe import sketch

@@ -16,8 +16,8 @@ from tempfile import TemporaryDirectory
 
 import torch
 
-from offbeat.checkpoints.file import Checkpoint, CheckpointDraft
-from offbeat.runtime.protocol.hosting.outlines import encode_changes
+from offbeat.storage.checkpoint import Checkpoint, CheckpointDraft
+from offbeat.storage.outlines import encode_changes
 
 from .support.footprint import memory
 from .support.measure import Row, seconds

@@ -29,8 +29,8 @@ from torch import Tensor, nn
 from torch.nn import functional as F
 
 import offbeat as ob
+from offbeat.core.tiles import Bits
 from offbeat.shared_steps.buckets import BucketLayout
-from offbeat.shared_steps.codecs import Bits
 from offbeat.shared_steps.codings import PackerPair
 from offbeat.shared_steps.pieces import Packer
 from offbeat.tasks import Supervised

@@ -26,11 +26,11 @@ from typing import NamedTuple
 
 import torch
 
-from offbeat.runtime.io import dialler
-from offbeat.runtime.io.network import TLS, Listener, ProcessNetwork
-from offbeat.runtime.protocol.tensors.parcel import Parcel
+from offbeat.runtime.net import dialler
+from offbeat.runtime.net.network import TLS, Listener, ProcessNetwork
 from offbeat.runtime.protocol.wire import frames as f
 from offbeat.runtime.protocol.wire.events import Closed, Event, Link, Opened, Received
+from offbeat.tensors.parcel import Parcel
 
 from .support.measure import Row
 from .support.namespaces import command

@@ -78,9 +78,9 @@ jobs:
           python -m pytest tests/core/test_core.py tests/simulator/test_simulation.py tests/methods/test_laws.py tests/core/test_topology.py
           tests/simulator/test_cluster.py tests/simulator/test_faults.py tests/simulator/test_network.py tests/project/test_portability.py
       # real runs
-      - run: python -m pytest tests/base tests/runtime/io/test_stream.py tests/system/test_every_system.py -m "not matrix"
+      - run: python -m pytest tests/base tests/runtime/net/test_stream.py tests/system/test_every_system.py -m "not matrix"
       - if: matrix.os == 'macos-latest'
-        run: python -m pytest tests/runtime/io/test_tls.py tests/runtime/io/test_strangers.py
+        run: python -m pytest tests/runtime/net/test_tls.py tests/runtime/io/test_strangers.py
       - if: matrix.os == 'macos-latest'  # steps on MPS, with the torch that a user gets
         run: |
           python -m pip install --upgrade torch

@@ -12,12 +12,12 @@ import torch.multiprocessing as mp
 
 import offbeat as ob
 from offbeat._base.log import WORKER
+from offbeat.entry import join_server
+from offbeat.host.host import Host
 from offbeat.names import read
-from offbeat.runtime.host.host import Host
+from offbeat.parameter_server.exchange import RemoteServer
 from offbeat.runtime.protocol.config import RunConfig
 from offbeat.runtime.rendezvous import Rendezvous
-from offbeat.runtime.worker.entry import join_server
-from offbeat.runtime.worker.exchange import RemoteServer
 from offbeat.runtime.worker.joining import Applicant
 from offbeat.runtime.worker.own_model import OwnModel
 

@@ -29,12 +29,12 @@ from ._base.log import SERVER
 from ._base.redaction import without_secrets
 from .core.method import Method
 from .errors import LinkLost
+from .host.host import Host
 from .launcher.folder import holds_run
 from .launcher.store import STARTED, RemoteFolder
 from .names import load, read
 from .overlay import workers as overlays
 from .replica.exit import leave_all
-from .runtime.host.host import Host
 from .runtime.protocol.config import RunConfig
 from .runtime.rendezvous import Rendezvous, refuse_on_windows
 from .runtime.shutdown import LEAVING

@@ -7,9 +7,9 @@ import pytest
 import torch
 
 import offbeat as ob
+from offbeat.parameter_server.screen import KNOWN, STRIKES
 from offbeat.runtime.protocol.config import RunConfig
 from offbeat.runtime.protocol.host import HostMachine
-from offbeat.runtime.protocol.hosting.screen import KNOWN, STRIKES
 from tests.support.census import use_small_blocks
 from tests.support.virtual_runs import compute
 

@@ -10,8 +10,8 @@ from torch import nn
 import offbeat as ob
 from offbeat.auto.best import BestModel
 from offbeat.core import compression
-from offbeat.runtime.host import snapshot
 from offbeat.runtime.protocol.config import RunConfig
+from offbeat.storage import snapshot
 from tests.support.census import use_small_blocks
 from tests.support.optimizers import watch_steps
 from tests.support.small import vector

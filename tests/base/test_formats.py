@@ -19,17 +19,17 @@ import offbeat as ob
 from offbeat import cli
 from offbeat._base import formats
 from offbeat._base.formats import OtherVersion, check
-from offbeat.checkpoints.file import Checkpoint
 from offbeat.cli.command import UsageError, usage_errors
 from offbeat.experiment import Comparison
+from offbeat.host.host import Host
 from offbeat.names import read
-from offbeat.runtime.host import snapshot
-from offbeat.runtime.host.host import Host
-from offbeat.runtime.io.network import ProcessNetwork
+from offbeat.runtime.net.network import ProcessNetwork
 from offbeat.runtime.protocol.accounts.minibatches import Opening
 from offbeat.runtime.protocol.config import RunConfig
 from offbeat.runtime.protocol.wire.handshake import GREETING, NONCE
 from offbeat.runtime.worker.host_link import HostLink
+from offbeat.storage import snapshot
+from offbeat.storage.checkpoint import Checkpoint
 from offbeat.storage.container import Damaged, head_size
 from offbeat.storage.migrations import added_moves, checkpoints, snapshots, traces
 from offbeat.trace import Note, Notice, Rollback, Undo, line

@@ -17,7 +17,7 @@ import offbeat as ob
 from offbeat import cli
 from offbeat.cli.invitation import Invitation
 from offbeat.launcher import copies
-from offbeat.runtime.host import snapshot
+from offbeat.storage import snapshot
 from tests.support.gate import Gate
 from tests.support.runs import Processes, gradient_counts, wait_until
 from tests.support.terminals import free_port

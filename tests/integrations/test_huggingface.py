@@ -21,9 +21,9 @@ import offbeat as ob
 from offbeat.integrations.trainers import DATA_STATE, Steps
 from offbeat.replica.data.passes import PassPlan
 from offbeat.replica.harness import Harness
+from offbeat.runtime.protocol.accounts import lead_limit as lead_limit
 from offbeat.runtime.protocol.accounts.pass_record import Pass
 from offbeat.runtime.protocol.config import RunConfig
-from offbeat.whole_steps import lead_limit as lead_limit
 from tests.integrations.main_worker import begin_and_go, let_overtake
 from tests.support.cases import matrix_except
 from tests.support.optimizers import watch_steps

@@ -15,9 +15,9 @@ import offbeat as ob
 from offbeat.integrations.trainers import Steps
 from offbeat.replica.data.passes import PassPlan
 from offbeat.replica.harness import Harness
+from offbeat.runtime.protocol.accounts import lead_limit as lead_limit
 from offbeat.runtime.protocol.accounts.note_table import EARLIER_CHECKPOINTS, IDENTITY, TRAINER_PROGRESS, TRAINER_START
 from offbeat.runtime.protocol.config import RunConfig
-from offbeat.whole_steps import lead_limit as lead_limit
 from tests.support.virtual_runs import Clock, VirtualRun
 
 transformers = pytest.importorskip("transformers")

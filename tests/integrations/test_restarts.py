@@ -7,7 +7,7 @@ import pytest
 import torch
 from torch.utils.data import DataLoader
 
-from offbeat.checkpoints.file import OF_RUN
+from offbeat.storage.checkpoint import OF_RUN
 from tests.support.restarts import Restarts
 
 transformers, L = pytest.importorskip("transformers"), pytest.importorskip("lightning")

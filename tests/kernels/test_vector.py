@@ -18,10 +18,10 @@ from offbeat.kernels.home import Home
 from offbeat.kernels.vector import Vector, dense, evaluate, evaluating
 from offbeat.kernels.visits import transaction
 from offbeat.model.block_parameters import BlockParameters
-from offbeat.runtime.host import snapshot
 from offbeat.runtime.protocol.wire import frames as f
 from offbeat.runtime.protocol.wire import framing
 from offbeat.runtime.protocol.wire.form import Form
+from offbeat.storage import snapshot
 
 D = 300
 SERVER = [cls for cls in ob.methods.all_methods() if issubclass(cls, ob.ServerMethod)]

@@ -5,10 +5,10 @@ from pathlib import Path
 
 import pytest
 
+from offbeat.host.notice_board import KEPT, NoticeBoard
 from offbeat.launcher.local_run import LATE, LocalRun
 from offbeat.launcher.processes import LogFile
-from offbeat.runtime.host.archive import Archive
-from offbeat.runtime.host.notice_board import KEPT, NoticeBoard
+from offbeat.run_folder.archive import Archive
 from tests.support.runs import make_logger
 
 MACHINES = [{"name": "desktop", "first": 0, "workers": 1}, {"name": "laptop", "first": 1, "workers": 2}]

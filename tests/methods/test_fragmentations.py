@@ -12,15 +12,16 @@ from hypothesis import strategies as st
 from torch import Tensor, nn
 
 import offbeat as ob
+from offbeat._base.formats import Corrupt
 from offbeat.core.fragments import Contiguous, Fragmentation, Fragments, Piece
 from offbeat.core.server import ParameterServer
+from offbeat.entry import enter
 from offbeat.methods import Balanced, Compressed, DecoupledDiLoCo, EmbeddingsApart, StreamingDiLoCo, Strided
 from offbeat.names import read
 from offbeat.runtime.protocol.config import RunConfig
 from offbeat.runtime.protocol.wire import frames as f
 from offbeat.runtime.rendezvous import Rendezvous
 from offbeat.runtime.worker.describe import task_hello
-from offbeat.runtime.worker.entry import enter
 from offbeat.simulator.replay import replay
 from tests.support.bowl import same
 from tests.support.host_machine import HostHarness
@@ -168,7 +169,7 @@ def test_a_message_of_another_fragment_than_announced_is_refused(announced: int,
     try:
         harness.send("a", push, payload)
         said = harness.refusal("a").reason
-    except f.Corrupt as corrupt:
+    except Corrupt as corrupt:
         said = str(corrupt)
     assert reason in said
 

@@ -4,8 +4,8 @@ import pytest
 import torch
 
 import offbeat as ob
+from offbeat.entry import join_server
 from offbeat.runtime.protocol.config import RunConfig
-from offbeat.runtime.worker.entry import join_server
 from offbeat.simulator.replay import replay
 from tests.support.bowl import same
 from tests.support.runs import connect_worker, make_logger, remote_server
@@ -107,9 +107,7 @@ def test_worker_and_server_must_round_to_the_same_type(clock: Clock) -> None:
 
 
 def test_gradients_beyond_the_range_of_float16_are_refused(clock: Clock, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(
-        "offbeat.runtime.protocol.hosting.screen.HUGE", float("inf")
-    )  # else the first one is tried again
+    monkeypatch.setattr("offbeat.parameter_server.screen.HUGE", float("inf"))  # else the first one is tried again
     run = clock.serve(config(Rounded(ASGD(1e-9), dtype="float16"), None))
     worker = connect_worker(run.rendezvous(0), PROBLEM)
     before = run.x().clone()

@@ -10,11 +10,11 @@ from torch import nn
 
 import offbeat as ob
 from offbeat.cli.run import train
+from offbeat.entry import join_server
 from offbeat.model.layout import Layout, ParameterEntry, layout_of, unwrapped_name
+from offbeat.parameter_server.worker import Worker
 from offbeat.runtime.protocol.config import RunConfig
-from offbeat.runtime.protocol.tensors.description import difference
-from offbeat.runtime.worker.entry import join_server
-from offbeat.runtime.worker.worker import Worker
+from offbeat.tensors.description import difference
 from tests.support.peer_runs import PROBLEM as QUADRATIC
 from tests.support.peer_runs import Run, start_run  # noqa: F401
 from tests.support.runs import ServerThread, make_logger, remote_server

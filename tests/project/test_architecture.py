@@ -267,13 +267,13 @@ def test_no_feature_imports_the_replica_or_the_simulator_that_use_it(folder: str
 ROLE_TESTS = {
     # where a loop or an engine is chosen
     r"\bRole\.[A-Z]+\b(?!`)": {
-        *("runtime/worker/clocked.py", "runtime/protocol/automatic.py"),
+        *("parameter_server/clocked.py", "host/automatic.py"),
         *("runtime/protocol/accounts/dispatcher.py", "runtime/protocol/hosting/records.py"),
     },
     r"\.is_to_help\b": {"replica/data/shard.py"},
     # what a role promises beyond its steps: the order of the data, and whose weights are the result
     r"\.(owns_run|adds_to_model)\b": {
-        *("runtime/worker/clocked.py", "replica/data/origins.py", "replica/data/passes.py", "replica/harness.py"),
+        *("parameter_server/clocked.py", "replica/data/origins.py", "replica/data/passes.py", "replica/harness.py"),
         *("replica/model_sync.py", "replica/result.py", "replica/stepper.py"),
     },
 }

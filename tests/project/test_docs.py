@@ -26,18 +26,19 @@ from markdown_it import MarkdownIt
 
 import offbeat as ob
 from offbeat._base.log import LAUNCH, SERVER, TREE, WORKER
-from offbeat.checkpoints import transport
 from offbeat.cli import COMMANDS
 from offbeat.cli.flags import parse
 from offbeat.core.loops import Request
+from offbeat.host import reception
 from offbeat.launcher import guest, supervisor
+from offbeat.peers.protocol.machine import PeerState
+from offbeat.peers.worker import routes
 from offbeat.replica import checkpoints as manager
 from offbeat.replica.data import leased_pass
-from offbeat.runtime import io, protocol, rendezvous, shutdown
-from offbeat.runtime.host import reception
-from offbeat.runtime.peers.protocol.machine import PeerState
-from offbeat.runtime.peers.worker import routes
+from offbeat.runtime import net as io
+from offbeat.runtime import protocol, rendezvous, shutdown
 from offbeat.runtime.protocol.accounts.requests import AnyRequest
+from offbeat.runtime.protocol.hosting import checkpoint_transport as transport
 from offbeat.runtime.protocol.hosting.sessions import DUE, State
 from offbeat.runtime.protocol.wire.frames import KINDS
 from offbeat.runtime.worker import driver, host_link, joining
@@ -355,7 +356,7 @@ def test_names_and_numbers_on_the_protocol_page_are_those_of_the_code() -> None:
         "reception": reception,
         "supervisor": supervisor,
     }
-    for package in (import_module("offbeat.runtime.peers"), protocol, io):
+    for package in (import_module("offbeat.peers"), protocol, io):
         for module in pkgutil.walk_packages(package.__path__, f"{package.__name__}."):
             modules[module.name.rpartition(".")[2]] = import_module(module.name)
     modules["relay"] = relay  # that of moves, and not that of io

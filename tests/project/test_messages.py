@@ -30,7 +30,7 @@ ONLY_FOR_OWN_LOOPS = {
     "shared_steps/script/micro_batches.py": {"__iter__": "libraries do not loop over it"},
 }
 """By file and function or constant: why no library gets a message there."""
-ABOUT_MODELS = "cli/", "runtime/protocol/hosting/admission.py", "runtime/worker/entry.py", "simulator/"
+ABOUT_MODELS = "cli/", "runtime/protocol/hosting/admission.py", "entry.py", "simulator/"
 """Here the word means a part of a model."""
 
 

@@ -31,7 +31,7 @@ RULE_IS_GONE = [stored for stored in OF_TASKS if str(stored) == "f8fe510-task-au
 
 def quick(runs: list[Stored], *names: str) -> list[Any]:
     """Parameters for ``runs``. Of the first release, `make test` resumes only those with these ``names`` in processes:
-    `tests/runtime/host/test_snapshot_format_1.py` resumes the others in its own."""
+    `tests/host/test_snapshot_format_1.py` resumes the others in its own."""
     return matrix_except(runs, *(run for run in runs if run.release.name != "d8dfdd4" or run.name in names))
 
 

@@ -9,10 +9,10 @@ from torch import Tensor, nn
 
 import offbeat as ob
 from offbeat.runtime.protocol.config import RunConfig
-from offbeat.runtime.protocol.tensors.description import StateAccount, StateEntry
-from offbeat.runtime.protocol.tensors.model_state import average
-from offbeat.runtime.protocol.tensors.tensor_bytes import as_bytes
 from offbeat.runtime.protocol.wire import frames as f
+from offbeat.tensors.description import StateAccount, StateEntry
+from offbeat.tensors.model_state import average
+from offbeat.tensors.tensor_bytes import as_bytes
 from tests.support.host_machine import HostHarness
 from tests.support.virtual_runs import Clock
 

@@ -15,14 +15,15 @@ import torch
 from torch import nn
 
 import offbeat as ob
-from offbeat.checkpoints import copy_writer, file
-from offbeat.checkpoints.file import OF_RUN, Checkpoint, names_in
-from offbeat.checkpoints.restore_point import FEW
-from offbeat.checkpoints.transport import CheckpointTransport
 from offbeat.launcher import copies
 from offbeat.replica.worker_files import WorkerFiles
+from offbeat.run_folder import copy_writer
+from offbeat.runtime.protocol.hosting.checkpoint_transport import CheckpointTransport
+from offbeat.storage import checkpoint as file
+from offbeat.storage.checkpoint import OF_RUN, Checkpoint, names_in
+from offbeat.storage.restore_point import FEW
 from offbeat.watch.status import RunStatus
-from tests.checkpoints import test_file
+from tests.storage import test_file
 from tests.support import fake_device
 from tests.support.restarts import Restarts
 from tests.support.world import Process

@@ -26,16 +26,16 @@ import offbeat as ob
 from offbeat.core.method import Local
 from offbeat.core.rates import local_rule, with_rule
 from offbeat.core.tree import leaves, rebuild
+from offbeat.entry import enter
 from offbeat.kernels.vector import dense
 from offbeat.model.fused import FusedRule
 from offbeat.names import read
-from offbeat.runtime.io.system import SYSTEM
-from offbeat.runtime.peers.protocol.reduce import GroupBroken, Reducer
+from offbeat.peers.protocol.reduce import GroupBroken, Reducer
+from offbeat.runtime.net.system import SYSTEM
 from offbeat.runtime.protocol.config import RunConfig
 from offbeat.runtime.protocol.wire.form import Form
 from offbeat.runtime.rendezvous import Rendezvous
 from offbeat.runtime.worker.driver import Driver
-from offbeat.runtime.worker.entry import enter
 from offbeat.runtime.worker.ranks import RankGroup
 from tests.support import fake_device
 from tests.support.cases import matrix_except, matrix_except_every, matrix_pairs

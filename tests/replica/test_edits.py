@@ -14,9 +14,9 @@ import offbeat as ob
 from offbeat.core.server import ParameterServer
 from offbeat.core.tree import leaves
 from offbeat.names import read
+from offbeat.parameter_server.standalone import StandalonePeer
 from offbeat.replica.optim.user_rule import with_rule
 from offbeat.runtime.protocol.config import RunConfig
-from offbeat.runtime.worker.standalone import StandalonePeer
 from offbeat.simulator.replay import replay
 from tests.support.runs import make_logger
 from tests.support.small import LOCAL_STEP_METHODS, net, random_inputs, vector, with_blocks_of_three

@@ -85,7 +85,7 @@ from functools import partial
 from types import SimpleNamespace
 from offbeat._base.log import WORKER
 from offbeat.replica.exit import ExitGuard
-from offbeat.runtime.io.network import ProcessNetwork
+from offbeat.runtime.net.network import ProcessNetwork
 
 class Driver:
     left, lock, terms = False, threading.RLock(), SimpleNamespace(worker=0)
@@ -320,7 +320,7 @@ def test_a_stopped_server_waits_for_workers_whose_signal_comes_later(
     clock: Clock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A scheduler signals one machine after another. A worker with short steps takes many of them meanwhile."""
-    monkeypatch.setattr("offbeat.runtime.host.host.SIGNAL_SKEW", 10_000.0)
+    monkeypatch.setattr("offbeat.host.host.SIGNAL_SKEW", 10_000.0)
     run = start_server(clock.serve)
     model, replica = worker(run)
     run.server.stop(grace=10_000.0)
@@ -333,7 +333,7 @@ def test_a_stopped_server_waits_for_workers_whose_signal_comes_later(
 
 
 def test_a_stopped_server_does_not_wait_for_workers_that_go_on(clock: Clock, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("offbeat.runtime.host.host.SIGNAL_SKEW", 0.0)
+    monkeypatch.setattr("offbeat.host.host.SIGNAL_SKEW", 0.0)
     run = start_server(clock.serve)
     model, replica = worker(run)
     run.server.stop(grace=10_000.0)

@@ -6,9 +6,9 @@ import math
 import pytest
 import torch
 
+from offbeat.core.tiles import Bits
+from offbeat.runtime.protocol.accounts.jobs import AuditResult
 from offbeat.shared_steps.auditor import WITNESSES, Auditor
-from offbeat.shared_steps.audits import AuditResult
-from offbeat.shared_steps.codecs import Bits
 from offbeat.shared_steps.plan import WorkerSpeed
 from tests.support.sentences import sentences
 

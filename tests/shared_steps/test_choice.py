@@ -3,13 +3,14 @@
 import pytest
 import torch
 
+from offbeat.runtime.protocol.accounts.jobs import Timing, Transit
 from offbeat.shared_steps.auditor import AuditFindings
 from offbeat.shared_steps.buckets import BucketLayout
 from offbeat.shared_steps.choice import Announcer, Prospect, limits
 from offbeat.shared_steps.codings import PackerPair
 from offbeat.shared_steps.measures import Measures
 from offbeat.shared_steps.plan import WorkerSpeed
-from offbeat.shared_steps.times import HelperTimes, Timing, Transit
+from offbeat.shared_steps.times import HelperTimes
 from tests.support.sentences import sentences
 
 CODINGS = PackerPair.of(BucketLayout([(16, 4096)] * 640, [torch.float32] * 640)).codings()

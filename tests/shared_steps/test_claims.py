@@ -9,9 +9,10 @@ import torch
 
 import offbeat as ob
 from offbeat.replica.harness import Harness
+from offbeat.runtime.protocol.accounts.jobs import JobExtent
 from offbeat.runtime.protocol.wire import frames as f
 from offbeat.shared_steps import claims
-from offbeat.shared_steps.claims import JobCourse, JobExtent, portion
+from offbeat.shared_steps.claims import JobCourse, portion
 from offbeat.shared_steps.plan import WorkerSpeed, seconds_in_lockstep, split
 from offbeat.shared_steps.times import ComputeTimes, forecast
 from tests.shared_steps.test_script import Team

@@ -5,9 +5,9 @@ import torch
 from hypothesis import given
 from hypothesis import strategies as st
 
-from offbeat.shared_steps.audits import PassResult
+from offbeat.runtime.protocol.accounts.jobs import Cut, PassResult
 from offbeat.shared_steps.choice import Prospect
-from offbeat.shared_steps.cuts import BatchShape, Cut, plan_cuts
+from offbeat.shared_steps.cuts import BatchShape, plan_cuts
 from offbeat.shared_steps.lag import CLEAR_GAIN, gain_ahead
 from offbeat.shared_steps.plan import WorkerSpeed
 from offbeat.shared_steps.script.slicing import Examples, GradientScale

@@ -8,13 +8,14 @@ from random import Random
 import pytest
 import torch
 
+from offbeat.core.tiles import Bits
+from offbeat.runtime.protocol.accounts.jobs import Timing, Transit
 from offbeat.shared_steps.buckets import BucketLayout
-from offbeat.shared_steps.codecs import Bits
 from offbeat.shared_steps.codings import PackerPair
 from offbeat.shared_steps.dealer import Add, CloseJobs, Compute, Deal, DealAhead, Dealer, Wait
 from offbeat.shared_steps.open_step import Ends
 from offbeat.shared_steps.plan import WorkerSpeed, split, timed
-from offbeat.shared_steps.times import ComputeTimes, HelperTimes, Timing, Transit, TransitMeter
+from offbeat.shared_steps.times import ComputeTimes, HelperTimes, TransitMeter
 
 EIGHT = dict.fromkeys(range(8), 1.0)
 STREAMING = {"forward": 1 / 3, "backward": 2 / 3, "pieces": 32}

@@ -5,9 +5,10 @@ import torch
 from torch import nn
 
 from offbeat.replica.data import helped_pass
+from offbeat.runtime.protocol.accounts.jobs import WeightRead
 from offbeat.shared_steps import buckets
 from offbeat.shared_steps.auditor import AuditRecord
-from offbeat.shared_steps.helpers import FIRST_READING, RECENT_READ, Helper, WeightRead
+from offbeat.shared_steps.helpers import FIRST_READING, RECENT_READ, Helper
 from offbeat.shared_steps.script import arrivals, backward, inputs
 from offbeat.shared_steps.script.after_step import RETRY, AfterStep
 from offbeat.shared_steps.script.awaited import AwaitedWeight

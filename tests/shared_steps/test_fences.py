@@ -12,11 +12,11 @@ import pytest
 import torch
 
 import offbeat
+from offbeat.core.tiles import Bits
 from offbeat.kernels import devices
 from offbeat.kernels.home import Home
 from offbeat.kernels.vector import dense
 from offbeat.runtime.protocol.wire.frames import GradientPiece, MovePiece
-from offbeat.shared_steps.codecs import Bits
 from offbeat.shared_steps.worker.helping import HelperEngine
 from offbeat.shared_steps.worker.leading import LeaderEngine
 from tests.support import fake_device

@@ -11,10 +11,10 @@ from torch.utils._pytree import tree_leaves
 
 import offbeat as ob
 from offbeat.core.memory import is_out_of_memory
+from offbeat.core.tiles import Bits
 from offbeat.replica.exit import ExitGuard
 from offbeat.runtime.protocol.config import RunConfig
 from offbeat.shared_steps.buckets import BucketLayout
-from offbeat.shared_steps.codecs import Bits
 from offbeat.shared_steps.codings import PackerPair
 from offbeat.shared_steps.messages import BucketPiece, GradientSum, Mirror, Remainder
 from offbeat.shared_steps.worker import placement

@@ -7,12 +7,12 @@ import torch
 from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils._pytree import tree_leaves
 
+from offbeat.core.tiles import Bits
 from offbeat.kernels import blocks
 from offbeat.kernels.vector import Vector, dense
 from offbeat.methods.added_moves import codecs as whole
 from offbeat.shared_steps import buckets
 from offbeat.shared_steps.buckets import BucketLayout
-from offbeat.shared_steps.codecs import Bits
 from offbeat.shared_steps.codings import PackerPair
 from offbeat.shared_steps.messages import BucketPiece, GradientSum, Mirror, Remainder
 from offbeat.shared_steps.pieces import Packer

@@ -9,11 +9,11 @@ import torch
 from torch import Tensor, nn
 
 import offbeat as ob
+from offbeat.core.tiles import Bits
 from offbeat.kernels.vector import dense
 from offbeat.runtime.protocol.config import RunConfig
 from offbeat.shared_steps import buckets
 from offbeat.shared_steps.buckets import BucketLayout
-from offbeat.shared_steps.codecs import Bits
 from offbeat.shared_steps.codings import PackerPair
 from offbeat.shared_steps.messages import BucketPiece, Mirror
 from offbeat.shared_steps.script.arrivals import WeightArrivals

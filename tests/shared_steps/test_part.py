@@ -10,9 +10,9 @@ import pytest
 import torch
 
 from offbeat.core.copies import copy_of
-from offbeat.runtime.protocol.accounts.jobs import HelperJob
+from offbeat.runtime.protocol.accounts.jobs import HelperJob, JobExtent
 from offbeat.runtime.protocol.accounts.minibatches import Lease
-from offbeat.shared_steps.claims import JobCourse, JobExtent
+from offbeat.shared_steps.claims import JobCourse
 from offbeat.shared_steps.script.job import passes_of
 from offbeat.shared_steps.script.micro_batches import MicroBatches
 from offbeat.shared_steps.script.part import MicroPass, StepPart, whole_step

@@ -15,7 +15,7 @@ from torch.utils._python_dispatch import TorchDispatchMode
 from offbeat.kernels import blocks, devices, pages
 from offbeat.kernels.background import BackgroundJob
 from offbeat.kernels.vector import Vector
-from offbeat.runtime.io.connection import Connection
+from offbeat.runtime.net.connection import Connection
 
 _party = threading.local()
 
@@ -82,15 +82,15 @@ def use_small_blocks(monkeypatch: pytest.MonkeyPatch, size: int) -> None:
     monkeypatch.setattr(devices, "PIECE", 2)
     for name in "kernels.batch.ROWS", "kernels.direct.ROWS", "kernels.cores.BATCH":  # a real model has far more blocks
         monkeypatch.setattr(f"offbeat.{name}", 1)
-    monkeypatch.setattr("offbeat.runtime.io.feed.AHEAD", 2)
+    monkeypatch.setattr("offbeat.runtime.net.feed.AHEAD", 2)
     monkeypatch.setattr(pages, "SMALL", pages.SLAB)
-    monkeypatch.setattr("offbeat.runtime.host.host.MIN_STAGING", 0)
-    monkeypatch.setattr("offbeat.runtime.io.staging.SLOW", float("inf"))  # on a busy machine, any connection is slow
+    monkeypatch.setattr("offbeat.host.host.MIN_STAGING", 0)
+    monkeypatch.setattr("offbeat.runtime.net.staging.SLOW", float("inf"))  # on a busy machine, any connection is slow
     monkeypatch.setattr("offbeat.model.block_parameters.COLUMNS", 3)
     monkeypatch.setattr("offbeat.model.vitals.ELEMENTS", size // 16)
     monkeypatch.setattr("offbeat.model.witness.WHOLE", 8 * size)
     monkeypatch.setattr("offbeat.model.witness.SAMPLE", size // 16)
-    monkeypatch.setattr("offbeat.runtime.protocol.server.GAP_SAMPLE", size // 4)
+    monkeypatch.setattr("offbeat.parameter_server.server.GAP_SAMPLE", size // 4)
 
 
 def count_new_threads(monkeypatch: pytest.MonkeyPatch) -> None:

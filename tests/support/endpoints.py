@@ -1,4 +1,4 @@
-"""The two ends of a connection in one thread, for tests of `offbeat.runtime.io`."""
+"""The two ends of a connection in one thread, for tests of `offbeat.runtime.net`."""
 
 import gc
 import math
@@ -12,7 +12,8 @@ import psutil
 import pytest
 from torch import Tensor
 
-from offbeat.runtime.io.network import LOCAL, ProcessNetwork
+from offbeat._base.formats import Corrupt
+from offbeat.runtime.net.network import LOCAL, ProcessNetwork
 from offbeat.runtime.protocol.wire import frames as f
 from offbeat.runtime.protocol.wire.events import Closed, Event, Opened, Received
 from tests.support.runs import wait_until
@@ -40,7 +41,7 @@ class Endpoint:
 
     def admit(self, link: Any, frame: f.Frame, length: int) -> None:
         if length > self.max_payload:
-            raise f.Corrupt("too much")
+            raise Corrupt("too much")
 
     @property
     def frames(self) -> list[tuple[f.Frame, Tensor]]:

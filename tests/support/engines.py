@@ -7,7 +7,7 @@ from unittest.mock import MagicMock, patch
 
 import torch
 
-from offbeat.runtime.io.system import System
+from offbeat.runtime.net.system import System
 from offbeat.runtime.protocol.accounts.jobs import HelperJob
 from offbeat.runtime.protocol.accounts.minibatches import Lease
 from offbeat.shared_steps import buckets

@@ -62,7 +62,7 @@ PRELOADED = [
     *(
         "offbeat.cli.launch",
         "offbeat.cli.run",
-        "offbeat.runtime.host.host",
+        "offbeat.host.host",
         "offbeat.replica.replica",
         "offbeat.experiment",
     ),

@@ -8,12 +8,12 @@ import torch
 from torch import Tensor
 
 import offbeat as ob
+from offbeat._base.formats import Corrupt
 from offbeat.core.tree import leaves
+from offbeat.host.host import machine_kind
 from offbeat.names import read
-from offbeat.runtime.host.host import machine_kind
 from offbeat.runtime.protocol.config import RunConfig
 from offbeat.runtime.protocol.host import HostMachine
-from offbeat.runtime.protocol.tensors.tensor_bytes import parts
 from offbeat.runtime.protocol.wire import frames as f
 from offbeat.runtime.protocol.wire.events import (
     Close,
@@ -31,6 +31,7 @@ from offbeat.runtime.protocol.wire.events import (
 )
 from offbeat.runtime.protocol.wire.form import Form
 from offbeat.runtime.protocol.wire.framing import DTYPES, NOTHING, Arrived, Decoder, PayloadPlace, checksum, encode
+from offbeat.tensors.tensor_bytes import parts
 
 
 def frame_bytes(frame: f.Frame, payload: Tensor | None = None, text: bytes = b"", **fields: Any) -> bytes:
@@ -112,7 +113,7 @@ class HostHarness:
                 self.handle(Received(link, frame, payload))
                 if link not in self.open_links:
                     return
-        except f.Corrupt as error:
+        except Corrupt as error:
             self.sent[link].append((f.Refused(str(error), "lost"), NOTHING))
             self.disconnect(link, str(error), error)
 

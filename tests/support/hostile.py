@@ -10,17 +10,15 @@ from typing import Any
 import msgspec
 from torch import Tensor
 
-from offbeat.runtime.protocol.accounts.jobs import HelperJob
+from offbeat._base.formats import Corrupt
+from offbeat.core.tiles import Bits
+from offbeat.runtime.protocol.accounts.jobs import HelperJob, JobExtent, Timing
 from offbeat.runtime.protocol.accounts.minibatches import Lease
 from offbeat.runtime.protocol.accounts.requests import Grant, LeaseRequest
 from offbeat.runtime.protocol.accounts.seats import Program, options_of
 from offbeat.runtime.protocol.wire import frames as f
 from offbeat.runtime.protocol.wire.events import Closed, DeadlinePassed, Opened, Received
-from offbeat.runtime.protocol.wire.frames import Corrupt
 from offbeat.runtime.protocol.wire.framing import NOTHING, Decoder, PayloadPlace
-from offbeat.shared_steps.claims import JobExtent
-from offbeat.shared_steps.codecs import Bits
-from offbeat.shared_steps.times import Timing
 from tests.support.host_machine import HostHarness, decode_frames, frame_bytes
 
 TEXTS = ["", "7", "DanaZero()", "__import__('os').mkdir('mine')", "(" * 50, "\0", "ü" * 9, "x" * 3000, "127.0.0.1:1"]

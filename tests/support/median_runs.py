@@ -24,10 +24,10 @@ from benchmarks.support import links
 from benchmarks.support.median_job import FORWARD, IGNORED, RATE, VOCABULARY, WORKLOADS, Spells, collate
 from offbeat.replica.harness import Harness
 from offbeat.runtime.protocol.config import RunConfig
-from offbeat.runtime.protocol.tensors.parcel import Parcel
-from offbeat.runtime.protocol.tensors.tensor_bytes import view
 from offbeat.runtime.protocol.wire.framing import PayloadPlace, checksum, encode, encode_chunk
 from offbeat.shared_steps import buckets, measures
+from offbeat.tensors.parcel import Parcel
+from offbeat.tensors.tensor_bytes import view
 from tests.support.virtual_runs import compute, virtual_clock
 from tests.support.world import ByteLink, World
 

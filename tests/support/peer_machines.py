@@ -16,9 +16,10 @@ import torch
 from torch import Tensor
 
 import offbeat as ob
+from offbeat._base.formats import Corrupt
 from offbeat.names import read
-from offbeat.runtime.peers.host.coordinator import CoordinatorMachine
-from offbeat.runtime.peers.protocol.machine import PeerMachine, PeerState
+from offbeat.peers.host.coordinator import CoordinatorMachine
+from offbeat.peers.protocol.machine import PeerMachine, PeerState
 from offbeat.runtime.protocol.accounts.requests import LeaseRequest
 from offbeat.runtime.protocol.config import RunConfig
 from offbeat.runtime.protocol.wire import frames as f
@@ -64,7 +65,7 @@ class End:
         if isinstance(event, Received):
             try:
                 self.owner.admit(self, event.frame, len(event.payload))
-            except f.Corrupt as error:
+            except Corrupt as error:
                 self.send(f.Refused(str(error), "lost"))
                 self.close()
                 event = Closed(self, str(error), self.key, error)

@@ -14,14 +14,14 @@ import offbeat as ob
 from offbeat.cli.run import train
 from offbeat.core.gossip import GossipMethod, PairGossipMethod, PushGossipMethod
 from offbeat.core.method import Local
+from offbeat.entry import enter
+from offbeat.host.host import Host
 from offbeat.names import read
-from offbeat.runtime.host.host import Host
-from offbeat.runtime.io.network import ProcessNetwork
-from offbeat.runtime.io.system import System
+from offbeat.runtime.net.network import ProcessNetwork
+from offbeat.runtime.net.system import System
 from offbeat.runtime.protocol.config import RunConfig
 from offbeat.runtime.rendezvous import Rendezvous
 from offbeat.runtime.worker.driver import Driver
-from offbeat.runtime.worker.entry import enter
 from tests.support.runs import busy_threads, join_thread, make_logger, wait_for_threads, wait_until
 
 PEERS = [cls for cls in ob.methods.all_methods() if not issubclass(cls, ob.ServerMethod | Local)]

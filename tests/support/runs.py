@@ -28,20 +28,20 @@ from torch import Tensor
 
 import offbeat as ob
 from offbeat.cli.run import train
+from offbeat.entry import join_server
 from offbeat.experiment import rerun
+from offbeat.host.host import Host
 from offbeat.names import read
-from offbeat.runtime.host import snapshot
-from offbeat.runtime.host.host import Host
-from offbeat.runtime.host.weights import Weights
+from offbeat.parameter_server.exchange import RemoteServer
+from offbeat.parameter_server.worker import Worker
+from offbeat.run_folder.weights import Weights
 from offbeat.runtime.protocol.config import RunConfig
 from offbeat.runtime.rendezvous import Rendezvous
 from offbeat.runtime.worker.describe import task_hello
 from offbeat.runtime.worker.driver import PLAIN
-from offbeat.runtime.worker.entry import join_server
-from offbeat.runtime.worker.exchange import RemoteServer
 from offbeat.runtime.worker.joining import Applicant
 from offbeat.runtime.worker.own_model import OwnModel
-from offbeat.runtime.worker.worker import Worker
+from offbeat.storage import snapshot
 from tests.support.gate import Gate
 
 TOKEN = "only these know it"

@@ -9,8 +9,8 @@ import torch
 from torch import Tensor, nn
 
 import offbeat as ob
+from offbeat.parameter_server.exchange import RemoteServer
 from offbeat.runtime.protocol.config import RunConfig
-from offbeat.runtime.worker.exchange import RemoteServer
 from tests.support.runs import ServerThread
 from tests.support.virtual_runs import VirtualRun
 

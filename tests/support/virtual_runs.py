@@ -16,10 +16,10 @@ import torch
 from torch import Tensor
 
 import offbeat as ob
+from offbeat.host.host import Host
 from offbeat.names import read
 from offbeat.replica.exit import ExitGuard
-from offbeat.runtime.host.host import Host
-from offbeat.runtime.io.actor import Actor
+from offbeat.runtime.net.actor import Actor
 from offbeat.runtime.protocol.config import RunConfig
 from offbeat.runtime.protocol.wire.events import Effect
 from offbeat.runtime.rendezvous import Rendezvous

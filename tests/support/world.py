@@ -23,12 +23,11 @@ import torch
 from greenlet import GreenletExit, getcurrent, greenlet
 from torch import Tensor
 
+from offbeat._base.formats import Corrupt
 from offbeat.replica import exit
-from offbeat.runtime.io.connection import CLOSE_TIMEOUT
-from offbeat.runtime.io.staging import Staging
+from offbeat.runtime.net.connection import CLOSE_TIMEOUT
+from offbeat.runtime.net.staging import Staging
 from offbeat.runtime.protocol.fields import Endpoint
-from offbeat.runtime.protocol.tensors.parcel import Parcel
-from offbeat.runtime.protocol.tensors.tensor_bytes import view
 from offbeat.runtime.protocol.wire import frames as f
 from offbeat.runtime.protocol.wire.events import (
     Closed,
@@ -40,8 +39,10 @@ from offbeat.runtime.protocol.wire.events import (
     PartReceived,
     Received,
 )
-from offbeat.runtime.protocol.wire.frames import Corrupt, Frame, Heartbeat, Refused
+from offbeat.runtime.protocol.wire.frames import Frame, Heartbeat, Refused
 from offbeat.runtime.protocol.wire.framing import NOTHING, Decoder, PayloadPlace, checksum, encode, encode_chunk
+from offbeat.tensors.parcel import Parcel
+from offbeat.tensors.tensor_bytes import view
 
 NUMBERED = f.PeerMessage, f.FirstState, f.Inherit, f.PeerVisit, f.AskMean, f.Accepted, f.Declined, f.Answer, f.Mean
 """The frames that may arrive twice. Others are never sent again, and a connection repeats nothing."""

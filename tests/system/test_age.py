@@ -7,9 +7,10 @@ from typing import Any
 
 import pytest
 
+from offbeat.parameter_server import screen
 from offbeat.runtime.protocol.accounts import dispatcher, epoch_sums, main_passes, pass_table
 from offbeat.runtime.protocol.accounts.minibatches import Lease
-from offbeat.runtime.protocol.hosting import checks, records, screen, sessions
+from offbeat.runtime.protocol.hosting import checks, records, sessions
 from offbeat.runtime.worker import lease_book
 from offbeat.runtime.worker.driver import Driver
 from tests.system.disaster.schedule import Run, Slope

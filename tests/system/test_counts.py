@@ -15,14 +15,14 @@ from torch import nn
 
 import offbeat as ob
 from offbeat.core import compression
+from offbeat.host.host import Host, machine_kind
 from offbeat.names import read
-from offbeat.runtime.host import snapshot
-from offbeat.runtime.host.host import Host, machine_kind
-from offbeat.runtime.io.connection import Connection
-from offbeat.runtime.io.staging import Gate
+from offbeat.runtime.net.connection import Connection
+from offbeat.runtime.net.staging import Gate
 from offbeat.runtime.protocol.config import RunConfig
 from offbeat.runtime.protocol.hosting.needs import Needs, worker_copies
 from offbeat.runtime.protocol.wire import frames as f
+from offbeat.storage import snapshot
 from tests.support import fake_device
 from tests.support.cases import matrix_except
 from tests.support.census import Census, all_connections, count_new_threads, use_small_blocks

@@ -12,8 +12,8 @@ from typing import Any
 import pytest
 
 import offbeat as ob
+from offbeat.entry import enter
 from offbeat.runtime.rendezvous import Rendezvous
-from offbeat.runtime.worker.entry import enter
 from tests.support.world import Process, World
 from tests.system.disaster.mutations import PLANTED, planted
 from tests.system.disaster.schedule import HOST, TOKEN, Run, Slope, play, read

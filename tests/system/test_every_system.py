@@ -10,7 +10,7 @@ import torch
 
 import offbeat as ob
 from offbeat.cli.command import INTERRUPTED
-from offbeat.runtime.host import snapshot
+from offbeat.storage import snapshot
 from tests.support.gate import Gate
 from tests.support.runs import is_alive, wait_until
 from tests.support.terminals import Terminal

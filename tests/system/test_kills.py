@@ -12,7 +12,7 @@ import pytest
 
 import offbeat as ob
 from offbeat.experiment import rerun
-from offbeat.runtime.host import snapshot
+from offbeat.storage import snapshot
 from tests.support.bowl import same
 from tests.support.cases import matrix_except
 from tests.support.gate import Gate

@@ -17,8 +17,8 @@ from torch import Tensor
 
 import offbeat as ob
 from offbeat.core.tree import leaves, rebuild
-from offbeat.runtime.host import snapshot
-from offbeat.runtime.worker.worker import Worker
+from offbeat.parameter_server.worker import Worker
+from offbeat.storage import snapshot
 from tests.support import fake_device
 from tests.support.runs import ForkServer, Processes, time_limit, wait_until
 from tests.system.disaster import accounted

@@ -7,7 +7,7 @@ from collections import Counter
 import pytest
 
 import offbeat as ob
-from offbeat.runtime.host import snapshot
+from offbeat.storage import snapshot
 from tests.support.cases import matrix_except
 from tests.support.runs import ENDLESS, Processes, Run, make_logger, wait_until
 
@@ -66,7 +66,7 @@ FEW = ["gossip in rounds", "pushes", "pairs", "gossip and averages"]
 """Kinds that differ in which peers wait for each other."""
 
 
-@pytest.mark.matrix(shown="runtime/peers/test_peer.py::test_a_coordinator_starts_again_from_its_snapshot")
+@pytest.mark.matrix(shown="peers/test_peer.py::test_a_coordinator_starts_again_from_its_snapshot")
 @pytest.mark.parametrize("kind", FEW)
 def test_a_killed_coordinator_resumes_from_its_snapshot(kind: str, processes: Processes) -> None:
     """It has the same address. The peers join again, and the run uses all of its minibatches."""
@@ -109,7 +109,7 @@ def test_a_peer_that_is_suspended_beyond_the_time_out_joins_again(kind: str, pro
     check_loss(trace, kind)
 
 
-@pytest.mark.matrix(shown="runtime/peers/test_peer.py::test_peers_join_leave_and_crash")
+@pytest.mark.matrix(shown="peers/test_peer.py::test_peers_join_leave_and_crash")
 @pytest.mark.parametrize("kind", FEW)
 def test_a_peer_leaves_in_good_order_after_sigterm(kind: str, processes: Processes) -> None:
     """It delivers its messages, ends with status 0 and is not started again. The others finish the run."""

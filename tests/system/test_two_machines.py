@@ -12,7 +12,7 @@ from collections.abc import Iterator
 import pytest
 
 import offbeat as ob
-from offbeat.runtime.host import snapshot
+from offbeat.storage import snapshot
 from tests.support.cases import matrix_except
 from tests.support.gate import Gate
 from tests.support.runs import TOKEN, Processes, Run, make_logger, wait_until

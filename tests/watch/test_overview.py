@@ -12,7 +12,7 @@ import offbeat as ob
 from offbeat import cli
 from offbeat._base import formats
 from offbeat.experiment.excerpt import Excerpt, read_bounded
-from offbeat.runtime.host import trace_writer
+from offbeat.run_folder import trace_writer
 from offbeat.simulator.run import Run
 from offbeat.trace import Incident, Notice, line
 from offbeat.watch import overview

@@ -63,3 +63,7 @@ def check(found: object, known: str, what: str, writer: str = "") -> bool:
         f"{what} has the format {other!r}{by}, and offbeat {__version__} knows {known!r}: {newer}read it with the "
         "version that wrote it, or run again with this one"
     )
+
+
+class Corrupt(ValueError):
+    """A frame or a payload is damaged, invalid or not due. The message says what is wrong."""

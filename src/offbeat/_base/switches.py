@@ -1,6 +1,7 @@
 """Environment variables that turn something on or off."""
 
 import os
+from typing import Literal, get_args
 
 
 def is_on(variable: str, default: bool = False) -> bool:
@@ -9,3 +10,15 @@ def is_on(variable: str, default: bool = False) -> bool:
     if text not in ("", "0", "1"):
         raise ValueError(f"{variable} = {text!r}: must be 0 or 1")
     return text == "1" if text else default
+
+
+Wish = Literal["auto", "always", "never"]
+"""Whether a user wants steps to be shared."""
+
+
+def checked_wish(name: str, value: object) -> Wish:
+    """``value``, which the user has given as ``name``. Raises ``ValueError`` unless it is a `Wish`."""
+    wishes: tuple[Wish, ...] = get_args(Wish)
+    if value not in wishes:
+        raise ValueError(f"{name} = {value!r}: must be auto, always or never")
+    return wishes[wishes.index(value)]

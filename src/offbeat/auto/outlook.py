@@ -10,7 +10,6 @@ from collections.abc import Mapping
 from ..core.clocked import Costs, Standby
 from ..methods.added_moves.plan import CROWDED
 from ..methods.added_moves.times import Bottleneck
-from ..shared_steps.choice import FEWER, LARGER, NO_GAIN
 from ..trace import Event
 
 ROUNDS, SECONDS = 5, 10.0
@@ -19,6 +18,10 @@ newest worker's first exchange began. Until then, the timings are those of its f
 SLOWER, QUICK = 10, 0.03
 """The forecast is repeated if exchanges take `SLOWER` times as long as it said, and as `QUICK` seconds. A slow link may
 not have been timed before."""
+NO_GAIN = 1.05
+"""A speed-up below this counts as none."""
+FEWER = "train fewer parameters (which changes the model)"
+LARGER = "use a larger batch (which changes the model)"
 LOST_ROUNDS = 1.5
 """The rounds that a run loses in total: at the start while its gain ramps up, and at the end for its last updates."""
 HELD_BACK = 0.75

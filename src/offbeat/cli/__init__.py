@@ -147,7 +147,7 @@ def _gains_from_early_server(argv: Sequence[str]) -> bool:
 def _serve_for_launcher() -> int:
     """Import what a server needs, and then run the command that the launcher sends."""
     with _importing(), suppress(Exception):  # the command meets the same error again, and then has a log for it
-        for module in ".run", ".ending", "..runtime.host.host":
+        for module in ".run", ".ending", "..host.host":
             import_module(module, __name__)
     argv = head_start.await_command()
     return INTERRUPTED if argv is None else _run(argv)

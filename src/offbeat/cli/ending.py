@@ -13,8 +13,8 @@ from .._base.throughput import LISTED, percent, times
 from ..experiment.excerpt import Excerpt
 from ..experiment.summaries import WATCHDOG, show
 from ..launcher.records import ProcessRecord
-from ..runtime.host.export import loading_calls
-from ..runtime.host.model_file import MODEL
+from ..run_folder.export import loading_calls
+from ..run_folder.model_file import MODEL
 from ..simulator.run import Run
 from ..trace import Rollback, Trace, Undo, file_in
 from ..watch.status import RunStatus

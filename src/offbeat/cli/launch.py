@@ -13,19 +13,19 @@ from cyclopts import Parameter
 
 from .._base import hash_seed, start_seed
 from .._base.log import LAUNCH, STAMPED, Lines, lines_to
+from .._base.switches import Wish
 from ..core.descent import Rule
 from ..core.values import brief, refuse, require
 from ..experiment import warmed
 from ..launcher import head_start
 from ..names import load, method_of, read
-from ..runtime.host import snapshot
-from ..runtime.host.archive import SNAPSHOTS
-from ..runtime.host.model_file import MODEL, unite_files
+from ..run_folder.archive import SNAPSHOTS
+from ..run_folder.model_file import MODEL, unite_files
 from ..runtime.rendezvous import refuse_on_windows
 from ..runtime.shutdown import grace
-from ..shared_steps.choice import Wish
 from ..simulator.faults import Fault, Straggler
 from ..simulator.speed import Speed
+from ..storage import snapshot
 from ..trace import file_in
 from ..watch.background import prepare_watcher
 from ..watch.overview import kept_up

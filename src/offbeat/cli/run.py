@@ -45,8 +45,8 @@ from .unblocked import drain, unblocked_output
 from .whereabouts import Whereabouts
 
 if TYPE_CHECKING:
-    from ..runtime.host.host import Host
-    from ..runtime.host.weights import Weights
+    from ..host.host import Host
+    from ..run_folder.weights import Weights
     from ..runtime.worker.driver import Driver
 
 
@@ -147,8 +147,8 @@ class Serve(Command):
         self, config: RunConfig, folder: Path, weights: Weights | None
     ) -> tuple[Host, Invitation]:
         """A host that takes guests, and its invitation. A resumed run has the token and the port that it had."""
-        from ..runtime.host.host import Host
-        from ..runtime.io.network import any_host
+        from ..host.host import Host
+        from ..runtime.net.network import any_host
         from ..runtime.protocol.wire.frames import Guest
 
         is_resumed = self.resume or self.reopen
@@ -191,10 +191,10 @@ class Serve(Command):
     @unblocked_output()
     @lines_to(Lines(STAMPED))
     def run(self, argv: Sequence[str]) -> int:
+        from ..host.host import Host
         from ..launcher.folder import claim
-        from ..runtime.host.host import Host
-        from ..runtime.host.weights import Weights
-        from ..runtime.io.network import any_host
+        from ..run_folder.weights import Weights
+        from ..runtime.net.network import any_host
         from ..runtime.rendezvous import FILE, AddressFile
         from ..runtime.shutdown import INCOMPLETE, LEAVING, stop_status
         from .ending import read_trace, show_outcome, write_results
@@ -347,11 +347,11 @@ class Work(Command):
             os.execv(sys.executable, [sys.executable, *self.script])
         if self.task is None:
             raise UsageError("nothing to do: give a script, or a task such as --task digits")
+        from ..entry import enter
         from ..errors import LinkLost
         from ..replica.exit import ExitGuard
         from ..runtime.rendezvous import Rendezvous
         from ..runtime.worker.describe import task_hello
-        from ..runtime.worker.entry import enter
 
         torch.set_num_threads(int(os.environ.get("OMP_NUM_THREADS", "1")))
         with usage_errors():
@@ -461,7 +461,7 @@ def _resume(server: Host, folder: Path, again: bool) -> None:
 
     Raises ``ValueError`` if it has files of a run and no complete snapshot, which would be overwritten.
     """
-    from ..runtime.host import snapshot
+    from ..storage import snapshot
 
     if server.resume(restarted=not again):
         return

@@ -25,13 +25,13 @@ from ..experiment.summaries import WATCHDOG, entries
 from ..launcher.folder import choose, claim
 from ..names import load, method_of
 from ..replica.simulated.folder import SimulationOrder
-from ..runtime.host import snapshot
 from ..simulator.chips import Chips
 from ..simulator.cluster import Cluster
 from ..simulator.gradients import AUTO, Count
 from ..simulator.run import Run
 from ..simulator.simulation import Simulation, against_alone, losses_alone
 from ..simulator.speedup import Alone, fastest_step, lengths, recipe_of
+from ..storage import snapshot
 from ..trace import Trace
 from ..watch.watcher import Watcher
 from .command import FAILED, INTERRUPTED, Command, Positional, sigterm_as_ctrl_c, usage_errors, writable

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Self
 from .invitation import FILE, Invitation
 
 if TYPE_CHECKING:
-    from ..runtime.host.host import Host
+    from ..host.host import Host
 
 INTERVAL = 5.0
 """Seconds between two looks at this machine's addresses."""
@@ -26,7 +26,7 @@ class Whereabouts:
         self._closing = contextlib.ExitStack()
 
     def __enter__(self) -> Self:
-        from ..runtime.io.discovery import Beacon
+        from ..runtime.net.discovery import Beacon
 
         if self.invited is not None:
             try:

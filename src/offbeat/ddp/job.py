@@ -18,9 +18,9 @@ from torch import Tensor
 from .._base.token import is_loopback
 from ..core.method import Method
 from ..core.periodic import PeriodicMethod
-from ..runtime.io.network import any_host
 from ..runtime.jobs import find_job
-from ..runtime.peers.io.collectives import Gloo
+from ..runtime.net.collectives import Gloo
+from ..runtime.net.network import any_host
 from ..runtime.rendezvous import Rendezvous, own_address
 from .host import HostProcess
 from .settings import DdpSettings

@@ -18,7 +18,7 @@ from .._base.redaction import without_values_of
 from ..core.method import Method
 from ..replica.simulated import folder as files
 from ..replica.simulated.folder import BEGUN, NOTES, TRACE, SimulationOrder, SimulationStatus
-from ..runtime.host.model_file import MODEL
+from ..run_folder.model_file import MODEL
 from ..trace import Trace, salvaged
 from .script_files import RunFiles, open_channels
 from .summaries import WATCHDOG

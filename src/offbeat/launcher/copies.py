@@ -9,12 +9,12 @@ from pathlib import Path
 from .._base.files import replace_text
 from .._base.formats import OtherVersion
 from .._base.log import LAUNCH
-from ..checkpoints.file import OF_RUN
-from ..checkpoints.store import CheckpointStore, described, line_of
-from ..runtime.host import snapshot
-from ..runtime.host.archive import SNAPSHOTS, STATE
-from ..runtime.host.model_file import MODEL
+from ..run_folder.archive import SNAPSHOTS, STATE
+from ..run_folder.checkpoint_store import CheckpointStore, described, line_of
+from ..run_folder.model_file import MODEL
 from ..runtime.rendezvous import OTHER_DATA_MARK
+from ..storage import snapshot
+from ..storage.checkpoint import OF_RUN
 from .folder import FolderInUse, FolderLock
 
 MARK = "copy-of.txt"

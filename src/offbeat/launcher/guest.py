@@ -22,10 +22,10 @@ from .._base.json import dumps
 from .._base.log import LAUNCH
 from .._base.stopping import Request
 from ..errors import LinkLost
-from ..runtime.host.model_file import MODEL, export_file
-from ..runtime.host.reception import PART
-from ..runtime.io import discovery
-from ..runtime.io.network import TLS, ProcessNetwork
+from ..host.reception import PART
+from ..run_folder.model_file import MODEL, export_file
+from ..runtime.net import discovery
+from ..runtime.net.network import TLS, ProcessNetwork
 from ..runtime.protocol.wire import frames as f
 from ..runtime.protocol.wire.progress import TransferProgress
 from ..runtime.rendezvous import FILE, AddressFile, Rendezvous, Waiting

@@ -15,8 +15,8 @@ from pathlib import Path
 from .._base import stopping
 from .._base.log import SERVER
 from ..errors import LinkLost
-from ..runtime.io.network import any_host
 from ..runtime.jobs import Job
+from ..runtime.net.network import any_host
 from ..runtime.rendezvous import Rendezvous
 from ..runtime.worker.host_link import connected
 from ..watch.status import RunStatus

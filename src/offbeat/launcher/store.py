@@ -4,7 +4,7 @@ import contextlib
 from pathlib import Path
 from typing import Any
 
-from ..runtime.host.export import FILES
+from ..run_folder.export import FILES
 
 STARTED = "ray.txt"
 """A file that a run has from its start. After a move to another node, it shows that this node has the same folder."""

@@ -4,15 +4,16 @@ from typing import Literal
 
 from torch import nn
 
+from .._base.formats import Corrupt
 from .._base.log import WORKER
 from ..errors import LinkLost
-from ..runtime.protocol.tensors.description import STATE_DTYPES
-from ..runtime.protocol.tensors.tensor_bytes import parts
 from ..runtime.protocol.wire import frames as f
 from ..runtime.rendezvous import Rendezvous
 from ..runtime.worker.frozen import FrozenState
 from ..runtime.worker.host_link import connected, receive_entries
 from ..runtime.worker.ranks import RankGroup
+from ..tensors.description import STATE_DTYPES
+from ..tensors.tensor_bytes import parts
 from .batch_norm import BatchNormStatistics
 
 Policy = Literal["fresh", "average", "first", "own"]
@@ -75,7 +76,7 @@ class BufferExchange:
         if not ranks.rank:
             try:
                 replaced = self._exchange(run, worker)
-            except (LinkLost, f.Corrupt) as lost:
+            except (LinkLost, Corrupt) as lost:
                 WORKER.warning(f"worker {worker} keeps its own buffers after this pass: {lost}")
         for k in ranks.broadcast(replaced) if ranks.size > 1 else ():
             self.frozen.put(k, ranks.broadcast(self.frozen.bytes_of(k)))

@@ -23,15 +23,15 @@ from typing import Any, NamedTuple, NoReturn, cast
 from torch import nn
 
 from .._base.formats import OtherVersion
-from ..checkpoints.file import CHECKPOINTS, Checkpoint, CheckpointDraft, TornWrite, names_in, path_of, prune
-from ..checkpoints.line import place_of
-from ..checkpoints.run_copy import changes_of
-from ..checkpoints.schedule import CHECKPOINT_COST, COPY_RATE, SaveSchedule
 from ..errors import MustRestart
+from ..parameter_server.clocked import ClockedWorker
 from ..runtime.protocol.accounts.requests import CheckpointTerms
-from ..runtime.worker.clocked import ClockedWorker
+from ..runtime.protocol.hosting.save_schedule import CHECKPOINT_COST, COPY_RATE, SaveSchedule
 from ..runtime.worker.lease_book import Stage, Ticket
+from ..runtime.worker.run_copy import changes_of
+from ..storage.checkpoint import CHECKPOINTS, Checkpoint, CheckpointDraft, TornWrite, names_in, path_of, prune
 from ..storage.container import Damaged
+from ..storage.lineage import place_of
 from .data.passes import Passes
 from .kept import KeptObjects
 from .script_state import ScheduleState, generator_states, load_buffers, load_generator_states, small_buffers

@@ -4,8 +4,8 @@ from dataclasses import dataclass
 
 from ..core.memory import is_out_of_memory
 from ..kernels.devices import are_single_threaded
-from ..runtime.protocol.tensors.values import Values
 from ..shared_steps.script.steps import SharedSteps
+from ..tensors.values import Values
 from .checkpoints import CheckpointManager
 from .data.passes import Passes
 from .evaluations import EvaluationWatch

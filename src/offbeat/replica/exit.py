@@ -41,14 +41,14 @@ from .._base.children import KILLED
 from .._base.stopping import Request, follow_parent, terminate_self
 from ..compat import patches
 from ..errors import LinkLost, MustRestart
-from ..runtime.io.system import SYSTEM, System
+from ..runtime.net.system import SYSTEM, System
 from ..runtime.shutdown import GRACE, SAME_SIGNAL, grace, stop_status
 from .loader_signals import DeferredSigterm
 from .script_pause import LONGEST, ScriptPause
 
 if TYPE_CHECKING:
-    from ..runtime.protocol.tensors.values import Values
     from ..runtime.worker.driver import Driver
+    from ..tensors.values import Values
 
 READING = 5.0
 """The most seconds for which a script that drops its replica waits until its last edits are read."""

@@ -13,13 +13,13 @@ from .._base.log import WORKER, show_by_default
 from ..auto.choice import Automatic
 from ..core.clocked import ClockedMethod
 from ..core.method import Method
+from ..entry import enter
 from ..launcher.hosting import host, worker_folder
 from ..names import launched_method, load, read
 from ..overlay import workers as overlays
 from ..runtime.rendezvous import Rendezvous
 from ..runtime.worker.describe import Introduction, module_hello
 from ..runtime.worker.driver import MAX_NONFINITE, Conduct, Driver
-from ..runtime.worker.entry import enter
 from ..runtime.worker.frozen import FrozenState
 from ..runtime.worker.ranks import RankGroup
 from .emulation import watch_emulation

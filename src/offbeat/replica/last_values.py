@@ -12,7 +12,7 @@ from torch import Tensor
 
 from ..model.layout import local
 from ..model.parameters import Parameters
-from ..runtime.protocol.tensors.values import Values
+from ..tensors.values import Values
 from .weights_state import WeightsState
 
 WATCHED = 8

@@ -26,9 +26,9 @@ from ..model.block_parameters import BlockParameters
 from ..model.parameters import Parameters
 from ..runtime.protocol.accounts.jobs import HelperJob
 from ..runtime.protocol.accounts.requests import AskEpoch
-from ..runtime.protocol.tensors.values import Values
 from ..runtime.worker.driver import Driver
 from ..runtime.worker.ranks import RankGroup
+from ..tensors.values import Values
 from .buffers import BufferPolicy
 from .edits import cannot_follow
 from .exit import ExitGuard

@@ -15,11 +15,11 @@ from ..model.block_parameters import BlockParameters
 from ..model.layout import layout_of
 from ..runtime.protocol.accounts.notes import Note
 from ..runtime.protocol.accounts.requests import HostRequest, Response
-from ..runtime.protocol.tensors.values import overlaid
 from ..runtime.protocol.wire.frames import StateTensor
 from ..runtime.rendezvous import Rendezvous
 from ..runtime.worker.ending import Ending
 from ..runtime.worker.own_model import OwnModel
+from ..tensors.values import overlaid
 from .model_sync import ModelSync
 
 

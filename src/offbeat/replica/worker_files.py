@@ -17,9 +17,9 @@ from torch.optim.swa_utils import AveragedModel
 
 from .._base import formats
 from .._base.files import remove, whole_file
-from ..checkpoints.file import Checkpoint
-from ..checkpoints.schedule import AVERAGE_COST, SaveSchedule, usual_interval
+from ..runtime.protocol.hosting.save_schedule import AVERAGE_COST, SaveSchedule, usual_interval
 from ..runtime.worker.driver import Driver
+from ..storage.checkpoint import Checkpoint
 from ..storage.migrations.unnumbered import optimizer_states
 from .average import RunDecay
 from .optim.optimizer import OptimizerBinding

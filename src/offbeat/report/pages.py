@@ -14,8 +14,8 @@ from ..experiment.cells import ALONE
 from ..experiment.excerpt import Excerpt
 from ..experiment.script_comparison import ScriptComparison
 from ..experiment.summaries import counts_lag, entries, learns, show
-from ..runtime.host.export import loading_calls
-from ..runtime.host.model_file import BEST_MODEL, MODEL
+from ..run_folder.export import loading_calls
+from ..run_folder.model_file import BEST_MODEL, MODEL
 from ..trace import Trace, file_in
 from ..watch.status import RunStatus
 from . import comparison_pictures, run_pictures, script_pictures

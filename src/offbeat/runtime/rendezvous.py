@@ -17,11 +17,11 @@ from typing import cast
 from .._base.files import replace_text
 from .._base.json import dumps
 from .._base.log import WORKER
+from .._base.switches import Wish, checked_wish
 from .._base.token import is_loopback, key, require_secret, unpadded, users_token
 from ..errors import LinkLost
-from ..shared_steps.choice import Wish, checked_wish
-from .io.system import SYSTEM, System
 from .jobs import Job, find_job
+from .net.system import SYSTEM, System
 
 Address = str | Callable[[], str]
 """The address of a server (HOST:PORT), or a function that returns it. The function is called each time the server is

@@ -7,9 +7,10 @@ from dataclasses import dataclass, field
 from random import Random
 from typing import NamedTuple
 
-from .audits import Audit, AuditComparison, AuditResult, DifferenceCause, are_comparable, limit_of, thorough_preludes
+from ..core.tiles import Bits
+from ..runtime.protocol.accounts.jobs import Audit, AuditResult
+from .audits import AuditComparison, DifferenceCause, are_comparable, limit_of, thorough_preludes
 from .backoff import Backoff
-from .codecs import Bits
 from .plan import MAIN, WorkerSpeed
 from .times import RunningMedian
 

@@ -17,12 +17,9 @@ import math
 from collections.abc import Iterable
 from enum import Enum, auto
 from itertools import combinations, pairwise
-from typing import Annotated, NamedTuple
 
-from msgspec import Meta
-
-from .codecs import Bits
-from .cuts import Cut
+from ..core.tiles import Bits
+from ..runtime.protocol.accounts.jobs import AuditResult
 
 ROUNDING, REORDERED, COARSE = 1e-4, 0.01, 0.05
 """The relative distance that rounding explains with exact weights: in float32 on alike CPUs, on such CPUs with other threads
@@ -35,45 +32,12 @@ REPEATS, CLOSER = 4, 1.2
 """The preludes of one micro-batch in a thorough audit. With carried state, each is `CLOSER` times as near to the last."""
 NOISY = 1 / 3
 """The share of a distance from the main worker from which a helper's own noise explains it."""
-Sketches = dict[int, list[float]]
-"""By micro-batch: random projections of its gradient, equally many for each tensor."""
-
-
-class Audit(NamedTuple):
-    """Makes a helper's job a part of an audit."""
-
-    seed: Annotated[int, Meta(ge=0)]  # from which that of each micro-batch follows
-    has_dropout: bool = True  # no seed gives the same masks to unlike devices, or to the parts of a micro-batch
-    preludes: list[list[Annotated[int, Meta(ge=0)]]] = []  # noqa: RUF012
-    sends_gradient: bool = True  # nobody needs it, but it times the link of a newcomer
-    cuts: list[Cut] = []  # noqa: RUF012  # the parts of a micro-batch that the helper also computes whole
 
 
 def thorough_preludes(indices: Iterable[int]) -> list[list[int]]:
     """Those for a job with these ``indices``: one of them again and again, and then all in the script's order."""
     ordered = sorted(indices)
     return [*[ordered[:1]] * REPEATS, ordered]
-
-
-class PassResult(NamedTuple):
-    """What a helper has got for one of the `Audit.cuts`, or for their whole, without dropout and with fixed batch norm."""
-
-    sketch: list[float]
-    records: dict[str, list[float]]
-    seconds: Annotated[float, Meta(gt=0)]
-
-
-class AuditResult(NamedTuple):
-    """A worker's gradients in an `Audit`, and what may explain a difference from another's."""
-
-    platform: str  # the devices, the dtypes of the parameters, and the version of torch
-    is_random: bool  # whether torch has drawn random numbers
-    runs: list[Sketches]  # of each prelude, and then of the job or the step
-    is_coarse: bool = False  # whether it may compute with less than float32
-    threads: int = 1  # of its CPU, on which the order of sums depends
-    frozen: list[int] = []  # noqa: RUF012  # the parameters that do not require a gradient
-    accumulated: float = 0.0  # the longest that its sum of gradients has been
-    parts: list[PassResult] = []  # noqa: RUF012  # of the whole, and then of the `Audit.cuts`
 
 
 class DifferenceCause(Enum):

@@ -2,32 +2,19 @@
 
 from collections.abc import Callable, Mapping, Sequence
 from operator import itemgetter
-from typing import Literal, NamedTuple, get_args
+from typing import NamedTuple
 
+from ..auto.outlook import NO_GAIN
+from ..core.tiles import Bits
 from .auditor import AuditFindings
-from .codecs import Bits
 from .codings import Coding
 from .plan import MAIN, WorkerSpeed, seconds_ahead, seconds_in_lockstep
 from .times import total_computing
 
-Wish = Literal["auto", "always", "never"]
-"""Whether a user wants steps to be shared."""
 NOTABLE = 1.15
 """The factor by which a cure must speed up the run to be named, and by which a speed-up must change to be told again."""
 STEADY = 8
 """Steps for which such a change must last."""
-NO_GAIN = 1.05
-"""A speed-up below this counts as none."""
-FEWER = "train fewer parameters (which changes the model)"
-LARGER = "use a larger batch (which changes the model)"
-
-
-def checked_wish(name: str, value: object) -> Wish:
-    """``value``, which the user has given as ``name``. Raises ``ValueError`` unless it is a `Wish`."""
-    wishes: tuple[Wish, ...] = get_args(Wish)
-    if value not in wishes:
-        raise ValueError(f"{name} = {value!r}: must be auto, always or never")
-    return wishes[wishes.index(value)]
 
 
 class Prospect(NamedTuple):

@@ -9,25 +9,12 @@ the job. Its report names what the gradient has, and the rest is dealt again.
 """
 
 from collections.abc import Sequence
-from typing import Annotated, NamedTuple
 
-from msgspec import Meta
-
+from ..runtime.protocol.accounts.jobs import JobExtent
 from .plan import WorkerSpeed
 
 SHORTEST_PORTION = 0.05
 """The least seconds of a portion. With shorter ones, the claims would cost more than they gain."""
-
-
-class JobExtent(NamedTuple):
-    """All micro-batches that a job has so far, in their order, and whether more may follow."""
-
-    indices: list[Annotated[int, Meta(ge=0)]]
-    is_open: bool = False
-
-    def merged(self, other: JobExtent) -> JobExtent:
-        """The later one of two of the same job, in whichever order they have arrived."""
-        return JobExtent(max(self.indices, other.indices, key=len), self.is_open and other.is_open)
 
 
 def portion(

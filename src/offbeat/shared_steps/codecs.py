@@ -16,7 +16,6 @@ a bucket as one tensor. Only the scales need a few kernels for each shape.
 
 import math
 from collections.abc import Iterator, Sequence
-from enum import IntEnum
 from functools import cache, reduce
 from itertools import groupby, islice
 from typing import NamedTuple
@@ -24,25 +23,12 @@ from typing import NamedTuple
 import torch
 from torch import Tensor
 
-from ..core.tiles import FINEST_SCALE, GROUP, OCTAVE, ROUNDED_UP, TERNARY_BITS
+from ..core.tiles import FINEST_SCALE, GROUP, OCTAVE, ROUNDED_UP, Bits
 from .buckets import TileShape
 
 SHARED_BY = 16
 """Rows or columns have scales if each has at least this many numbers."""
 TINY = torch.finfo(torch.float32).tiny
-
-
-class Bits(IntEnum):
-    """A codec, by the bits of a number."""
-
-    TERNARY = TERNARY_BITS
-    FOUR = 4
-    EIGHT = 8
-    SIXTEEN = 16
-    DENSE = 32
-
-    def __str__(self) -> str:
-        return {Bits.TERNARY: "ternary", Bits.DENSE: "uncompressed"}.get(self, f"{self.value}-bit")
 
 
 DIGITS = {Bits.TERNARY: (3, 5), Bits.FOUR: (16, 2)}

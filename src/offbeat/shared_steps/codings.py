@@ -2,8 +2,8 @@
 
 from typing import NamedTuple
 
+from ..core.tiles import Bits
 from .buckets import BucketLayout
-from .codecs import Bits
 from .pieces import Packer
 
 PAIRS = (

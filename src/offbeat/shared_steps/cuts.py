@@ -9,26 +9,15 @@ from bisect import bisect_right
 from collections.abc import Mapping, Sequence
 from functools import partial
 from itertools import accumulate, pairwise
-from typing import Annotated, NamedTuple
+from typing import NamedTuple
 
-from msgspec import Meta
-
+from ..runtime.protocol.accounts.jobs import Cut
 from .plan import MAIN, WorkerSpeed
 
 HALVINGS = 12
 """How often the search for the shortest step halves its interval."""
 WORTH_A_HELPER = 1.03
 """The factor by which a further helper must speed a step up to get a part."""
-
-
-class Cut(NamedTuple):
-    """A part of a micro-batch, or all of it."""
-
-    micro_batch: Annotated[int, Meta(ge=0)]
-    rows: list[Annotated[int, Meta(ge=0)]] = []  # noqa: RUF012  # the examples in the part; none: all of them
-    fraction: Annotated[float, Meta(ge=0, le=1)] = 1.0  # of the micro-batch's examples
-    trims: bool = False  # whether the part loses the padding that all its texts have
-    weight: Annotated[float, Meta(ge=0, le=1)] = 1.0  # the factor for its gradient
 
 
 class BatchShape(NamedTuple):

@@ -22,13 +22,13 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import wraps
 from typing import Concatenate, NamedTuple
 
+from .._base.switches import Wish
+from ..core.tiles import Bits
+from ..runtime.protocol.accounts.jobs import Audit, AuditResult, JobExtent, Timing, WeightRead
 from .auditor import Auditor
-from .audits import Audit, AuditResult
-from .choice import Wish
-from .claims import JobExtent, portion
-from .codecs import Bits
+from .claims import portion
 from .codings import Coding
-from .helpers import Helper, OpenJob, WeightRead
+from .helpers import Helper, OpenJob
 from .lag import Lag
 from .measures import EVIDENCE, Measures
 from .open_step import Ends, OpenStep
@@ -36,7 +36,7 @@ from .outlook import RestPlan, StepOutlook
 from .plan import MAIN, Shares, WorkerSpeed, seconds_ahead, split
 from .review import RunReview
 from .safeguards import Brake, GradientScreen
-from .times import INSTANT, HelperTimes, Timing, total_computing
+from .times import INSTANT, HelperTimes, total_computing
 
 LEAST_PATIENCE = 0.05
 """Seconds by which any job may be late, since a process may wait that long for its core."""

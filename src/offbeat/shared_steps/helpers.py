@@ -2,11 +2,10 @@
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field
-from enum import Enum
 
+from ..runtime.protocol.accounts.jobs import JobExtent, WeightRead
 from .auditor import AuditRecord
 from .backoff import Backoff
-from .claims import JobExtent
 from .codings import Coding
 from .plan import WorkerSpeed
 
@@ -18,14 +17,6 @@ FIRST_READING, LONGEST_READING = 16, 1024
 """The steps for which a habit of reading the weights is believed without a further job."""
 RECENT_READ = 64
 """The steps after any read of the weights in which the script may well read them again, as for a merge now and then."""
-
-
-class WeightRead(Enum):
-    """Whether a helper's script has used its weights after a step, and so has waited for them. The values are for notices."""
-
-    NONE = ""
-    SEEN = "the script reads its weights after each step"
-    UNSEEN = "the script may read its weights after each step, in compiled code or by a tensor that shares their memory"
 
 
 @dataclass

@@ -3,7 +3,8 @@
 from collections import deque
 from statistics import median
 
-from .choice import Prospect, Wish
+from .._base.switches import Wish
+from .choice import Prospect
 from .gaps import GapGuard
 from .plan import MAIN
 

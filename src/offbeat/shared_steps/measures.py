@@ -4,9 +4,10 @@ from collections import defaultdict, deque
 from collections.abc import Callable, Collection, Iterable, Sequence
 from functools import partial
 
+from ..auto.outlook import FEWER, LARGER
+from ..core.tiles import Bits
 from .capacity import Capacity
-from .choice import FEWER, LARGER, Evidence, Prospect, SpeedLimit, limits, worst_of
-from .codecs import Bits
+from .choice import Evidence, Prospect, SpeedLimit, limits, worst_of
 from .codings import Coding
 from .plan import MAIN, WorkerSpeed, split, timed
 from .times import INSTANT, ComputeTimes, HelperTimes, LinkTimes, MainLink, RunningMedian, total_computing

@@ -18,12 +18,12 @@ import torch
 from torch import Tensor
 
 from ..core.memory import is_out_of_memory
+from ..core.tiles import Bits
 from ..kernels.blocks import CPU
 from ..kernels.devices import Fence
 from ..kernels.home import Home
 from ..kernels.vector import dense
 from ..methods.look_ahead import look_ahead
-from .codecs import Bits
 from .pieces import PackedPiece, Packer, Tensors, coding_device, scatter
 
 

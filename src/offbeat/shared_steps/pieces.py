@@ -12,6 +12,7 @@ import torch
 from torch import Tensor
 
 from ..core.compression import ENCODED_ON_CPU
+from ..core.tiles import Bits
 from ..kernels import blocks, pages
 from ..kernels.blocks import CPU, Block, Formula, beside
 from ..kernels.compiler import compiler, tile_kernels
@@ -19,7 +20,7 @@ from ..kernels.devices import download, upload
 from ..kernels.vector import Vector, is_large
 from ..model.block_parameters import fingerprint
 from .buckets import Bucket, BucketLayout, Tile
-from .codecs import Bits, PieceFormat, TileFormat, join, piece_format
+from .codecs import PieceFormat, TileFormat, join, piece_format
 
 COMPILED = 1 << 18
 """A model with more numbers uses the kernels, even if it is not kept in blocks. They pack 680,000 numbers in 1.4 ms,

@@ -5,10 +5,9 @@ from collections import deque
 from collections.abc import Iterable, Sequence
 from operator import mul
 from statistics import median_low
-from typing import Annotated, NamedTuple
+from typing import NamedTuple
 
-from msgspec import Meta
-
+from ..runtime.protocol.accounts.jobs import Timing, Transit
 from .codings import Coding
 from .plan import BACKWARD, FORWARD, WorkerSpeed
 
@@ -27,16 +26,6 @@ FLAT = 1.2
 """Times within this factor count as equal."""
 INSTANT = 1e-12
 """The least seconds of a computation, so that paces have ratios."""
-Seconds = Annotated[float, Meta(ge=0, le=1e9)]
-
-
-class Transit(NamedTuple):
-    """How the pieces of a message have crossed one link, as a `TransitMeter` at its receiver has seen it. Without ``bytes``,
-    nothing has crossed, and it says nothing about the link."""
-
-    bytes: Annotated[float, Meta(ge=0, le=1e18)] = 0.0
-    busy: Seconds = 0.0  # for which they have occupied it
-    lag: Seconds = 0.0  # for which the last one has waited behind the others
 
 
 class TransitMeter:
@@ -64,29 +53,6 @@ class TransitMeter:
             busy += max(0.0, arrived - max(free, sent + quickest))
             free = arrived
         return Transit(sum(size for *_, size in pieces), min(busy, 1e9), min(max(0.0, free - sent - quickest), 1e9))
-
-
-class Timing(NamedTuple):
-    """What the engines have measured of a job, from the helper to the main worker. It comes over the wire, so its numbers
-    have bounds. All are durations, which need no common clock."""
-
-    computed: dict[int, Seconds]  # for each micro-batch that is in its gradient, by index
-    waited: Seconds = 0.0  # by the helper, for its move
-    forward: Annotated[float, Meta(ge=0, le=1)] = 0.0  # see `WorkerSpeed`
-    backward: Annotated[float, Meta(ge=0, le=1)] = 0.0
-    coding: Seconds = 0.0  # by the helper, after its last micro-batch
-    late: Seconds = 0.0  # until the helper has come for its job, because it was still loading
-    down: Transit = Transit()  # of the move, from the host to the helper
-    up: Transit = Transit()  # of the gradient, from the helper to the host
-    main_out: Transit = Transit()  # of the move, from the main worker to the host
-    main_in: Transit = Transit()  # of the gradient, from the host to the main worker
-    failed: tuple[int, ...] = ()  # the micro-batches that the helper's script has skipped, or has left half-way
-    is_broken_off: bool = False  # whether its script has left the loop there, which need not be for an error
-    has_failed_on_part: bool = False  # of a cut micro-batch, and not for lack of memory
-    has_failed_after_part: bool = False  # likewise, on the whole micro-batch that has followed one
-    is_early: bool = False  # whether its gradient is of an estimate of the weights
-    gap: Annotated[float, Meta(ge=0, le=1e9)] | None = None  # if the job has measured it: see `gaps`
-    answer_time: Seconds | None = None  # the longest of the claims that were answered since its last job: see `claims`
 
 
 class RunningMedian(deque[float]):

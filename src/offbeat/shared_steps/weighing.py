@@ -9,8 +9,7 @@ examples, the batch cannot be cut.
 import math
 from collections.abc import Mapping, Sequence
 
-from .audits import PassResult
-from .cuts import Cut
+from ..runtime.protocol.accounts.jobs import Cut, PassResult
 
 SUM, EXAMPLES = "sum", "examples"
 """The rules that each micro-batch has. `Examples.counts` adds those for its tokens."""

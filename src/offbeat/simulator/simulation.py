@@ -19,6 +19,7 @@ from torch.optim.lr_scheduler import LRScheduler
 
 from .._base.log import SIMULATOR
 from .._base.provenance import versions
+from .._base.switches import Wish, checked_wish
 from ..auto.choice import Automatic
 from ..auto.pilot import Pilot
 from ..core.clocked import ClockedMethod
@@ -47,7 +48,6 @@ from ..core.rounds import StepTimes
 from ..core.tree import version
 from ..core.values import refuse
 from ..errors import Deadlock, Failure, WorkerLost
-from ..shared_steps.choice import Wish, checked_wish
 from ..shared_steps.plan import MAIN
 from ..trace import Event, Incident, Trace, Traffic
 from .clock import Clock

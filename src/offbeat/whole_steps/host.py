@@ -18,17 +18,17 @@ from ..core.server import NotFinite
 from ..core.tree import leaves
 from ..core.units import Minibatches
 from ..kernels.vector import is_large
+from ..parameter_server.server import ServerMachine, Visit, WorkerSession
 from ..runtime.protocol.accounts.minibatches import MAIN
 from ..runtime.protocol.accounts.requests import AskStandby, LeaseRequest
 from ..runtime.protocol.config import RunConfig
 from ..runtime.protocol.hosting.admission import Parse, Refusal
-from ..runtime.protocol.hosting.outlines import OLD_COPY, Entries, entries_of
 from ..runtime.protocol.hosting.sessions import State, is_near
-from ..runtime.protocol.hosting.turns import Turns
-from ..runtime.protocol.server import ServerMachine, Visit, WorkerSession
 from ..runtime.protocol.wire import frames as f
 from ..runtime.protocol.wire.events import INFO
+from ..storage.outlines import OLD_COPY, Entries, entries_of
 from ..trace import Decision, Notice, Operations
+from .turns import Turns
 
 JUST_NOW = 0.5
 """Seconds after the last reply of a round in which no message of the next one is expected."""

@@ -9,10 +9,10 @@ from ..core.clocked import Ahead
 from ..core.loops import flushing_loop, hurried_loop, returning_loop
 from ..core.method import Message
 from ..errors import LinkLost
+from ..parameter_server.clocked import ClockedWorker, Engine
+from ..parameter_server.standalone import StandaloneServer
 from ..runtime.protocol.accounts.requests import AskStandby, Grant, Noted
-from ..runtime.worker.clocked import ClockedWorker, Engine
 from ..runtime.worker.lease_book import Stage
-from ..runtime.worker.standalone import StandaloneServer
 
 
 class Rounds(Engine):

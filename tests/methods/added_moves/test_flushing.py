@@ -7,8 +7,8 @@ from torch import nn
 import offbeat as ob
 from offbeat.core import compression
 from offbeat.methods.added_moves import leaving
+from offbeat.parameter_server.worker import Worker
 from offbeat.runtime.protocol.config import RunConfig
-from offbeat.runtime.worker.worker import Worker
 from offbeat.simulator.replay import replay
 from tests.support.census import use_small_blocks
 from tests.support.runs import connect_worker

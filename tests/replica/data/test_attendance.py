@@ -5,8 +5,8 @@ import pytest
 import offbeat as ob
 from offbeat.replica.data.passes import PassPlan
 from offbeat.replica.harness import Harness
+from offbeat.runtime.protocol.accounts import lead_limit as lead_limit
 from offbeat.runtime.protocol.config import RunConfig
-from offbeat.whole_steps import lead_limit as lead_limit
 from tests.replica.test_counters import join, step
 from tests.support.virtual_runs import compute
 

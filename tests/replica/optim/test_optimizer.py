@@ -14,10 +14,10 @@ from torch.optim import lr_scheduler as schedulers
 import offbeat as ob
 from offbeat.core.rates import dial_of, rate_of, with_rate
 from offbeat.core.schedule import Schedule
+from offbeat.entry import join_server
 from offbeat.replica.optim.optimizer import OptionalOptimizer
 from offbeat.runtime.protocol.config import RunConfig
 from offbeat.runtime.worker.driver import Remarks
-from offbeat.runtime.worker.entry import join_server
 from offbeat.simulator.replay import replay
 from tests.support.cases import matrix_except_every
 from tests.support.runs import make_logger, remote_server

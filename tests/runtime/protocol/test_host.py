@@ -6,10 +6,10 @@ import pytest
 import torch
 
 import offbeat as ob
+from offbeat.host.automatic import AutomaticServerMachine
+from offbeat.parameter_server.server import ServerMachine
 from offbeat.runtime.protocol.accounts.minibatches import COUNTED, Lease, Opening
 from offbeat.runtime.protocol.accounts.requests import LeaseRequest
-from offbeat.runtime.protocol.automatic import AutomaticServerMachine
-from offbeat.runtime.protocol.server import ServerMachine
 from offbeat.runtime.protocol.wire import frames as f
 from offbeat.runtime.protocol.wire.framing import DTYPES
 from offbeat.trace import Notice, Operations

@@ -8,10 +8,10 @@ import torch
 
 import offbeat as ob
 from offbeat.names import read
+from offbeat.parameter_server.server import ServerMachine
 from offbeat.runtime.protocol.accounts.minibatches import Opening
 from offbeat.runtime.protocol.accounts.requests import LeaseRequest
 from offbeat.runtime.protocol.config import RunConfig
-from offbeat.runtime.protocol.server import ServerMachine
 from offbeat.runtime.protocol.wire import frames as f
 from offbeat.runtime.protocol.wire.events import (
     Close,

@@ -11,7 +11,7 @@ import torch
 from torch import Tensor
 
 import offbeat as ob
-from offbeat._base.formats import OtherVersion
+from offbeat._base.formats import Corrupt, OtherVersion
 from offbeat.core.tree import far_from_overflow, finite, leaves
 from offbeat.model.layout import ParameterEntry
 from offbeat.runtime.protocol.accounts.minibatches import TASK, Lease
@@ -54,7 +54,7 @@ def test_an_end_without_the_token_is_never_accepted() -> None:
         assert len(greeting) == host.due
         try:
             host.receive(forged_proof(rng, host.receive(greeting)))
-        except f.Corrupt, PermissionError, OtherVersion:
+        except Corrupt, PermissionError, OtherVersion:
             assert not host.done
         else:
             raise AssertionError(f"an end without the token was accepted: seed {seed}")
@@ -67,7 +67,7 @@ def test_an_end_without_the_token_is_never_accepted() -> None:
 def new_decoder(max_payload: int = 1 << 20) -> Decoder:
     def admit(frame: f.Frame, length: int) -> None:
         if length > max_payload:
-            raise f.Corrupt("too much")
+            raise Corrupt("too much")
 
     return Decoder(admit)
 
@@ -109,7 +109,7 @@ def test_damaged_bytes_yield_no_frame() -> None:
                 damaged = rng.randbytes(SIZE)
         try:
             received = list(decode_frames(decoder, damaged, rng.choice([1, 50, 10**6])))
-        except f.Corrupt:
+        except Corrupt:
             continue
         assert not received
         assert len(damaged) < len(intact) or seed % 3 == 0
@@ -124,7 +124,7 @@ def test_a_claimed_length_allocates_no_memory() -> None:
         assert not list(decode_frames(decoder, part))
     assert len(decoder.buffer) <= 4 * AT_ONCE
     decoder = new_decoder()
-    with pytest.raises(f.Corrupt, match="too much"):
+    with pytest.raises(Corrupt, match="too much"):
         list(decode_frames(decoder, frame_bytes(f.Model(), place=PayloadPlace.INLINE, length=1 << 46)))
     assert not len(decoder.data)
 
@@ -152,7 +152,7 @@ def test_unpacking_returns_the_packed_message(dtype: torch.dtype) -> None:
                 assert type(unpacked) is type(message)
     form = Form.of((x, count))
     for wrong in ((x[1:], count), (x, x), (x,), (x, count, x), (x.to(torch.int32), count), x):
-        with pytest.raises(f.Corrupt, match="due"):
+        with pytest.raises(Corrupt, match="due"):
             form.pack(wrong)
 
 
@@ -313,9 +313,7 @@ def test_invalid_losses_and_times_do_not_invalidate_a_gradient() -> None:
 
 def test_a_message_that_would_overflow_the_state_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
     """Two finite messages can have a sum that is not finite. The server then keeps its state."""
-    monkeypatch.setattr(
-        "offbeat.runtime.protocol.hosting.screen.HUGE", float("inf")
-    )  # as when all workers have sent such ones
+    monkeypatch.setattr("offbeat.parameter_server.screen.HUGE", float("inf"))  # as when all workers have sent such ones
     harness = HostHarness(ob.methods.BackupWorkers(), workers=2)
     huge = FORM.pack(torch.full((PROBLEM.d,), 0.9e308, dtype=torch.float64))
     for worker in range(2):

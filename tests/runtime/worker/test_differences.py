@@ -8,9 +8,9 @@ import torch
 
 import offbeat as ob
 from offbeat.methods import SparseBins, SparseLoCo
+from offbeat.parameter_server.worker import Worker
 from offbeat.runtime.protocol.accounts.requests import LeaseRequest
 from offbeat.runtime.protocol.wire import frames as f
-from offbeat.runtime.worker.worker import Worker
 from offbeat.simulator.replay import replay
 from tests.support.runs import ServerThread, connect_worker, wait_until
 from tests.support.small import Serve, config, net, random_inputs, vector
@@ -42,7 +42,7 @@ def replies(monkeypatch: pytest.MonkeyPatch) -> list[tuple[int, int]]:
         def __getattr__(self, name: str) -> Any:
             return getattr(f, name)
 
-    monkeypatch.setattr("offbeat.runtime.protocol.server.f", Frames())
+    monkeypatch.setattr("offbeat.parameter_server.server.f", Frames())
     return sent
 
 

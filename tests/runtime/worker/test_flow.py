@@ -9,12 +9,13 @@ import torch
 from torch import nn
 
 import offbeat as ob
+from offbeat._base.formats import Corrupt
+from offbeat.host import host
+from offbeat.host.computations import Computations
 from offbeat.kernels import background
 from offbeat.kernels.blocks import Block, Formula
 from offbeat.kernels.vector import Vector, dense, peeked
-from offbeat.runtime.host import host
-from offbeat.runtime.host.computations import Computations
-from offbeat.runtime.io.incoming import Incoming
+from offbeat.runtime.net.incoming import Incoming
 from offbeat.runtime.protocol.config import RunConfig
 from offbeat.runtime.protocol.wire import frames as f
 from offbeat.runtime.protocol.wire.events import PartReceived
@@ -67,7 +68,7 @@ def test_a_piece_is_computed_when_it_has_arrived(monkeypatch):
     assert incoming.is_busy
     incoming.expect_no_more()
     wait_until(lambda: not incoming.is_busy, "the failure")
-    with pytest.raises(f.Corrupt, match="lacks a chunk"):
+    with pytest.raises(Corrupt, match="lacks a chunk"):
         incoming.result()
     incoming.close()
     torch.testing.assert_close(sum(sums), 3 * X[:1024].sum())
@@ -191,7 +192,7 @@ def test_an_exchange_that_breaks_off_leaves_no_part_of_it_in_a_model(broken, pai
         if is_hosts == (broken == "the message") and chunk.numel() == 64:
             places.append(index)
             if len(places) == 4:
-                raise f.Corrupt("the connection breaks here")
+                raise Corrupt("the connection breaks here")
         return receive(incoming, index, chunk)
 
     run, script, other = pair()

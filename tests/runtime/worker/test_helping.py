@@ -5,11 +5,11 @@ from unittest.mock import MagicMock, Mock
 import pytest
 import torch
 
+from offbeat.core.tiles import Bits
 from offbeat.runtime.protocol.accounts.jobs import HelperJob
 from offbeat.runtime.protocol.accounts.minibatches import Lease
 from offbeat.runtime.protocol.wire.frames import MovePiece
 from offbeat.shared_steps import buckets
-from offbeat.shared_steps.codecs import Bits
 from offbeat.shared_steps.codings import PackerPair
 from offbeat.shared_steps.worker import engine
 from offbeat.shared_steps.worker.helping import HelperEngine

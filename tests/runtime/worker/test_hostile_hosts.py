@@ -13,21 +13,21 @@ from torch import Tensor, nn
 
 import offbeat as ob
 from offbeat.core.method import ServerMethod
+from offbeat.entry import enter
 from offbeat.model.layout import ParameterEntry
 from offbeat.names import read
-from offbeat.runtime.host.export import export
-from offbeat.runtime.io.system import System
+from offbeat.run_folder.export import export
+from offbeat.runtime.net.system import System
 from offbeat.runtime.protocol.accounts.requests import AskEpoch, Grant
 from offbeat.runtime.protocol.config import RunConfig
 from offbeat.runtime.protocol.hosting.admission import Admission
-from offbeat.runtime.protocol.tensors.description import ModelDescription
 from offbeat.runtime.protocol.wire import frames as f
 from offbeat.runtime.protocol.wire.framing import AT_ONCE
 from offbeat.runtime.rendezvous import Rendezvous
 from offbeat.runtime.worker.driver import Driver
-from offbeat.runtime.worker.entry import enter
 from offbeat.runtime.worker.frozen import FrozenState
 from offbeat.runtime.worker.host_link import MAX_QUEUED, HostLink
+from offbeat.tensors.description import ModelDescription
 from tests.support.cases import matrix_pairs
 from tests.support.host_machine import HostHarness
 from tests.support.hostile import FakeNetwork, corrupted_bytes, frame_bytes

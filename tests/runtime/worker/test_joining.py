@@ -11,17 +11,18 @@ import torch
 from torch import nn
 
 import offbeat as ob
+from offbeat._base.formats import Corrupt
 from offbeat.cli.run import train
 from offbeat.core.method import ServerMethod
+from offbeat.entry import enter, join_server
+from offbeat.host.host import Host
 from offbeat.names import read
-from offbeat.runtime.host.host import Host
-from offbeat.runtime.io.network import ProcessNetwork
+from offbeat.parameter_server.server import ServerMachine
+from offbeat.runtime.net.network import ProcessNetwork
 from offbeat.runtime.protocol.hosting.admission import Admission
-from offbeat.runtime.protocol.server import ServerMachine
-from offbeat.runtime.protocol.wire.frames import Corrupt, Hello
+from offbeat.runtime.protocol.wire.frames import Hello
 from offbeat.runtime.protocol.wire.handshake import GREETING, NONCE
 from offbeat.runtime.rendezvous import Rendezvous
-from offbeat.runtime.worker.entry import enter, join_server
 from offbeat.runtime.worker.host_link import HostLink
 from tests.support.runs import TOKEN, connect_worker, make_logger, remote_server, wait_until
 from tests.support.small import PROBLEM, SGD, Serve, config, error_message, net, wait_for_end

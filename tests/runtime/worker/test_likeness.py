@@ -6,12 +6,12 @@ from torch import nn
 
 import offbeat as ob
 from offbeat.runtime.protocol.config import RunConfig
-from offbeat.runtime.protocol.tensors.digests import digest
-from offbeat.runtime.protocol.tensors.likeness import are_alike, likeness
-from offbeat.runtime.protocol.tensors.model_state import ModelState, shaped
-from offbeat.runtime.protocol.tensors.tensor_bytes import as_bytes
 from offbeat.runtime.worker.frozen import FrozenState
 from offbeat.storage.migrations import unnumbered
+from offbeat.tensors.digests import digest
+from offbeat.tensors.likeness import are_alike, likeness
+from offbeat.tensors.model_state import ModelState, shaped
+from offbeat.tensors.tensor_bytes import as_bytes
 
 pytestmark = pytest.mark.quick
 HALVES = [torch.float16, torch.bfloat16]

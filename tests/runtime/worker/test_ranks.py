@@ -287,8 +287,8 @@ def test_a_run_of_two_ranks_in_fragments_resumes_with_its_model(wrapper: str, in
 
 def test_a_worker_of_several_ranks_refuses_methods_whose_messages_cannot_be_divided() -> None:
     """Each rank exchanges its part of a message by itself."""
+    from offbeat.entry import enter
     from offbeat.runtime.rendezvous import Rendezvous
-    from offbeat.runtime.worker.entry import enter
     from offbeat.runtime.worker.ranks import RankGroup
 
     ranks = RankGroup()

@@ -12,7 +12,7 @@ import torch
 from torch import nn
 
 import offbeat as ob
-from offbeat.runtime.worker import standalone
+from offbeat.parameter_server import standalone
 from offbeat.runtime.worker.driver import Driver
 from offbeat.simulator.replay import replay
 from tests.support.peer_runs import PROBLEM, Run, start_run, take_steps

@@ -14,11 +14,11 @@ from torch import Tensor
 
 import offbeat as ob
 from offbeat.cli.run import train
+from offbeat.entry import join_server
 from offbeat.experiment import rerun
+from offbeat.parameter_server.exchange import RemoteServer
 from offbeat.runtime.protocol.accounts.minibatches import TASK
 from offbeat.runtime.rendezvous import Rendezvous
-from offbeat.runtime.worker.entry import join_server
-from offbeat.runtime.worker.exchange import RemoteServer
 from offbeat.simulator.replay import replay
 from tests.support.bowl import same
 from tests.support.cases import matrix_except, matrix_except_every, matrix_pairs

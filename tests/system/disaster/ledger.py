@@ -16,9 +16,9 @@ from unittest.mock import patch
 import torch
 
 from offbeat.core.tree import leaves
-from offbeat.runtime.peers.protocol.machine import PeerMachine
-from offbeat.runtime.peers.protocol.mailbox import Mailbox
-from offbeat.runtime.peers.protocol.reduce import Reducer
+from offbeat.peers.protocol.machine import PeerMachine
+from offbeat.peers.protocol.mailbox import Mailbox
+from offbeat.peers.protocol.reduce import Reducer
 from offbeat.runtime.protocol.wire import frames as f
 
 MessageId = tuple[int, int, int]

@@ -6,8 +6,8 @@ from typing import Any, NamedTuple
 
 from offbeat.core.loops import take_back
 from offbeat.core.membership import RoundMembership
-from offbeat.runtime.peers.protocol.mailbox import Mailbox
-from offbeat.runtime.protocol.server import ServerMachine
+from offbeat.parameter_server.server import ServerMachine
+from offbeat.peers.protocol.mailbox import Mailbox
 from offbeat.runtime.protocol.wire import frames as f
 
 

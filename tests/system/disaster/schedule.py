@@ -18,23 +18,23 @@ import torch
 from torch import Tensor
 
 import offbeat as ob
-from offbeat.checkpoints.run_copy import RunCopy
 from offbeat.core.loops import SERVER
 from offbeat.core.topology import Ring
+from offbeat.entry import enter
 from offbeat.errors import Diverged, LinkLost
+from offbeat.host.host import machine_kind
 from offbeat.kernels import blocks
 from offbeat.kernels.vector import dense, evaluating
 from offbeat.kernels.visits import transaction
 from offbeat.names import read as read_name
-from offbeat.runtime.host.host import machine_kind
-from offbeat.runtime.io.actor import Actor
+from offbeat.runtime.net.actor import Actor
 from offbeat.runtime.protocol.accounts.minibatches import COUNTED, Lease, Opening
 from offbeat.runtime.protocol.config import RunConfig
 from offbeat.runtime.protocol.wire.events import Record, Save, Store
 from offbeat.runtime.rendezvous import Rendezvous
 from offbeat.runtime.worker.driver import Driver
-from offbeat.runtime.worker.entry import enter
 from offbeat.runtime.worker.lease_book import Stage, Ticket
+from offbeat.runtime.worker.run_copy import RunCopy
 from offbeat.trace import Event
 from tests.support.world import Process, World
 
@@ -128,7 +128,7 @@ class EventLogHandler(logging.Handler):
 
 
 class Host(Actor):
-    """Replaces `offbeat.runtime.host.host.Host`. It keeps its snapshot in memory instead of writing files."""
+    """Replaces `offbeat.host.host.Host`. It keeps its snapshot in memory instead of writing files."""
 
     def __init__(self, process: Process, config: RunConfig, log: logging.Logger, snapshot: Any, resumed: bool) -> None:
         super().__init__(process, log)  # type: ignore[arg-type]

@@ -11,9 +11,9 @@ from random import Random
 from offbeat._base.last_words import LastWords
 from offbeat.launcher import events as e
 from offbeat.launcher.supervisor import RunOutcome, Supervisor
-from offbeat.runtime.host.snapshot import list_snapshots
 from offbeat.runtime.protocol.config import RunConfig
 from offbeat.runtime.rendezvous import Rendezvous
+from offbeat.storage.snapshot import list_snapshots
 from tests.support.runs import TOKEN
 from tests.support.setbacks import LONGEST_STEP, Setbacks
 from tests.support.virtual_runs import HOST, VirtualHost

@@ -17,10 +17,10 @@ import torch
 from torch import nn
 
 import offbeat as ob
-from offbeat.runtime.host.host import NONE_COPIED
+from offbeat._base.switches import Wish
+from offbeat.host.host import NONE_COPIED
+from offbeat.runtime.protocol.accounts.jobs import AuditResult
 from offbeat.runtime.protocol.wire.frames import ExtendJob, Frame, JobClaim
-from offbeat.shared_steps.audits import AuditResult
-from offbeat.shared_steps.choice import Wish
 from offbeat.shared_steps.script.probe import AuditProbe
 from tests.support.world import ByteLink, Link, World
 

@@ -9,7 +9,7 @@ from dataclasses import asdict
 from pathlib import Path
 from random import Random
 
-from offbeat.runtime.host import snapshot
+from offbeat.storage import snapshot
 from tests.support.gate import Gate
 from tests.support.runs import ForkServer, Processes, Run, wait_until
 

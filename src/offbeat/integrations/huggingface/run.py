@@ -20,7 +20,7 @@ from ...replica.data.passes import PassPlan
 from ...replica.process import ONE, process_of
 from ...replica.replica import Replica
 from ...replica.result import Result
-from ...runtime.host.export import TOKENIZER
+from ...run_folder.export import TOKENIZER
 from ...runtime.protocol.accounts.note_values import TrainerStart
 from ..accelerate.count import FOR_LOSS
 from ..accelerate.state import present_process

@@ -12,7 +12,7 @@ from typing import Any, NamedTuple
 import torch
 
 from ..._base.json import dumps_note
-from ...runtime.protocol.tensors.tensor_bytes import view
+from ...tensors.tensor_bytes import view
 
 GLOBAL = "torch", "random", "numpy"
 """The names of the process's own generators. That of torch is the CPU's."""

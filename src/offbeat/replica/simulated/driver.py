@@ -23,21 +23,21 @@ from ...core.method import GradientServer, Method
 from ...core.rates import local_rule
 from ...core.server_optimizer import served_with
 from ...core.tree import finite, version
+from ...entry import NO_METHOD
 from ...errors import Diverged, Failure
 from ...names import read
+from ...parameter_server.server import set_numbers
+from ...parameter_server.standalone import Standalone
 from ...runtime.protocol.accounts.leases import Leases
-from ...runtime.protocol.server import set_numbers
-from ...runtime.protocol.tensors.values import overlaid
 from ...runtime.protocol.wire.frames import Progress
 from ...runtime.rendezvous import Rendezvous
 from ...runtime.worker.describe import Introduction
 from ...runtime.worker.driver import NO_REMARKS, Conduct, Farewell, Remarks, Terms
-from ...runtime.worker.entry import NO_METHOD
-from ...runtime.worker.standalone import Standalone
 from ...simulator.driven import DrivenSimulation
 from ...simulator.gradients import GradientResult
 from ...simulator.run import Run
 from ...simulator.workers import SimulatedWorker
+from ...tensors.values import overlaid
 from ..models import ONE_MODEL
 from ..optim.optimizer import OptimizerBinding
 from .folder import SimulationOrder, SimulationStatus

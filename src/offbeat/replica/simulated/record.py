@@ -15,7 +15,7 @@ from ..._base.log import WORKER, announce
 from ...errors import Failure
 from ...model.layout import unwrapped_name
 from ...model.parameters import Parameters
-from ...runtime.host.model_file import MODEL
+from ...run_folder.model_file import MODEL
 from ...runtime.worker.describe import adapts_pretrained
 from ...simulator.run import Run
 from ...trace import Evaluation, Trace, line

@@ -9,7 +9,7 @@ This folder has the machines, and the `config` and `fields` that all share. Thei
 
 `host.HostMachine` handles what all runs share: admission, records, leases and the transfer of frozen tensors.
 `server.ServerMachine` adds the model and serves visits, and `automatic` adds whole and shared steps.
-The machines of runs without a server are in `runtime.peers`.
+The machines of runs without a server are in `peers`.
 
 If a method replies with differences, the first reply builds on what the worker already has: the version in
 ``Hello.held``, or else the run's first model if ``Hello.blocks`` matches it. Otherwise it contains the whole model.

@@ -16,16 +16,20 @@ from typing import Any, ClassVar
 import torch
 from torch import Tensor
 
+from ..._base.formats import Corrupt
 from ...auto.best import BestModel
 from ...auto.pilot import Change, Pilot
-from ...checkpoints.restore_point import saved_state
-from ...checkpoints.transport import CheckpointTransport
 from ...core.method import Method, ServerMethod
 from ...core.tree import finite
 from ...kernels.vector import vectors
 from ...model.layout import Layout
+from ...storage.outlines import Entries, encode_changes, entries_of
+from ...storage.restore_point import saved_state
+from ...tensors.description import ModelDescription
+from ...tensors.model_state import ModelState
+from ...tensors.parcel import Payload, block_digests
+from ...tensors.values import RunValues, Values, overlaid
 from ...trace import Incident, Notice
-from ..peers.host.calls import Calls
 from .accounts.dispatcher import Dispatcher
 from .accounts.leases import Leases
 from .accounts.lifecycle import MAIN_PATIENCE, End, RunLifecycle
@@ -34,15 +38,12 @@ from .accounts.note_table import SHARING
 from .accounts.requests import RequestAtEnd
 from .config import RunConfig
 from .hosting.admission import Admission, NumberInUse, OtherKind, Parse, Refusal
+from .hosting.calls import Calls
+from .hosting.checkpoint_transport import CheckpointTransport
 from .hosting.needs import Needs
-from .hosting.outlines import Entries, encode_changes, entries_of
 from .hosting.records import Records
 from .hosting.sessions import DUE, Session, State
 from .hosting.state_transfers import StateTransfers
-from .tensors.description import ModelDescription
-from .tensors.model_state import ModelState
-from .tensors.parcel import Payload, block_digests
-from .tensors.values import RunValues, Values, overlaid
 from .wire import frames as f
 from .wire.events import (
     INFO,
@@ -374,7 +375,7 @@ class HostMachine[S: Session](ABC):
             elif not (isinstance(refusal, NumberInUse) and refusal.logged):
                 self.records.log_refusal(str(refusal))
             self._dismiss(session, str(refusal), refusal.code)
-        except f.Corrupt as corrupt:
+        except Corrupt as corrupt:
             self.records.log_refusal(str(corrupt))
             self._dismiss(session, str(corrupt), "lost")
 

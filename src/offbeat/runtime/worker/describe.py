@@ -20,8 +20,8 @@ from torch import Tensor, nn
 from ..._base.log import WORKER
 from ...core.problem import Problem
 from ...model.layout import Layout, layout_of, task_layout, unwrapped
+from ...tensors.description import ModelDescription
 from ..protocol.accounts.seats import LocalFiles
-from ..protocol.tensors.description import ModelDescription
 from .gpus import describe_devices, unused_gpu
 from .recorder import CopyRecorder
 

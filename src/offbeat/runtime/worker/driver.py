@@ -19,17 +19,17 @@ from ...core.method import Message, Method, ServerMethod
 from ...core.tree import leaves, rebuild
 from ...errors import Diverged, LinkLost, MessageRejected, RunRefused, UpdateRefused
 from ...kernels.vector import Vector
+from ...tensors.values import Values
 from ...trace import Trace
-from ..io.system import SYSTEM, System
-from ..peers.protocol.lockstep import Lockstep
+from ..net.system import SYSTEM, System
 from ..protocol.accounts.done import Tally
 from ..protocol.accounts.minibatches import TASK, Lease, Opening, RunRound, remedy
 from ..protocol.accounts.requests import Bulletin, CheckIn, Grant, HostRequest, LeaseRequest, Response
 from ..protocol.accounts.shared_rates import SharedRates, newer
-from ..protocol.tensors.values import Values
 from ..protocol.wire.frames import Progress
 from .host_link import HostLink
 from .lease_book import LeaseBook, Stage, Ticket
+from .lockstep import Lockstep
 
 
 class Terms(NamedTuple):

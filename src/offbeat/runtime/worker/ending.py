@@ -11,6 +11,7 @@ from typing import Literal
 import torch
 from torch import Tensor
 
+from ..._base.formats import Corrupt
 from ...core.fragments import Fragments
 from ...errors import LinkLost
 from ..protocol.accounts.done import Tally
@@ -82,7 +83,7 @@ class Ending:
         try:
             x = None if self._has_values else driver.caught_up(self.hosts[0])
             return self._whole(model, fragments) if x is None else x
-        except f.Corrupt as corrupt:
+        except Corrupt as corrupt:
             raise LinkLost(str(corrupt)) from None
 
     def _whole(self, model: OwnModel, fragments: Fragments | None) -> Tensor:

@@ -21,8 +21,8 @@ import torch
 from torch import Tensor
 from xxhash import xxh3_64_intdigest
 
+from ...tensors.tensor_bytes import as_bytes, view
 from ..protocol.accounts.jobs import MOST_FIELDS, SUMS, Fingerprint, StepFingerprints
-from ..protocol.tensors.tensor_bytes import as_bytes, view
 
 FINE, COARSE = 1e-3, 0.04
 """The relative difference that machines may have in floats: in general, and in images and 16-bit dtypes. Decoders of

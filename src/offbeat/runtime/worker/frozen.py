@@ -20,11 +20,11 @@ from torch.optim.swa_utils import AveragedModel
 
 from ...core.memory import read_even_if_full
 from ...model.layout import local, unwrapped_name
-from ..protocol.tensors.description import AVERAGE, STATE_DTYPES, StateAccount, StateEntry, TensorChange
-from ..protocol.tensors.digests import digest, digest_and_sum
-from ..protocol.tensors.likeness import likeness
-from ..protocol.tensors.model_state import shaped
-from ..protocol.tensors.tensor_bytes import as_bytes, parts
+from ...tensors.description import AVERAGE, STATE_DTYPES, StateAccount, StateEntry, TensorChange
+from ...tensors.digests import digest, digest_and_sum
+from ...tensors.likeness import likeness
+from ...tensors.model_state import shaped
+from ...tensors.tensor_bytes import as_bytes, parts
 from ..protocol.wire.frames import StateTensor
 from .ranks import RankGroup
 

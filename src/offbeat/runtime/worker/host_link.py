@@ -12,18 +12,18 @@ from typing import Any, NamedTuple, Protocol
 
 from torch import Tensor
 
-from ..._base.formats import OtherVersion
+from ..._base.formats import Corrupt, OtherVersion
 from ..._base.log import WORKER
 from ...errors import LinkLost, MessageRejected, MustRestart, NumberTaken, RunRefused, UpdateRefused
 from ...kernels import background
-from ..io.network import ProcessNetwork
-from ..io.reactor import Owner
-from ..io.system import SYSTEM, System
+from ...tensors.description import StateAccount
+from ...tensors.parcel import Payload
+from ...tensors.tensor_bytes import PART, offsets, part_size
+from ..net.network import ProcessNetwork
+from ..net.reactor import Owner
+from ..net.system import SYSTEM, System
 from ..protocol.accounts.jobs import HelperJob
 from ..protocol.accounts.requests import HostRequest, Response
-from ..protocol.tensors.description import StateAccount
-from ..protocol.tensors.parcel import Payload
-from ..protocol.tensors.tensor_bytes import PART, offsets, part_size
 from ..protocol.wire import frames as f
 from ..protocol.wire.events import Closed, DeadlinePassed, Event, Link, Opened, PartReceived, Received
 from ..protocol.wire.progress import INTERVAL, TransferProgress
@@ -177,11 +177,9 @@ class HostLink:
             self._admit_news(frame)
         beyond = len(self.frames) - MAX_QUEUED
         if beyond > len(self.entry_sizes) and beyond > sum(len(offsets(size)) for size in self.entry_sizes):
-            raise f.Corrupt(f"{self.name} sends more frames than are due")
+            raise Corrupt(f"{self.name} sends more frames than are due")
         if length > allowed or (isinstance(frame, f.StateTensor) and length < allowed):
-            raise f.Corrupt(
-                f"{self.name} sends {type(frame).__name__} with {length:,} bytes, where {allowed:,} are due"
-            )
+            raise Corrupt(f"{self.name} sends {type(frame).__name__} with {length:,} bytes, where {allowed:,} are due")
 
     def _take_piece(self, taker: PieceTaker, frame: f.MovePiece | f.GradientPiece, data: Tensor, wire: float) -> None:
         if len(data) == taker.piece_size(frame):
@@ -194,7 +192,7 @@ class HostLink:
         if isinstance(frame, f.JobDone | f.JobDropped):
             self.jobs_done += 1
         if self.jobs_done > self.jobs_given or len(self.news) >= MAX_NEWS:
-            raise f.Corrupt(f"{self.name} sends a {type(frame).__name__} that is not due")
+            raise Corrupt(f"{self.name} sends a {type(frame).__name__} that is not due")
 
     def _admit_request(self, ask: f.AskState) -> None:
         """Raise `Corrupt` unless the host may ask for these entries now."""
@@ -202,7 +200,7 @@ class HostLink:
         account = StateAccount() if self.frozen is None else self.frozen.account()
         large = set(range(len(account.entries))) - account.small
         if not (self.incarnation and ask.entries and set(ask.entries) <= large and len(self.supplies) < MAX_SUPPLIES):
-            raise f.Corrupt(f"{self.name} sends an AskState that is not due")
+            raise Corrupt(f"{self.name} sends an AskState that is not due")
 
     def supply(self, ask: f.AskState) -> None:
         """Begin to send the entries that the host asks for, while the worker continues."""
@@ -398,7 +396,7 @@ def receive_entries(host: HostLink, frozen: FrozenState, entries: Sequence[int],
     """Overwrite these entries with those that the host sends, in this order. ``confirm``: answer each part with
     `StateTaken`. Raises `Corrupt` for a part that is not due, and the exceptions of `HostLink.receive`."""
     if not set(entries) <= set(range(len(frozen.entries))):
-        raise f.Corrupt(f"{host.name} offers entries that the model does not have")
+        raise Corrupt(f"{host.name} offers entries that the model does not have")
     network, total, done = host.network, sum(frozen.entries[k].bytes for k in entries), 0
     transfer = TransferProgress(
         f"receiving the run's frozen parameters and buffers from {host.name}", total, network.now()
@@ -414,7 +412,7 @@ def receive_entries(host: HostLink, frozen: FrozenState, entries: Sequence[int],
                     WORKER.info(line)
             frame, part = host.receive(f.StateTensor, "frozen parameters and buffers")
             if (frame.number, frame.offset) != (k, offset):
-                raise f.Corrupt(
+                raise Corrupt(
                     f"{host.name} sends StateTensor {frame.number} from byte {frame.offset:,} on instead of {k} from "
                     f"byte {offset:,} on"
                 )

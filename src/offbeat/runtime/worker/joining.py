@@ -12,13 +12,13 @@ import torch
 from torch import Tensor
 
 from ..._base.cpus import memory, memory_in_use
+from ..._base.formats import Corrupt
 from ..._base.log import WORKER
-from ...checkpoints.line import ScriptStanding
-from ...checkpoints.run_copy import RunCopy
 from ...core.method import Method
 from ...core.rates import local_rule
 from ...errors import LinkLost, NumberTaken
-from ..io.network import ProcessNetwork
+from ...storage.lineage import ScriptStanding
+from ..net.network import ProcessNetwork
 from ..protocol.hosting.admission import OtherKind, Parse
 from ..protocol.hosting.needs import PROCESS, training_copies, worker_shortage
 from ..protocol.wire import frames as f
@@ -28,6 +28,7 @@ from .describe import Introduction
 from .frozen import FrozenState
 from .host_link import HostLink, exclusive, receive_entries, send_entries
 from .own_model import OwnModel
+from .run_copy import RunCopy
 
 
 @dataclass(eq=False)
@@ -121,7 +122,7 @@ class Applicant:
                     joined = join()
                     on_failure.pop_all()
                     return joined
-                except (LinkLost, f.Corrupt) as lost:
+                except (LinkLost, Corrupt) as lost:
                     clean_up()
                     # a `RankGroup` raises an error of its own, with the original one as its cause
                     in_use = lost if isinstance(lost, NumberTaken) else lost.__cause__
@@ -171,7 +172,7 @@ def agree_on_terms(
     host.start_heartbeats(welcome)
     requested, offered = set(welcome.requested), set(welcome.provided)
     if not requested | offered <= set(range(len(host.entry_sizes))):
-        raise f.Corrupt(f"{host.name} requests or offers entries that the model does not have")
+        raise Corrupt(f"{host.name} requests or offers entries that the model does not have")
     if frozen is not None:
         send_entries(host, frozen, sorted(requested))
         try:

@@ -29,6 +29,7 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
+from ..._base.formats import Corrupt
 from ...core.fragments import boundaries
 from ...core.method import Message
 from ...core.tree import leaves, rebuild
@@ -36,7 +37,6 @@ from ...errors import LinkLost, MessageRejected
 from ...kernels import blocks, pages
 from ...kernels.batch import peek
 from ...kernels.vector import Vector
-from ..protocol.wire.frames import Corrupt
 
 
 class Agreed(LinkLost):

@@ -6,7 +6,7 @@ import torch
 from torch import Tensor, UntypedStorage
 from torch.utils._python_dispatch import TorchDispatchMode
 
-from ..protocol.tensors.conversions import Conversion, StridedView
+from ...tensors.conversions import Conversion, StridedView
 
 aten = torch.ops.aten
 

@@ -19,13 +19,13 @@ from ...core.server import ParameterServer
 from ...runtime.protocol.accounts.jobs import Role
 from ...runtime.protocol.accounts.requests import AddPart, Announce, AskJob, AskMove, Assignment, DeclareSharing, Lead
 from ...runtime.protocol.hosting.admission import Admission
-from ...runtime.protocol.hosting.outlines import OLD_COPY
 from ...runtime.protocol.hosting.records import Records
 from ...runtime.protocol.hosting.sessions import Session, State, is_near
-from ...runtime.protocol.tensors.description import STATE_DTYPES
-from ...runtime.protocol.tensors.parcel import Payload
 from ...runtime.protocol.wire import frames as f
 from ...runtime.protocol.wire.events import Effect, Transmit
+from ...storage.outlines import OLD_COPY
+from ...tensors.description import STATE_DTYPES
+from ...tensors.parcel import Payload
 from ..buckets import BucketLayout
 from ..codings import PackerPair
 from ..plan import MAIN

@@ -10,8 +10,8 @@ from dataclasses import dataclass, field
 
 from torch import Tensor
 
+from ...core.tiles import Bits
 from ...runtime.protocol.wire import frames as f
-from ..codecs import Bits
 
 WINDOW = 2
 """The pieces that may be under way to a helper without a job."""

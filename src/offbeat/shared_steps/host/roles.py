@@ -12,7 +12,7 @@ from dataclasses import dataclass, field
 from msgspec.structs import replace
 from torch import Tensor
 
-from ...runtime.protocol.accounts.jobs import HelperJob, Role
+from ...runtime.protocol.accounts.jobs import HelperJob, Role, Transit
 from ...runtime.protocol.accounts.minibatches import PassKey
 from ...runtime.protocol.accounts.note_table import FORCED_SHARING, HAS_SHARED, SHARING
 from ...runtime.protocol.accounts.note_values import Unshared
@@ -22,7 +22,7 @@ from ...runtime.protocol.hosting.sessions import Session
 from ...runtime.protocol.wire import frames as f
 from ...runtime.protocol.wire.events import Effect, Transmit
 from ..plan import MAIN
-from ..times import Transit, TransitMeter
+from ..times import TransitMeter
 from .relay import MoveRelay
 
 AWAY, AWAY_UNLAUNCHED = 86400.0, 600.0

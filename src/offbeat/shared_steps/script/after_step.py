@@ -14,7 +14,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from ..helpers import WeightRead
+from ...runtime.protocol.accounts.jobs import WeightRead
 from .awaited import BeforeCompiling, hold, is_only_way_in, release
 
 RETRY = 16

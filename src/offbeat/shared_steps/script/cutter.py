@@ -6,11 +6,12 @@ from typing import Any, NamedTuple
 
 from torch import nn
 
+from ...core.tiles import Bits
+from ...runtime.protocol.accounts.jobs import Audit, AuditResult, Cut
 from ..auditor import ABSORBED, GROSS, PROOFS
-from ..audits import ROUNDING, Audit, AuditResult, limit_of
+from ..audits import ROUNDING, limit_of
 from ..backoff import Backoff
-from ..codecs import Bits
-from ..cuts import BatchShape, Cut, CutPlan, plan_cuts
+from ..cuts import BatchShape, CutPlan, plan_cuts
 from ..dealer import Dealer
 from ..times import RunningMedian
 from ..weighing import GRADIENT, Weighing, Weights, distances_of, weights_of

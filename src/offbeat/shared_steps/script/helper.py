@@ -7,10 +7,9 @@ from typing import Any
 import torch
 
 from ...core.copies import copy_of
-from ...runtime.protocol.accounts.jobs import HelperJob
+from ...runtime.protocol.accounts.jobs import HelperJob, Timing
 from ...runtime.protocol.accounts.minibatches import Opening
 from ...runtime.protocol.wire.frames import JobDone
-from ..times import Timing
 from ..worker.helping import HelperEngine
 from ..worker.participant import SharingParticipant
 from .after_step import AfterStep

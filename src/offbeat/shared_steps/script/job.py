@@ -8,13 +8,11 @@ import torch
 from torch import Tensor
 
 from ...core.seeds import derive
-from ...runtime.protocol.accounts.jobs import HelperJob
+from ...runtime.protocol.accounts.jobs import Audit, Cut, HelperJob, JobExtent, PassResult, Timing
 from ...runtime.protocol.wire.frames import JobDone
-from ..audits import Audit, PassResult
-from ..claims import JobCourse, JobExtent
-from ..cuts import Cut
+from ..claims import JobCourse
 from ..gaps import gap_between
-from ..times import INSTANT, Timing
+from ..times import INSTANT
 from ..worker.helping import HelperEngine
 from .arrivals import WeightArrivals
 from .backward import BackwardWatch

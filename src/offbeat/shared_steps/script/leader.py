@@ -7,17 +7,15 @@ from functools import cache, cached_property, partial
 from itertools import count
 from typing import Any
 
+from ..._base.switches import Wish
 from ...core.memory import is_out_of_memory
+from ...core.tiles import Bits
 from ...errors import LinkLost, MustRestart, RunRefused
-from ...runtime.protocol.accounts.jobs import FIRST_EVALUATION, HelperJob
+from ...runtime.protocol.accounts.jobs import FIRST_EVALUATION, Cut, HelperJob, JobExtent
 from ...runtime.protocol.accounts.minibatches import Lease
 from ...runtime.protocol.wire import frames as f
 from ..auditor import OF_SCRIPT, Auditor
 from ..audits import DifferenceCause
-from ..choice import Wish
-from ..claims import JobExtent
-from ..codecs import Bits
-from ..cuts import Cut
 from ..dealer import Add, CloseJobs, Compute, Deal, DealAhead, Dealer, Wait
 from ..helpers import FAULTS
 from ..open_step import Ends

@@ -23,7 +23,7 @@ from torch import Tensor, nn
 
 from ...core.memory import is_out_of_memory
 from ...runtime.protocol.accounts.jobs import MOST_PACKED
-from ...runtime.protocol.tensors.tensor_bytes import as_bytes, view
+from ...tensors.tensor_bytes import as_bytes, view
 
 DEEPEST = 32
 """The most containers that may lie inside of each other."""

@@ -17,7 +17,7 @@ from torch import Tensor
 
 from ...core.copies import copy_of
 from ...core.memory import is_out_of_memory
-from ..cuts import Cut
+from ...runtime.protocol.accounts.jobs import Cut
 from .slicing import Examples
 
 BROKEN_OFF = "an exception has ended this shared step, so its gradient is incomplete: go on with the next step"

@@ -12,7 +12,7 @@ from torch import Tensor, nn
 
 from ...core.seeds import derive
 from ...model.parameters import Parameters
-from ..audits import Audit, AuditResult, Sketches
+from ...runtime.protocol.accounts.jobs import Audit, AuditResult, Sketches
 
 NUMBERS = 128
 """A sketch has at least this many, so that a distance is known to about a tenth."""

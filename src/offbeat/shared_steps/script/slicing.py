@@ -16,7 +16,8 @@ import torch
 from torch import Tensor
 from torch.utils.hooks import unserializable_hook
 
-from ..cuts import BatchShape, Cut
+from ...runtime.protocol.accounts.jobs import Cut
+from ..cuts import BatchShape
 
 IGNORED = -100
 """The label that PyTorch's losses skip."""

@@ -11,7 +11,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from ..cuts import Cut
+from ...runtime.protocol.accounts.jobs import Cut
 
 
 class BatchNormMerger:

@@ -3,16 +3,16 @@
 from collections.abc import Iterator
 from typing import Any
 
+from ..._base.switches import Wish
 from ...errors import RunRefused
 from ...kernels import background
+from ...parameter_server.clocked import ClockedWorker
 from ...runtime.protocol.accounts.note_table import HAS_SHARED, SENDS_DATA, WISHES
 from ...runtime.protocol.accounts.note_values import SharingWishes
 from ...runtime.protocol.accounts.requests import Announce, AskEpoch, DeclareSharing
 from ...runtime.rendezvous import Rendezvous
-from ...runtime.worker.clocked import ClockedWorker
 from ...runtime.worker.driver import Driver
 from ...runtime.worker.lease_book import Stage
-from ..choice import Wish
 from ..lag import lag_wish
 from ..plan import MAIN
 from ..worker.participant import SharingParticipant

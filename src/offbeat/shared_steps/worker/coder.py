@@ -7,7 +7,7 @@ from functools import partial
 import torch
 
 from ...kernels.devices import Fence, beside_script
-from ...runtime.io.system import System
+from ...runtime.net.system import System
 from ..pieces import Tensors
 
 

@@ -8,9 +8,9 @@ from typing import Protocol
 import torch
 from torch import Tensor
 
+from ...parameter_server.clocked import Engine
 from ...runtime.protocol.accounts.requests import Grant, HostRequest, Response
 from ...runtime.protocol.wire.frames import Progress
-from ...runtime.worker.clocked import Engine
 from ...runtime.worker.driver import Conduct
 from ...runtime.worker.host_link import HostLink
 from ...runtime.worker.lease_book import LeaseBook

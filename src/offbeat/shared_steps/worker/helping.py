@@ -15,14 +15,13 @@ from functools import partial
 
 from torch import Tensor
 
+from ...core.tiles import Bits
 from ...errors import LinkLost
 from ...kernels.devices import Fence
-from ...runtime.protocol.accounts.jobs import HelperJob
+from ...parameter_server.exchange import own_copy
+from ...runtime.protocol.accounts.jobs import HelperJob, JobExtent
 from ...runtime.protocol.accounts.requests import AskMove
 from ...runtime.protocol.wire import frames as f
-from ...runtime.worker.exchange import own_copy
-from ..claims import JobExtent
-from ..codecs import Bits
 from ..codings import PackerPair
 from ..messages import BucketPiece, Remainder
 from ..pieces import Tensors

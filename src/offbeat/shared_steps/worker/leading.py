@@ -11,16 +11,15 @@ import torch
 from torch import Tensor
 
 from ...core.method import Message
-from ...runtime.protocol.accounts.jobs import HelperJob
+from ...core.tiles import Bits
+from ...runtime.protocol.accounts.jobs import HelperJob, JobExtent, Transit
 from ...runtime.protocol.accounts.requests import Grant, Handback, LeaseRequest
 from ...runtime.protocol.wire import frames as f
 from ...runtime.worker.lease_book import Stage
-from ..claims import JobExtent
-from ..codecs import Bits
 from ..codings import PackerPair
 from ..messages import BucketPiece, GradientSum
 from ..pieces import Tensors
-from ..times import Transit, TransitMeter
+from ..times import TransitMeter
 from .engine import MirrorEngine, WorkerConnection
 from .placement import Placement
 

@@ -9,17 +9,16 @@ import torch
 
 from ...core.loops import loop
 from ...kernels import pages
-from ...runtime.protocol.accounts.jobs import HelperJob, InputProblem, Role
+from ...parameter_server.clocked import ClockedWorker
+from ...runtime.protocol.accounts.jobs import HelperJob, InputProblem, Role, Timing
 from ...runtime.protocol.accounts.minibatches import Opening
 from ...runtime.protocol.accounts.requests import AskJob, Assignment, Lead
 from ...runtime.protocol.wire import frames as f
-from ...runtime.worker.clocked import ClockedWorker
 from ...runtime.worker.driver import raise_refusal
 from ...runtime.worker.lease_book import Stage
 from ..codings import Coding, PackerPair
 from ..host.handler import packers_for
 from ..messages import devices_of
-from ..times import Timing
 from .engine import WorkerConnection
 from .helping import HelperEngine
 from .leading import LeaderEngine

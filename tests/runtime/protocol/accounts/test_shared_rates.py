@@ -4,6 +4,7 @@ import math
 
 import pytest
 
+from offbeat._base.formats import Corrupt
 from offbeat.runtime.protocol.accounts.dispatcher import Dispatcher
 from offbeat.runtime.protocol.accounts.leases import Leases
 from offbeat.runtime.protocol.accounts.requests import AskEpoch, CheckIn, ShareRates
@@ -29,5 +30,5 @@ def test_the_change_that_is_latest_in_the_run_holds_and_is_in_snapshots() -> Non
 @pytest.mark.parametrize("rate", [-1.0, math.nan, math.inf])
 def test_a_frame_with_an_invalid_rate_is_refused(rate: float) -> None:
     assert f.decode(f.encode(f.Progress(shared_rates=LATE))) == f.Progress(shared_rates=LATE)
-    with pytest.raises(f.Corrupt):
+    with pytest.raises(Corrupt):
         f.decode(f.encode(f.Progress(shared_rates=LATE._replace(rates=(rate,)))))

@@ -2,7 +2,7 @@
 
 import torch
 
-from offbeat.shared_steps.codecs import Bits
+from offbeat.core.tiles import Bits
 from offbeat.shared_steps.host.relay import WINDOW, FollowingHelper, MoveRelay, RelayedMove
 
 PIECES = 5

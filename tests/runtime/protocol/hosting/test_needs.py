@@ -7,8 +7,8 @@ import pytest
 import torch
 
 import offbeat as ob
+from offbeat.host.host import machine_kind
 from offbeat.names import read
-from offbeat.runtime.host.host import machine_kind
 from offbeat.runtime.protocol.config import RunConfig
 from offbeat.runtime.protocol.hosting.needs import MIN_STAGING, PROCESS, Needs
 from offbeat.runtime.protocol.wire import frames as f

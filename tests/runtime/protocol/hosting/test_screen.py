@@ -7,7 +7,7 @@ import torch
 
 from offbeat.core.clocked import Extent
 from offbeat.kernels.vector import Vector
-from offbeat.runtime.protocol.hosting.screen import DOUBT, HOUR, KNOWN, STRIKES, Screen, Verdict, length_of
+from offbeat.parameter_server.screen import DOUBT, HOUR, KNOWN, STRIKES, Screen, Verdict, length_of
 from offbeat.runtime.protocol.wire.frames import Progress
 
 pytestmark = pytest.mark.quick

@@ -13,19 +13,14 @@ import torch
 from torch import Tensor, nn
 
 import offbeat as ob
+from offbeat._base.formats import Corrupt
 from offbeat.names import read
-from offbeat.runtime.host.archive import STATE, Archive
-from offbeat.runtime.host.vault import FileVault
-from offbeat.runtime.io import network
-from offbeat.runtime.io.connection import Connection
+from offbeat.run_folder.archive import STATE, Archive
+from offbeat.runtime.net import network
+from offbeat.runtime.net.connection import Connection
 from offbeat.runtime.protocol.config import RunConfig
 from offbeat.runtime.protocol.hosting.sessions import State
 from offbeat.runtime.protocol.hosting.state_transfers import ATTEMPTS, WINDOW
-from offbeat.runtime.protocol.tensors import description as model
-from offbeat.runtime.protocol.tensors import tensor_bytes
-from offbeat.runtime.protocol.tensors.description import StateAccount, StateEntry
-from offbeat.runtime.protocol.tensors.digests import digest_and_sum
-from offbeat.runtime.protocol.tensors.model_state import ModelState
 from offbeat.runtime.protocol.wire import frames as f
 from offbeat.runtime.protocol.wire.progress import INTERVAL
 from offbeat.runtime.worker.frozen import FrozenState
@@ -33,6 +28,12 @@ from offbeat.runtime.worker.host_link import HostLink
 from offbeat.runtime.worker.joining import agree_on_terms
 from offbeat.runtime.worker.ranks import RankGroup
 from offbeat.storage.migrations import unnumbered
+from offbeat.storage.vault import FileVault
+from offbeat.tensors import description as model
+from offbeat.tensors import tensor_bytes
+from offbeat.tensors.description import StateAccount, StateEntry
+from offbeat.tensors.digests import digest_and_sum
+from offbeat.tensors.model_state import ModelState
 from tests.support.host_machine import HostHarness
 from tests.support.hostile import FakeNetwork, corrupted_bytes, frame_bytes
 from tests.support.runs import Processes, ServerThread, make_logger, wait_until
@@ -415,7 +416,7 @@ def test_a_worker_refuses_what_is_not_due_and_knows_what_it_has(run: Run, frame:
 
     run.enter("a", Adapted(1), is_local=True)
     shared, fake = FrozenState(Adapted(2)), FakeNetwork(run, encode)
-    with pytest.raises((f.Corrupt, ob.LinkLost), match=why):
+    with pytest.raises((Corrupt, ob.LinkLost), match=why):
         agree_on_terms(HostLink(fake, "10.0.0.1:1", "the server"), f.Hello("b", 2, 0), read, shared)
     assert not any(shared.has_changed(k) for k in range(3))
 

@@ -9,9 +9,9 @@ import torch
 
 import offbeat as ob
 from offbeat.runtime.protocol.config import RunConfig
-from offbeat.runtime.protocol.hosting.turns import LARGE, TRIAL, Turns
 from offbeat.simulator.replay import replay
 from offbeat.whole_steps.host import ClockedServerMachine
+from offbeat.whole_steps.turns import LARGE, TRIAL, Turns
 from tests.support.runs import connect_worker
 
 pytestmark = pytest.mark.quick

@@ -5,13 +5,13 @@ from dataclasses import astuple
 from typing import Any, assert_never, cast
 
 from ...._base.log import printable
-from ....checkpoints.line import CheckpointLine
 from ....errors import RunRefused
-from ....whole_steps.lead_limit import LeadLimit
+from ....storage.lineage import CheckpointLine
 from . import requests as r
 from .done import Tallies
 from .epoch_sums import EpochSums
 from .jobs import Role
+from .lead_limit import LeadLimit
 from .leases import Leases
 from .main_passes import MainPasses
 from .minibatches import MAIN, Opening, PassKey

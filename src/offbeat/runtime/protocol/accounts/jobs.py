@@ -5,11 +5,109 @@ from typing import Annotated, Literal, NamedTuple
 
 from msgspec import Meta
 
-from ....shared_steps.audits import Audit
-from ....shared_steps.codecs import Bits
-from ....shared_steps.cuts import Cut
+from ....core.tiles import Bits
 from ..fields import Count
 from .minibatches import Lease
+
+
+class Cut(NamedTuple):
+    """A part of a micro-batch, or all of it."""
+
+    micro_batch: Annotated[int, Meta(ge=0)]
+    rows: list[Annotated[int, Meta(ge=0)]] = []  # noqa: RUF012  # the examples in the part; none: all of them
+    fraction: Annotated[float, Meta(ge=0, le=1)] = 1.0  # of the micro-batch's examples
+    trims: bool = False  # whether the part loses the padding that all its texts have
+    weight: Annotated[float, Meta(ge=0, le=1)] = 1.0  # the factor for its gradient
+
+
+Sketches = dict[int, list[float]]
+"""By micro-batch: random projections of its gradient, equally many for each tensor."""
+
+
+class Audit(NamedTuple):
+    """Makes a helper's job a part of an audit."""
+
+    seed: Annotated[int, Meta(ge=0)]  # from which that of each micro-batch follows
+    has_dropout: bool = True  # no seed gives the same masks to unlike devices, or to the parts of a micro-batch
+    preludes: list[list[Annotated[int, Meta(ge=0)]]] = []  # noqa: RUF012
+    sends_gradient: bool = True  # nobody needs it, but it times the link of a newcomer
+    cuts: list[Cut] = []  # noqa: RUF012  # the parts of a micro-batch that the helper also computes whole
+
+
+class PassResult(NamedTuple):
+    """What a helper has got for one of the `Audit.cuts`, or for their whole, without dropout and with fixed batch norm."""
+
+    sketch: list[float]
+    records: dict[str, list[float]]
+    seconds: Annotated[float, Meta(gt=0)]
+
+
+class AuditResult(NamedTuple):
+    """A worker's gradients in an `Audit`, and what may explain a difference from another's."""
+
+    platform: str  # the devices, the dtypes of the parameters, and the version of torch
+    is_random: bool  # whether torch has drawn random numbers
+    runs: list[Sketches]  # of each prelude, and then of the job or the step
+    is_coarse: bool = False  # whether it may compute with less than float32
+    threads: int = 1  # of its CPU, on which the order of sums depends
+    frozen: list[int] = []  # noqa: RUF012  # the parameters that do not require a gradient
+    accumulated: float = 0.0  # the longest that its sum of gradients has been
+    parts: list[PassResult] = []  # noqa: RUF012  # of the whole, and then of the `Audit.cuts`
+
+
+class JobExtent(NamedTuple):
+    """All micro-batches that a job has so far, in their order, and whether more may follow."""
+
+    indices: list[Annotated[int, Meta(ge=0)]]
+    is_open: bool = False
+
+    def merged(self, other: JobExtent) -> JobExtent:
+        """The later one of two of the same job, in whichever order they have arrived."""
+        return JobExtent(max(self.indices, other.indices, key=len), self.is_open and other.is_open)
+
+
+class WeightRead(Enum):
+    """Whether a helper's script has used its weights after a step, and so has waited for them. The values are for notices."""
+
+    NONE = ""
+    SEEN = "the script reads its weights after each step"
+    UNSEEN = "the script may read its weights after each step, in compiled code or by a tensor that shares their memory"
+
+
+Seconds = Annotated[float, Meta(ge=0, le=1e9)]
+
+
+class Transit(NamedTuple):
+    """How the pieces of a message have crossed one link, as a `TransitMeter` at its receiver has seen it. Without ``bytes``,
+    nothing has crossed, and it says nothing about the link."""
+
+    bytes: Annotated[float, Meta(ge=0, le=1e18)] = 0.0
+    busy: Seconds = 0.0  # for which they have occupied it
+    lag: Seconds = 0.0  # for which the last one has waited behind the others
+
+
+class Timing(NamedTuple):
+    """What the engines have measured of a job, from the helper to the main worker. It comes over the wire, so its numbers
+    have bounds. All are durations, which need no common clock."""
+
+    computed: dict[int, Seconds]  # for each micro-batch that is in its gradient, by index
+    waited: Seconds = 0.0  # by the helper, for its move
+    forward: Annotated[float, Meta(ge=0, le=1)] = 0.0  # see `WorkerSpeed`
+    backward: Annotated[float, Meta(ge=0, le=1)] = 0.0
+    coding: Seconds = 0.0  # by the helper, after its last micro-batch
+    late: Seconds = 0.0  # until the helper has come for its job, because it was still loading
+    down: Transit = Transit()  # of the move, from the host to the helper
+    up: Transit = Transit()  # of the gradient, from the helper to the host
+    main_out: Transit = Transit()  # of the move, from the main worker to the host
+    main_in: Transit = Transit()  # of the gradient, from the host to the main worker
+    failed: tuple[int, ...] = ()  # the micro-batches that the helper's script has skipped, or has left half-way
+    is_broken_off: bool = False  # whether its script has left the loop there, which need not be for an error
+    has_failed_on_part: bool = False  # of a cut micro-batch, and not for lack of memory
+    has_failed_after_part: bool = False  # likewise, on the whole micro-batch that has followed one
+    is_early: bool = False  # whether its gradient is of an estimate of the weights
+    gap: Annotated[float, Meta(ge=0, le=1e9)] | None = None  # if the job has measured it: see `gaps`
+    answer_time: Seconds | None = None  # the longest of the claims that were answered since its last job: see `claims`
+
 
 MOST_PACKED = 1 << 24
 """The most bytes of the micro-batches that a job carries."""

@@ -11,7 +11,7 @@ from typing import Annotated, Literal, NamedTuple, Self, get_args
 import msgspec
 
 from ...._base.log import printable
-from ....checkpoints.line import CheckpointName
+from ....storage.lineage import CheckpointName
 from ..fields import Count, Short
 from .done import Done, Tally
 from .epoch_sums import Part, Whole

@@ -19,8 +19,8 @@ from ....core.rates import local_rule
 from ....core.server_optimizer import served_with
 from ....model.layout import Layout, ParameterEntry
 from ....storage.migrations.methods import texts_of
+from ....tensors.description import SAME_DTYPE, SAME_RANGE, ModelDescription, difference
 from ..config import RunConfig
-from ..tensors.description import SAME_DTYPE, SAME_RANGE, ModelDescription, difference
 from ..wire.frames import Hello
 from ..wire.framing import DTYPES
 

@@ -12,7 +12,6 @@ from ...._base.redaction import without_secrets
 from ....auto.best import BestModel
 from ....auto.pilot import Pilot
 from ....auto.watchdog import Vitals
-from ....checkpoints.schedule import usual_interval
 from ....core.units import Minibatches, Steps, Usage
 from ....trace import Event as Gradient
 from ....trace import Incident, Load, Note, Notice, Traffic
@@ -25,6 +24,7 @@ from ..accounts.requests import CompareData, HostRequest, LeaseRequest, Response
 from ..wire import frames as f
 from ..wire.events import INFO, WARNING, Effect, Log, Record
 from .checks import Checks
+from .save_schedule import usual_interval
 from .sessions import Session, State
 
 IN_A_ROW = 5

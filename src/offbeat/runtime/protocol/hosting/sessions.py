@@ -8,9 +8,10 @@ from typing import Any
 
 from torch import Tensor
 
+from ...._base.formats import Corrupt
+from ....tensors.description import TensorChange
+from ....tensors.digests import Digest
 from ..config import RunConfig
-from ..tensors.description import TensorChange
-from ..tensors.digests import Digest
 from ..wire import frames as f
 from ..wire.events import Link
 from ..wire.progress import TransferProgress
@@ -153,7 +154,7 @@ class Session:
     def require(self, valid: bool, action: str) -> None:
         """Raise `Corrupt` unless ``valid``. ``action`` is what the worker has done, such as "sends Push"."""
         if not valid:
-            raise f.Corrupt(
+            raise Corrupt(
                 f"{self.name} {action} (state: {self.activity()}): its connection is closed, and it may join again"
             )
 

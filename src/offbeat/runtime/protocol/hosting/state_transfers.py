@@ -19,12 +19,13 @@ from dataclasses import dataclass
 import torch
 from torch import Tensor
 
+from ...._base.formats import Corrupt
+from ....tensors.description import StateAccount
+from ....tensors.digests import Digest
+from ....tensors.model_state import Changed, ModelState, Vault
+from ....tensors.parcel import Payload
+from ....tensors.tensor_bytes import offsets, part_size, parts
 from ..config import RunConfig
-from ..tensors.description import StateAccount
-from ..tensors.digests import Digest
-from ..tensors.model_state import Changed, ModelState, Vault
-from ..tensors.parcel import Payload
-from ..tensors.tensor_bytes import offsets, part_size, parts
 from ..wire import frames as f
 from ..wire.events import INFO, Effect, Link, Save, Transmit
 from ..wire.progress import TransferProgress
@@ -183,7 +184,7 @@ class StateTransfers[S: Session]:
         """Keep a requested entry that is complete. Raises `Corrupt` if it contradicts the worker's account."""
         state, k, actual = self.model_state, arrival.number, arrival.digest.value
         if session.hello is not None and session.hello.state.digests[k] not in (None, actual):
-            raise f.Corrupt(f"{session.name} sent {state.entries[k]}, which does not match its digest")
+            raise Corrupt(f"{session.name} sent {state.entries[k]}, which does not match its digest")
         if session.state == State.SUPPLYING and state.digests[k] not in (None, actual):
             self.records.warn(
                 f"{state.entries[k]} has changed in training: newcomers get it as {session.name} has it now"

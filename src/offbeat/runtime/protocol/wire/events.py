@@ -10,9 +10,9 @@ from typing import Any
 from msgspec import Struct
 from torch import Tensor
 
+from ....tensors.parcel import Payload
 from ....trace import Event as Gradient
 from ....trace import Note
-from ..tensors.parcel import Payload
 from .frames import Frame
 
 INFO, WARNING = 20, 30

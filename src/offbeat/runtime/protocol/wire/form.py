@@ -9,14 +9,14 @@ from typing import NamedTuple
 import torch
 from torch import Tensor
 
+from ...._base.formats import Corrupt
 from ....core.method import Message
 from ....core.tree import leaves, rebuild
 from ....kernels import blocks
 from ....kernels.blocks import CPU, Block, Formula
 from ....kernels.vector import Vector, dense
-from ..tensors.parcel import Chunk, Parcel, Payload, max_whole
-from ..tensors.tensor_bytes import aligned_bytes
-from .frames import Corrupt
+from ....tensors.parcel import Chunk, Parcel, Payload, max_whole
+from ....tensors.tensor_bytes import aligned_bytes
 
 _PADDING = [torch.zeros(size, dtype=torch.uint8, device=CPU) for size in range(8)]
 

@@ -21,27 +21,20 @@ from typing import Annotated, Any, Literal, NamedTuple, Union, cast
 import msgspec
 from msgspec import Meta
 
+from ...._base.formats import Corrupt
 from ...._base.hash_seed import DEFAULT_SEED, SEED_PATTERN
 from ...._base.log import printable
-from ....checkpoints.line import CheckpointName, ScriptStanding
+from ....core.tiles import Bits
 from ....model.layout import ParameterEntry
-from ....shared_steps.audits import AuditResult
-from ....shared_steps.claims import JobExtent
-from ....shared_steps.codecs import Bits
-from ....shared_steps.helpers import WeightRead
-from ....shared_steps.times import Seconds, Timing
+from ....storage.lineage import CheckpointName, ScriptStanding
+from ....tensors.description import ModelDescription, StateAccount, TensorChange
 from ....trace import Load
-from ..accounts.jobs import HelperJob, InputProblem, Packed
+from ..accounts.jobs import AuditResult, HelperJob, InputProblem, JobExtent, Packed, Seconds, Timing, WeightRead
 from ..accounts.minibatches import Lease, Opening
 from ..accounts.requests import AnyRequest, AnyResponse, Grant, HostRequest, LeaseRequest, Response
 from ..accounts.seats import MAX_WORKERS, NAME, LocalFiles, Program
 from ..accounts.shared_rates import SharedRates
 from ..fields import Count, Endpoint, Members, Short
-from ..tensors.description import ModelDescription, StateAccount, TensorChange
-
-
-class Corrupt(ValueError):
-    """A frame or a payload is damaged, invalid or not due. The message says what is wrong."""
 
 
 class Frame(msgspec.Struct, array_like=True):

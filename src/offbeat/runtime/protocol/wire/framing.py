@@ -10,11 +10,12 @@ from typing import NamedTuple
 import torch
 from torch import Tensor
 
+from ...._base.formats import Corrupt
 from ....kernels import blocks, pages
-from ..tensors.parcel import Chunk, Parcel, Payload
-from ..tensors.tensor_bytes import view
+from ....tensors.parcel import Chunk, Parcel, Payload
+from ....tensors.tensor_bytes import view
 from . import frames
-from .frames import Corrupt, Frame
+from .frames import Frame
 
 NOTHING = torch.empty(0, dtype=torch.uint8)
 """An empty payload."""

@@ -1,0 +1,309 @@
+"""The worker of a method with a server: it runs the method's loop, and exchanges messages with the server."""
+
+import logging
+import math
+from collections.abc import Callable
+from contextlib import AbstractContextManager
+from typing import SupportsFloat, cast
+
+from torch import Tensor
+
+from ..core.compression import Malformed
+from ..core.loops import Ask, Collect, Gradient, Loop, Node, Post, Request, loop, unsent_messages
+from ..core.method import GradientServer, Message, Method, ServerMethod
+from ..core.tree import finite
+from ..errors import LinkLost, UpdateRefused
+from ..runtime.protocol.accounts.requests import (
+    Grant,
+    Handback,
+    HostRequest,
+    LeaseRequest,
+    NoteText,
+    Response,
+    WriteNote,
+)
+from ..runtime.protocol.wire.frames import Progress
+from ..runtime.worker.driver import NO_REMARKS, PLAIN, Conduct, Driver, Farewell, Remarks, Terms
+from ..runtime.worker.host_link import HostLink
+from ..runtime.worker.lease_book import Stage
+from .exchange import Exchange, own_copy
+from .standalone import StandaloneServer
+
+
+class Worker(Driver):
+    """Runs the loop of a method with a server."""
+
+    def __init__(
+        self,
+        exchange: Exchange,
+        terms: Terms,
+        log: logging.Logger,
+        adapt: Callable[[Method], Method] = lambda method: method,
+        conduct: Conduct = PLAIN,
+    ) -> None:
+        """``exchange`` has joined on these ``terms``. ``adapt`` puts this worker's own optimizer into the run's method."""
+        super().__init__(log, conduct)
+        self.exchange, self.adapt = exchange, adapt
+        self.unanswered: int | None = None  # gradients in the message whose reply has not arrived yet
+        self._notes: list[WriteNote] = []  # that were set during an exchange, in which none can be sent
+        self._early_reply: Message = None  # a reply that has arrived before the loop asked for it
+        try:
+            self._begin_incarnation(terms)
+        except ValueError:  # the script's optimizer does not fit the run's method
+            exchange.leave(False, Progress())
+            raise
+        self._phase_start = self.now()
+
+    def _begin_incarnation(self, terms: Terms) -> None:
+        """Start the loop at the first reply, which is in ``terms``."""
+        self.joins += 1
+        self.terms = terms._replace(reply=None)
+        method = self.adapt(terms.method)
+        assert isinstance(method, ServerMethod)
+        self.method = method
+        self._start_loop(terms.reply)
+        self._begin_anew()
+        self.unanswered = self._early_reply = None
+
+    @property
+    def may_pause(self) -> bool:
+        return not self.method.gated
+
+    def _start_loop(self, reply: Message) -> None:
+        """Start the method's loop at the server's first ``reply``, and run it up to the first gradient."""
+        terms = self.terms
+        self.node = Node(terms.worker, self.method, self.method.init(reply), terms.step, seed=terms.seed)
+        self.loop: Loop = loop(self.method, self.node)
+        request = next(self.loop)
+        assert isinstance(request, Gradient)
+        self.request = request
+
+    def accept_edit(self, x: Tensor, before: Tensor | None) -> bool:
+        if self.node.step:
+            return super().accept_edit(x, before)
+        if not isinstance(self.exchange, StandaloneServer):
+            return False  # the initial weights belong to the run, and other workers may have received them already
+        self._start_loop(self.exchange.offer_initial(x))
+        return True
+
+    @property
+    def needs_step_for_edit(self) -> bool:
+        return self.free
+
+    @property
+    def may_leave(self) -> bool:
+        return True
+
+    def offer_initial(self, x: Tensor) -> bool:
+        reply = self._retry(lambda: self.exchange.offer_initial(x))
+        if reply is not None:
+            self._start_loop(reply)
+        return reply is not None
+
+    def ask[A: Response](self, request: HostRequest[A]) -> A:
+        if isinstance(request, WriteNote) and not request.keeps_earlier and self.unanswered is not None:
+            self._notes.append(request)  # the worker is to compute during the exchange, and needs no answer
+            return cast(A, NoteText(request.text))
+        return self.after_reply(lambda: self.ask_now(request))
+
+    def _lease(self, request: LeaseRequest) -> Grant:
+        return self.after_reply(lambda: Grant() if self.book.undrawn else self._fetch_leases(request))
+
+    def _fetch_leases(self, request: LeaseRequest) -> Grant:
+        """`_lease`, once it is certain that none is on its way."""
+        return self.ask_now(request)
+
+    def ask_now[A: Response](self, request: HostRequest[A]) -> A:
+        return self.exchange.ask(request.carrying(self.book.take_handback()))
+
+    def after_reply[T](self, call: Callable[[], T]) -> T:
+        """The result of ``call``, once no reply is awaited. See `_retry`."""
+
+        def attempt() -> T:
+            self.await_reply()
+            return call()
+
+        with self.waiting():
+            return self._retry(attempt)
+
+    def exclusive(self) -> AbstractContextManager[None]:
+        return self.exchange.exclusive()
+
+    def await_reply(self) -> None:
+        """Wait for the reply to the last message, if the worker has continued without it. Then send its notes."""
+        if self.unanswered is not None:
+            self._early_reply = self._take_reply()
+        while self._notes:
+            if warning := self.exchange.ask(self._notes[0]).bulletin.warning:
+                self.log.warning(warning)
+            del self._notes[0]
+
+    def _take_reply(self) -> Message:
+        """The reply to the last message. Its leases are stored."""
+        reply, grant = self.exchange.reply()
+        self.commit(grant)
+        return reply
+
+    def commit(self, grant: Grant) -> None:
+        """Record that the host has the last message, and has answered it with this ``grant``."""
+        self.unanswered, self.failures = None, 0
+        self.book.advance(Stage.SENT, Stage.COMMITTED)
+        if isinstance(self.method, GradientServer):
+            self.nonfinite = 0
+        self._add_grant(grant)
+
+    def step(self, g: Tensor, loss: SupportsFloat, remarks: Remarks = NO_REMARKS) -> None:
+        is_finite = isinstance(self.method, GradientServer) or finite(g)
+        self._end_gradient(loss, remarks)
+        self.exchange.note_step()
+        self.book.step()
+        self._use_gradient(g, is_finite)
+        self.begin_gradient()
+
+    def _use_gradient(self, g: Tensor, is_finite: bool) -> None:
+        """Give the loop the gradient ``g`` [d], and run it up to the next one."""
+        if not isinstance(self.method, GradientServer):  # else the server checks the gradient
+            g = self._finite_or_zero(g, is_finite)
+        self._run_to_gradient(self._send(g))
+
+    def _run_to_gradient(self, request: Request) -> None:
+        """Answer ``request`` and the following ones, until the loop needs a gradient."""
+        try:
+            while not isinstance(request, Gradient):
+                request = self._send(self._answer(request))
+        except LinkLost as lost:
+            self._rejoin(lost)
+        except Malformed as error:
+            self._rejoin(LinkLost(f"the server sends {error}"))
+        else:
+            self.request = request
+
+    def _send(self, answer: Message) -> Request:
+        """The loop's next request. The time that it takes to make a message counts as `Progress.coding`."""
+        began = self.now()
+        request = self.loop.send(answer)
+        self.report.coding += self.now() - began if isinstance(request, Post) else 0.0
+        return request
+
+    def _answer(self, request: Request) -> Message:
+        """The answer to a request of the loop other than `Gradient`."""
+        if isinstance(request, Collect):
+            if not request.wait and self.unanswered is not None and self.exchange.would_wait():
+                self.report.overdue.append(len(self.report.losses) - 1)
+                return None
+            self.await_reply()
+            reply, self._early_reply, self.exchanges = self._early_reply, None, self.exchanges + 1
+            return reply
+        assert isinstance(request, Ask | Post)
+        self.exchanges += 1
+        self._push(request.msg, self._next_leases())
+        return None if isinstance(request, Post) else self._take_reply()
+
+    def _push(self, msg: Message, request: LeaseRequest) -> None:
+        """Send a message, with the report on its gradients and a ``request`` for the next leases."""
+        report = self.take_report()
+        report.load = self.meter.read(self.node.step)
+        self.unanswered = len(report.losses)
+        self.exchange.push(msg, report, request.carrying(Handback(self.book.take(Stage.VOID))))
+
+    def _next_leases(self) -> LeaseRequest:
+        """The request that goes with the next message."""
+        count = self._reserve_leases() if self.book.wants_reserve else 0
+        return LeaseRequest(
+            minibatches=count, this_pass_only=True, ahead=self.method.late > 0 and self.method.overtime > 0
+        )
+
+    def _reserve_leases(self) -> int:
+        """Get the leases for the steps during the next exchange. Returns how many to request with its message.
+
+        Leases arrive with replies, so those for one exchange come with the reply before. They are requested at once
+        if most are missing, as in the first exchange of a pass, in which the worker would otherwise wait.
+        """
+        method, used, steps = self.method, max(1, len(self.book.at(Stage.STEPPED))), len(self.report.losses)
+        if not method.late:
+            return used
+        reserve = math.ceil(used / steps) * (min(method.late, steps) + method.overtime)
+        if method.overtime and 2 * self.book.undrawn < reserve:
+            request = LeaseRequest(minibatches=reserve - self.book.undrawn, this_pass_only=True, ahead=True)
+            self.book.add(self.exchange.ask(request).leases)
+        return max(0, used + reserve - self.book.undrawn)
+
+    def master(self) -> Tensor:
+        def call() -> Tensor:
+            self.await_reply()
+            self.exchange.hold(self.held())
+            return self.exchange.master()
+
+        return self._retry(call)
+
+    def caught_up(self, host: HostLink) -> Tensor | None:
+        held = self.held()
+        x = None if held is None else self.exchange.caught_up(host, *held)
+        return None if x is None else own_copy(x)
+
+    def _leave(self, farewell: Farewell) -> None:
+        """Leave cleanly. If the connection is lost before the server knows that this worker is done, join again
+        to report it."""
+        done, sends = farewell.done, farewell.sends
+        acknowledged = self.node.step - len(self.report.losses) - (self.unanswered or 0)  # gradients at the server
+        while True:
+            try:
+                if sends:  # else an exception may have ended the wait for it
+                    self.await_reply()
+                # a skipped step is complete; one that has raised `Diverged`, or that a server has refused, is not
+                allowed = 0 if isinstance(self.method, GradientServer) else self.conduct.max_nonfinite
+                if sends and self.nonfinite <= allowed:
+                    self._hand_in()
+                    farewell.after_hand_in()
+                last = Progress(warnings=self.report.warnings)
+                last.used = self.take_report().used if done and sends else []
+                self.exchange.leave(done, self._add_rest(last, farewell._replace(done=done)), farewell.values)
+                return
+            except LinkLost as lost:
+                # a `MessageRejected` would be counted as a failed step
+                if done and self._rejoin_to_leave(LinkLost(str(lost))):
+                    done = self.node.step > 0 or not acknowledged  # else the run has begun anew, without them
+                    continue
+                self.log.warning(f"{lost}, while this worker was leaving")
+                self.exchange.leave(False, Progress())
+                return
+
+    @property
+    def _hands_in(self) -> bool:
+        """Whether the worker sends last messages, if its method has any."""
+        return self.conduct.hands_in
+
+    def _hand_in(self) -> None:
+        """Send the steps that the server does not have yet, and what compression has held back."""
+        method, node = self.method, self.node
+        hands_in = self._hands_in and method.hands_in and node.step > self.terms.step
+        for msg in unsent_messages(method, node, self.free, hands_in):
+            report = self.take_report()
+            report.handed_in = hands_in
+            self.sending = "its last steps" if report.losses else "the rest of its updates"
+            self._push_last(msg, report)
+            del msg
+            self.exchange.wait_until_sent()
+        self.sending = ""
+
+    def _push_last(self, msg: Message, report: Progress) -> None:
+        """Send a message that gets no reply."""
+        self.exchange.push(msg, report, None)
+
+    def _rejoin(self, lost: LinkLost) -> None:
+        """Join again, as a new incarnation that starts from the server's model."""
+        count, self.unanswered = len(self.report.losses) + (self.unanswered or 0), None
+        try:
+            cost = f" (this worker loses {count} step{'s' * (count > 1)})" if count else ""
+            self._prepare_rejoin(lost, f"reconnecting{cost}")
+        except LinkLost:
+            self.exchange.leave(False, Progress())
+            raise
+        self.exchange.hold(None if isinstance(lost, UpdateRefused) else self.held())
+        terms = self.exchange.join()
+        if terms.is_clocked != self.is_clocked:
+            self.exchange.leave(False, Progress())
+            raise ValueError(
+                f"the host now runs {terms.method.name}, and not {self.method.name}: start this worker again"
+            )
+        self._begin_incarnation(terms)

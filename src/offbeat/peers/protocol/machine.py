@@ -1,0 +1,719 @@
+"""One incarnation of a peer, as a machine: it runs the method's loop and talks to the coordinator and other peers.
+
+Events go in, and effects come out. The generator `PeerMachine._run` does the peer's own work, in order: each ``yield``
+waits for an event. `PeerMachine._on_event` handles frames of other processes at once, whatever `_run` waits for.
+
+States:
+
+    ENTERING    waits for the coordinator's answer to `Enter`: the first round in which it takes part
+    STARTING    waits for its first state
+    COMPUTING   waits for the gradient at `request.x`; after a `Begin` it visits another peer meanwhile
+    EXCHANGING  waits for the coordinator or other peers
+    LEAVING     waits for answers to its frames; then hands over its state, or waits until all loops have ended
+    GONE        has left cleanly, or has ended for the reason in `end_reason`
+"""
+
+import math
+import weakref
+from collections.abc import Callable
+from enum import Enum
+from typing import Any, cast
+
+import msgspec
+from torch import Tensor
+
+from ...core.founding import Named, common_part, founded, named
+from ...core.loops import Ask, Begin, EndRound, Gradient, Inbox, Loop, Node, Recv, Reduce, Request, Send, StepFits, loop
+from ...core.method import Message, Method
+from ...core.periodic import PeriodicMethod, is_timed
+from ...core.rounds import StepTimes
+from ...core.tree import finite, leaves
+from ...kernels.vector import Vector
+from ...runtime.protocol.accounts.minibatches import Lease
+from ...runtime.protocol.accounts.requests import Handback, HostRequest, LeaseRequest, Response
+from ...runtime.protocol.accounts.shared_rates import SharedRates
+from ...runtime.protocol.wire import frames as f
+from ...runtime.protocol.wire.common_state import OPTIMIZER, Common, payload_size
+from ...runtime.protocol.wire.events import (
+    Close,
+    Closed,
+    DeadlinePassed,
+    Effect,
+    Event,
+    GroupSummed,
+    Link,
+    Log,
+    Opened,
+    PartReceived,
+    Received,
+    Steps,
+    Store,
+    Transmit,
+)
+from ...runtime.protocol.wire.form import Form
+from ...runtime.worker.lockstep import Lockstep
+from ...tensors.parcel import Payload
+from .delivery import Delivery, Identity
+from .mailbox import Forms, Mailbox
+from .reduce import IncarnationLost, Reducer
+
+MAX_OPERATIONS = 10_000
+"""The most operations in one `Progress` frame. A peer that is visited while it computes may have more to report."""
+
+
+class PeerDiverged(Exception):
+    """This peer has values that are not finite. It leaves without sending them."""
+
+
+class LeftOut(Exception):
+    """This peer was late for a round by the clock, and the others have continued without it."""
+
+
+class Exit(Enum):
+    """Why a peer leaves."""
+
+    DONE = "its loop has ended"
+    HANDS_OVER = "another peer takes its state"
+
+
+class PeerState(Enum):
+    """What a peer is doing. The module's docstring describes each state."""
+
+    ENTERING = "asks to take part"
+    STARTING = "waits for a state to begin with"
+    COMPUTING = "computes"
+    EXCHANGING = "exchanges"
+    LEAVING = "leaves"
+    GONE = "is gone"
+
+
+class PeerMachine:
+    """One incarnation of a peer. ``link`` is its connection to the coordinator, which has sent ``welcome``.
+
+    ``method`` is the run's method with this worker's own optimizer. ``x0`` [d] is the model that it has joined with.
+
+    If the worker has several ranks, each rank has a machine. ``cut`` then returns this rank's part of a message that
+    all ranks have, and this rank's part of an average waits in `average_part` until `continue_with_average` is called.
+    Likewise an answer that depends on a clock waits in `proposal` until `decide` is called.
+    """
+
+    def __init__(
+        self,
+        link: Link,
+        welcome: f.Welcome,
+        method: Method,
+        x0: Tensor,
+        now: float,
+        cut: Callable[[Message], Message] | None = None,
+        lockstep: Lockstep | None = None,
+    ) -> None:
+        self.worker, self.incarnation, self.method, self.cut = welcome.worker, welcome.incarnation, method, cut
+        self.device = None if isinstance(x0, Vector) else x0.device  # of the state; None: it is in blocks
+        self.lockstep = lockstep if method.has_one_model else None
+        self.forms = Forms.of(method, x0, self.lockstep)
+        self._effects: list[Effect] = []
+        emit = self._effects.append
+        self.delivery = Delivery(self.worker, self.incarnation, emit, welcome.timeout)
+        self.reducer = Reducer(self.delivery, self.device, self._send_report)
+        self.mailbox = Mailbox(
+            welcome, method, self.forms, self.device, self.delivery, self.reducer, emit, self._log_operation
+        )
+        self.has_rounds = self.mailbox.has_rounds
+        self.link, self.welcome, self.now = link, welcome, now
+        self.model_form = Form.of(x0)
+        self._own_model: Tensor | None = x0  # has the blocks that the coordinator leaves out of the first model
+        self._common: tuple[Named, int] = {}, 0  # of a `CommonState`, until the coordinator's model follows
+        self.own_incarnation = 0  # `CommonState.own`
+        self.keeps_state = False  # `Leaving.keeps_state`
+        self.state = PeerState.ENTERING
+        self.end_reason, self.diverged = "", ""  # why it has ended early; which of its values are not finite
+        self.failure: BaseException | None = None  # raised by the method
+        self.node: Node  # these three exist once it has its first state
+        self.loop: Loop
+        self.request: Gradient | Begin
+        self.report = f.Progress()
+        self.operations: list[list[Any]] = []  # for the next report
+        self.members: tuple[int, ...] = ()  # the workers that take part in the current span
+        self.average_part: Message | None = None  # this rank's part of an average, until the whole is known
+        self._joined_average: Message | None = None  # the whole average, once the driver has joined the parts
+        self.proposal: tuple[Any] | None = None  # this rank's answer to a request, until the first rank's is known
+        self._decision: tuple[Any] | None = None  # that of the first rank
+        self._step_times = StepTimes()  # this and the next three serve rounds by the clock
+        self._step_began = self._round_began = now  # when the present gradient was requested, and `BeginRound` sent
+        self._round_seconds: float | None = None  # `Proceed.seconds`
+        self._round_over: f.RoundOver | None = None
+        self._known_finite: Callable[[], Tensor | None] = lambda: None  # the last gradient, as long as it exists
+        self.lease_request = LeaseRequest()  # for the next `BeginRound`
+        self.new_leases: list[Lease] = []  # minibatches that have arrived and that the driver has not taken yet
+        self.shared_rates: SharedRates | None = None  # those of the last `Proceed`
+        self.answer: Response | None = None  # to the last `ask`
+        self.next_begin = 0  # the first round that needs another `BeginRound`
+        self.newcomers: list[tuple[int, int]] = []  # peers that wait for a first state: worker and incarnation
+        self.first_round: int | None = None  # the first round in which it takes part
+        self.begin_round_count = 0  # `BeginRound` frames so far, including one that is due
+        self.nonfinite_leases: list[Lease] = []  # the minibatches behind values that are not finite
+        self._last_report = now  # when the coordinator was last sent a report
+        self._begin_due = self._proceed_awaited = False  # whether a `BeginRound` is to be sent, or is not answered yet
+        self._proceed: f.Proceed | None = None  # that answer, until the span begins
+        self._next_report: tuple[f.Progress, LeaseRequest] | None = None  # see `set_report`
+        self._gradient: Tensor | None = None
+        self._exit: Exit | None = None  # None: it stays
+        self.may_leave = False  # whether the coordinator knows that its loop has ended, and all others have, too
+        self._last_received, self._next_heartbeat = now, now + welcome.beat
+        self._steps = self._run()
+
+    # what the driver calls; each returns effects
+
+    def enter(self, round: int, now: float) -> list[Effect]:
+        """Ask the coordinator to take part from ``round`` on. `first_round` is the answer."""
+        return self._perform(now, lambda: self._send_report(f.Enter(round)))
+
+    def step(self, g: Tensor, now: float) -> list[Effect]:
+        """Continue with the finite gradient ``g`` [d] at `request.x`. The next is due when `state` is COMPUTING."""
+
+        def act() -> None:
+            self._gradient, self.state = g, PeerState.EXCHANGING
+            self.request = spent(self.request)
+
+        return self._perform(now, act)
+
+    def send_requested_model(self, now: float) -> list[Effect]:
+        """Send the model now if the last `Proceed` has requested it. Otherwise that is done in the next `step`."""
+        return self._perform(now, self._send_requested_model)
+
+    def ask(self, request: HostRequest[Any], now: float) -> list[Effect]:
+        """Send the coordinator a request, whose `answer` follows."""
+        self.answer = None
+        return self._perform(now, lambda: self._send_report(f.AskHost.of(request)))
+
+    def continue_with_average(self, message: Message, now: float) -> list[Effect]:
+        """Continue with the average ``message``, which is joined from the `average_part` of each rank."""
+        self._joined_average = message
+        return self._perform(now)
+
+    def decide(self, proposal: tuple[Any], now: float) -> list[Effect]:
+        """Continue with the `proposal` of the worker's first rank."""
+        self._decision = proposal
+        return self._perform(now)
+
+    def leave(self, done: bool, now: float) -> list[Effect]:
+        """Begin to leave cleanly. `state` is GONE when that is complete.
+
+        ``done``: its loop has ended. It then answers other peers until all loops have ended.
+        """
+
+        def act() -> None:
+            self._exit = Exit.DONE if done else Exit.HANDS_OVER
+            self.state, self.mailbox.closing = PeerState.LEAVING, True
+
+        return self._perform(now, act)
+
+    def diverge(self, reason: str, now: float) -> list[Effect]:
+        """Leave without handing anything over, because values are not finite. ``reason`` names them."""
+
+        def act() -> None:
+            raise PeerDiverged(reason)
+
+        return self._perform(now, act)
+
+    def end(self, reason: str) -> list[Effect]:
+        """End at once, and close all connections without a `Leaving` frame."""
+        if self.state != PeerState.GONE:
+            self._end(reason)
+        effects, self._effects[:] = self._effects[:], []
+        return effects
+
+    def set_report(self, report: f.Progress, request: LeaseRequest) -> None:
+        """Set what to report of the next gradient, and which minibatches to request after it."""
+        self._next_report = report, request
+
+    def _add_report(self) -> None:
+        """Add what `set_report` has set to the next report.
+
+        `_begin_span` does this only when the gradient's round has begun, because the coordinator refuses gradients of
+        later rounds. A round begins when other peers have taken the messages of the previous one. The gradient may be
+        ready before that.
+        """
+        if self._next_report is None:
+            return
+        (report, request), self._next_report = self._next_report, None
+        report.sent, self.delivery.sent = [self.delivery.sent], 0
+        self.report.extend(report)
+        returned = [*self.lease_request.handback.returned, *request.handback.returned]
+        self.lease_request = request.carrying(Handback(returned))
+
+    def replace_request(self, request: Gradient | Begin) -> None:
+        """Replace the request for the next gradient, after the script has set the model."""
+        self.request = request
+        self._log_operation("moved")
+
+    @property
+    def may_proceed(self) -> bool:
+        """Whether no `BeginRound` is due or unanswered. Only then may `ask` be called."""
+        return not (self._begin_due or self._proceed_awaited)
+
+    @property
+    def deadline(self) -> float:
+        """When `handle` is to be called with `DeadlinePassed`, if no other event arrives first."""
+        if self.state == PeerState.GONE:
+            return math.inf
+        return min(self._next_heartbeat, self.delivery.deadline, self._last_received + self.welcome.timeout)
+
+    # events
+
+    def handle(self, event: Event, now: float) -> list[Effect]:
+        """Handle an event. Returns the effects, to be carried out in this order."""
+        return self._perform(now, lambda: self._on_event(event))
+
+    def _perform(self, now: float, act: Callable[[], None] = lambda: None) -> list[Effect]:
+        """Call ``act``, and continue as far as possible. Returns the effects. An error ends this incarnation."""
+        self.now = self.delivery.now = now
+        if self.state != PeerState.GONE:
+            try:
+                act()
+                self._advance()
+            except IncarnationLost as lost:
+                self._end(str(lost))
+            except PeerDiverged as diverged:
+                self.diverged = str(diverged)
+                self._add_report()
+                self.nonfinite_leases = self.report.used + self.report.failed
+                self._transmit(f.Progress(failed=self.nonfinite_leases))
+                self._transmit(f.Leaving(False, self.diverged, self.node.gradient))
+                self._end(self.diverged)
+            except Exception as error:  # raised by the method: a new incarnation would not cure it
+                error.add_note(f"raised in worker {self.worker}, which cannot continue")
+                self.failure = error
+                self._end(f"worker {self.worker} has failed ({error!r})")
+        effects = self._effects[:]
+        self._effects.clear()
+        return effects
+
+    def _advance(self) -> None:
+        """Send what is due by now, and continue `_run` as far as possible."""
+        if self.now >= self._next_heartbeat:
+            self._next_heartbeat = self.now + self.welcome.beat
+            self._transmit(f.Heartbeat(self.state == PeerState.COMPUTING))
+        overdue = bool(self.report.losses) and self.now - self._last_report > 1.0  # in the middle of a long span
+        if self.state == PeerState.COMPUTING and (overdue or len(self.operations) > MAX_OPERATIONS):
+            self._send_report()
+        self.delivery.redial(self.now)
+        if next(self._steps, self) is self:  # `_run` has returned
+            self.state = PeerState.GONE
+            self._close_all()
+        if self._begin_due and not (self.has_rounds and self.delivery.pending_count):
+            self._begin_due, self._proceed_awaited, self._round_began = False, True, self.now
+            request, self.lease_request = self.lease_request, LeaseRequest()
+            self._send_report(f.BeginRound(self.node.step, request))
+
+    def _end(self, reason: str) -> None:
+        self.end_reason, self.state = reason, PeerState.GONE
+        self._close_all()
+
+    def _close_all(self) -> None:
+        self.delivery.close()
+        self._effects.append(Close(self.link))
+
+    # the peer's own work
+
+    def _run(self) -> Steps[None]:
+        """Take part until the peer leaves. Each ``yield`` waits for an event."""
+        while True:
+            try:
+                return (yield from self._take_part())
+            except LeftOut:
+                self._enter_again()
+
+    def _enter_again(self) -> None:
+        """After a missed round, become a newcomer. The incarnation continues, and keeps its minibatches."""
+        node = self.node
+        self._effects.append(
+            Log(
+                f"worker {self.worker} was late for round {node.step}, and is left out of it: its steps of that round "
+                "are dropped, and it continues from the others' result; if this recurs, give the method a longer grace"
+            )
+        )
+        node.state = self.method.init(self.method.params(node.state))  # frees the slow state for the one that comes
+        self.state, self.next_begin = PeerState.ENTERING, 0
+        self.first_round = self.mailbox.first_state = self.mailbox.donor = None
+        self.reducer.forget()
+        self._send_report(f.Enter(0))
+
+    def _take_part(self) -> Steps[None]:
+        """Take part from the first round on, until the peer leaves. Raises `LeftOut`."""
+        while self.first_round is None:
+            yield
+        self.state = PeerState.STARTING
+        while self.mailbox.first_state is None:
+            yield
+        self.request = yield from self._run_to_gradient(self._start_loop())
+        while True:
+            if self.node.step >= self.next_begin:
+                self._begin_due, self.begin_round_count = True, self.begin_round_count + 1
+            self.state, self._step_began = PeerState.COMPUTING, self.now
+            if isinstance(self.request, Begin):
+                yield from self._overlap()
+            yield from self._await_driver()
+            if self._exit is not None:
+                yield from self._leave(self._exit is Exit.DONE)
+                return
+            yield from self._begin_span()
+            self._log_operation("step", self.node.gradient)
+            self.request = yield from self._run_to_gradient(self._pass_gradient())
+
+    def _start_loop(self) -> Request:
+        """Start the method's loop at the first state. Returns its first request."""
+        assert self.mailbox.first_state is not None
+        (state, step), self._own_model = self.mailbox.first_state, None
+        gradient = self.node.gradient if self.mailbox.has_begun else self.welcome.step
+        self.node = Node(self.worker, self.method, state, step, step, self.welcome.seed, self._view)
+        self.node.surplus = gradient - step if is_timed(self.method) else 0
+        self.mailbox.begin(self.node)
+        self.loop = loop(self.method, self.node)
+        request = next(self.loop)
+        self.mailbox.retry_early()
+        return request
+
+    def _pass_gradient(self) -> Request:
+        """Give the loop its gradient. Returns its next request."""
+        g, self._gradient = self._gradient, None
+        assert g is not None
+        self._known_finite = weakref.ref(g)
+        return self.loop.send(g)
+
+    def _await_driver(self) -> Steps[None]:
+        """Wait for `step` or `leave`."""
+        while self._gradient is None and self._exit is None:
+            yield
+
+    def _overlap(self) -> Steps[None]:
+        """Answer the requests between a `Begin` and its `Gradient`, while the driver computes that gradient."""
+        if self.node.step == self.node.first_round:  # the script may still load its initial weights
+            yield from self._await_driver()
+        self.mailbox.is_about_to_pull = not self.forms.message.bytes
+        yield from self._begin_span()
+        if self._exit is None:
+            self._log_operation("went")
+            yield from self._run_to_gradient(self.loop.send(None))
+            if self.forms.answer.is_large and self._gradient is None:  # the state takes the memory of the answer
+                self._effects.append(Store(self.node.state))
+        self.mailbox.answer_visits()
+
+    def _begin_span(self) -> Steps[None]:
+        """Wait for a `Proceed` that is due, and send newcomers their first state."""
+        while not self.may_proceed:
+            yield
+        self._send_requested_model()
+        if self._proceed is not None:
+            proceed, self._proceed = self._proceed, None
+            self.next_begin, self._round_seconds = proceed.end, proceed.seconds
+            if self.has_rounds:
+                self._set_members(tuple(proceed.members))
+            self.newcomers += proceed.newcomers
+        newcomers, self.newcomers = self.newcomers, []
+        for worker, incarnation in newcomers if self._round_over is None else ():  # else they have another donor
+            self.mailbox.send_first_state(worker, incarnation, self.lockstep)
+        self._add_report()
+
+    def _leave(self, done: bool) -> Steps[None]:
+        """Leave cleanly. ``done``: see `leave`."""
+        self.state = PeerState.LEAVING
+        yield from self._begin_span()
+        # one that is done stays, and can send others the average
+        if not done and self.request.free and not self._is_left_out:
+            self.reducer.confirm_last()
+        while self.delivery.pending_count and not self._is_left_out:
+            yield
+        self.reducer.groups = {}
+        if not done:
+            has_handed_over = yield from self.mailbox.hand_over()
+            self.keeps_state = self.has_rounds and self.request.free and not has_handed_over
+        self._send_model(self._is_first_member)  # it declines all that would change its state
+        if done:
+            self._log_operation("done")
+            self._send_report(f.Leaving(True))
+            while not self.may_leave:
+                yield
+        self._send_report(f.Leaving(done, keeps_state=self.keeps_state))
+
+    @property
+    def _is_left_out(self) -> bool:
+        """Whether the peer has missed its round. The others then do not list it, and answer none of its frames."""
+        return self._round_over is not None and not self._round_over.members
+
+    # requests of the loop
+
+    def _run_to_gradient(self, request: Request) -> Steps[Gradient | Begin]:
+        """Answer ``request`` and the following ones. Returns the first that is a `Gradient` or a `Begin`."""
+        while not isinstance(request, Gradient | Begin):
+            request = self.loop.send((yield from self._answer_request(request)))
+        return request
+
+    def _answer_request(self, request: Request) -> Steps[Any]:
+        """Carry out a request of the method's loop. Returns the answer."""
+        match request:
+            case Send(to, msg, round):
+                self._check_finite(msg, f"its message to worker {to}")
+                return self.mailbox.send(to, msg, round)
+            case Ask(to, msg):
+                self._check_finite(msg, f"its message to worker {to}")
+                return (yield from self.mailbox.visit(to, msg))
+            case Recv(sources, round):
+                return (yield from self.mailbox.receive(sources, round))
+            case Inbox():
+                return self.mailbox.take_all()
+            case Reduce(msg, members, round):
+                if self.lockstep is None:
+                    return (yield from self._average(msg, members, round))
+                mean, settings = yield from self._average((msg, self.lockstep.settings(leaves(msg)[0])), members, round)
+                self.lockstep.agree(settings)
+                return mean
+            case StepFits():
+                self._step_times.add(self.now - self._step_began)
+                rest = self._round_began + (self._round_seconds or 0.0) - self.now
+                return (yield from self._agreed(self._round_over is None and self._step_times.fits(rest)))
+            case EndRound():
+                return (yield from self._end_round())
+        raise TypeError(f"{request!r} cannot be answered")
+
+    def _average(self, msg: Message, members: tuple[int, ...], round: int | None) -> Steps[Message]:
+        """Returns the mean of ``msg`` over the ``members``."""
+        part = msg if self.cut is None else self.cut(msg)
+        self._check_finite(part, "its contribution to an average")
+        mean = yield from self.reducer.mean(part, members, round or 0)
+        self._log_operation("averaged", mean.group, mean.workers)
+        if self.cut is None:
+            return mean.message
+        self.average_part = mean.message
+        while self._joined_average is None:
+            yield
+        whole, self._joined_average, self.average_part = self._joined_average, None, None
+        return whole
+
+    def _agreed[T](self, answer: T) -> Steps[T]:
+        """Returns the ``answer`` of the worker's first rank."""
+        if self.cut is None:
+            return answer
+        self.proposal = (answer,)
+        while self._decision is None:
+            yield
+        (answer,), self._decision, self.proposal = self._decision, None, None
+        return answer
+
+    def _end_round(self) -> Steps[tuple[int, ...]]:
+        """Wait for the end of a round by the clock, and return the members that were in time. Raises `LeftOut`."""
+        round, usual = self.node.step, self._step_times.usual
+        if has_clock := self._round_seconds is not None:  # else the coordinator of the first rank has it
+            self._send_report(f.StepsEnded(round, usual))
+            while self._round_over is None:
+                yield
+        over, self._round_over = self._round_over, None
+        members = yield from self._agreed(() if over is None else tuple(over.members))
+        if not has_clock:
+            self._send_report(f.StepsEnded(round, usual, missed=not members))
+        if not members:
+            raise LeftOut
+        self._log_operation("ended", list(members))
+        return members
+
+    def _check_finite(self, msg: Message, name: str) -> None:
+        if not finite([t for t in leaves(msg) if t is not self._known_finite()]):
+            raise PeerDiverged(f"{name} is not finite")
+
+    def _view(self, step: int) -> tuple[int, ...]:
+        """The members that take part in round ``step`` of the current span."""
+        if not self.has_rounds:
+            self._set_members(tuple(sorted({*self.delivery.participants, self.worker})))
+        return self.members
+
+    def _set_members(self, members: tuple[int, ...]) -> None:
+        if members != self.members:
+            self.members = members
+            self._log_operation("view", -1, list(members))
+
+    # events and frames
+
+    def _on_event(self, event: Event) -> None:
+        match event:
+            case Opened(link, key):
+                self.delivery.on_opened(link, cast(Identity | None, key))
+            case DeadlinePassed() if self.now >= self._last_received + self.welcome.timeout:
+                # frames that arrived during a pause of this process are handled before this event
+                raise IncarnationLost(f"the coordinator was silent for {self.now - self._last_received:.0f} s")
+            case GroupSummed():
+                self.reducer.summed = event
+            case PartReceived(link):
+                if link is self.link:
+                    self._last_received = self.now
+            case Closed(link, reason, key, error):
+                if link is self.link:
+                    raise IncarnationLost(reason)
+                if error is not None:
+                    self._effects.append(Log(f"refused: {reason}"))
+                identity = self.delivery.on_closed(link, cast(Identity | None, key))
+                self.mailbox.early = [received for received in self.mailbox.early if received.link is not link]
+                if identity is not None:
+                    self.reducer.dissolve(identity[0])
+                    if self.forms.average and not self.mailbox.closing and self.delivery.status(identity[0]) == "in":
+                        self.delivery.send_unnumbered(identity[0], f.PartsLost())
+            case Received(link, frame, payload):
+                if link is self.link:
+                    self._last_received = self.now
+                    self._on_coordinator_frame(frame, payload)
+                elif isinstance(frame, f.Refused):
+                    self._effects.append(
+                        Log(f"{getattr(link, 'name', 'a peer')} has closed the connection: {frame.reason[:1000]}")
+                    )
+                elif isinstance(frame, f.PeerHello | f.PeerWelcome):
+                    self.delivery.on_greeting(link, frame)
+                elif self.delivery.identities.get(link) is not None:
+                    try:
+                        self.mailbox.on_frame(event)
+                    except f.Corrupt as corrupt:  # only this connection ends, and the sender may dial again
+                        self._effects += [
+                            Log(f"refused: {corrupt}"),
+                            Transmit(link, f.Refused(str(corrupt), "lost")),
+                            Close(link),
+                        ]
+                        self._on_event(Closed(link, str(corrupt)))
+
+    def admit(self, link: Link, frame: f.Frame, length: int) -> None:
+        """Raise `Corrupt` unless ``frame`` may arrive on this connection, with a payload of ``length`` bytes."""
+        if link is self.link:
+            allowed = isinstance(frame, FROM_COORDINATOR)
+            due = self.model_form.bytes if isinstance(frame, f.Model) else 0
+            if isinstance(frame, f.CommonState):
+                due = payload_size(frame, self.model_form.bytes)
+        elif isinstance(frame, f.Refused):
+            allowed, due = True, 0
+        elif isinstance(frame, f.PeerHello | f.PeerWelcome):
+            allowed, due = self.delivery.identities.get(link, self) is None, 0
+        else:
+            allowed = self.delivery.identities.get(link) is not None
+            due = self.mailbox.payload_size(frame, length)
+        if not allowed or length != due:
+            name = getattr(link, "name", "a peer")
+            raise f.Corrupt(
+                f"{name} sends {type(frame).__name__} with {length:,} bytes: "
+                f"this frame is not accepted here, or only with {due:,} bytes"
+            )
+
+    def _on_coordinator_frame(self, frame: f.Frame, payload: Payload) -> None:
+        match frame:
+            case f.Entered(round):
+                self.first_round = round
+            case f.PeerList(peers):
+                self.reducer.info = next((info for info in peers if info.worker == self.worker), None)
+                for pending in self.delivery.update(peers):
+                    self.mailbox.take_back(pending)
+                self._check_donor()
+                self.mailbox.retry_early()
+            case f.Donor(worker, incarnation):
+                self.mailbox.donor, self.mailbox.donor_lost = (worker, incarnation), False
+                self._check_donor()
+                self.mailbox.retry_early()
+            case f.CommonState() | f.Model() if self.mailbox.first_state is None:
+                try:
+                    if isinstance(frame, f.CommonState):
+                        self._common = Common.unpack(frame, payload, self.device).tensors, frame.own
+                    else:
+                        self._found(self.model_form.unpack(payload, self.device, self._own_model), frame.step)
+                except f.Corrupt as corrupt:
+                    raise IncarnationLost(f"the coordinator has sent {corrupt}") from None
+            case f.Newcomers(newcomers):
+                self.newcomers += newcomers
+            case f.Proceed(members=members):
+                if self.has_rounds and self.worker not in members:
+                    raise IncarnationLost("the coordinator's list of members does not include this worker")
+                self._proceed_awaited, self._proceed = False, frame
+                self.new_leases += frame.leases.leases
+                self.shared_rates = frame.leases.bulletin.shared_rates
+            case f.HostAnswer(answer):
+                self.answer = answer
+            case f.Group():
+                self.reducer.coordinator_answer = frame
+            case f.RoundOver(members):
+                self._round_over = frame
+                if not members:
+                    self._log_operation("left out")
+            case f.GroupLeft(worker, round, index, members):
+                self.reducer.dissolve(worker, tuple(members))
+                if self.reducer.last is not None and self.reducer.last.turn >= (round, index):
+                    self._transmit(f.Averaged(round, index))
+            case f.MayLeave():
+                self.may_leave = True
+            case f.Refused(reason, code):
+                what = "has closed the connection" if code == "lost" else "refused the last message"
+                raise IncarnationLost(f"the coordinator {what}: {reason}")
+
+    def _found(self, x: Tensor, step: int) -> None:
+        """Take the first state from the coordinator's model ``x`` [d], and from what has come before it."""
+        (common, self.own_incarnation), self._common = self._common, ({}, 0)
+        self.mailbox.first_state = founded(self.method, x, common), step
+        self.mailbox.optimizer_state = common.get(OPTIMIZER)
+        self._log_operation("begin", step, *(["common"] if common else []))
+
+    def _check_donor(self) -> None:
+        """Report a donor that has left before its state arrived."""
+        if self.mailbox.first_state is None and self.mailbox.donor is not None:
+            remote = self.delivery.find(self.mailbox.donor)
+            if remote is None or remote.info.status != "in":
+                donor, self.mailbox.donor, self.mailbox.donor_lost = self.mailbox.donor, None, True
+                self._send_report(f.DonorLost(*donor))
+
+    # to the coordinator
+
+    def _send_requested_model(self) -> None:
+        if self._proceed is not None and self._proceed.send_model:
+            self._proceed = msgspec.structs.replace(self._proceed, send_model=False)
+            is_only_one = isinstance(self.method, PeriodicMethod) and self.method.averages_all
+            self._send_model(is_only_one or self._is_first_member)
+
+    @property
+    def _is_first_member(self) -> bool:
+        """If all peers send their models, only this one adds what they have in common."""
+        return all(self.worker <= other for other in (self.members if self.has_rounds else self.delivery.participants))
+
+    def _send_model(self, with_common: bool) -> None:
+        if with_common:
+            places = named(self.forms.state.like)  # a founder has no others
+            tensors = {name: t for name, t in common_part(self.method, self.node.state).items() if name in places}
+            if self.lockstep is not None and len(optimizer := self.lockstep.state()):
+                tensors[OPTIMIZER] = optimizer
+            self._transmit(*Common(self.node.step, tensors).pack())
+        x = self.method.params(self.node.state)
+        self._transmit(f.Model(self.node.step), self.model_form.pack(x))
+
+    def _send_report(self, frame: f.Frame | None = None) -> None:
+        """Send the coordinator what was done since the last report, and then ``frame``."""
+        self._last_report = self.now
+        while len(self.operations) > MAX_OPERATIONS:
+            self._transmit(f.Progress(operations=self.operations[:MAX_OPERATIONS]))
+            self.operations = self.operations[MAX_OPERATIONS:]
+        report, self.report = self.report, f.Progress()
+        report.operations, self.operations = self.operations, []
+        if isinstance(frame, f.Leaving) and self.delivery.sent:  # no gradient follows with which to report these bytes
+            report.sent, self.delivery.sent = [*report.sent, self.delivery.sent], 0
+        if report != f.Progress():
+            self._transmit(report)
+        if frame is not None:
+            self._transmit(frame)
+
+    def _log_operation(self, *operation: object) -> None:
+        """Record an operation for a replay: see `simulator.replay`."""
+        self.operations.append(list(operation))
+
+    def _transmit(self, frame: f.Frame, payload: Payload | None = None) -> None:
+        self._effects.append(Transmit(self.link, frame, payload))
+
+
+def spent(request: Gradient | Begin) -> Gradient | Begin:
+    """A request whose gradient is computed. It no longer refers to a point in blocks, whose memory may be needed."""
+    return request._replace(x=request.x[:0]) if isinstance(request.x, Vector) else request
+
+
+FROM_COORDINATOR = (
+    f.Heartbeat, f.Entered, f.PeerList, f.Donor, f.Model, f.Newcomers, f.Proceed, f.HostAnswer, f.Group, f.GroupLeft,
+    f.RoundOver, f.MayLeave, f.Refused, f.CommonState,
+)  # fmt: skip
+"""The frames that a peer accepts from its coordinator."""

@@ -1,0 +1,421 @@
+"""One peer of a run without a server. Each of its incarnations is a `PeerMachine` on a network."""
+
+from collections.abc import Callable
+from contextlib import AbstractContextManager
+from functools import partial
+from pathlib import Path
+from typing import SupportsFloat
+
+import torch
+from torch import Tensor
+
+from ..._base.token import require_secret
+from ...core.gossip import PairGossipMethod
+from ...core.method import Method, ServerMethod
+from ...core.periodic import PeriodicMethod
+from ...core.tree import finite
+from ...errors import Diverged, LinkLost
+from ...kernels.vector import Vector, sample
+from ...runtime.net.network import Listener
+from ...runtime.protocol.accounts.minibatches import remedy
+from ...runtime.protocol.accounts.requests import Bulletin, Grant, Handback, HostRequest, LeaseRequest, Response
+from ...runtime.protocol.wire import frames as f
+from ...runtime.protocol.wire.events import Effect
+from ...runtime.protocol.wire.form import Form
+from ...runtime.worker.driver import NO_REMARKS, PLAIN, Conduct, Driver, Farewell, Remarks, Terms
+from ...runtime.worker.host_link import HostLink, checked_answer, exclusive
+from ...runtime.worker.joining import Applicant
+from ...runtime.worker.lease_book import Stage
+from ...runtime.worker.ranks import RankGroup
+from ...tensors.parcel import block_digests
+from ...trace import Trace
+from ..protocol.machine import PeerMachine, PeerState, spent
+from .own_state import OwnStateFile
+from .routes import Router
+
+MARK_EVERY, MARK_SIZE = 16, 64
+"""The rounds between two `Progress.marks`, and the parameters in one."""
+
+
+class Peer(Driver):
+    """Runs the loop of a method without a server."""
+
+    def __init__(
+        self,
+        applicant: Applicant,
+        adapt: Callable[[Method], Method] = lambda method: method,
+        ranks: RankGroup | None = None,
+        conduct: Conduct = PLAIN,
+    ) -> None:
+        """The other arguments are those of `entry.enter`."""
+        run, log = applicant.run, applicant.log
+        super().__init__(log, conduct)
+        self.applicant, self.run, self.model = applicant, run, applicant.model
+        self.adapt, self.ranks = adapt, ranks or RankGroup()
+        self.rounds_ahead = 1  # how far ahead several ranks ask to enter, because other peers continue meanwhile
+        self.span_minibatches = 0  # minibatches that were used in the current span of rounds
+        self.begin_round_count = 0  # `PeerMachine.begin_round_count` when that span began
+        self.network = run.system.network(run.token, run.timeout)
+        self.actor = Router(self.network, log, applicant.process)
+        self.network.owners.append(self.actor)
+        self.listener: Listener | None = None
+        has_folder = run.worker_folder and self.ranks.size == 1
+        self._own_state = OwnStateFile(Path(run.worker_folder), log) if has_folder else None
+        self._join()
+        self.network.background()
+
+    # joining
+
+    @property
+    def machine(self) -> PeerMachine:
+        """The machine of the current incarnation."""
+        assert self.actor.machine is not None
+        return self.actor.machine
+
+    def _join(self) -> None:
+        """Begin an incarnation. Its first state comes from the coordinator or from another peer."""
+        self.applicant.join_with_retries(self._enter, self._disconnect, self.network, self.ranks.any)
+
+    def _enter(self) -> None:
+        """Join with all ranks of this worker, which begin in the same round: the first that is open to all of them."""
+        for rank in range(self.ranks.size):  # in turn: the first rank's coordinator assigns the number
+            with self.ranks:
+                if rank == self.ranks.rank:
+                    welcome = self._agree_on_terms()
+            self.applicant.worker = self.ranks.broadcast(self.applicant.worker)
+        machine = self.machine
+        must_align = self.ranks.size > 1 and machine.has_rounds  # the ranks must begin in the same round
+        running = must_align and self.ranks.any(welcome.running)
+        first_round = self.ranks.maximum(welcome.round + (self.rounds_ahead if running else 0))
+        if running and isinstance(machine.method, PeriodicMethod):
+            first_round = machine.method.boundary(first_round)
+        with self.ranks:
+            self._perform(lambda now: machine.enter(first_round, now))
+            self._wait(lambda: machine.first_round is not None)
+        if must_align and self.ranks.any(machine.first_round != first_round):  # one rank has asked too late
+            self.rounds_ahead *= 2
+            raise LinkLost(f"round {first_round} is no longer open to all ranks of this worker")
+        with self.ranks:
+            self._wait(lambda: machine.state == PeerState.COMPUTING)
+        self._restore_own_state()
+        self._follow_node()
+        self._adopt_optimizer()
+        if isinstance(machine.method, PairGossipMethod):  # other peers visit this one, and wait for its answer
+            self.network.hurry()
+        self._begin_anew()
+        self.span_minibatches, self.begin_round_count = 0, machine.begin_round_count
+        step = self.ranks.broadcast(self.node.gradient) if must_align else self.node.gradient
+        self.terms = Terms(
+            machine.worker,
+            self.applicant.parse(welcome.method),  # as with a server: without this worker's optimizer
+            welcome.seed,
+            welcome.workers,
+            step,
+            None,
+            welcome.has_invitation,
+            is_exact=welcome.is_exact,
+            gain=welcome.gain,
+            adapts=welcome.adapts,
+        )
+        self.joins += 1
+        self._phase_start = self.now()
+
+    def _restore_own_state(self) -> None:
+        """Go on with what this worker has kept when the run was stopped, if the coordinator says that it fits."""
+        machine = self.machine
+        if machine.own_incarnation and self._own_state is not None:
+            method, node = machine.method, machine.node
+            state = self._own_state.restored(machine.own_incarnation, method, node.state, machine.device)
+            with self.exclusive():
+                node.state, machine.request = state, machine.request._replace(x=method.params(state))
+
+    def _keep_own_state(self, machine: PeerMachine, done: bool) -> None:
+        """After leaving, write what only this worker has of its state, or delete it if it is ``done``."""
+        if self._own_state is not None and machine.keeps_state:
+            self.sending = "its state to its disk"
+            self._own_state.write(machine.incarnation, machine.method, machine.node.state)
+            self.sending = ""
+        elif self._own_state is not None and done:
+            self._own_state.remove()
+
+    def _adopt_optimizer(self) -> None:
+        """Take the optimizer state that has come with the first state. If none has, no peer may keep one."""
+        mailbox, lockstep = self.machine.mailbox, self.machine.lockstep
+        if lockstep is not None and (mailbox.optimizer_state is not None or self.joins):
+            lockstep.adopt(mailbox.optimizer_state)
+        mailbox.optimizer_state = None
+
+    def _follow_node(self) -> None:
+        """Take over the node with which the machine has begun. Raises `LinkLost` unless all ranks are in one round."""
+        machine = self.machine
+        if machine.has_rounds and self.ranks.any(machine.node.step != self.ranks.broadcast(machine.node.step)):
+            raise LinkLost("the ranks of this worker were given different first rounds")
+        self.node, self.request = machine.node, machine.request
+
+    def _agree_on_terms(self) -> f.Welcome:
+        """Agree with the coordinator on the terms of the run, and make the machine of this incarnation."""
+        applicant, host = self.applicant, HostLink(self.network, self.run.servers[0], "the coordinator")
+        try:
+            x0 = self.model.read()
+            address = self.run.host or host.link.address  # at which other peers reach this one
+            own_address = address
+            if self.run.host:  # it may be a router's address, so this peer listens at all of its own
+                own_address = "::" if ":" in address else "0.0.0.0"
+                require_secret(own_address, self.run.token)
+            self.listener = self.network.listen(own_address, 0, self.actor, self.log.warning)
+            endpoint = None
+            if self.run.backend:
+                self.actor.collectives = self.network.collectives(
+                    self.run.backend, self.model.device, address, self.actor, self.run.is_rank
+                )
+                endpoint = self.actor.collectives.endpoint
+            bracketed = f"[{address}]" if ":" in address else address
+            shard, address = (self.ranks.rank, self.ranks.size), f"{bracketed}:{self.listener.port}"
+            with exclusive(self.network):
+                hello = applicant.hello(shard, address=address, endpoint=endpoint, blocks=block_digests(x0))
+            host.max_payload = x0.nbytes + 8
+            welcome = applicant.agree_on_terms(host, hello)
+            method = applicant.parse(welcome.method)
+            if not isinstance(method, Method) or isinstance(method, ServerMethod):
+                raise ValueError(f"{host.name} hosts {welcome.method[:100]}, which has no peers")
+            applicant.require_memory(method)
+            method = self.adapt(method)
+            if welcome.first:
+                host.send(f.Model(), Form.of(x0).pack(x0, welcome.blocks))
+            cut = self.ranks.cut if self.ranks.size > 1 else None
+            with self.network.locked():
+                if welcome.relay:
+                    self.listener.close()
+                self.actor.coordinator = host.address
+                self.actor.machine = PeerMachine(
+                    host.link, welcome, method, x0, self.network.now(), cut, self.conduct.lockstep
+                )
+                self.machine.reducer.backend_device = self.model.device
+                self.machine.reducer.narrow = str(torch.bfloat16) in hello.description.dtypes
+                host.hand_over(self.actor)
+        except BaseException:
+            host.close()
+            raise
+        self.applicant.worker = welcome.worker
+        return welcome
+
+    # the machine
+
+    def _perform(self, act: Callable[[float], list[Effect]]) -> None:
+        """Carry out the effects that ``act`` returns for the present time."""
+        with self.network.locked():
+            self.actor.act(act)
+
+    def _wait(self, condition: Callable[[], bool]) -> None:
+        """Wait until ``condition()`` is true, or this incarnation has ended cleanly.
+
+        Raises `LinkLost` if it has ended otherwise, `Diverged`, and any exception of the method.
+        """
+        machine = self.machine
+        self.network.wait(lambda: condition() or machine.state == PeerState.GONE, spin=True)
+        if machine.failure is not None:
+            raise machine.failure
+        if machine.diverged:
+            self._raise_diverged(machine.diverged)
+        if machine.end_reason:
+            raise LinkLost(machine.end_reason)
+
+    def _await_machine(self) -> None:
+        """Wait until the machine needs the next gradient, or something from the other ranks."""
+        machine = self.machine
+        self._wait(
+            lambda: (
+                machine.state == PeerState.COMPUTING or machine.average_part is not None or machine.proposal is not None
+            )
+        )
+
+    def _finish_exchange(self) -> None:
+        """After `_await_machine`, serve the machine with the help of the other ranks until it needs a gradient."""
+        machine = self.machine
+        while machine.proposal is not None or machine.average_part is not None:
+            if machine.proposal is not None:
+                act = partial(machine.decide, self.ranks.broadcast(machine.proposal))
+            else:
+                act = partial(machine.continue_with_average, self.ranks.join(machine.average_part, self.model.size))
+            with self.ranks:
+                self._perform(act)
+                del act
+                self._await_machine()
+        self.request = machine.request
+        if machine.node is not self.node:  # it was left out of a round
+            self._follow_node()
+
+    def _disconnect(self) -> None:
+        """End this incarnation."""
+        with self.network.locked():
+            if self.actor.machine is not None:
+                self.actor.perform(self.actor.machine.end("this incarnation is over"))
+            if self.listener is not None:
+                self.listener.close()
+                self.listener = None
+            collectives, self.actor.collectives = self.actor.collectives, None
+            if collectives is not None:
+                collectives.close()
+        self.actor.machine = None
+
+    # the methods of a driver
+
+    def step(self, g: Tensor, loss: SupportsFloat, remarks: Remarks = NO_REMARKS) -> None:
+        is_finite = finite(g)
+        self._end_gradient(loss, remarks)
+        if self.machine.method.has_one_model and not self.node.step % MARK_EVERY:
+            self.report.marks.append((self.node.step, sample(self.x, MARK_SIZE).tolist()))
+        self.book.step()
+        self.span_minibatches += len(self.book.stepped)
+        g = self._finite_or_zero(g, is_finite)
+        machine, self.request = self.machine, spent(self.request)
+        if machine.lockstep is not None:
+            machine.lockstep.begin_step()
+        try:
+            with self.ranks:
+                if isinstance(g, Vector) and isinstance(machine.method, PeriodicMethod):
+                    self._send_requested_model()
+                with self.network.locked():
+                    machine.mailbox.is_heir = not (machine.has_rounds and self.applicant.stopped())
+                    self._submit_report()
+                    self.actor.act(partial(machine.step, g))
+                self._await_machine()
+            self._finish_exchange()
+            self.failures = 0
+            self._share_leases()
+        except LinkLost as lost:
+            self._rejoin(lost)
+        finally:
+            if machine.lockstep is not None:
+                machine.lockstep.end_step()
+        self.begin_gradient()
+
+    def _send_requested_model(self) -> None:
+        """Send all of a requested model before a step changes the parameters, so that they need not be copied."""
+        machine = self.machine
+        self._wait(lambda: machine.may_proceed)
+        self._perform(machine.send_requested_model)
+        self._wait(lambda: not machine.link.pending)
+
+    def _submit_report(self, farewell: Farewell | None = None) -> None:
+        """Give the machine the next report, and a request for as many leases as this span of rounds has used."""
+        self.book.advance(Stage.SENT, Stage.COMMITTED)  # no reply says so
+        report = self.take_report() if farewell is None else self._add_rest(self.take_report(), farewell)
+        report.load = self.meter.read(self.node.gradient)
+        if self.ranks.rank:
+            report.used, report.failed = [], []  # the first rank reports the worker's minibatches
+        count = 0
+        if self.book.current_pass is not None and not self.ranks.rank:
+            count = max(0, self.span_minibatches - self.book.undrawn)
+        with self.network.lock:
+            request = LeaseRequest(
+                minibatches=count, this_pass_only=True, handback=Handback(self.book.take(Stage.VOID))
+            )
+            self.machine.set_report(report, request)
+
+    def _share_leases(self) -> None:
+        """Store the leases that the first rank has received, at all ranks."""
+        machine = self.machine
+        with self.network.lock:
+            bulletin = Bulletin(shared_rates=machine.shared_rates)
+            grant, machine.new_leases = Grant(machine.new_leases, bulletin=bulletin), []
+            if machine.begin_round_count != self.begin_round_count:
+                self.span_minibatches, self.begin_round_count = 0, machine.begin_round_count
+        self._add_grant(self.ranks.broadcast(grant))
+
+    def accept_edit(self, x: Tensor, before: Tensor | None) -> bool:
+        with self.exclusive():
+            accepted = super().accept_edit(x, before)
+            if accepted:
+                self.machine.replace_request(self.request)
+            return accepted
+
+    def exclusive(self) -> AbstractContextManager[None]:
+        return exclusive(self.network)
+
+    def replace_point(self, x: Tensor) -> bool:
+        replaced = super().replace_point(x)
+        if self.actor.machine is not None:
+            self.machine.request = self.request
+        return replaced
+
+    def _skip_gradient(self, problem: str, step: int) -> None:
+        if self.nonfinite >= self.conduct.max_nonfinite:
+            self.report.failed = self.book.take(Stage.FAILED)
+            self._submit_report()  # with the minibatches of this gradient
+            self._perform(lambda now: self.machine.diverge("its gradient is not finite", now))
+            self._raise_diverged("its gradient is not finite")
+        super()._skip_gradient(problem, step)
+
+    def _raise_diverged(self, reason: str) -> None:
+        """End this incarnation and raise `Diverged`, before numbers that are not finite reach another peer."""
+        machine, leases = self.machine, self.machine.nonfinite_leases
+        self._disconnect()
+        message = f"worker {machine.worker}, step {self.node.gradient}: {reason}; {remedy(leases)}"
+        raise Diverged(message, Trace(), machine.worker, self.node.gradient)
+
+    def ask[A: Response](self, request: HostRequest[A]) -> A:
+        return self._retry(lambda: self._ask(request))
+
+    def _ask[A: Response](self, request: HostRequest[A]) -> A:
+        machine, answer = self.machine, request.answer_kind()
+        with self.ranks:
+            self._wait(lambda: machine.may_proceed)
+        self._share_leases()
+        if isinstance(request, LeaseRequest) and self.book.undrawn:
+            return answer
+        with self.ranks:
+            if not self.ranks.rank:
+                self._perform(partial(machine.ask, request.carrying(self.book.take_handback())))
+                self._wait(lambda: machine.answer is not None)
+                answer = checked_answer(request, machine.answer or answer, "the coordinator")
+        return self.ranks.broadcast(answer)
+
+    @property
+    def may_pause(self) -> bool:
+        return not self.machine.has_rounds
+
+    def offer_initial(self, x: Tensor) -> bool:
+        # if the run has begun, this peer has received its model; otherwise each peer begins with weights of its own
+        return self.node.step > 0 or self.node.gradient > 0
+
+    def master(self) -> Tensor:
+        with self.network.lock:
+            x: Tensor = self.machine.method.params(self.node.state)
+            return x
+
+    def _leave(self, farewell: Farewell) -> None:
+        """Leave cleanly. If the connection is lost before the coordinator knows that this worker is done, join
+        again to report it."""
+        done = farewell.done
+        if not farewell.sends:
+            self._disconnect()
+        while (machine := self.actor.machine) is not None:  # None once it has left, or if it could not join again
+            try:
+                self._submit_last_report(farewell._replace(done=done))
+                self._perform(partial(machine.leave, done))
+                self._wait(lambda: False)
+                self._keep_own_state(machine, done)
+            except LinkLost as lost:
+                if done and not machine.may_leave and self._rejoin_to_leave(lost):
+                    # else the run has begun anew. Step 0 alone does not show that: it may be a slow donor's.
+                    done = self.ranks.any(self.machine.welcome.known) or self.node.step > 0
+                    continue
+                self.log.warning(f"{lost}, while this worker was leaving")
+            self._disconnect()
+        self.network.close()
+
+    def _submit_last_report(self, farewell: Farewell) -> None:
+        """Give the machine the last report, and send the tensors that the script has changed."""
+        done, self.report.is_stopped = farewell.done, self.applicant.stopped()
+        with self.network.locked():
+            for entry, data in self.applicant.changes(done):
+                self.machine.link.send(entry, data)
+            if done and (values := farewell.values) is not None:
+                self.machine.link.send(f.SetValues(values.is_load), Form.of(values.x).pack(values.x))
+        self._submit_report(farewell)
+
+    def _rejoin(self, lost: LinkLost) -> None:
+        self._disconnect()
+        self._prepare_rejoin(lost, "reconnecting to the run")
+        self._join()

@@ -1,0 +1,152 @@
+"""The trace and the snapshots of a run, as its host writes them. Failed writes are retried and do not stop training."""
+
+import logging
+import pickle
+import threading
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+import torch
+
+from ..runtime.protocol.hosting.admission import Parse
+from ..storage import snapshot
+from ..storage.container import Damaged
+from ..storage.migrations import unnumbered
+from ..storage.vault import FileVault
+from ..tensors.digests import digest
+from ..tensors.model_state import ModelState
+from .trace_writer import TraceWriter, WriteReporter, gradients_after, intact_length
+
+SNAPSHOTS = "snapshots"
+"""The folder of the snapshots, in that of the run."""
+STATE = "shared-state.pt"
+"""The file, in the folder of the snapshots, with the digests of the run's frozen parameters and buffers, and the small
+ones themselves."""
+FROZEN = "frozen"
+"""The folder, beside that of the snapshots, with the large ones that the host has."""
+
+
+class Archive:
+    """The files of one run in ``folder``."""
+
+    def __init__(self, folder: Path, log: logging.Logger) -> None:
+        folder.mkdir(parents=True, exist_ok=True)
+        self.folder, self.log = folder, log
+        self.snapshots = folder / SNAPSHOTS
+        self.number = 0  # of the last snapshot
+        self.trace: Any = None  # a `TraceWriter`, once the run has begun
+        self.writing = threading.RLock()
+        """Held while files are written. A disk may block, so the network's lock must not be held when it is taken."""
+        self.reporter = WriteReporter("a snapshot", folder, log)
+        self.vault = FileVault(folder / FROZEN)
+        self._state_written: tuple[list[int], list[int], list[int]] | None = None  # the `_summary` of that file
+
+    def open(self, size: int, header: dict[str, Any]) -> tuple[int, float]:
+        """Open the trace, and drop what follows its first ``size`` bytes. An empty trace gets the ``header``.
+
+        Returns how many gradients are dropped, and at which second of the run the last of them was recorded.
+        """
+        path = self.folder / "trace.jsonl"
+        lost = gradients_after(path, size) if size else (0, 0.0)
+        intact = intact_length(path, size)
+        if intact < size:
+            self.log.warning(
+                f"the last {size - intact:,} of {size:,} bytes of the trace are missing, as after a power cut: it "
+                "continues after its last whole line, and cannot be replayed"
+            )
+        self.trace = TraceWriter(path, intact, self.log)
+        if not intact:
+            self.trace.add(header)
+        return lost
+
+    def save(
+        self,
+        content: dict[str, Any],
+        model: Callable[[], dict[str, Any]],
+        state: ModelState,
+        released: Callable[[], None] = lambda: None,
+    ) -> bool:
+        """Write a snapshot of ``content`` and the entries of ``model()``, which belong to the present end of the trace
+        file. Returns whether it is written; logs errors. The caller holds `writing`. ``released`` is called as soon
+        as the memory of the model is no longer needed."""
+
+        def before_publishing() -> None:
+            released()
+            self._write_state(state)
+            self.trace.sync()  # otherwise a power cut could leave a trace that is too short for the snapshot
+
+        content |= model() | {"trace": self.trace.size}
+        spare = content["kept"]["best"], content["kept"]["candidate"] or 0
+        try:
+            snapshot.write(self.snapshots, self.number + 1, content, written=before_publishing, spare=spare)
+        except OSError as error:
+            self.reporter.failed(error)
+            return False
+        self.reporter.succeeded()
+        self.number += 1
+        return True
+
+    def newest(self, check: snapshot.Check, parse: Parse) -> tuple[Path, dict[str, Any]] | None:
+        """The path and the content of the newest intact snapshot, after its ``check``. None if there is none."""
+        found = snapshot.newest(self.snapshots, self.log, check, parse=parse)
+        if found is not None:
+            self.number = int(found[0].stem)
+        return found
+
+    def read(self, number: int, parse: Parse) -> dict[str, Any] | None:
+        """The content of the snapshot ``number``. None for 0, and if it cannot be read."""
+        try:
+            return snapshot.read(snapshot.path_of(self.snapshots, number), parse=parse) if number else None
+        except (OSError, Damaged) as error:
+            self.log.warning(f"snapshot {number} cannot be read ({error})")
+            return None
+
+    def _write_state(self, state: ModelState) -> None:
+        """Write the run's frozen parameters and buffers, unless the file has all that the host has."""
+        if not state.entries:
+            return
+        content, written = state.content(), self._state_written
+        if _summary(content) != written:
+            self.vault.sync(set(content["vault"]).difference(written[1] if written else ()))
+            self.snapshots.mkdir(parents=True, exist_ok=True)
+            snapshot.write_whole(self.snapshots / STATE, content)
+            self._state_written = _summary(content)
+
+    def read_state(self) -> ModelState:
+        """The state that `_write_state` has written. If there is none, an empty one, so that the next worker sends its
+        own."""
+        try:
+            content = unnumbered.model_state(torch.load(self.snapshots / STATE, weights_only=True), digest)
+            state = ModelState.restored(content)
+            self._map_vault(state, content["vault"])
+            self._state_written = _summary(state.content())
+            return state
+        except FileNotFoundError:
+            pass
+        except (OSError, RuntimeError, pickle.UnpicklingError) as error:
+            self.log.warning(
+                f"{self.snapshots / STATE} cannot be read ({str(error).splitlines()[0]}): the frozen "
+                "parameters of the next worker are used"
+            )
+        return ModelState()
+
+    def _map_vault(self, state: ModelState, numbers: list[int]) -> None:
+        """Give ``state`` the entries that the vault had when the state was written."""
+        errors = []
+        for k in numbers:
+            try:
+                state.data[k] = self.vault.mapped(k, state.entries[k].bytes)
+                state.in_vault.add(k)
+            except OSError as error:
+                errors.append(error)
+        if errors:
+            self.log.warning(
+                f"{len(errors)} of the files in {self.vault.folder} cannot be read ({errors[0]}): these frozen "
+                "parameters must come from a worker that has them"
+            )
+
+
+def _summary(content: dict[str, Any]) -> tuple[list[int], list[int], list[int]]:
+    """What can change in a `ModelState.content`: the entries with data, those in the vault, and those with sums."""
+    return list(content["data"]), content["vault"], list(content["sums"])

@@ -1,0 +1,119 @@
+"""`CheckpointStore`: the main worker's checkpoints, as its host goes back to them, and reads them for its guests."""
+
+import logging
+from collections.abc import Collection
+from contextlib import suppress
+from pathlib import Path
+from typing import Any, BinaryIO
+
+import torch
+from torch import Tensor
+
+from ..runtime.protocol.accounts.note_table import TABLE
+from ..runtime.protocol.accounts.notes import Lifetime
+from ..runtime.protocol.hosting.save_schedule import download_interval
+from ..storage.checkpoint import OF_RUN, Checkpoint, names_in, path_of
+from ..storage.container import Damaged
+from ..storage.lineage import CheckpointLine
+from ..storage.restore_point import Setback, saved_state, setback
+
+OF_HOST = "incarnation", "joins", "finished", "kept", "choices"
+"""The entries of a snapshot that are about processes, files and flags, and so do not go back."""
+
+
+class CheckpointStore:
+    """Reads the checkpoints in the ``folder`` of a run, or of a guest's copy, for the host.
+
+    Only one thread may use it. The main worker may add and delete files at any time: a file that is missing or damaged
+    is passed over, and one that `part` has begun to read stays readable until `close`.
+    """
+
+    def __init__(self, folder: Path, log: logging.Logger) -> None:
+        self.folder, self.log = folder / OF_RUN, log
+        self._open: dict[str, BinaryIO] = {}  # so that the main worker may delete one that is under way
+
+    def newest(self, line: int) -> Checkpoint | None:
+        """The newest intact one of a ``line``. Damaged ones are logged. Raises `OtherVersion` as `snapshot.newest`."""
+        for name in names_in(self.folder, line):
+            try:
+                checkpoint = Checkpoint(path_of(self.folder, name))
+                if line_of(checkpoint.outline).number != line:
+                    raise Damaged(f"{checkpoint.path} is of another run")
+                return checkpoint
+            except Damaged as damaged:
+                self.log.warning(f"{damaged}; trying the previous one")
+            except OSError as error:
+                self.log.warning(f"{path_of(self.folder, name)} cannot be read ({error}); trying the previous one")
+        return None
+
+    def for_run(self, present: dict[str, Any]) -> Checkpoint | None:
+        """The one from which a run continues whose snapshot has the ``present`` content; None if there is none."""
+        line = line_of(present).number
+        return self.newest(line) if line else None
+
+    def latest(self, line: int) -> tuple[str, int]:
+        """The name and the size of the newest one of a ``line``, which is not read; no name if there is none."""
+        with suppress(OSError):
+            for name in names_in(self.folder, line):
+                return name, path_of(self.folder, name).stat().st_size
+        return "", 0
+
+    def part(self, name: str, offset: int, size: int) -> Tensor:
+        """Some bytes of a checkpoint, ``uint8 Tensor[size]``. Raises ``OSError``."""
+        if name not in self._open:
+            self._open[name] = open(path_of(self.folder, name), "rb")  # noqa: SIM115
+        self._open[name].seek(offset)
+        data = self._open[name].read(size)
+        if len(data) != size:
+            raise OSError(f"{name} has changed")
+        return torch.frombuffer(bytearray(data), dtype=torch.uint8)
+
+    def close(self, kept: Collection[str] = ()) -> None:
+        """Close the files that `part` has opened, except those ``kept``."""
+        for name in self._open.keys() - kept:
+            self._open.pop(name).close()
+
+
+def is_copy(content: dict[str, Any]) -> bool:
+    """Whether a snapshot's ``content`` is that of a guest's copy."""
+    return content.get("trace") == 0
+
+
+def line_of(content: dict[str, Any]) -> CheckpointLine:
+    """That of a snapshot's ``content``."""
+    return CheckpointLine(*content["leases"]["line"])
+
+
+def gone_back(present: dict[str, Any], checkpoint: Checkpoint, x: Tensor) -> dict[str, Any]:
+    """The content of a snapshot for the run at a ``checkpoint`` with the weights ``x`` [d]. Its ``present`` one is of
+    the same line."""
+    content = checkpoint.outline | {name: present[name] for name in OF_HOST if name in present}
+    content |= {"x": x, "seconds": max(content["seconds"], present["seconds"])}
+    if present["inherited"] != content["inherited"]:  # this machine has taken the run over since
+        content |= {"inherited": dict(content["steps"]), "helped": {}}
+
+    staying = {note.key for note in TABLE if note.lifetime is not Lifetime.RUN}
+    notes = {key: text for key, text in content["leases"]["notes"].items() if key not in staying}
+    notes |= {key: text for key, text in present["leases"]["notes"].items() if key in staying}
+    content["leases"] = content["leases"] | {"notes": notes, "line": (line_of(present).number, checkpoint.name)}
+
+    earlier = (each for each in present["changed"] if each[0][0] in content["changed"])  # the outline has their names
+    later = checkpoint.state("changed") if checkpoint.has("changed") else ()
+    content["changed"] = list({each[0][0]: each for each in (*earlier, *later)}.values())
+    return content
+
+
+def setback_to(checkpoint: Checkpoint, present: dict[str, Any]) -> Setback:
+    """The `setback` of a run whose snapshot has the ``present`` content."""
+    interval = checkpoint.interval
+    if is_copy(present):
+        interval = max(interval, download_interval(checkpoint.path.stat().st_size))
+    return setback(saved_state(present), saved_state(checkpoint.outline), interval)
+
+
+def described(checkpoint: Checkpoint, repeated: int | None) -> str:
+    """The end of a sentence about a run that continues from a ``checkpoint``. The run has had ``repeated`` steps after it.
+    Pass None for a guest's copy, which cannot know how far the run has come."""
+    named = {None: "all later steps", 0: "no step", 1: "1 step"}
+    steps = named.get(repeated) or f"{repeated:,} steps"
+    return f"the checkpoint of step {checkpoint.position:,}, and repeats {steps}"

@@ -1,0 +1,669 @@
+"""Connections: sockets that carry frames. No call blocks: data that a socket does not take yet is queued until it is
+ready. Over a network, the socket becomes a `Stream` after the handshake."""
+
+import contextlib
+import errno
+import math
+import secrets
+import selectors
+import socket
+import time
+from collections import deque
+from collections.abc import Callable, Hashable
+from functools import partial
+from typing import Any
+
+from ..._base.encryption import offers_tls
+from ..._base.formats import Corrupt, OtherVersion
+from ...tensors.parcel import Parcel, Payload, max_whole
+from ...tensors.tensor_bytes import view
+from ..protocol.wire.events import Closed, Opened, PartReceived, Received
+from ..protocol.wire.frames import FirstState, Frame, Model, Refused
+from ..protocol.wire.framing import AT_ONCE, Data, Decoder, PayloadPlace, Sink, checksum, encode, encode_chunk
+from ..protocol.wire.handshake import ENCRYPTED, NONCE, STREAM_NAME, Handshake, Lane
+from ..protocol.wire.progress import TransferProgress
+from .dialler import Dialler, Redial, round_trip
+from .feed import ChunkFeed
+from .reactor import SIGN_INTERVAL, Owner, Reactor
+from .sockets import error_text, is_local, limit_silence, prepare, send_pieces
+from .stream import BULK, Stream
+from .tls import NoAgreement, TlsSocket
+
+READ, WRITE = selectors.EVENT_READ, selectors.EVENT_WRITE
+PROOF_TIMEOUT = 10.0
+"""Seconds within which a process that has dialled must prove that it knows the token."""
+CLOSE_TIMEOUT = 5.0
+"""Seconds for which a closing connection waits for a sign that the other end takes its last frames."""
+RESUME_TIMEOUT = 3.0
+"""Seconds for which the accepting end of a broken transfer waits for a new lane. Its process may have been killed."""
+BUDGET = 1 << 22
+"""Bytes that one connection reads or sends before the others are served."""
+MIN_CHARGE = 1 << 10
+"""Bytes that each read counts as at least."""
+RETRY_PAUSE = 0.01
+"""Seconds after which a connection that has to wait for memory asks again."""
+
+
+class Connection:
+    """One end of a connection between two processes that know ``token``. Its events go to ``owner``.
+
+    The owner gets `Opened` after the handshake, and `Closed` if the connection ends without a call of `close`. It gets
+    no event of an accepted connection that ends during the handshake. A connection that turns out to be a lane of
+    another one passes its socket on, also without an event.
+    """
+
+    def __init__(
+        self,
+        reactor: Reactor,
+        sock: Any,
+        name: str,
+        owner: Owner,
+        token: str,
+        timeout: float,
+        dials: bool,
+        key: Hashable = None,
+        decided: Callable[[Connection, Exception | None], None] = lambda link, mistake: None,
+        encrypted: bool = False,
+        lane: Lane | None = None,
+        redial: Redial | None = None,
+    ) -> None:
+        """``name`` names the other end in messages. After ``timeout`` seconds the handshake fails, and later the kernel
+        closes a connection to a machine that does not respond. ``key`` is passed on in `Opened` and `Closed`.
+        ``decided`` is called when the handshake is over, with the mistake of the other end if it has failed by one.
+        With ``encrypted`` the connection must use TLS, and an accepted one always may. The dialling end either makes a
+        ``lane`` of another connection, or makes its own further lanes by ``redial``."""
+        self.reactor, self.sock, self.name, self.owner, self.key = reactor, sock, name, owner, key
+        self._decided = decided
+        self._mistake: Exception | None = None  # of the other end, for which the connection has ended
+        self.closed, self.open, self.dials = False, False, dials
+        self.dialled_host = ""  # of a local socket: the host of the address that was dialled
+        self.last_event = time.perf_counter()  # when the owner last got `Received` or `PartReceived`
+        self.sent_bytes = 0  # of payloads
+        self.timeout = timeout
+        self.stream: Stream | None = None  # also its `sock`, once a connection over a network is open
+        self.is_local = is_local(sock)
+        self.is_near = self.is_local  # whether the other end counts as a process of this machine
+        staging = reactor.staging
+        if self.is_local:
+            staging.local.add(self)
+        self._decoder = Decoder(self._admit, partial(staging.admit, self), partial(staging.hand_over, self))
+        self.sinks: dict[type[Frame], Sink] = self._decoder.sinks
+        lane = lane or Lane(secrets.token_bytes(STREAM_NAME))
+        self._handshake: Handshake | None = Handshake(token, secrets.token_bytes(NONCE), dials, name, lane=lane)
+        self._redial = redial
+        self._dialler: Dialler | None = None
+        self._break = ""  # why the stream has lost its lanes
+        self._cancel_wait: Callable[[], None] = lambda: None  # of the wait for new ones
+        self._tls_pending = encrypted  # whether the TLS key exchange is not complete
+        self._may_encrypt = not (encrypted or dials or self.is_local)  # until the first byte tells
+        self._handshake_data = b""  # the received part of the next handshake message
+        self._outgoing: deque[Data | ChunkFeed] = deque([self._handshake.first] if dials else [])
+        self._began = self._last_sent = self._last_sign = time.perf_counter()
+        self._connected_after = 0.0  # seconds
+        self._receiving = TransferProgress("", 0, math.inf)  # of the last large payload
+        self._wire, self._last_read = 0.0, 0.0  # `Received.wire` so far, and when bytes last arrived
+        self._cancel_retry: Callable[[], None] = lambda: None  # of a blocked decoder
+        self._cancel_sign: Callable[[], None] = lambda: None  # of a starved connection
+        self._busy_since: float | None = None  # since when the other end says that it does not read
+        self._flush_scheduled = self._closing = False
+        self._looks_later = False  # whether a timer will read what has not woken the reactor
+        self._is_starved = False  # whether the next chunk to send is not computed yet
+        sock.setblocking(False)
+        prepare(sock, timeout)
+        self._events = READ | WRITE if dials else READ  # a dialled socket is connected once it is writable
+        self._connecting = dials
+        patience = timeout if dials else min(timeout, PROOF_TIMEOUT)
+        self._cancel_timer = reactor.call_later(
+            patience, lambda: self._disconnect(f"{name} did not answer within {patience:g} s")
+        )
+        reactor.selector.register(sock, self._events, self)
+        reactor.links.add(self)
+
+    @property
+    def address(self) -> str:
+        """This machine's address, at which other processes can reach it too."""
+        return self.dialled_host or str(self.sock.getsockname()[0])
+
+    @property
+    def is_transferring(self) -> bool:
+        """Whether a large payload is under way, in either direction."""
+        decoder, stream = self._decoder, self.stream
+        receives = decoder.frame is not None and decoder.header.length >= BULK and not self._closing
+        return receives or self in self.reactor.staging.sending or (stream is not None and stream.sends_bulk)
+
+    # sending
+
+    def send(self, frame: Frame, payload: Payload | None = None) -> None:
+        """Send a frame, if the connection is open. ``payload`` must not change until it has arrived."""
+        if self.closed or self._closing:
+            return
+        length = 0 if payload is None else payload.numel()
+        if payload is None or not length:
+            self._outgoing.append(encode(frame))
+        elif isinstance(payload, Parcel):
+            self.reactor.staging.send(self, length)
+            self._outgoing.append(encode(frame, PayloadPlace.CHUNKS, length))
+            self._outgoing.append(self._feed(frame, payload))
+        else:
+            self._outgoing.append(encode(frame, PayloadPlace.INLINE, length, checksum(payload)))
+            self._outgoing.append(view(payload))
+        self.sent_bytes += length
+        self._on_payload(length)
+        if not self._flush_scheduled:
+            self._flush_scheduled = True
+            self.reactor.flush_later(self._flush)
+
+    def keep_alive(self) -> None:
+        """While this process does not read, send what is queued, or else a sign of life. No event follows."""
+        if not self.open or self.closed:
+            return
+        if not (self._outgoing or self._closing) and time.perf_counter() - self._last_sent > SIGN_INTERVAL:
+            self._outgoing.append(encode(None, PayloadPlace.BUSY))
+        if self._outgoing:
+            with contextlib.suppress(OSError):  # it is raised again when the reactor sends the rest
+                self._send_some()
+            if not self._flush_scheduled:
+                self._flush_scheduled = True
+                self.reactor.flush_later(self._flush)
+
+    def show_life(self) -> None:
+        """Tell the owner that the other end is alive, although no frame has arrived."""
+        if self.open and not self._closing:
+            self.last_event = self._last_sign = time.perf_counter()
+            self.owner.handle(PartReceived(self, self.is_transferring))
+
+    @property
+    def pending(self) -> bool:
+        """Whether sent data is still queued."""
+        return bool(self._outgoing)
+
+    def close(self) -> None:
+        """Send the queued frames, then close the connection. The owner gets no `Closed`."""
+        if not self.closed and not self._closing:
+            self._closing, self._decoder.blocked = True, False
+            self._decoder.close()
+            self.reactor.staging.forget(self)
+            self.reactor.closing.add(self)
+            self._restart_close_timer()
+            if not self._flush_scheduled:
+                self._flush()
+
+    def _restart_close_timer(self) -> None:
+        """Allow the other end another `CLOSE_TIMEOUT` seconds to take the last frames."""
+        self._cancel_timer()
+        self._cancel_timer = self.reactor.call_later(CLOSE_TIMEOUT, self.release)
+
+    def abort(self) -> None:
+        """Close the connection at once. The owner gets `Closed` if it has got `Opened`."""
+        if self.open:
+            self._disconnect(f"the connection to {self.name} was ended")
+        else:
+            self.release()
+
+    def detach(self) -> socket.socket:
+        """End the connection, and return its socket, which stays connected and is no longer encrypted. If the queued
+        frames cannot be sent at once, it is shut down. The owner gets no `Closed`."""
+        with contextlib.suppress(OSError):
+            self._send_some()
+        if self._outgoing:
+            with contextlib.suppress(OSError):
+                self.sock.shutdown(socket.SHUT_RDWR)
+        self._forget()
+        sock = socket.socket(fileno=self.sock.detach())
+        sock.setblocking(False)
+        return sock
+
+    def limit_connecting(self, seconds: float) -> None:
+        """Give up unless the other machine accepts the connection within ``seconds``. Its process may take longer."""
+
+        def check() -> None:
+            if self._connecting and not self.closed:
+                try:
+                    self.sock.getpeername()
+                except OSError:
+                    self._fail_to_connect(f"no answer within {seconds:g} s", True)
+
+        self.reactor.call_later(seconds, check)
+
+    def _fail_to_connect(self, why: str, is_unanswered: bool) -> None:
+        self._disconnect(f"cannot connect to {self.name.rpartition(' at ')[2]} ({why})", None, is_unanswered)
+
+    # called by the reactor
+
+    def ready(self, events: int) -> None:
+        if self._handshake is not None:
+            self._shake_hands(self._handshake)
+            return
+        if self.stream is not None and self.stream.is_resuming:
+            self._refusing(self._resume)
+            return
+        if events & WRITE:
+            self._flush()
+        if events & READ and not self.closed and not self._decoder.blocked:
+            self._refusing(self._read)
+
+    def look_again(self) -> None:
+        """Go on with a payload that has waited for a computation."""
+        if self._is_starved:
+            self._flush()
+        if self._decoder.blocked:
+            self._try_again()
+
+    def _refusing(self, read: Callable[[], object]) -> None:
+        """Call ``read``, and end the connection if the other end has broken the protocol."""
+        try:
+            read()
+        except Corrupt as error:
+            self._refuse(error)
+
+    def _read(self) -> None:
+        budget, stream = BUDGET, self.stream
+        if stream is not None:
+            stream.wake_for_any()
+        if self._closing:
+            self._discard()
+            return
+        while budget > 0 or (stream is not None and stream.pending()):
+            space = self._decoder.free_space()
+            try:
+                count = self.sock.recv_into(space)
+            except BlockingIOError:
+                self._await_rest(len(space))
+                return
+            except OSError as error:
+                self._on_read_error(error)
+                return
+            if not count:
+                self._on_break(f"{self.name} has closed the connection")
+                return
+            if not self._decode(count):
+                return
+            if count < len(space) and stream is None:  # a stream stops at the end of a segment
+                return
+            budget -= max(count, MIN_CHARGE)
+
+    def _await_rest(self, count: int) -> None:
+        """Sleep until the ``count`` missing bytes of a payload are there. On a slow link, a timer finds the signs of life."""
+        if self.stream is None or self._decoder.reading is None:
+            return
+        if self.stream.wake_for(count) and not self._looks_later:
+            self._looks_later = True
+            self.reactor.call_later(SIGN_INTERVAL / 2, self._look)
+
+    def _look(self) -> None:
+        self._looks_later = False
+        if self.stream is not None:
+            self.stream.wake_for_any()
+
+    def _discard(self) -> None:
+        """Read what arrives at a closing connection. It is no longer needed, but shows that the other end is alive."""
+        self._restart_close_timer()
+        try:
+            if not self.sock.recv(AT_ONCE):
+                self._on_break(f"{self.name} has closed the connection")
+        except OSError as error:
+            self._on_read_error(error)
+
+    def _decode(self, count: int) -> bool:
+        """Decode ``count`` more bytes, and pass complete frames on. Returns whether more may be read."""
+        decoder, now = self._decoder, time.perf_counter()
+        if decoder.reading is not None:  # what this process was too busy to read has taken no time
+            self._wire += now - max(self._last_read, self.reactor.computing.ended)
+        self._last_read = now
+        for frame, payload in decoder.received(count):
+            self.last_event, wire, self._wire = now, self._wire, 0.0
+            self.owner.handle(Received(self, frame, payload, wire))
+            if self.closed or self._closing:
+                return False
+        if decoder.sender_is_busy or self._busy_since is not None:
+            self._allow_for_busy(now)
+        if now - (self._last_sign if self.is_transferring else self.last_event) > SIGN_INTERVAL:
+            self.show_life()
+            if decoder.due and decoder.header.length > max_whole():
+                self._show_progress(self._receiving, decoder.header.length - decoder.due)
+        if decoder.blocked and not self.closed:
+            self._watch(self._events)
+            self._cancel_retry()
+            self._cancel_retry = self.reactor.call_later(RETRY_PAUSE, self._try_again)
+        return not (decoder.blocked or self.closed or self._closing)
+
+    def _try_again(self) -> None:
+        """Continue to read a large payload, if there is memory for it by now."""
+        if self.closed or self._closing:
+            return
+        self.keep_alive()
+        self._refusing(partial(self._decode, 0))
+        if self.open and not self._decoder.blocked:
+            self._watch(self._events | READ)
+            self.ready(READ)
+
+    def _allow_for_busy(self, now: float) -> None:
+        """Keep the kernel from closing a connection whose other end takes no data, but is alive."""
+        since = self._busy_since = (self._busy_since or now) if self._decoder.sender_is_busy else None
+        if not self.is_local:
+            limit_silence(self.sock, self.timeout + now - (since or now))
+
+    def _admit(self, frame: Frame, length: int) -> None:
+        self.owner.admit(self, frame, length)
+        self._on_payload(length)
+        if length > max_whole():
+            self._receiving = TransferProgress(
+                f"receiving {_subject(frame)} from {self.name}", length, time.perf_counter()
+            )
+
+    def _flush(self) -> None:
+        """Send as much of the queued data as the socket takes."""
+        self._flush_scheduled = False
+        if self.closed:
+            return
+        try:
+            self._send_some()
+        except OSError as error:
+            if not self._closing:
+                self.ready(READ)  # a `Refused` with the reason may have arrived
+            self._on_break(f"{self.name} is disconnected ({error.strerror or error})")
+            return
+        if self._outgoing:
+            self._watch(READ if self._is_starved else READ | WRITE)
+            self._cancel_sign()
+            if self._is_starved:
+                self._cancel_sign = self.reactor.call_later(SIGN_INTERVAL, self._flush)
+            if self._closing:
+                self._restart_close_timer()
+        elif self._closing:
+            self._end_sending()
+        else:
+            self._watch(READ)
+
+    def _send_some(self) -> None:
+        """Send queued data until the socket takes no more, a chunk is not ready, or `BUDGET` is used up. Raises
+        ``OSError``."""
+        outgoing, budget, self._is_starved = self._outgoing, BUDGET, False
+        while outgoing and budget > 0:
+            if isinstance(outgoing[0], ChunkFeed):
+                if not self._queue_chunk(outgoing[0]):
+                    break
+                budget -= MIN_CHARGE
+                continue
+            pieces: list[Data] = []
+            for piece in outgoing:
+                if len(pieces) == 16 or isinstance(piece, ChunkFeed):
+                    break
+                pieces.append(piece)
+            try:
+                sent = send_pieces(self.sock, pieces)
+            except BlockingIOError:
+                return
+            budget, self._last_sent = budget - sent, time.perf_counter()
+            for piece in pieces:
+                if sent < len(piece):
+                    outgoing[0] = piece[sent:]
+                    break
+                outgoing.popleft()
+                sent -= len(piece)
+        if self.stream is not None and (not outgoing or self._is_starved):
+            self.stream.flush()
+
+    def _queue_chunk(self, feed: ChunkFeed) -> bool:
+        """Put the next chunk of ``feed``, which is first in the queue, before it. False if there is nothing to send."""
+        if (chunk := feed.next()) is not None:
+            self._outgoing.extendleft(reversed(encode_chunk(chunk)))
+            self.sent_bytes -= chunk if isinstance(chunk, int) else 0
+        elif feed.is_empty:
+            self._outgoing.popleft()
+        elif time.perf_counter() - self._last_sent >= SIGN_INTERVAL:
+            self._outgoing.appendleft(encode(None, PayloadPlace.BUSY))
+        else:
+            self._is_starved = True
+        return not self._is_starved
+
+    def _feed(self, frame: Frame, parcel: Parcel) -> ChunkFeed:
+        """The chunks of ``parcel``, while the staging and the log learn how far they are sent."""
+        done, transfer = (
+            0,
+            TransferProgress(f"sending {_subject(frame)} to {self.name}", parcel.numel(), time.perf_counter()),
+        )
+
+        def on_sent(size: int) -> None:
+            nonlocal done
+            done += size
+            self.reactor.staging.sent(self, size)
+            if done < parcel.numel():
+                self._show_progress(transfer, done)
+
+        return ChunkFeed(parcel, self.reactor.wake, on_sent)
+
+    def _show_progress(self, transfer: TransferProgress, done: int) -> None:
+        if line := transfer.line(done, time.perf_counter()):
+            self.reactor.show_progress(line)
+
+    def _end_sending(self) -> None:
+        """Close the connection after its last frame.
+
+        Over a network, this waits until the other end disconnects: it has read all frames then. If the socket was
+        closed before and another heartbeat arrived, the kernel would drop what it has not sent yet.
+        """
+        if self.stream is None:
+            self.release()
+        else:
+            self.stream.end()
+            self._watch(READ)
+            self._restart_close_timer()
+
+    def _watch(self, events: int) -> None:
+        """Have the reactor report these ``events``, but not READ while the decoder is blocked."""
+        events = events & ~READ if self._decoder.blocked else events
+        if self.stream is None:
+            self.reactor.watch(self.sock, self, self._events, events)
+        else:
+            self.stream.watch(events)
+        self._events = events
+
+    # the handshake
+
+    def _shake_hands(self, handshake: Handshake) -> None:
+        """Go on towards the proofs. The other end may be anybody, so whatever fails here ends only this connection."""
+        if self._connecting and not self._complete_dialling():
+            return
+        try:
+            if self._may_encrypt:
+                self._tls_pending, self._may_encrypt = offers_tls(self.sock), False
+            if self._tls_pending:
+                handshake.binding, self._tls_pending = self._agree_on_key(), False
+            self._exchange_proofs(handshake)
+        except BlockingIOError:
+            self._watch(READ | WRITE if self._outgoing and not self._tls_pending else READ)
+        except EOFError:
+            self._disconnect(f"{self.name} has closed the connection")
+        except (Corrupt, PermissionError, OtherVersion) as error:
+            self._refuse(error)
+        except OSError as error:
+            self._disconnect(f"{self.name} is disconnected ({error.strerror or error})")
+        else:
+            self._watch(READ | WRITE if self._outgoing else READ)
+            self._on_proof(handshake.lane)
+
+    def _complete_dialling(self) -> bool:
+        """Whether the other machine has accepted the connection. If not, the connection ends."""
+        self._connecting, self._connected_after = False, time.perf_counter() - self._began
+        try:
+            code = self.sock.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR)
+            if not code and not self.is_local and self.sock.getsockname() == self.sock.getpeername():
+                code = errno.ECONNREFUSED  # a local port without a listener can get connected to itself
+        except OSError:
+            code = errno.ECONNRESET
+        if code:
+            self._fail_to_connect(error_text(code), code != errno.ECONNREFUSED)
+        return not code
+
+    def _agree_on_key(self) -> bytes:
+        """Continue the key exchange of TLS, and return the channel binding. Raises ``BlockingIOError`` until then."""
+        if not isinstance(self.sock, TlsSocket):
+            self._watch(0)  # the plain socket gives up its descriptor, also if the encrypted one cannot be made
+            self.sock = TlsSocket(self.sock, self.dials)
+        try:
+            return self.sock.agree()
+        except NoAgreement as error:
+            cure = "check its address and its version" if self.dials else "it must use TLS"
+            raise PermissionError(f"{self.name} and this process cannot agree on a key ({error}): {cure}") from None
+
+    def _exchange_proofs(self, handshake: Handshake) -> None:
+        """Send and read the messages of the handshake. Raises ``BlockingIOError`` until it is done."""
+        self._send_some()
+        while not handshake.done:
+            if not (data := self.sock.recv(handshake.due - len(self._handshake_data))):
+                raise EOFError
+            self._handshake_data += data
+            if len(self._handshake_data) == handshake.due:
+                message, self._handshake_data = self._handshake_data, b""
+                if answer := handshake.receive(message):
+                    self._outgoing.append(answer)
+                    self._send_some()
+
+    def _on_proof(self, lane: Lane) -> None:
+        """Open the connection, or pass its socket on to the one whose ``lane`` it is."""
+        self._cancel_timer()
+        self._handshake = None
+        self._decided(self, None)
+        if lane.generation or lane.number:
+            ends = (link for link in self.reactor.links if link.stream is not None and link.dials == self.dials)
+            link = next((link for link in ends if link.stream.name == lane.stream), None)
+            self._forget()
+            if link is None or self.is_local or not link.add_lane(self.sock, lane):
+                self.sock.close()
+            return
+        if not self.is_local:
+            self._begin_stream(lane.stream)
+        self.open = True
+        self.owner.handle(Opened(self, self.key, self.is_near))
+
+    # lanes
+
+    def _begin_stream(self, name: bytes) -> None:
+        reactor, sock = self.reactor, self.sock
+        reactor.watch(sock, self, self._events, 0)
+        stream = Stream(sock, name, lambda lane, before, events: reactor.watch(lane, self, before, events))
+        self.sock = self.stream = stream
+        stream.watch(self._events)
+        if self._redial is not None:
+            self._dialler = Dialler(
+                reactor, stream, self._redial, round_trip(sock, self._connected_after), self.timeout,
+                lambda: self.is_transferring, self._give_up,
+            )  # fmt: skip
+
+    def _on_payload(self, length: int) -> None:
+        if length >= BULK and self._dialler is not None:
+            self._dialler.follow()
+
+    def _on_break(self, reason: str) -> None:
+        """Handle the end of a socket: a transfer waits for a new lane, and any other connection ends."""
+        stream, dialler = self.stream, self._dialler
+        if self.closed or (stream is not None and not stream.lanes):
+            return
+        is_needed = self.is_transferring or (dialler is not None and dialler.is_redialling)
+        if stream is None or stream.has_ended or not is_needed or (self.dials and dialler is None):
+            self._disconnect(reason)
+            return
+        self._break = reason
+        stream.close()
+        self._wait_for_lane()
+        if dialler is not None:
+            dialler.redial()
+
+    def add_lane(self, sock: Any, lane: Lane) -> bool:
+        """Take the socket of a lane that has proven the token. Returns False if that lane is not due."""
+        if self.stream is None or not self.stream.add(sock, lane):
+            return False
+        if self.stream.is_resuming and not lane.number:
+            self._break = self._break or f"the connection to {self.name} was interrupted"
+            self._wait_for_lane()
+        return True
+
+    def _wait_for_lane(self) -> None:
+        self._cancel_wait()
+        seconds = self.timeout if self.dials else min(self.timeout, RESUME_TIMEOUT)
+        self._cancel_wait = self.reactor.call_later(seconds, self._give_up)
+
+    def _resume(self) -> None:
+        """Send again what the old lanes have lost, as soon as the other end has said what that is."""
+        assert self.stream is not None
+        try:
+            lost = self.stream.resume()
+        except BlockingIOError:
+            return
+        except OSError:
+            self._give_up()
+            return
+        self._cancel_wait()
+        self.reactor.show_progress(f"{self._break}; the transfer goes on where it broke")
+        self._break = ""
+        self._outgoing.extendleft(reversed(lost))
+        self._flush()
+
+    def _give_up(self) -> None:
+        self._disconnect(self._break)
+
+    # closing
+
+    def _refuse(self, error: Exception) -> None:
+        """Disconnect because the other end has broken the protocol, and send it the reason."""
+        if self._handshake is None:
+            last = encode(Refused(str(error), "lost"))
+        else:
+            last = ENCRYPTED if self._tls_pending and not self.dials else self._handshake.last_bytes
+        with contextlib.suppress(OSError):  # the other end may have disconnected already
+            if self._tls_pending and isinstance(self.sock, TlsSocket):
+                self.sock.send_unencrypted(last)
+            else:
+                self.sock.send(last)
+        self._disconnect(str(error), error)
+
+    def _on_read_error(self, error: OSError) -> None:
+        """Disconnect, unless the error only means that no data has arrived."""
+        if not isinstance(error, BlockingIOError):
+            self._on_break(f"{self.name} is disconnected ({error.strerror or error})")
+
+    def _disconnect(self, reason: str, error: Exception | None = None, is_unanswered: bool = False) -> None:
+        """Close the socket, and send `Closed` to the owner in the cases that `Connection` names."""
+        if not self.closed:
+            notify, self._mistake = not self._closing and (self.open or self.dials), error
+            self.release()
+            if notify:
+                self.owner.handle(Closed(self, reason, self.key, error, is_unanswered))
+
+    def release(self) -> None:
+        """Close the socket at once, and drop queued frames. The owner gets no `Closed`."""
+        if self.closed:
+            return
+        if self.stream is not None:
+            self.stream.end()
+        self._forget()
+        with contextlib.suppress(OSError):
+            self.sock.shutdown(socket.SHUT_RDWR)
+        self.sock.close()
+
+    def _forget(self) -> None:
+        """Release all but the socket."""
+        self.closed, self.open = True, False
+        if self._handshake is not None:
+            self._decided(self, self._mistake)
+        self.reactor.closing.discard(self)
+        self.reactor.links.discard(self)
+        self._cancel_sign()
+        self.reactor.staging.forget(self)
+        self._cancel_timer()
+        self._cancel_wait()
+        if self._dialler is not None:
+            self._dialler.close()
+        if self.stream is not None:
+            self.stream.forget()
+        else:
+            with contextlib.suppress(KeyError, ValueError):
+                self.reactor.selector.unregister(self.sock)
+        self._outgoing.clear()
+        self._decoder.close()
+
+
+def _subject(frame: Frame) -> str:
+    """What the payload of a frame is, for the log."""
+    return "the model" if isinstance(frame, Model | FirstState) else "parameters"

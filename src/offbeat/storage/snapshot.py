@@ -1,0 +1,183 @@
+"""Snapshots: the model and the accounts of a run, in a `container`.
+
+The description is the content with a tensor on the meta device in the place of each large vector. A guest's copy has the
+model and some numbers in the place of a server's state: see `RunCopy`.
+"""
+
+import io
+import logging
+from collections.abc import Callable, Collection
+from contextlib import suppress
+from pathlib import Path
+from typing import Any, BinaryIO
+
+import torch
+from torch import Tensor
+from torch.utils._pytree import tree_leaves, tree_map_only
+
+from .._base import formats
+from .._base.files import whole_file
+from ..kernels import blocks, pages
+from ..kernels.batch import export
+from ..kernels.blocks import Block
+from ..kernels.vector import Vector, is_large
+from ..tensors.tensor_bytes import aligned_bytes, view
+from . import container
+from .container import Damaged
+from .migrations.context import Parse, RunContext
+from .migrations.snapshots import upgraded
+
+Check = Callable[[Path, dict[str, Any]], None]
+"""May refuse a snapshot by an error, before it takes memory. It gets the content with large tensors on the meta device."""
+
+
+class _WatchedFile:
+    """Remembers the error of a write, of which torch would make another exception."""
+
+    def __init__(self, file: BinaryIO) -> None:
+        self.file = file
+        self.error: OSError | None = None
+
+    def write(self, data: Any) -> int:
+        try:
+            return self.file.write(data)
+        except OSError as error:
+            self.error = error
+            raise
+
+    def flush(self) -> None:
+        self.file.flush()
+
+
+def write(
+    folder: Path,
+    number: int,
+    content: dict[str, Any],
+    keep: int = 3,
+    written: Callable[[], None] = lambda: None,
+    spare: Collection[int] = (),
+) -> Path:
+    """Write ``content`` (tensors, numbers, text, and lists and dicts of them) as the snapshot ``number`` of ``folder``.
+
+    Each `Vector` in it gives up its blocks as they are written, and cannot be used afterwards. ``written`` is called
+    then, before anything waits for the disk. The newest ``keep`` snapshots are kept, those numbered in ``spare``, and the
+    newest of an earlier format, from which its release can still resume. Raises ``OSError``, and leaves nothing behind, if
+    writing fails.
+    """
+    folder.mkdir(parents=True, exist_ok=True)
+    path, large = path_of(folder, number), list[list[Block]]()
+
+    def described(t: Tensor) -> Tensor:
+        if not (isinstance(t, Vector) or (t.dim() == 1 and is_large(len(t)))):
+            return t
+        vector = Vector.of(t)
+        large.append(vector.blocks[::-1])
+        vector.rebind([])
+        return torch.empty(len(vector), dtype=vector.dtype, device="meta")
+
+    with container.writing(path, formats.SNAPSHOT, tree_map_only(Tensor, described, content)) as file:
+        for rest in large:
+            while rest:
+                _write_block(file, rest.pop())
+        written()
+    paths = list_snapshots(folder)
+    for old in set(paths[keep:]) - {*(path_of(folder, n) for n in spare), next(filter(_is_earlier, paths), None)}:
+        with suppress(PermissionError):  # on Windows, another program has it open: the next snapshot tries again
+            old.unlink(missing_ok=True)
+    return path
+
+
+def _write_block(file: container.ContainerWriter, block: Block) -> None:
+    """Append a block. One that is known to be 0, as most of a new state is, takes no room on the disk."""
+    known = block.content
+    if isinstance(known, Tensor) and blocks.is_constant(known) and not aligned_bytes(known[:1].clone()).any():
+        file.add_zeros(known.nbytes)
+    else:
+        file.add(view(aligned_bytes(export(block))))
+
+
+def _is_earlier(path: Path) -> bool:
+    with suppress(FileNotFoundError, formats.OtherVersion), open(path, "rb") as file:
+        found = container.format_in(file)
+        return found != formats.SNAPSHOT and formats.readable(found, formats.SNAPSHOT, str(path)) is not None
+    return False
+
+
+def path_of(folder: Path, number: int) -> Path:
+    """The path of the snapshot ``number``."""
+    return folder / f"{number:012d}.snapshot"
+
+
+def write_whole(path: Path, content: dict[str, Any]) -> None:
+    """Write ``content`` to the file ``path``, for ``torch.load``. The file is never left incomplete. Raises
+    ``OSError``."""
+    with whole_file(path) as file:
+        watched = _WatchedFile(file)
+        try:
+            torch.save(content, watched)  # type: ignore[arg-type]
+        except Exception:
+            if watched.error is not None:
+                raise watched.error from None
+            raise
+
+
+def read(path: Path, check: Check | None = None, device: str = "cpu", parse: Parse | None = None) -> dict[str, Any]:
+    """The content of a snapshot, in the present format. On the ``device`` "meta", its large tensors take no memory.
+
+    ``parse`` makes a method from its ``repr``: see `RunContext`. Raises `Damaged` for a file that is not an intact
+    snapshot, and `OtherVersion` for an unknown version of the format.
+    """
+    with open(path, "rb") as file:
+        number, stored = container.read_description(file, path, formats.SNAPSHOT)
+        content = upgraded(stored, number, RunContext.of(path, number, parse))
+        if check is not None:
+            check(path, content)
+        return content if device == "meta" else _filled(content, stored, file, path)
+
+
+def read_as_written(path: Path) -> dict[str, Any]:
+    """As `read`, for a file to which `write` has written other content than that of a run."""
+    with open(path, "rb") as file:
+        _, stored = container.read_description(file, path, formats.SNAPSHOT)
+        return _filled(stored, stored, file, path)
+
+
+def _filled(content: dict[str, Any], stored: dict[str, Any], file: io.BufferedReader, path: Path) -> dict[str, Any]:
+    """``content`` with its large vectors. They come next in the ``file``, in the order of its description, ``stored``."""
+
+    def block(size: int, dtype: torch.dtype) -> Tensor:
+        values = pages.empty(size, dtype)
+        container.read_into(file, path, view(values.view(torch.uint8)))
+        return values
+
+    def large(t: Tensor) -> Tensor:
+        sizes = (min(blocks.BLOCK, len(t) - start) for start in range(0, len(t), blocks.BLOCK))
+        return Vector.stored((block(size, t.dtype) for size in sizes), t.dtype)
+
+    vectors = {id(t): large(t) for t in tree_leaves(stored) if isinstance(t, Tensor) and t.is_meta}
+    return dict(tree_map_only(Tensor, lambda t: vectors.get(id(t), t), content))
+
+
+def vector(path: Path) -> Tensor:
+    """The tensors in a model's file, such as ``model.pt``, joined into one vector."""
+    return torch.cat([t.reshape(-1) for t in torch.load(path, weights_only=True).values()])
+
+
+def list_snapshots(folder: Path) -> list[Path]:
+    """The paths of the snapshots in a folder, newest first."""
+    return sorted(folder.glob("*.snapshot"), reverse=True)
+
+
+def newest(
+    folder: Path, log: logging.Logger, check: Check | None = None, device: str = "cpu", parse: Parse | None = None
+) -> tuple[Path, dict[str, Any]] | None:
+    """The path and the content of the newest intact snapshot, or None. Damaged ones are logged.
+
+    Raises `OtherVersion` for a snapshot of an unknown version: to take an older one instead would lose a part of the run.
+    """
+    for path in list_snapshots(folder):
+        try:
+            return path, read(path, check, device, parse)
+        except Damaged as damaged:
+            log.warning(f"{damaged}; trying the previous one")
+    return None
