@@ -26,7 +26,7 @@ from typing import NamedTuple
 
 import torch
 
-from offbeat.runtime.net import dialler
+from offbeat.runtime.net import lanes
 from offbeat.runtime.net.network import TLS, Listener, ProcessNetwork
 from offbeat.runtime.protocol.wire import frames as f
 from offbeat.runtime.protocol.wire.events import Closed, Event, Link, Opened, Received
@@ -218,7 +218,7 @@ def receive(host: str, chunks: int, repeats: int, kind: str) -> None:
     end, results = End(), dict[Link, Series]()
     end.network.encrypted = False  # so that the scheme decides
     if kind == "one lane":
-        dialler.WIDE = sys.maxsize
+        lanes.WIDE = sys.maxsize
     for scheme in [""] if kind == "one lane" else PORTS:
         end.network.dial(f"{scheme}{host}:{PORTS[scheme]}", "the sender", end)
         link = end.next_event().link

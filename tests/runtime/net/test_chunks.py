@@ -10,7 +10,7 @@ from torch.nn.utils import parameters_to_vector
 import offbeat as ob
 from offbeat._base.formats import Corrupt
 from offbeat.kernels.vector import Vector
-from offbeat.runtime.net import connection
+from offbeat.runtime.net import connection, outbox
 from offbeat.runtime.net.staging import Staging
 from offbeat.runtime.protocol.config import RunConfig
 from offbeat.runtime.protocol.hosting.needs import Needs
@@ -150,6 +150,7 @@ def test_both_ends_of_a_payload_that_waits_get_signs_of_life(why, make_endpoint)
 
 def test_a_process_shows_life_while_it_computes_under_its_lock(make_endpoint, monkeypatch):
     monkeypatch.setattr(connection, "SIGN_INTERVAL", 0.0)
+    monkeypatch.setattr(outbox, "SIGN_INTERVAL", 0.0)
     a, b = connected_pair(make_endpoint, False)
     b.events.clear()
     with a.network.locked(), a.network.computing:
@@ -170,6 +171,7 @@ def test_a_long_transfer_shows_its_progress(make_endpoint, monkeypatch):
 def test_a_small_payload_is_not_shown_as_the_progress_of_an_earlier_transfer(make_endpoint, monkeypatch):
     monkeypatch.setattr(progress, "INTERVAL", 0.0)
     monkeypatch.setattr(connection, "SIGN_INTERVAL", 0.0)
+    monkeypatch.setattr(outbox, "SIGN_INTERVAL", 0.0)
     a, b = connected_pair(make_endpoint, False)
     a.links[0].send(f.Model(), FORM.pack(X))
     serve_until(a, b, condition=lambda: b.frames)

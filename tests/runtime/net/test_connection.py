@@ -15,7 +15,7 @@ import pytest
 import torch
 
 from offbeat._base.formats import Corrupt
-from offbeat.runtime.net import connection, network, reactor, sockets
+from offbeat.runtime.net import connection, network, outbox, reactor, sockets
 from offbeat.runtime.net.network import any_host, listen
 from offbeat.runtime.net.strangers import MAX_STRANGERS
 from offbeat.runtime.protocol.wire import frames as f
@@ -231,6 +231,7 @@ def test_a_part_of_a_frame_is_reported_before_the_rest_arrives(
 ) -> None:
     """Otherwise a slow connection would time out."""
     monkeypatch.setattr(connection, "SIGN_INTERVAL", 0.0)
+    monkeypatch.setattr(outbox, "SIGN_INTERVAL", 0.0)
     a, b = connected_pair(make_endpoint, False)
     data = encode(f.Model(), PayloadPlace.INLINE, 8, checksum(torch.zeros(8, dtype=torch.uint8)))
     with b.network.locked():

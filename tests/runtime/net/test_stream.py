@@ -13,7 +13,7 @@ from torch import Tensor, nn
 from torch.nn.utils import parameters_to_vector
 
 import offbeat as ob
-from offbeat.runtime.net import connection, dialler, network, stream
+from offbeat.runtime.net import connection, lanes, network, outbox, stream
 from offbeat.runtime.net.stream import END, HEADER, LANES, MAX_SEGMENT
 from offbeat.runtime.protocol.config import RunConfig
 from offbeat.runtime.protocol.wire import frames as f
@@ -51,7 +51,7 @@ Connect = Callable[..., Ends]
 @pytest.fixture(autouse=True)
 def _no_time_out(monkeypatch: pytest.MonkeyPatch) -> None:
     """An end that waits for a lane in vain fails the test."""
-    monkeypatch.setattr(connection, "RESUME_TIMEOUT", 1e4)
+    monkeypatch.setattr(lanes, "RESUME_TIMEOUT", 1e4)
 
 
 @pytest.fixture
@@ -78,9 +78,9 @@ def has_model(receiver: Endpoint, index: int = 0) -> bool:
 def widen(ends: Ends, monkeypatch: pytest.MonkeyPatch) -> None:
     """Transfer from far away, until both ends know of all lanes."""
     host, worker, _ = ends
-    worker.links[0]._dialler.round_trip = 1e-3
-    monkeypatch.setattr(dialler, "SAMPLE", 0.0)
-    monkeypatch.setattr(dialler, "WIDE", 1)
+    worker.links[0]._keeper.dialler.round_trip = 1e-3
+    monkeypatch.setattr(lanes, "SAMPLE", 0.0)
+    monkeypatch.setattr(lanes, "WIDE", 1)
     send_model(host)
     ends.until(lambda: worker.frames and all(len(end.links[0].stream.lanes) == LANES for end in (host, worker)))
     for end in host, worker:
@@ -147,7 +147,7 @@ def test_a_payload_that_waits_for_memory_survives_a_break(connect: Connect) -> N
 
 def test_lanes_that_fall_silent_are_replaced(connect: Connect, monkeypatch: pytest.MonkeyPatch) -> None:
     """As when a router forgets them. The new lane is dialled again while this machine has no network."""
-    monkeypatch.setattr(dialler, "SILENCE", 1e-5)
+    monkeypatch.setattr(lanes, "SILENCE", 1e-5)
     host, worker, proxy = ends = connect()
     connect_socket, failures = network.connect, [errno.ENETUNREACH] * 2
 
@@ -165,7 +165,7 @@ def test_lanes_that_fall_silent_are_replaced(connect: Connect, monkeypatch: pyte
 
 
 def test_a_broken_transfer_waits_for_the_network(connect: Connect, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(dialler, "REDIAL_PAUSE", 0.0)
+    monkeypatch.setattr(lanes, "REDIAL_PAUSE", 0.0)
     host, worker, proxy = ends = connect()
     attempts = []
 
@@ -214,7 +214,7 @@ def test_a_host_that_dies_in_a_transfer_is_noticed_at_once(
 def test_a_worker_that_dies_in_a_transfer_is_awaited_for_a_limited_time(
     connect: Connect, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(connection, "RESUME_TIMEOUT", 0.01)
+    monkeypatch.setattr(lanes, "RESUME_TIMEOUT", 0.01)
     host, _, proxy = connect()
     proxy.faults = [MIB]
     send_model(host)
@@ -288,6 +288,7 @@ def drip(sender: Endpoint, payload: Tensor) -> Callable[[int], None]:
 def test_a_payload_that_comes_in_bursts_wakes_its_receiver_only_near_its_end(
     scheme: str, connect: Connect, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    monkeypatch.setattr(lanes, "SIGN_INTERVAL", 1e4)
     monkeypatch.setattr(connection, "SIGN_INTERVAL", 1e4)
     ends, reads = connect(scheme), []
     link, send = ends.host.links[0], drip(ends.worker, DATA[: MIB // 2])
@@ -311,7 +312,7 @@ def test_a_payload_that_stalls_is_still_read(connect: Connect) -> None:
 
 
 def test_a_near_process_gets_one_lane(connect: Connect, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(dialler, "SAMPLE", 0.0)
+    monkeypatch.setattr(lanes, "SAMPLE", 0.0)
     host, worker, proxy = ends = connect()
     send_model(host)
     ends.until(lambda: worker.frames)
@@ -430,6 +431,7 @@ def test_a_sender_learns_of_its_transfer_with_the_frames_of_the_other_end(
     connect: Connect, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(connection, "SIGN_INTERVAL", 0.0)
+    monkeypatch.setattr(outbox, "SIGN_INTERVAL", 0.0)
     host, worker, _ = connect()
     host.links[0].send(f.Model(), DATA[:MIB])
     with worker.network.locked():

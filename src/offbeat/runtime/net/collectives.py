@@ -54,7 +54,7 @@ class Backend(ABC):
 
 
 class Gloo(Backend):
-    """Sums vectors in main memory, to which it copies those of a GPU."""
+    """The backend gloo, which sums vectors in main memory, and copies those of a GPU there."""
 
     def create(self, store: Any, rank: int, size: int, timeout: timedelta) -> Any:
         gloo = dist.ProcessGroupGloo
@@ -103,6 +103,8 @@ BACKENDS: dict[str, type[Backend]] = {"gloo": Gloo, "nccl": Nccl}
 
 @dataclass(eq=False)
 class _Group:
+    """One process group, which may still be forming."""
+
     handle: Any = None  # the backend's process group, once it is formed
 
 

@@ -1,5 +1,8 @@
-"""Connections: sockets that carry frames. No call blocks: data that a socket does not take yet is queued until it is
-ready. Over a network, the socket becomes a `Stream` after the handshake."""
+"""A connection carries frames and their payloads between two processes.
+
+No call blocks: data that the socket does not take yet stays in the `Outbox`. A connection begins with a `Greeting`.
+Over a network, its socket then becomes a `Stream`, which survives breaks.
+"""
 
 import contextlib
 import errno
@@ -8,38 +11,30 @@ import secrets
 import selectors
 import socket
 import time
-from collections import deque
 from collections.abc import Callable, Hashable
 from functools import partial
 from typing import Any
 
-from ..._base.encryption import offers_tls
 from ..._base.formats import Corrupt, OtherVersion
-from ...tensors.parcel import Parcel, Payload, max_whole
-from ...tensors.tensor_bytes import view
+from ...tensors.parcel import Payload, max_whole
 from ..protocol.wire.events import Closed, Opened, PartReceived, Received
-from ..protocol.wire.frames import FirstState, Frame, Model, Refused
-from ..protocol.wire.framing import AT_ONCE, Data, Decoder, PayloadPlace, Sink, checksum, encode, encode_chunk
-from ..protocol.wire.handshake import ENCRYPTED, NONCE, STREAM_NAME, Handshake, Lane
+from ..protocol.wire.frames import Frame, Refused
+from ..protocol.wire.framing import AT_ONCE, Decoder, Sink, encode
+from ..protocol.wire.handshake import NONCE, STREAM_NAME, Handshake, Lane
 from ..protocol.wire.progress import TransferProgress
-from .dialler import Dialler, Redial, round_trip
-from .feed import ChunkFeed
+from .greeting import Greeting
+from .lanes import LaneKeeper, Redial, round_trip
+from .outbox import BUDGET, MIN_CHARGE, Outbox, show_progress, subject_of
 from .reactor import SIGN_INTERVAL, Owner, Reactor
-from .sockets import error_text, is_local, limit_silence, prepare, send_pieces
+from .sockets import error_text, is_local, limit_silence, prepare
 from .stream import BULK, Stream
-from .tls import NoAgreement, TlsSocket
+from .tls import TlsSocket
 
 READ, WRITE = selectors.EVENT_READ, selectors.EVENT_WRITE
 PROOF_TIMEOUT = 10.0
 """Seconds within which a process that has dialled must prove that it knows the token."""
 CLOSE_TIMEOUT = 5.0
 """Seconds for which a closing connection waits for a sign that the other end takes its last frames."""
-RESUME_TIMEOUT = 3.0
-"""Seconds for which the accepting end of a broken transfer waits for a new lane. Its process may have been killed."""
-BUDGET = 1 << 22
-"""Bytes that one connection reads or sends before the others are served."""
-MIN_CHARGE = 1 << 10
-"""Bytes that each read counts as at least."""
 RETRY_PAUSE = 0.01
 """Seconds after which a connection that has to wait for memory asks again."""
 
@@ -73,14 +68,14 @@ class Connection:
         With ``encrypted`` the connection must use TLS, and an accepted one always may. The dialling end either makes a
         ``lane`` of another connection, or makes its own further lanes by ``redial``."""
         self.reactor, self.sock, self.name, self.owner, self.key = reactor, sock, name, owner, key
-        self._decided = decided
+        self._decided, self._redial = decided, redial
         self._mistake: Exception | None = None  # of the other end, for which the connection has ended
         self.closed, self.open, self.dials = False, False, dials
         self.dialled_host = ""  # of a local socket: the host of the address that was dialled
         self.last_event = time.perf_counter()  # when the owner last got `Received` or `PartReceived`
-        self.sent_bytes = 0  # of payloads
         self.timeout = timeout
         self.stream: Stream | None = None  # also its `sock`, once a connection over a network is open
+        self._keeper: LaneKeeper | None = None  # of that stream
         self.is_local = is_local(sock)
         self.is_near = self.is_local  # whether the other end counts as a process of this machine
         staging = reactor.staging
@@ -89,29 +84,19 @@ class Connection:
         self._decoder = Decoder(self._admit, partial(staging.admit, self), partial(staging.hand_over, self))
         self.sinks: dict[type[Frame], Sink] = self._decoder.sinks
         lane = lane or Lane(secrets.token_bytes(STREAM_NAME))
-        self._handshake: Handshake | None = Handshake(token, secrets.token_bytes(NONCE), dials, name, lane=lane)
-        self._redial = redial
-        self._dialler: Dialler | None = None
-        self._break = ""  # why the stream has lost its lanes
-        self._cancel_wait: Callable[[], None] = lambda: None  # of the wait for new ones
-        self._tls_pending = encrypted  # whether the TLS key exchange is not complete
-        self._may_encrypt = not (encrypted or dials or self.is_local)  # until the first byte tells
-        self._handshake_data = b""  # the received part of the next handshake message
-        self._outgoing: deque[Data | ChunkFeed] = deque([self._handshake.first] if dials else [])
-        self._began = self._last_sent = self._last_sign = time.perf_counter()
-        self._connected_after = 0.0  # seconds
+        handshake = Handshake(token, secrets.token_bytes(NONCE), dials, name, lane=lane)
+        self._outbox = Outbox(reactor, self, name)
+        self._greeting: Greeting | None = Greeting(handshake, self._outbox, name, dials, encrypted, self.is_local)
+        self._last_sign = time.perf_counter()
         self._receiving = TransferProgress("", 0, math.inf)  # of the last large payload
         self._wire, self._last_read = 0.0, 0.0  # `Received.wire` so far, and when bytes last arrived
         self._cancel_retry: Callable[[], None] = lambda: None  # of a blocked decoder
         self._cancel_sign: Callable[[], None] = lambda: None  # of a starved connection
         self._busy_since: float | None = None  # since when the other end says that it does not read
         self._flush_scheduled = self._closing = False
-        self._looks_later = False  # whether a timer will read what has not woken the reactor
-        self._is_starved = False  # whether the next chunk to send is not computed yet
         sock.setblocking(False)
         prepare(sock, timeout)
         self._events = READ | WRITE if dials else READ  # a dialled socket is connected once it is writable
-        self._connecting = dials
         patience = timeout if dials else min(timeout, PROOF_TIMEOUT)
         self._cancel_timer = reactor.call_later(
             patience, lambda: self._disconnect(f"{name} did not answer within {patience:g} s")
@@ -123,6 +108,11 @@ class Connection:
     def address(self) -> str:
         """This machine's address, at which other processes can reach it too."""
         return self.dialled_host or str(self.sock.getsockname()[0])
+
+    @property
+    def sent_bytes(self) -> int:
+        """The bytes of all payloads that were passed to `send`, less the chunks that the other end already had."""
+        return self._outbox.payload_bytes
 
     @property
     def is_transferring(self) -> bool:
@@ -137,18 +127,9 @@ class Connection:
         """Send a frame, if the connection is open. ``payload`` must not change until it has arrived."""
         if self.closed or self._closing:
             return
-        length = 0 if payload is None else payload.numel()
-        if payload is None or not length:
-            self._outgoing.append(encode(frame))
-        elif isinstance(payload, Parcel):
-            self.reactor.staging.send(self, length)
-            self._outgoing.append(encode(frame, PayloadPlace.CHUNKS, length))
-            self._outgoing.append(self._feed(frame, payload))
-        else:
-            self._outgoing.append(encode(frame, PayloadPlace.INLINE, length, checksum(payload)))
-            self._outgoing.append(view(payload))
-        self.sent_bytes += length
-        self._on_payload(length)
+        self._outbox.add(frame, payload)
+        if self._keeper is not None and payload is not None:
+            self._keeper.note_payload(payload.numel())
         if not self._flush_scheduled:
             self._flush_scheduled = True
             self.reactor.flush_later(self._flush)
@@ -157,11 +138,11 @@ class Connection:
         """While this process does not read, send what is queued, or else a sign of life. No event follows."""
         if not self.open or self.closed:
             return
-        if not (self._outgoing or self._closing) and time.perf_counter() - self._last_sent > SIGN_INTERVAL:
-            self._outgoing.append(encode(None, PayloadPlace.BUSY))
-        if self._outgoing:
+        if not self._closing:
+            self._outbox.add_sign_of_life()
+        if self._outbox.has_data:
             with contextlib.suppress(OSError):  # it is raised again when the reactor sends the rest
-                self._send_some()
+                self._outbox.send(self.sock)
             if not self._flush_scheduled:
                 self._flush_scheduled = True
                 self.reactor.flush_later(self._flush)
@@ -175,7 +156,7 @@ class Connection:
     @property
     def pending(self) -> bool:
         """Whether sent data is still queued."""
-        return bool(self._outgoing)
+        return self._outbox.has_data
 
     def close(self) -> None:
         """Send the queued frames, then close the connection. The owner gets no `Closed`."""
@@ -204,8 +185,8 @@ class Connection:
         """End the connection, and return its socket, which stays connected and is no longer encrypted. If the queued
         frames cannot be sent at once, it is shut down. The owner gets no `Closed`."""
         with contextlib.suppress(OSError):
-            self._send_some()
-        if self._outgoing:
+            self._outbox.send(self.sock)
+        if self._outbox.has_data:
             with contextlib.suppress(OSError):
                 self.sock.shutdown(socket.SHUT_RDWR)
         self._forget()
@@ -217,7 +198,7 @@ class Connection:
         """Give up unless the other machine accepts the connection within ``seconds``. Its process may take longer."""
 
         def check() -> None:
-            if self._connecting and not self.closed:
+            if self._greeting is not None and self._greeting.is_connecting and not self.closed:
                 try:
                     self.sock.getpeername()
                 except OSError:
@@ -231,11 +212,12 @@ class Connection:
     # called by the reactor
 
     def ready(self, events: int) -> None:
-        if self._handshake is not None:
-            self._shake_hands(self._handshake)
+        """Read and write as far as the ``events`` of the socket allow."""
+        if self._greeting is not None:
+            self._shake_hands(self._greeting)
             return
-        if self.stream is not None and self.stream.is_resuming:
-            self._refusing(self._resume)
+        if self._keeper is not None and self._keeper.stream.is_resuming:
+            self._refusing(self._keeper.resume)
             return
         if events & WRITE:
             self._flush()
@@ -244,7 +226,7 @@ class Connection:
 
     def look_again(self) -> None:
         """Go on with a payload that has waited for a computation."""
-        if self._is_starved:
+        if self._outbox.is_starved:
             self._flush()
         if self._decoder.blocked:
             self._try_again()
@@ -268,7 +250,8 @@ class Connection:
             try:
                 count = self.sock.recv_into(space)
             except BlockingIOError:
-                self._await_rest(len(space))
+                if self._keeper is not None and self._decoder.reading is not None:
+                    self._keeper.sleep_until(len(space))
                 return
             except OSError as error:
                 self._on_read_error(error)
@@ -281,19 +264,6 @@ class Connection:
             if count < len(space) and stream is None:  # a stream stops at the end of a segment
                 return
             budget -= max(count, MIN_CHARGE)
-
-    def _await_rest(self, count: int) -> None:
-        """Sleep until the ``count`` missing bytes of a payload are there. On a slow link, a timer finds the signs of life."""
-        if self.stream is None or self._decoder.reading is None:
-            return
-        if self.stream.wake_for(count) and not self._looks_later:
-            self._looks_later = True
-            self.reactor.call_later(SIGN_INTERVAL / 2, self._look)
-
-    def _look(self) -> None:
-        self._looks_later = False
-        if self.stream is not None:
-            self.stream.wake_for_any()
 
     def _discard(self) -> None:
         """Read what arrives at a closing connection. It is no longer needed, but shows that the other end is alive."""
@@ -320,7 +290,7 @@ class Connection:
         if now - (self._last_sign if self.is_transferring else self.last_event) > SIGN_INTERVAL:
             self.show_life()
             if decoder.due and decoder.header.length > max_whole():
-                self._show_progress(self._receiving, decoder.header.length - decoder.due)
+                show_progress(self.reactor, self._receiving, decoder.header.length - decoder.due)
         if decoder.blocked and not self.closed:
             self._watch(self._events)
             self._cancel_retry()
@@ -345,10 +315,11 @@ class Connection:
 
     def _admit(self, frame: Frame, length: int) -> None:
         self.owner.admit(self, frame, length)
-        self._on_payload(length)
+        if self._keeper is not None:
+            self._keeper.note_payload(length)
         if length > max_whole():
             self._receiving = TransferProgress(
-                f"receiving {_subject(frame)} from {self.name}", length, time.perf_counter()
+                f"receiving {subject_of(frame)} from {self.name}", length, time.perf_counter()
             )
 
     def _flush(self) -> None:
@@ -357,16 +328,16 @@ class Connection:
         if self.closed:
             return
         try:
-            self._send_some()
+            self._outbox.send(self.sock)
         except OSError as error:
             if not self._closing:
                 self.ready(READ)  # a `Refused` with the reason may have arrived
             self._on_break(f"{self.name} is disconnected ({error.strerror or error})")
             return
-        if self._outgoing:
-            self._watch(READ if self._is_starved else READ | WRITE)
+        if self._outbox.has_data:
+            self._watch(READ if self._outbox.is_starved else READ | WRITE)
             self._cancel_sign()
-            if self._is_starved:
+            if self._outbox.is_starved:
                 self._cancel_sign = self.reactor.call_later(SIGN_INTERVAL, self._flush)
             if self._closing:
                 self._restart_close_timer()
@@ -374,68 +345,6 @@ class Connection:
             self._end_sending()
         else:
             self._watch(READ)
-
-    def _send_some(self) -> None:
-        """Send queued data until the socket takes no more, a chunk is not ready, or `BUDGET` is used up. Raises
-        ``OSError``."""
-        outgoing, budget, self._is_starved = self._outgoing, BUDGET, False
-        while outgoing and budget > 0:
-            if isinstance(outgoing[0], ChunkFeed):
-                if not self._queue_chunk(outgoing[0]):
-                    break
-                budget -= MIN_CHARGE
-                continue
-            pieces: list[Data] = []
-            for piece in outgoing:
-                if len(pieces) == 16 or isinstance(piece, ChunkFeed):
-                    break
-                pieces.append(piece)
-            try:
-                sent = send_pieces(self.sock, pieces)
-            except BlockingIOError:
-                return
-            budget, self._last_sent = budget - sent, time.perf_counter()
-            for piece in pieces:
-                if sent < len(piece):
-                    outgoing[0] = piece[sent:]
-                    break
-                outgoing.popleft()
-                sent -= len(piece)
-        if self.stream is not None and (not outgoing or self._is_starved):
-            self.stream.flush()
-
-    def _queue_chunk(self, feed: ChunkFeed) -> bool:
-        """Put the next chunk of ``feed``, which is first in the queue, before it. False if there is nothing to send."""
-        if (chunk := feed.next()) is not None:
-            self._outgoing.extendleft(reversed(encode_chunk(chunk)))
-            self.sent_bytes -= chunk if isinstance(chunk, int) else 0
-        elif feed.is_empty:
-            self._outgoing.popleft()
-        elif time.perf_counter() - self._last_sent >= SIGN_INTERVAL:
-            self._outgoing.appendleft(encode(None, PayloadPlace.BUSY))
-        else:
-            self._is_starved = True
-        return not self._is_starved
-
-    def _feed(self, frame: Frame, parcel: Parcel) -> ChunkFeed:
-        """The chunks of ``parcel``, while the staging and the log learn how far they are sent."""
-        done, transfer = (
-            0,
-            TransferProgress(f"sending {_subject(frame)} to {self.name}", parcel.numel(), time.perf_counter()),
-        )
-
-        def on_sent(size: int) -> None:
-            nonlocal done
-            done += size
-            self.reactor.staging.sent(self, size)
-            if done < parcel.numel():
-                self._show_progress(transfer, done)
-
-        return ChunkFeed(parcel, self.reactor.wake, on_sent)
-
-    def _show_progress(self, transfer: TransferProgress, done: int) -> None:
-        if line := transfer.line(done, time.perf_counter()):
-            self.reactor.show_progress(line)
 
     def _end_sending(self) -> None:
         """Close the connection after its last frame.
@@ -461,18 +370,18 @@ class Connection:
 
     # the handshake
 
-    def _shake_hands(self, handshake: Handshake) -> None:
-        """Go on towards the proofs. The other end may be anybody, so whatever fails here ends only this connection."""
-        if self._connecting and not self._complete_dialling():
+    def _shake_hands(self, greeting: Greeting) -> None:
+        """Continue the handshake. The other end may be anybody, so whatever fails here ends only this connection."""
+        if greeting.is_connecting and (code := greeting.finish_connecting(self.sock)):
+            self._fail_to_connect(error_text(code), code != errno.ECONNREFUSED)
             return
         try:
-            if self._may_encrypt:
-                self._tls_pending, self._may_encrypt = offers_tls(self.sock), False
-            if self._tls_pending:
-                handshake.binding, self._tls_pending = self._agree_on_key(), False
-            self._exchange_proofs(handshake)
+            if greeting.detect_tls(self.sock) and not isinstance(self.sock, TlsSocket):
+                self._watch(0)  # the plain socket gives up its descriptor, also if the encrypted one cannot be made
+                self.sock = TlsSocket(self.sock, self.dials)
+            greeting.advance(self.sock)
         except BlockingIOError:
-            self._watch(READ | WRITE if self._outgoing and not self._tls_pending else READ)
+            self._watch(READ | WRITE if self.pending and not greeting.is_tls_pending else READ)
         except EOFError:
             self._disconnect(f"{self.name} has closed the connection")
         except (Corrupt, PermissionError, OtherVersion) as error:
@@ -480,142 +389,56 @@ class Connection:
         except OSError as error:
             self._disconnect(f"{self.name} is disconnected ({error.strerror or error})")
         else:
-            self._watch(READ | WRITE if self._outgoing else READ)
-            self._on_proof(handshake.lane)
+            self._watch(READ | WRITE if self._outbox.has_data else READ)
+            self._on_proof(greeting)
 
-    def _complete_dialling(self) -> bool:
-        """Whether the other machine has accepted the connection. If not, the connection ends."""
-        self._connecting, self._connected_after = False, time.perf_counter() - self._began
-        try:
-            code = self.sock.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR)
-            if not code and not self.is_local and self.sock.getsockname() == self.sock.getpeername():
-                code = errno.ECONNREFUSED  # a local port without a listener can get connected to itself
-        except OSError:
-            code = errno.ECONNRESET
-        if code:
-            self._fail_to_connect(error_text(code), code != errno.ECONNREFUSED)
-        return not code
-
-    def _agree_on_key(self) -> bytes:
-        """Continue the key exchange of TLS, and return the channel binding. Raises ``BlockingIOError`` until then."""
-        if not isinstance(self.sock, TlsSocket):
-            self._watch(0)  # the plain socket gives up its descriptor, also if the encrypted one cannot be made
-            self.sock = TlsSocket(self.sock, self.dials)
-        try:
-            return self.sock.agree()
-        except NoAgreement as error:
-            cure = "check its address and its version" if self.dials else "it must use TLS"
-            raise PermissionError(f"{self.name} and this process cannot agree on a key ({error}): {cure}") from None
-
-    def _exchange_proofs(self, handshake: Handshake) -> None:
-        """Send and read the messages of the handshake. Raises ``BlockingIOError`` until it is done."""
-        self._send_some()
-        while not handshake.done:
-            if not (data := self.sock.recv(handshake.due - len(self._handshake_data))):
-                raise EOFError
-            self._handshake_data += data
-            if len(self._handshake_data) == handshake.due:
-                message, self._handshake_data = self._handshake_data, b""
-                if answer := handshake.receive(message):
-                    self._outgoing.append(answer)
-                    self._send_some()
-
-    def _on_proof(self, lane: Lane) -> None:
-        """Open the connection, or pass its socket on to the one whose ``lane`` it is."""
+    def _on_proof(self, greeting: Greeting) -> None:
+        """Open the connection. If it is a further lane of another connection, pass its socket on to that one."""
         self._cancel_timer()
-        self._handshake = None
+        self._greeting, lane = None, greeting.handshake.lane
         self._decided(self, None)
         if lane.generation or lane.number:
             ends = (link for link in self.reactor.links if link.stream is not None and link.dials == self.dials)
             link = next((link for link in ends if link.stream.name == lane.stream), None)
             self._forget()
-            if link is None or self.is_local or not link.add_lane(self.sock, lane):
+            if link is None or self.is_local or not link._keeper.add(self.sock, lane):
                 self.sock.close()
             return
         if not self.is_local:
-            self._begin_stream(lane.stream)
+            self._begin_stream(lane.stream, greeting.connect_seconds)
         self.open = True
         self.owner.handle(Opened(self, self.key, self.is_near))
 
     # lanes
 
-    def _begin_stream(self, name: bytes) -> None:
+    def _begin_stream(self, name: bytes, connect_seconds: float) -> None:
+        """Replace the socket by a `Stream` that has it as its first lane."""
         reactor, sock = self.reactor, self.sock
         reactor.watch(sock, self, self._events, 0)
         stream = Stream(sock, name, lambda lane, before, events: reactor.watch(lane, self, before, events))
         self.sock = self.stream = stream
         stream.watch(self._events)
+        self._keeper = LaneKeeper(
+            reactor, stream, self.name, self.timeout, self.dials,
+            self._outbox, lambda: self.is_transferring, self._flush, self._disconnect,
+        )  # fmt: skip
         if self._redial is not None:
-            self._dialler = Dialler(
-                reactor, stream, self._redial, round_trip(sock, self._connected_after), self.timeout,
-                lambda: self.is_transferring, self._give_up,
-            )  # fmt: skip
-
-    def _on_payload(self, length: int) -> None:
-        if length >= BULK and self._dialler is not None:
-            self._dialler.follow()
+            self._keeper.dial_with(self._redial, round_trip(sock, connect_seconds))
 
     def _on_break(self, reason: str) -> None:
         """Handle the end of a socket: a transfer waits for a new lane, and any other connection ends."""
-        stream, dialler = self.stream, self._dialler
-        if self.closed or (stream is not None and not stream.lanes):
-            return
-        is_needed = self.is_transferring or (dialler is not None and dialler.is_redialling)
-        if stream is None or stream.has_ended or not is_needed or (self.dials and dialler is None):
+        if not self.closed and (self._keeper is None or not self._keeper.try_recover(reason)):
             self._disconnect(reason)
-            return
-        self._break = reason
-        stream.close()
-        self._wait_for_lane()
-        if dialler is not None:
-            dialler.redial()
-
-    def add_lane(self, sock: Any, lane: Lane) -> bool:
-        """Take the socket of a lane that has proven the token. Returns False if that lane is not due."""
-        if self.stream is None or not self.stream.add(sock, lane):
-            return False
-        if self.stream.is_resuming and not lane.number:
-            self._break = self._break or f"the connection to {self.name} was interrupted"
-            self._wait_for_lane()
-        return True
-
-    def _wait_for_lane(self) -> None:
-        self._cancel_wait()
-        seconds = self.timeout if self.dials else min(self.timeout, RESUME_TIMEOUT)
-        self._cancel_wait = self.reactor.call_later(seconds, self._give_up)
-
-    def _resume(self) -> None:
-        """Send again what the old lanes have lost, as soon as the other end has said what that is."""
-        assert self.stream is not None
-        try:
-            lost = self.stream.resume()
-        except BlockingIOError:
-            return
-        except OSError:
-            self._give_up()
-            return
-        self._cancel_wait()
-        self.reactor.show_progress(f"{self._break}; the transfer goes on where it broke")
-        self._break = ""
-        self._outgoing.extendleft(reversed(lost))
-        self._flush()
-
-    def _give_up(self) -> None:
-        self._disconnect(self._break)
 
     # closing
 
     def _refuse(self, error: Exception) -> None:
         """Disconnect because the other end has broken the protocol, and send it the reason."""
-        if self._handshake is None:
-            last = encode(Refused(str(error), "lost"))
-        else:
-            last = ENCRYPTED if self._tls_pending and not self.dials else self._handshake.last_bytes
         with contextlib.suppress(OSError):  # the other end may have disconnected already
-            if self._tls_pending and isinstance(self.sock, TlsSocket):
-                self.sock.send_unencrypted(last)
+            if self._greeting is None:
+                self.sock.send(encode(Refused(str(error), "lost")))
             else:
-                self.sock.send(last)
+                self._greeting.refuse(self.sock)
         self._disconnect(str(error), error)
 
     def _on_read_error(self, error: OSError) -> None:
@@ -645,25 +468,17 @@ class Connection:
     def _forget(self) -> None:
         """Release all but the socket."""
         self.closed, self.open = True, False
-        if self._handshake is not None:
+        if self._greeting is not None:
             self._decided(self, self._mistake)
         self.reactor.closing.discard(self)
         self.reactor.links.discard(self)
         self._cancel_sign()
         self.reactor.staging.forget(self)
         self._cancel_timer()
-        self._cancel_wait()
-        if self._dialler is not None:
-            self._dialler.close()
-        if self.stream is not None:
-            self.stream.forget()
+        if self._keeper is not None:
+            self._keeper.close()
         else:
             with contextlib.suppress(KeyError, ValueError):
                 self.reactor.selector.unregister(self.sock)
-        self._outgoing.clear()
+        self._outbox.clear()
         self._decoder.close()
-
-
-def _subject(frame: Frame) -> str:
-    """What the payload of a frame is, for the log."""
-    return "the model" if isinstance(frame, Model | FirstState) else "parameters"

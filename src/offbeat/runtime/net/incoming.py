@@ -1,4 +1,4 @@
-"""`Incoming`: a large message or reply that a thread unpacks while it arrives."""
+"""Unpacks a large message while it is still arriving, so that computing and receiving overlap."""
 
 import contextlib
 import threading
@@ -14,10 +14,14 @@ from ..protocol.wire.form import Form
 
 
 class Incoming:
-    """Applies ``unpack``, a pure function, to a payload. Each block is computed as soon as its chunks are there.
+    """One large payload that a thread of its own unpacks, block by block, as soon as the chunks are there.
 
-    ``form`` returns the form of the payload once that has begun. ``notify`` is called from another thread at the end.
     The result is a value like any other: if the payload breaks off, no state has changed.
+
+    Args:
+        form: Returns the shapes and dtypes of the payload. It is called once that has begun.
+        unpack: A pure function of the message, such as a method's decompression.
+        notify: Is called from the unpacking thread at the end.
     """
 
     def __init__(

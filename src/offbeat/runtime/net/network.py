@@ -1,5 +1,7 @@
-"""The network of a process: connections, waiting and a clock. A simulation replaces it by another one with the same
-methods."""
+"""The network of a process: it listens, dials, waits for events and tells the time.
+
+Tests on the virtual clock replace `ProcessNetwork` by a simulated network with the same methods.
+"""
 
 import contextlib
 import errno
@@ -24,7 +26,7 @@ from ..protocol.wire.events import Closed, Event, Opened
 from ..protocol.wire.handshake import Lane
 from .collectives import Collectives, join
 from .connection import Connection
-from .dialler import REDIAL_PATIENCE, Redial
+from .lanes import REDIAL_PATIENCE, Redial
 from .reactor import Owner, Reactor
 from .relay import Relay
 from .sockets import connect, is_local

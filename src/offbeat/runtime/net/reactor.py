@@ -1,11 +1,11 @@
-"""The reactor: one loop that reads and writes all connections of a process.
+"""The event loop that reads and writes all connections of a process.
 
 A thread that waits for an answer runs the loop itself (`Reactor.wait`), so no answer is handed over between threads.
 While no thread waits, for example while the user's script computes a gradient, a background thread runs the loop.
 `Reactor.lock` is held while an event is handled, and never during a wait.
 
 No thread computes while it serves connections. Large payloads are computed by `kernels.background`, and sent as they
-become ready (`feed`). A thread that must compute under the lock first hands the connections over (`Reactor.computing`).
+become ready. A thread that must compute under the lock first hands the connections over to the `StandIn`.
 """
 
 import heapq
@@ -46,7 +46,7 @@ SUSPENDED = 1.0
 
 
 class Owner(Protocol):
-    """Handles the events of connections. The reactor calls it under the lock."""
+    """The receiver of a connection's events, such as the host. The reactor calls it while it holds its lock."""
 
     @property
     def deadline(self) -> float:
@@ -60,8 +60,12 @@ class Owner(Protocol):
 
 
 class Reactor:
-    """The loop of a process. With ``urgent``, the background thread handles frames within `GRACE` seconds, because
-    other processes wait for answers. Otherwise it looks for frames every `BACKGROUND_INTERVAL` seconds."""
+    """The event loop of a process: it waits for sockets and timers, and calls their handlers under one lock.
+
+    Args:
+        urgent: Whether other processes wait for this one's answers. The background thread then handles each frame
+            within `GRACE` seconds. Otherwise it looks for frames every `BACKGROUND_INTERVAL` seconds.
+    """
 
     def __init__(self, urgent: bool = False) -> None:
         cores.available = IdleCpus()
@@ -305,7 +309,7 @@ class Reactor:
 
 
 class _Locked:
-    """The context manager of `Reactor.locked`."""
+    """Holds the reactor's lock, and sends the queued frames before it releases that. `Reactor.locked` returns it."""
 
     def __init__(self, reactor: Reactor) -> None:
         self.reactor = reactor

@@ -1,4 +1,4 @@
-"""`Relay`: a host passes bytes between two peers that have both dialled it. It neither decodes nor stores them."""
+"""The host passes bytes between two peers that cannot dial each other. It neither decodes nor stores them."""
 
 import contextlib
 import socket

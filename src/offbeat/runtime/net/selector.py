@@ -47,7 +47,7 @@ class Bell:
 
 
 class Idle(Protocol):
-    """Blocks the background thread. Events of the reactor's selector wake it only while this is armed."""
+    """Lets the reactor's background thread sleep. Events of sockets wake that thread only while this object is armed."""
 
     def arm(self, on: bool) -> None:
         """A thread that takes over the loop disarms this, which does not wake the background thread."""
@@ -66,7 +66,7 @@ def make_selector() -> tuple[selectors.BaseSelector, Idle]:
 
 
 class NestedIdle:
-    """An `Idle` that is a second selector, which watches the file ``descriptor`` of the first."""
+    """The `Idle` of Linux and macOS: a second selector, which watches the file ``descriptor`` of the reactor's."""
 
     def __init__(self, descriptor: int) -> None:
         self._descriptor, self._selector = descriptor, selectors.DefaultSelector()
@@ -90,7 +90,7 @@ class NestedIdle:
 
 
 class SocketSelector(selectors.SelectSelector):
-    """A selector on ``select`` that ends each wait when what it watches changes, so that the thread waits anew."""
+    """The selector of Windows. ``select`` ignores changes during a wait, so each change ends all waits, which begin anew."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -146,7 +146,7 @@ class SocketSelector(selectors.SelectSelector):
 
 
 class SocketIdle:
-    """An `Idle` that waits for the sockets of the ``selector`` themselves."""
+    """The `Idle` of Windows, where no selector can watch another one: it waits for the sockets of ``selector`` itself."""
 
     def __init__(self, selector: SocketSelector) -> None:
         self._selector, self._bell, self._armed = selector, Bell(), False

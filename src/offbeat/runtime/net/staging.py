@@ -1,4 +1,4 @@
-"""`Staging`: a limit on the memory of the large payloads that a host has under way, whatever the number of workers."""
+"""Limits the memory of the large payloads that a host has under way, whatever the number of workers."""
 
 import math
 import time

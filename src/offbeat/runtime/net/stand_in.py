@@ -11,6 +11,8 @@ BRISK = 1e-3
 
 
 class Sender(Protocol):
+    """The part of a connection that a `StandIn` uses."""
+
     @property
     def pending(self) -> bool: ...
 
@@ -18,10 +20,11 @@ class Sender(Protocol):
 
 
 class StandIn:
-    """A context manager for the holder of the reactor's lock, who must not touch a connection inside.
+    """Keeps the connections alive while the thread that holds the reactor's lock computes.
 
-    Meanwhile a thread of its own lets the ``links`` send what is queued, or signs of life, at least every ``interval``
-    seconds. It handles no event, and passes any error to ``fail``. Short work does not even wake it.
+    That thread enters it as a context manager, and must not touch a connection inside. Meanwhile a second thread lets the
+    ``links`` send what is queued, or signs of life, at least every ``interval`` seconds. It handles no event, and passes
+    any error to ``fail``. Short work does not even wake it.
     """
 
     def __init__(self, links: Collection[Sender], interval: float, fail: Callable[[BaseException], None]) -> None:

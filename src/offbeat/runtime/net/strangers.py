@@ -1,4 +1,4 @@
-"""`Strangers`: the connections that a listener has accepted, and that have not proven yet that they know the token.
+"""Limits the connections that a listener has accepted, and that have not proven yet that they know the token.
 
 Anybody can open one, and a public port is probed all day. So their number is limited, and so are their lines in the log.
 """
@@ -18,7 +18,7 @@ FIRST_COUNT = 60.0
 
 
 class Strangers:
-    """The strangers of one listener. ``warn`` writes a line to the log."""
+    """The unauthenticated connections of one listener, and the complaints about them, which ``warn`` logs."""
 
     def __init__(self, reactor: Reactor, warn: Callable[[str], None]) -> None:
         self.reactor, self.warn = reactor, warn

@@ -1,7 +1,7 @@
-"""`Stream`: the bytes of a connection over a network, which do not depend on any one TCP connection, or *lane*.
+"""A stream of bytes between two machines that does not depend on any one TCP connection, or *lane*.
 
-They travel in segments. The header of each names the lane of the next one, and acknowledges what has arrived. So each
-end writes to one lane at a time and reads from one, and what arrives early waits in the kernel.
+The bytes travel in segments. The header of each names the lane of the next one, and acknowledges what has arrived. So
+each end writes to one lane at a time and reads from one, and what arrives early waits in the operating system.
 """
 
 import contextlib

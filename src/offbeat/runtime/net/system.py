@@ -1,4 +1,4 @@
-"""`System`: what hosts and workers take from the operating system. Tests pass one with a virtual clock and network."""
+"""The clock, the network and the threads that hosts and workers take from the operating system."""
 
 import atexit
 import threading
@@ -11,7 +11,7 @@ from .network import ProcessNetwork
 
 
 class System:
-    """The clock, the connections and the threads of this process."""
+    """Gives access to the real clock, network and threads. Tests pass a virtual one in its place, to run repeatably."""
 
     now, time_of_day, sleep = staticmethod(time.perf_counter), staticmethod(time.time), staticmethod(time.sleep)
     network, event, meter = ProcessNetwork, threading.Event, Meter
@@ -22,7 +22,7 @@ class System:
         return thread
 
     def executor(self, name: str) -> Executor:
-        """One that makes its calls in their order, in a thread of its own."""
+        """Return an executor that makes its calls in their order, in a thread of its own."""
         return ThreadPoolExecutor(1, name)
 
     def at_exit(self, function: Callable[..., object], *args: object) -> None:
