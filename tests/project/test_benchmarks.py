@@ -13,6 +13,7 @@ import torch
 import offbeat as ob
 from benchmarks import (
     automatic,
+    commands,
     cuts,
     ddp,
     gpu,
@@ -438,6 +439,8 @@ def test_all_scripts_exist_and_are_used() -> None:
         "gradient_clock.py",
         "small_jobs.py",
         race.ACCUMULATING_SCRIPT,
+        commands.SCRIPT.name,
+        commands.PORTED.name,
         cuts.SCRIPT.name,
         ddp.SCRIPT.name,
         median.SCRIPT.name,
