@@ -124,8 +124,8 @@ def brief(record: Record) -> list[Sequence[str]]:
     """Only the medians."""
     lines: list[Sequence[str]] = [("job and link", "alone", "stock DDP", "offbeat")]
     for group, rows in _by_contest(record):
-        ours = f"**{rows[OURS].median:.2f}** ({rows[AHEAD].median:.0f} % ahead)"
-        lines.append((group, f"{rows['time, alone'].median:.0f} s", f"**{rows[THEIRS].median:.2f}**", ours))
+        speeds = (f"**{rows[what].median:.2f}**" for what in (THEIRS, OURS))
+        lines.append((group, f"{rows['time, alone'].median:.0f} s", *speeds))
     return lines
 
 

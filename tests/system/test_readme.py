@@ -20,7 +20,8 @@ while len(list(pathlib.Path().glob("ready-*"))) < 2:
 
 
 def script(title):
-    return re.search(rf'```python title="{title}"\n(.*?)```', (ROOT / "README.md").read_text("utf-8"), re.S)[1]
+    page = (ROOT / "docs/recipes/huggingface.md").read_text("utf-8")
+    return re.search(rf'```python title="{title}"\n(.*?)```', page, re.S)[1]
 
 
 def test_two_pcs_fine_tune_a_pretrained_model_and_the_result_loads(processes, monkeypatch, capsys):
