@@ -16,7 +16,7 @@ from torch import Tensor, nn
 import offbeat as ob
 from offbeat.experiment import Cell, CellFailed, Comparison, Grid, Key, compare, rerun, warmed
 from offbeat.experiment import processes as spread
-from offbeat.experiment.tuning import RateSearch
+from offbeat.experiment.tuning import LrSearch
 from offbeat.names import names, read
 from offbeat.tasks import Digits, Mnist, Quadratic
 from tests.support.runs import Processes, descendants, is_alive, wait_until
@@ -173,8 +173,8 @@ def test_tuning_finds_the_best_rate_on_validation_data_from_either_side() -> Non
         ob.tune(replace(grid, workers=(1, 2)))
 
 
-def searched(loss, untrained: float = 2.3) -> RateSearch:
-    search = RateSearch(untrained)
+def searched(loss, untrained: float = 2.3) -> LrSearch:
+    search = LrSearch(untrained)
     for stage in search.stages():
         search.losses |= {factor: loss(math.log2(factor)) for factor in stage}
     return search

@@ -141,6 +141,11 @@ def test_a_run_that_fell_back_says_so_unless_its_script_keeps_the_best_model():
     assert "the best number in the lines" in best.notes()[0]
 
 
+def test_a_run_that_the_watchdog_has_failed_is_called_diverged():
+    comparison = comparison_of(replace(cell_of("gem", [9.0]), failure="Watchdog"))
+    assert lines_of(comparison)[1][""] == comparison.records()[1]["remarks"] == "diverged"
+
+
 def test_a_refusal_has_its_first_words_in_the_row_and_all_below_the_table():
     message = "train.py is refused: gem cannot take Adadelta: Adadelta is code. Take another method"
     comparison = comparison_of(replace(cell_of("gem", [math.nan]), failure="Refused", message=message))

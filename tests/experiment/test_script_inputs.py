@@ -7,8 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from offbeat.experiment import script_inputs
-from offbeat.experiment.script_inputs import Inputs
+from offbeat.experiment.script_inputs import INPUTS, Inputs
 from offbeat.overlay.simulated.view import MANY
 from tests.overlay.test_runs import begin, inside
 
@@ -49,7 +48,7 @@ def test_a_change_counts_if_a_run_would_notice_it(facts, tmp_path, edited, chang
 
 @pytest.mark.parametrize("is_large", [False, True])
 def test_only_a_large_file_is_judged_by_its_times(facts, tmp_path, monkeypatch, is_large):
-    monkeypatch.setattr(script_inputs, "SMALL", 2 if is_large else 3)
+    monkeypatch.setattr("offbeat.experiment.script_inputs.SMALL", 2 if is_large else 3)
     Inputs.read(tmp_path / "out").add(facts, time.time())
     shutil.copyfile("old", "copy")
     os.utime("copy", (0, 0))
@@ -59,4 +58,4 @@ def test_only_a_large_file_is_judged_by_its_times(facts, tmp_path, monkeypatch, 
 
 def test_a_file_that_was_edited_while_the_first_run_went_on_has_no_known_version(facts, tmp_path):
     assert Inputs.read(tmp_path / "out").add(facts, os.stat("images/0").st_mtime - 1)
-    assert not (tmp_path / "out" / script_inputs.FILE).exists()
+    assert not (tmp_path / "out" / INPUTS).exists()

@@ -154,7 +154,7 @@ def test_a_fit_recovers_the_cluster_of_a_trace(machines: Machines, workers: int)
     for trace in (simulated := simulate_trace(ob.methods.ASGD(0.01), cluster), as_real(simulated)):
         found = fit(trace)
         assert found.alone == pytest.approx(1.0, rel=0.05)
-        assert found.rate == pytest.approx(rate(trace), rel=0.03)
+        assert found.gradients_per_second == pytest.approx(rate(trace), rel=0.03)
         assert found.workers == workers
         fitted = found.machines
         assert fitted is not None
@@ -207,7 +207,7 @@ def test_predictions_agree_with_simulated_runs(method: ob.Method) -> None:
         seen = predict(found, method.name, method, workers)
         assert seen.rate == pytest.approx(rate(truth), rel=0.05)
         assert seen.known is None
-    assert predict(found, method.name, method, 2).rate == pytest.approx(found.rate, rel=0.05)
+    assert predict(found, method.name, method, 2).rate == pytest.approx(found.gradients_per_second, rel=0.05)
 
 
 def test_a_calibrated_model_reproduces_the_recorded_rate() -> None:
@@ -324,7 +324,7 @@ def test_the_absence_of_a_crashed_worker_does_not_change_the_fit() -> None:
     assert found.workers == 3
     assert any("(in all: 1)" in note for note in found.notes)
     whole = fit(as_real(simulate_trace(ob.methods.ASGD(0.01), replace(CLUSTER, workers=3), 2000)))
-    assert found.rate == pytest.approx(whole.rate, rel=0.03)
+    assert found.gradients_per_second == pytest.approx(whole.gradients_per_second, rel=0.03)
 
 
 def test_a_slow_start_is_left_out() -> None:
@@ -335,7 +335,7 @@ def test_a_slow_start_is_left_out() -> None:
         if isinstance(entry, Event) and entry.seconds < end and entry.step % 4:
             continue
         slow_start.note(entry) if not isinstance(entry, Event) else slow_start.add(entry)
-    assert fit(slow_start).rate == pytest.approx(fit(trace).rate, rel=0.05)
+    assert fit(slow_start).gradients_per_second == pytest.approx(fit(trace).gradients_per_second, rel=0.05)
 
 
 def test_processor_times_of_a_restarted_worker_are_counted_separately() -> None:

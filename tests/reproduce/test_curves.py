@@ -10,7 +10,7 @@ import torch
 import offbeat as ob
 from offbeat.cli import main
 from offbeat.core.rates import rate_of
-from offbeat.reproduce import STUDIES, cifar, duration
+from offbeat.reproduce import STUDIES, cifar
 from offbeat.reproduce.arms import Arm
 from offbeat.reproduce.results import name_of
 from offbeat.reproduce.tasks import HeldOut, ShiftedDigits
@@ -82,7 +82,9 @@ def test_a_run_that_learns_nothing_is_ended_and_keeps_its_curve(tmp_path, lr, fa
 
 def test_a_study_at_paper_scale_first_says_how_long_its_missing_runs_take(tmp_path, monkeypatch, capsys):
     monkeypatch.setitem(STUDIES, "tiny", Tiny())
-    monkeypatch.setattr(duration, "median", lambda times: 150.0)  # so that a run of 24 gradients takes an hour
+    monkeypatch.setattr(
+        "offbeat.reproduce.duration.median", lambda times: 150.0
+    )  # so that a run of 24 gradients takes an hour
     for seeds, expected in ("1", "4 runs to do. Expect about 4 hours"), ("3", "8 runs to do. Expect about 8 hours"):
         assert (
             main(["reproduce", "tiny", "--scale", "paper", "--seeds", seeds, "--jobs", "1", "--out", str(tmp_path)])

@@ -199,12 +199,13 @@ class Watched(Simulation):
             return more
 
         clock.step = step_and_record  # type: ignore[method-assign]
+        self._arrive, self.peer_visits._arrive = self.peer_visits._arrive, self._on_peer_visit  # type: ignore[method-assign]
         self.run()
 
     def _on_peer_visit(self, worker: Any, request: Any) -> None:
         peer = self.workers.get(request.to)
         before = peer.node.state if peer else None
-        super()._on_peer_visit(worker, request)
+        self._arrive(worker, request)
         if peer and self.workers.get(worker.node.id) is worker:
             d = before.x - peer.node.state.x  # type: ignore[union-attr]
             self.answers[id(worker)] = torch.cat((d, torch.zeros(1, dtype=torch.float64)))

@@ -8,6 +8,7 @@ from dataclasses import dataclass, field
 from typing import NamedTuple
 
 from ..trace import Trace
+from .summaries import WATCHDOG
 
 ALONE = "alone"
 """The label of a script as it runs on one machine."""
@@ -50,6 +51,11 @@ class Cell:
     """What offbeat has warned of in the run of a script."""
     file: str = field(default="", compare=False)
     """The path of its trace in the comparison's folder, if it was read from there, or a script has written it there."""
+
+    @property
+    def shown_failure(self) -> str:
+        """The name of the failure for tables and messages. A run that is stored with `WATCHDOG` is called diverged."""
+        return "Diverged" if self.failure == WATCHDOG else self.failure
 
 
 def digest(text: str) -> str:

@@ -224,7 +224,7 @@ class Comparison:
 
 
 def _failures_of(row: ComparisonRow) -> str:
-    failures = [cell.failure or "Collapsed" for cell in row.collapsed]
+    failures = [cell.shown_failure or "Collapsed" for cell in row.collapsed]
     return f"{' '.join(sorted(set(failures)))} {len(failures)} of {len(row.cells)}" if failures else ""
 
 

@@ -9,7 +9,7 @@ from ..core.problem import Problem
 from ..names import read
 from ..simulator.replay import replay
 from ..simulator.run import Run
-from ..simulator.simulation import simulate
+from ..simulator.simulate import simulate
 from ..trace import Event, Trace
 from .threads import torch_threads
 

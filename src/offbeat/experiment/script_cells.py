@@ -23,8 +23,7 @@ from .cells import ALONE, Cell, Curve, Key, stems_of
 from .scores import NoScore, Score
 from .script_comparison import UNFINISHED, ScriptComparison
 from .script_files import CELLS, DOWNLOADS
-from .script_inputs import FILE as INPUTS
-from .script_inputs import Inputs
+from .script_inputs import INPUTS, Inputs
 from .script_run import CRASHED, REFUSED, ScriptProcess, ScriptResult, UserProgram
 
 

@@ -211,7 +211,7 @@ class ScriptComparison(Comparison):
     def _failure_of(self, row: ComparisonRow) -> str:
         """Why a row has no score, in a few words. Those of a refusal are the beginning of its message."""
         first, *others = (cell for cell in row.cells if not math.isfinite(self.score_in(cell)))
-        reason = (first.failure or "No score").lower()
+        reason = (first.shown_failure or "No score").lower()
         if first.failure == REFUSED and first.message:
             fact = re.split(r"[:.] ", first.message.partition(" is refused: ")[2] or first.message)[0]
             reason = textwrap.shorten(f"refused: {re.sub(r'^\S+ (?=cannot take )', '', fact)}", 45, placeholder="...")

@@ -14,7 +14,7 @@ from .._base.files import replace_text
 from .._base.json import dumps
 from ..overlay.simulated.journal import Fact
 
-FILE = ".inputs.json"
+INPUTS = ".inputs.json"
 """Only the user can read it, since a path may be the value of an argument."""
 KINDS = Fact.READ, Fact.IMPORTED, Fact.READ_ALL, Fact.LISTED, Fact.TESTED
 SMALL, BUDGET = 1 << 24, 1 << 28
@@ -38,12 +38,12 @@ class Inputs:
     def read(cls, folder: Path) -> Self:
         """Raises ``ValueError`` if the record is damaged."""
         try:
-            rows = json.loads((folder / FILE).read_text("utf-8"))
+            rows = json.loads((folder / INPUTS).read_text("utf-8"))
             return cls(folder, {(kind, path): Input(stamp, digest) for kind, path, stamp, digest in rows})
         except FileNotFoundError:
             return cls(folder, {})
         except (ValueError, TypeError) as error:
-            raise ValueError(f"{folder / FILE} is damaged ({error}): name another folder with --out") from None
+            raise ValueError(f"{folder / INPUTS} is damaged ({error}): name another folder with --out") from None
 
     def changed(self) -> str:
         """The first path at which a run would now find something else; empty if there is none."""
@@ -74,7 +74,7 @@ class Inputs:
         if not (changed := self.changed()):
             self._entries |= new
             rows = [[*key, *entry] for key, entry in self._entries.items()]
-            replace_text(self._folder / FILE, dumps(rows), private=True)
+            replace_text(self._folder / INPUTS, dumps(rows), private=True)
         return changed
 
     def _stamp(self, kind: str, path: str) -> str:

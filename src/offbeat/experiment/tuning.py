@@ -17,7 +17,7 @@ from .cells import Cell
 from .grid import Grid
 from .processes import compare
 
-MOST_RATES = 7
+MOST_LRS = 7
 """Learning rates after which a search by factors of 2 ends, even if the best one is at its edge."""
 LEAP, MOST_LEAPS = 4, 5
 """The factor by which a search looks further in one direction if it doubts its best run, and how often at most."""
@@ -27,10 +27,10 @@ CLEAR, ALIKE, NOTHING = 0.1, 0.02, 0.005
 
 def untried(best: float, tried: Collection[float]) -> list[float]:
     """The rates to try next: the ``best`` so far, half and twice that. There are none once the search has ended."""
-    return [lr for lr in (best / 2, best, best * 2) if lr not in tried and len(tried) < MOST_RATES]
+    return [lr for lr in (best / 2, best, best * 2) if lr not in tried and len(tried) < MOST_LRS]
 
 
-class RateSearch:
+class LrSearch:
     """The search for one method, in factors of its first rate. ``untrained`` is the loss of a model that knows nothing.
 
     Runs that have collapsed differ only by noise, so the best of three says nothing about the direction. The search
@@ -65,7 +65,7 @@ class RateSearch:
             yield from self._climb()
 
     def _climb(self) -> Iterator[list[float]]:
-        limit = len(self.losses) + MOST_RATES
+        limit = len(self.losses) + MOST_LRS
         while len(self.losses) < limit and (due := [f for f in untried(self.best, ()) if f not in self.losses]):
             yield due
 
@@ -116,7 +116,7 @@ def tune(grid: Grid, *, jobs: int | None = None, watch: Callable[[Cell], None] |
         cure = "it has no validation_loss to tune on: pass validation= to Supervised, or return it from evaluate()"
         refuse(grid, "task", type(grid.task).__name__, cure)
     untrained = _untrained_loss(grid._task(grid.seeds[0]))
-    searches = {label: RateSearch(untrained) for label in grid.lineup}
+    searches = {label: LrSearch(untrained) for label in grid.lineup}
     stages = {label: search.stages() for label, search in searches.items()}
 
     def entry(label: str, factor: float, remark: str = "") -> tuple[str, Method]:

@@ -143,15 +143,15 @@ def _ranked(advice: list[Advice]) -> list[Advice]:
     """``advice`` in the order that `advise` describes."""
     left, ranked = list(advice), []
     while left:
-        fastest = max(_rate(a) for a in left)
-        tied = [a for a in left if _rate(a) >= (1 - TIE) * fastest]
-        best = min(tied, key=lambda a: (a.candidate.staleness, -_rate(a)))
+        fastest = max(_speed_of(a) for a in left)
+        tied = [a for a in left if _speed_of(a) >= (1 - TIE) * fastest]
+        best = min(tied, key=lambda a: (a.candidate.staleness, -_speed_of(a)))
         left.remove(best)
         ranked.append(best)
     return ranked
 
 
-def _rate(advice: Advice) -> float:
+def _speed_of(advice: Advice) -> float:
     return advice.prediction.rate if advice.prediction else 0.0
 
 
@@ -160,8 +160,10 @@ def _explained(advice: Advice, fastest: float) -> Advice:
     prediction, candidate = advice.prediction, advice.candidate
     if prediction is None:
         return advice
-    rate = f"{100 * prediction.rate / fastest:.0f} % of the fastest; " if prediction.rate < fastest else "the fastest; "
-    why = f"{rate}waits {100 * prediction.waiting:.0f} % of its time, limited by {prediction.limit}"
+    speed = (
+        f"{100 * prediction.rate / fastest:.0f} % of the fastest; " if prediction.rate < fastest else "the fastest; "
+    )
+    why = f"{speed}waits {100 * prediction.waiting:.0f} % of its time, limited by {prediction.limit}"
     if math.isfinite(candidate.highest_lag):
         why += f"; mean lag {prediction.lag:.0f}"
         if prediction.lag > candidate.highest_lag + 1:

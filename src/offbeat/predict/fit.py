@@ -84,7 +84,7 @@ class Fit:
     """The number of micro-batches in a step that the workers could share."""
 
     @property
-    def rate(self) -> float:
+    def gradients_per_second(self) -> float:
         """Recorded gradients per second of all workers together."""
         return self.gradients / self.seconds
 
@@ -295,7 +295,7 @@ class _Loads:
         seconds = [(b.processor - a.processor) / (b.gradients - a.gradients) for a, b in self.pairs.get(-1, ())]
         return median(seconds) if seconds else 0.0
 
-    def rate(self, node: int, name: str) -> float:
+    def per_second(self, node: int, name: str) -> float:
         """The mean of one quantity per second."""
         pairs = self.pairs.get(node, ())
         wall = sum(b.wall - a.wall for a, b in pairs)
@@ -303,13 +303,13 @@ class _Loads:
 
     def share(self, node: int) -> float:
         """The share of the time for which the node's threads had a core when they were ready to run, at most 1."""
-        used, queued = self.rate(node, "processor"), self.rate(node, "queued")
+        used, queued = self.per_second(node, "processor"), self.per_second(node, "queued")
         return used / (used + queued) if used > 0 and queued >= 0 else 1.0
 
     @property
     def queued(self) -> float:
         """The mean number of threads that wait for a core; nan if it is unknown."""
-        return sum(self.rate(node, "queued") for node in self.pairs)
+        return sum(self.per_second(node, "queued") for node in self.pairs)
 
     def machine(self, node: int) -> str:
         return self.pairs[node][0][0].machine
@@ -345,10 +345,12 @@ def _fit_machines(
     cores = loads.pairs[workers[0]][0][0].cores
     machine = loads.machine(workers[0])
     nodes = [n for n in loads.pairs if loads.machine(n) == machine]
-    ours = sum(loads.rate(n, "processor") for n in nodes)
-    ours += sum(one.rate(-1, "processor") for one in shards if one.pairs and one.machine(-1) == machine)
-    queued = sum(max(0.0, loads.rate(n, "queued")) for n in nodes if not math.isnan(loads.rate(n, "queued")))
-    busy = loads.rate(nodes[0], "busy")
+    ours = sum(loads.per_second(n, "processor") for n in nodes)
+    ours += sum(one.per_second(-1, "processor") for one in shards if one.pairs and one.machine(-1) == machine)
+    queued = sum(
+        max(0.0, loads.per_second(n, "queued")) for n in nodes if not math.isnan(loads.per_second(n, "queued"))
+    )
+    busy = loads.per_second(nodes[0], "busy")
     foreign = max(0.0, busy - ours) if busy == busy else 0.0  # cores that other processes used
     others = foreign * (ours + queued) / ours if ours > 0 and foreign > NEGLIGIBLE_LOAD else 0.0
     return (

@@ -20,7 +20,8 @@ from ..shared_steps.choice import Prospect
 from ..shared_steps.codings import PackerPair
 from ..shared_steps.plan import BACKWARD, FORWARD, WorkerSpeed
 from ..simulator.cluster import Cluster
-from ..simulator.simulation import Simulation, against_alone
+from ..simulator.simulate import against_alone
+from ..simulator.simulation import Simulation
 from ..simulator.speedup import Alone, Speedup, recipe_of
 from ..tasks.time_only import TimeOnly
 from ..trace import Event

@@ -48,7 +48,7 @@ def calibrated(fit: Fit, method: Method) -> tuple[Fit, Prediction]:
     caches, a scheduler that is not quite fair), which slows other runs on the same machines as well.
     """
     uncorrected = predict(replace(fit, correction=1.0), "recorded", method, fit.workers)
-    return replace(fit, correction=fit.rate / uncorrected.rate), uncorrected
+    return replace(fit, correction=fit.gradients_per_second / uncorrected.rate), uncorrected
 
 
 def predict(
@@ -63,11 +63,13 @@ def predict(
     simulation = timed(cluster, method, fit)
     known = None
     if fit.known is not None and preset is None:
-        known = _rate(timed(replace(fit.known, workers=workers, events=(), faults=()), method, fit))
+        known = _gradients_per_second(timed(replace(fit.known, workers=workers, events=(), faults=()), method, fit))
     correction = fit.correction if preset is None else 1.0
     sent, waiting, lag = _means(simulation)
     limit = _limit(simulation, cluster, method)
-    return Prediction(name, workers, correction * _rate(simulation), correction * sent, waiting, lag, limit, known)
+    return Prediction(
+        name, workers, correction * _gradients_per_second(simulation), correction * sent, waiting, lag, limit, known
+    )
 
 
 def cluster_of(fit: Fit, method: Method, workers: int, preset: Callable[..., Cluster] | None = None) -> Cluster:
@@ -102,7 +104,7 @@ def _period(method: Method) -> int:
     return int(getattr(method, "period", 1))
 
 
-def _rate(simulation: Simulation) -> float:
+def _gradients_per_second(simulation: Simulation) -> float:
     """Gradients per second after the beginning."""
     seconds = simulation.trace.column("seconds")
     first = int(BEGINNING * len(seconds))

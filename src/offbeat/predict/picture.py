@@ -20,30 +20,30 @@ def _picture(fit: Fit, predictions: Sequence[Prediction]) -> Any:
     looks = styles(dict.fromkeys(p.method for p in predictions))
     workers = sorted({p.workers for p in predictions} | {fit.workers})
     picture = canvas(11, 4.6)
-    rates, waits = picture.subplots(1, 2)
+    speeds, waits = picture.subplots(1, 2)
     ends: dict[str, tuple[float, float]] = {}
     for label, look in looks.items():
         points = sorted((p.workers, p.rate, 100 * p.waiting) for p in predictions if p.method == label)
-        n, rate, waiting = zip(*points, strict=True)
+        n, speed, waiting = zip(*points, strict=True)
         style = {"color": look.color, "ls": look.linestyle, "marker": look.marker, "lw": 1.8, "ms": 5}
-        rates.plot(n, rate, **style)
+        speeds.plot(n, speed, **style)
         waits.plot(n, waiting, **style)
         ends[label] = n[-1], waiting[-1]
-    rates.set_yscale("log")
-    top = 2 * max(fit.rate, *(p.rate for p in predictions))
-    each = fit.rate / fit.workers
+    speeds.set_yscale("log")
+    top = 2 * max(fit.gradients_per_second, *(p.rate for p in predictions))
+    each = fit.gradients_per_second / fit.workers
     last = min(workers[-1], top / each)
     line = [each * workers[0], each * last]
-    rates.plot([workers[0], last], line, color=FAINT, ls=":", lw=1.2, label="linear scaling")
-    for axes, measured in ((rates, fit.rate), (waits, 100 * fit.waiting)):
+    speeds.plot([workers[0], last], line, color=FAINT, ls=":", lw=1.2, label="linear scaling")
+    for axes, measured in ((speeds, fit.gradients_per_second), (waits, 100 * fit.waiting)):
         axes.plot(fit.workers, measured, "*", color=INK, ms=13, zorder=5, label="recorded")
         axes.set_xscale("log", base=2)
         axes.set_xticks(workers, [str(n) for n in workers])
         axes.set_xlabel("workers")
         axes.grid(axis="y")
-    rates.set_title("gradients per second")
+    speeds.set_title("gradients per second")
     waits.set_title("share of time spent waiting, %")
     waits.set_ylim(-3, 103)
-    rates.legend(frameon=False, loc="upper left")
+    speeds.legend(frameon=False, loc="upper left")
     label_ends(waits, ends, looks)
     return picture

@@ -205,9 +205,9 @@ class Arm:
 
     def choice(self, results: Outcomes) -> str:
         """The chosen learning rate and variant, with the range of the search, for a table."""
-        rates = list(self.tried(results))
-        rate = f"{self.chosen(results):g}" + (f" of {rates[0]:g} to {rates[-1]:g}" if self.is_tuned else "")
-        return f"{rate}, {self.variant(results)}" if self.variants else rate
+        lrs = list(self.tried(results))
+        text = f"{self.chosen(results):g}" + (f" of {lrs[0]:g} to {lrs[-1]:g}" if self.is_tuned else "")
+        return f"{text}, {self.variant(results)}" if self.variants else text
 
     def trials(self, results: Outcomes) -> list[SearchRun]:
         """All runs among which the arm has chosen."""

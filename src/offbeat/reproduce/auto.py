@@ -155,7 +155,7 @@ class AutoStudy(Study):
         return [
             *broken_promises(results),
             "† Extrapolated for at least one seed: the loss lies beyond those of the lone runs, which have a sixteenth "
-            "to twice the recipe's steps. A run has failed if it has diverged, or if the watchdog says so.",
+            "to twice the recipe's steps. A run has failed if it has diverged, even with finite parameters.",
             *(wins or [f"With {PEERS} equal workers, no other method beats the automatic mode on any recipe."]),
             "The first five recipes have the best rate for one machine, from a grid with steps of about 3; careful has a "
             "tenth of it. The automatic mode was developed with all seven.",

@@ -85,9 +85,9 @@ class Contention(Study):
         rows = []
         for (name, n, *_), outcome in results.items():
             seconds = means(outcome, "seconds")  # over hundredths of the run
-            rate = 25 * n / (seconds[99] - seconds[74])
+            per_second = 25 * n / (seconds[99] - seconds[74])
             arithmetic = Published(SETUPS[name].formula(n), f"arithmetic: {SETUPS[name].text}")
-            rows.append(Finding(name, n, "gradients per second", [rate], 0, arithmetic))
+            rows.append(Finding(name, n, "gradients per second", [per_second], 0, arithmetic))
         return rows
 
     def draw(self, results: dict[Key, Cell]) -> Figure:

@@ -22,12 +22,12 @@ def draw_curves(panels: Sequence[Mapping[str, Any]], caption: str) -> Figure:
     figure = canvas(max(6.5, 4.4 * columns), 3.9 * rows + 0.4)
     cast(Any, figure.get_layout_engine()).set(hspace=0.08)  # so that a legend stays with its own panel
     for place, panel in enumerate(panels, 1):
-        _draw_panel(figure.add_subplot(rows, columns, place), panel)
+        _draw_curve_panel(figure.add_subplot(rows, columns, place), panel)
     figure.supxlabel(caption, color=FAINT, size=10)
     return figure
 
 
-def _draw_panel(axes: Any, panel: Mapping[str, Any]) -> None:
+def _draw_curve_panel(axes: Any, panel: Mapping[str, Any]) -> None:
     labels = list(dict.fromkeys(line["label"] for line in panel["lines"]))
     legend = {}  # one entry for all seeds
     for line in panel["lines"]:

@@ -33,7 +33,7 @@ def _gradient_seconds(task: Problem) -> float:
 
 def in_words(seconds: float) -> str:
     """A rough duration, such as "5 hours"."""
-    for unit, length in ("days", 86_400), ("hours", 3600), ("minutes", 60):
-        if seconds >= 1.5 * length:
-            return f"{seconds / length:,.0f} {unit}"
+    for unit, duration in ("days", 86_400), ("hours", 3600), ("minutes", 60):
+        if seconds >= 1.5 * duration:
+            return f"{seconds / duration:,.0f} {unit}"
     return "1 minute"

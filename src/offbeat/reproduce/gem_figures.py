@@ -11,15 +11,14 @@ from ..experiment import Cell, Grid, Key
 from ..methods import GEM, Downpour, StalenessAware
 from ..simulator.speed import Gamma
 from ..tasks import Mnist
+from .gem import EPOCH
 from .results import means
 from .study import Finding, Published, Scale, Study, as_they_are, by_workers, over_seeds, ratio, runs
 
 if TYPE_CHECKING:
     from matplotlib.figure import Figure
 
-EPOCH = 60_000 // 64
-"""Gradients of each worker."""
-SETTING = "as in the paper: MNIST, its convolutional network, batches of 64, one epoch for each worker, rate 0.05"
+PAPER_SETTING = "as in the paper: MNIST, its convolutional network, batches of 64, one epoch for each worker, rate 0.05"
 LAST = 6
 """How many of the 100 points of a loss curve are steps from 885 on. The paper's curves end with these steps."""
 FIGURE_1 = {
@@ -56,8 +55,8 @@ class GemFigures(Study):
     )
     claim = "with GEM, more workers reach a lower loss, and 100 train stably; plain asynchronous SGD fails with 20"
     setting: ClassVar[dict[Scale, str]] = {
-        "laptop": f"{SETTING}; without the runs with 10 and 30 workers, and at twice the rate only with 5",
-        "paper": SETTING,
+        "laptop": f"{PAPER_SETTING}; without the runs with 10 and 30 workers, and at twice the rate only with 5",
+        "paper": PAPER_SETTING,
     }
 
     def grids(self, scale: Scale, seeds: Sequence[int]) -> list[Grid]:

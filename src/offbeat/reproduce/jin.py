@@ -106,11 +106,11 @@ class JinStudy(PaperStudy):
         for k, n in enumerate(WORKERS):
             cluster = Cluster(n, network=network)
             arms += [arm(label + EQUAL, method, cluster, 0.1, False) for label, (method, _) in METHODS.items()]
-            arms += [arm(label, method, cluster, rates[k]) for label, (method, rates) in METHODS.items()]
+            arms += [arm(label, method, cluster, lrs[k]) for label, (method, lrs) in METHODS.items()]
             arms.append(Arm(SERVER, ASGD(), TimeOnly(parameters), cluster, 100 * n, 0.1))
         for (name, fault), label in product(FAULTS.items(), (SYNCHRONOUS, GOSSIP)):
-            method, rates = METHODS[label]
-            arms.append(arm(f"{label} with {name}", method, Cluster(8, network=network, faults=(fault,)), rates[0]))
+            method, lrs = METHODS[label]
+            arms.append(arm(f"{label} with {name}", method, Cluster(8, network=network, faults=(fault,)), lrs[0]))
         return arms
 
     def criteria(self, results: Outcomes) -> list[Claim]:

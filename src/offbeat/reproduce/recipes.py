@@ -14,7 +14,7 @@ from ..core.method import Local
 from ..core.problem import Point
 from ..core.schedule import Cosine, MultiStep, Schedule, Warmup
 from ..simulator.cluster import Cluster
-from ..simulator.simulation import simulate
+from ..simulator.simulate import simulate
 from ..tasks import Cifar10, MnistMLP, Recipe, Supervised, TinyShakespeare, language, mnist
 from ..tasks.data import folder
 

@@ -9,13 +9,13 @@ from matplotlib.ticker import LogLocator, NullFormatter, StrMethodFormatter
 
 from ..report import COLOURS, INK, canvas
 
-Panel = Mapping[tuple[str, int], Sequence[float]]
+SeedPanel = Mapping[tuple[str, int], Sequence[float]]
 """A figure for each seed, by the label and the workers of its arm. A value that is not finite is a miss."""
 WIDE = 4
 """A panel has a logarithmic axis if its largest value is more than this many times its smallest."""
 
 
-def draw_seeds(rows: Sequence[Mapping[str, Panel]]) -> Figure:
+def draw_seeds(rows: Sequence[Mapping[str, SeedPanel]]) -> Figure:
     """A picture with ``rows`` of panels, by title. The panels of a row have the same arms."""
     heights = [0.7 + 0.23 * len(next(iter(row.values()))) for row in rows]
     figure = canvas(11, sum(heights))
@@ -23,11 +23,11 @@ def draw_seeds(rows: Sequence[Mapping[str, Panel]]) -> Figure:
     for (part,), row in zip(parts, rows, strict=True):
         (places,) = part.subplots(1, len(row), sharey=True, squeeze=False)
         for axes, (title, panel) in zip(places, row.items(), strict=True):
-            _draw_panel(axes, title, panel)
+            _draw_seed_panel(axes, title, panel)
     return figure
 
 
-def _draw_panel(axes: Any, title: str, panel: Panel) -> None:
+def _draw_seed_panel(axes: Any, title: str, panel: SeedPanel) -> None:
     counts = sorted({workers for _, workers in panel})
     shown: list[float] = []
     for y, ((_, workers), values) in enumerate(panel.items()):

@@ -37,8 +37,8 @@ BYTES = "wire_megabytes"
 
 def inner(scale: Scale, steps: int) -> AdamW:
     """The inner rule of a learner that takes ``steps`` steps."""
-    rate = 0.004 if scale == "laptop" else 0.001
-    return AdamW(rate * Warmup(max(1, steps // 20)) * Cosine(steps, floor=0.1))
+    lr = 0.004 if scale == "laptop" else 0.001
+    return AdamW(lr * Warmup(max(1, steps // 20)) * Cosine(steps, floor=0.1))
 
 
 def sparse(keep: int) -> str:

@@ -58,8 +58,8 @@ class Chips(Speed):
             require(self, name, 0 <= getattr(self, name) < math.inf, "must be finite and at least 0 seconds")
 
     def stream(self, seed: int, worker: int) -> Iterator[float]:
-        draw, rate = Random(derive(seed, worker)).expovariate, self.chips / self.between
-        now, interruption = 0.0, draw(rate)
+        draw, per_second = Random(derive(seed, worker)).expovariate, self.chips / self.between
+        now, interruption = 0.0, draw(per_second)
         back = deque[float]()  # the time at which each missing chip is back
         while True:
             began, left = now, self.seconds  # `left`: remaining seconds of the gradient, if all chips worked
@@ -79,5 +79,5 @@ class Chips(Speed):
                     back.append(event + self.away)
                 else:
                     now = event + self.shrink + self.away + self.grow
-                interruption = now + draw(rate)  # a Poisson process has no memory
+                interruption = now + draw(per_second)  # a Poisson process has no memory
             yield now - began

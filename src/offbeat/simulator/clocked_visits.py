@@ -55,7 +55,7 @@ class ClockedVisits(ServerVisits):
     def catch_up(self) -> None:
         self.release(self.server.elapse(self.clock.now))
 
-    def withholds(self, worker: SimulatedWorker, request: Gradient, is_over: bool) -> bool:
+    def try_divert(self, worker: SimulatedWorker, request: Gradient, is_over: bool) -> bool:
         if worker.leaving and request.free:
             if not worker.owed:  # else it leaves when the reply has arrived
                 self._hand_in(worker, lambda: self.run.remove(worker))
@@ -103,10 +103,10 @@ class ClockedVisits(ServerVisits):
         self._standing_by[worker.node.id] = worker
         if not worker.node.step:
             step = self.run.step_time(worker.node.id)
-            self.clock.at(self.clock.now + step, 1, self._probed, worker, step)
+            self.clock.at(self.clock.now + step, 1, self._report_step_time, worker, step)
         self._review(worker)
 
-    def _probed(self, worker: SimulatedWorker, step: float) -> None:
+    def _report_step_time(self, worker: SimulatedWorker, step: float) -> None:
         if not worker.gone:
             self.server.state = self.method.probed(self.server.state, self.server.own[worker.node.id], step)
 

@@ -1,13 +1,15 @@
 """A simulated cluster as a value: its workers, their speed, and when they join and leave."""
 
 import math
+from collections.abc import Iterator
 from dataclasses import dataclass
 from itertools import pairwise
 from pathlib import Path
 
 from ..core.values import refuse, require, require_count
 from ..trace import Trace
-from .faults import Crashes, Fault, Loss, check
+from .clock import Clock
+from .faults import Crashes, Fault, Loss, check, hooks
 from .network import Network
 from .processors import Machines
 from .speed import Gamma, Recorded, Speed
@@ -126,6 +128,43 @@ class Cluster:
             )
         speed = Recorded(tuple(tuple(seconds[worker]) for worker in sorted(seconds)))
         return cls(len(seconds) if workers is None else workers, speed, network=_network(trace), faults=_faults(trace))
+
+
+class ClusterDraws:
+    """Draws what happens on a `Cluster` during one run: step times, crashes and lost messages.
+
+    Crashes and losses are pure functions of the seed, the worker and its step. Step times come from one stream for each
+    worker, which continues when that worker joins again.
+    """
+
+    def __init__(self, cluster: Cluster, seed: int, clock: Clock) -> None:
+        self._speed, self._seed, self._clock = cluster.speed, seed, clock
+        self._streams: dict[int, Iterator[float]] = {}
+        self._slowdowns = hooks(cluster.faults, "slowdown")
+        self._crashes = hooks(cluster.faults, "crash")
+        self._losses = hooks(cluster.faults, "loses")
+        self.may_crash = bool(self._crashes)  # saves a call for each gradient of a run without crashes
+
+    def stream(self, worker: int) -> Iterator[float]:
+        """The remaining step times of a worker in seconds, without any slowdown by faults."""
+        if worker not in self._streams:
+            self._streams[worker] = self._speed.stream(self._seed, worker)
+        return self._streams[worker]
+
+    def step_time(self, worker: int) -> float:
+        """Draw the duration in seconds of the gradient that a worker begins now."""
+        seconds = next(self.stream(worker))
+        for slowdown in self._slowdowns:
+            seconds *= slowdown(worker, self._clock.now)
+        return seconds
+
+    def crash(self, worker: int, step: int) -> tuple[float, float] | None:
+        """The crash of a worker during this step as `Fault.crash` describes it, or None. The first fault decides."""
+        return next(filter(None, (crash(self._seed, worker, step) for crash in self._crashes)), None)
+
+    def loses(self, source: int, to: int, step: int) -> bool:
+        """Whether any fault loses the one-way message that ``source`` sends to ``to`` after this step."""
+        return any(loses(self._seed, source, to, step) for loses in self._losses)
 
 
 def _network(trace: Trace) -> Network:

@@ -43,7 +43,7 @@ class GapTracker:
         total = float((sampled * self.inverse).abs_().sum())  # a dot product would wake a thread
         return rmse, total / len(sampled) * self.scale
 
-    def moved(self, x: Tensor) -> None:
+    def record_update(self, x: Tensor) -> None:
         """Record that the model is now ``x`` [d]."""
         if x is not self.last:
             sampled = x if self.stride == 1 else x[:: self.stride].clone()

@@ -182,10 +182,10 @@ class NetworkTraffic:
         else:
             act(*args)
 
-    def _queue(self, place: Any, rate: float, size: float, first: float, last: float) -> tuple[float, float]:
+    def _queue(self, place: Any, bandwidth: float, size: float, first: float, last: float) -> tuple[float, float]:
         """When the first and the last byte leave a card or link at which they arrive at ``first`` and ``last``."""
         begin = max(first, self.busy.get(place, 0.0))
-        self.busy[place] = end = begin + size / rate
+        self.busy[place] = end = begin + size / bandwidth
         return begin, max(last, end)
 
     def _card(self, node: int, way: Literal["out", "in"]) -> tuple[Any, float]:

@@ -3,8 +3,9 @@
 from collections import deque
 from collections.abc import Callable, Mapping
 
-from ..core.loops import Recv, Send, take_back
-from ..core.method import Message
+from ..core.gossip import PairGossipMethod
+from ..core.loops import Ask, Recv, Send, take_back
+from ..core.method import Message, Method
 from ..trace import Incident, Trace
 from .population import Population
 from .transport import Transport
@@ -71,7 +72,7 @@ class OneWayMessages:
                 continue
             if not letter.source.gone:
                 take_back(source, letter.message)
-                self.population.changed(source)
+                self.population.note_change(source)
             elif orderly:
                 take_back(worker.node, letter.message)
             else:
@@ -92,3 +93,47 @@ class OneWayMessages:
             to.transits.append(self.clock.now - letter.sent)
         if isinstance(to.waits, Recv) and source in to.waits.sources:
             self.receive(to)
+
+
+class PeerVisits:
+    """Simulates the visits of a `PairGossipMethod`, such as AD-PSGD: one peer sends a message to another, which replies.
+
+    ``resume(worker, reply, sent=None)`` continues the visitor's loop. The reply is None if the other peer is gone.
+    """
+
+    def __init__(
+        self,
+        method: Method,
+        transport: Transport,
+        workers: Mapping[int, SimulatedWorker],
+        population: Population,
+        resume: Callable[..., None],
+    ) -> None:
+        self.method, self.transport, self.clock = method, transport, transport.clock
+        self.workers, self.population, self.resume = workers, population, resume
+
+    def send(self, worker: SimulatedWorker, request: Ask) -> None:
+        """Begin a worker's visit. Raises ``TypeError`` if the peers of the run's method do not answer visits."""
+        if not isinstance(self.method, PairGossipMethod):
+            raise TypeError(
+                f"{self.method!r} sends a request to node {request.to}, but only peers of a PairGossipMethod answer"
+            )
+        if request.to in self.workers:
+            self.transport.send(worker.node.id, request.to, request.msg, self._arrive, worker, request)
+        else:
+            self.resume(worker, None)
+
+    def _arrive(self, worker: SimulatedWorker, request: Ask) -> None:
+        """Handle the arrival of a worker's message at the peer that it visits."""
+        assert isinstance(self.method, PairGossipMethod)
+        if worker.gone:
+            return  # the visitor crashed meanwhile
+        peer = self.workers.get(request.to)
+        if peer is None:
+            self.resume(worker, None)
+            return
+        peer.node.state, reply = self.method.meet(peer.node.state, request.msg)
+        peer.visits += 1
+        worker.undelivered = peer.undelivered = 0  # each has received the other's work
+        self.population.note_change(peer.node)
+        self.transport.send(request.to, worker.node.id, reply, self.resume, worker, reply, self.clock.now)

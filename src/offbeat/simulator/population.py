@@ -53,11 +53,11 @@ class Population(ABC):
         Returns the replies that other nodes get as a result, by node.
         """
 
-    def arrivals(self, node: Node | None) -> list[Node]:
+    def admit_waiting(self, node: Node | None) -> list[Node]:
         """Newcomers that can start now: those that wait for the round that ``node`` begins; None: for dead nodes."""
         return []
 
-    def changed(self, node: Node) -> None:
+    def note_change(self, node: Node) -> None:
         """Handle a possible change of the node's state."""
 
     def download(self, x0: Tensor) -> Message:
@@ -123,7 +123,7 @@ class PeerPopulation(Population):
         self.last: Node | None = None  # the last peer, if it has left or crashed as well
         self.revived: list[Node] = []  # newcomers that have taken over from it, and can start
         self.models: dict[int, Tensor] = {}
-        self.squares: dict[int, float] = {}  # squared lengths of the models, and their sum
+        self.squares: dict[int, float] = {}  # squared norms of the models, and their sum
         self.squared = 0.0
         self.total = torch.zeros_like(x0, dtype=torch.float64)
         self.cached_mean: Tensor | None = None
@@ -153,7 +153,7 @@ class PeerPopulation(Population):
         self._join(node, donor)
         return donor.id
 
-    def arrivals(self, node: Node | None) -> list[Node]:
+    def admit_waiting(self, node: Node | None) -> list[Node]:
         if node is None:
             ready, self.revived = self.revived, []
             return ready
@@ -173,10 +173,10 @@ class PeerPopulation(Population):
                 self._revive(newcomers)
             elif orderly and isinstance(self.method, GossipMethod):
                 heir.state = self.method.inherit(heir.state, node.state)
-                self.changed(heir)
+                self.note_change(heir)
         return {}
 
-    def changed(self, node: Node) -> None:
+    def note_change(self, node: Node) -> None:
         if not self.is_measured:
             return
         new = self.method.params(node.state)

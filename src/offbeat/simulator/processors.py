@@ -82,14 +82,14 @@ class Machine:
         self._schedule_end()
 
     @property
-    def rate(self) -> float:
+    def speed(self) -> float:
         """The present speed of a job, at most 1."""
         runnable = self.threads + self.others
         return min(1.0, self.cores / runnable) if runnable else 1.0
 
     def _update(self) -> None:
         """Bring the progress up to date."""
-        passed = (self.clock.now - self._at) * self.rate
+        passed = (self.clock.now - self._at) * self.speed
         self.progress += passed
         self.used += passed * self.threads
         self.busy += passed * (self.threads + self.others)
@@ -99,7 +99,7 @@ class Machine:
         """Schedule the end of the next job to finish. This replaces the event that was scheduled before."""
         self._serial += 1
         if self.jobs:
-            seconds = max(0.0, self.jobs[0].end - self.progress) / self.rate
+            seconds = max(0.0, self.jobs[0].end - self.progress) / self.speed
             self.clock.at(self.clock.now + seconds, 2, self._on_end, self._serial)
 
     def _on_end(self, serial: int) -> None:

@@ -40,7 +40,7 @@ class Recorder:
         self.objective: Objective = "fixed"
         self.gradient_size = math.nan  # see `Vitals.gradient`; it counts for the next event
 
-    def gradient(self, worker: SimulatedWorker, computed: Computed, push: Message | None) -> Event:
+    def record_gradient(self, worker: SimulatedWorker, computed: Computed, push: Message | None) -> Event:
         """Record a gradient just before its effect (``push`` at the server) changes the model."""
         population, transits = self.population, worker.transits
         lag = int("early" in computed.shared) if computed.shared else population.lag(worker.node) + worker.visits
@@ -52,7 +52,7 @@ class Recorder:
             model = population.mean()
             gap, normalised = population.gap.measure(model, computed.x)
             extra = population.measure(worker.node, push)
-            population.gap.moved(model)
+            population.gap.record_update(model)
         elif self.pilot is not None:  # an automatic run plans by times alone
             extra = population.measure(worker.node, push)
         if extra and computed.costs:
@@ -93,11 +93,11 @@ class Recorder:
         self.evaluated = len(self.trace)
         x = self.population.x()
         if not bool(torch.isfinite(x).all()):
-            raise self.diverged("the parameters are not finite", self.trace[-1].worker, self.trace[-1].step)
+            raise self.record_divergence("the parameters are not finite", self.trace[-1].worker, self.trace[-1].step)
         figures = {name: float(value) for name, value in self.problem.evaluate(x).items()}
         self.trace.note(Evaluation(max(earliest, self.trace[-1].seconds), len(self.trace), figures))
 
-    def diverged(
+    def record_divergence(
         self, reason: str, worker: int, step: int, cure: str = "lower the learning rate or lengthen the warm-up"
     ) -> Diverged:
         """The failure of a run that diverges at this gradient."""

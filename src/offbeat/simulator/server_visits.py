@@ -55,7 +55,7 @@ class ServerVisits:
     def catch_up(self) -> None:
         """Called before a worker joins, visits or leaves."""
 
-    def withholds(self, worker: SimulatedWorker, request: Gradient, is_over: bool) -> bool:
+    def try_divert(self, worker: SimulatedWorker, request: Gradient, is_over: bool) -> bool:
         """Whether a worker that asks for a gradient does something else first. ``is_over``: the run needs no more."""
         return False
 
@@ -113,7 +113,7 @@ class ServerVisits:
     def _update_gap(self) -> None:
         """Update the gap after a possible change of the model."""
         if not self.transport.constant:  # otherwise the model never changes
-            self.population.gap.moved(self.population.mean())
+            self.population.gap.record_update(self.population.mean())
 
     def _set_alarm(self) -> None:
         if self.server.due < self.alarm:

@@ -5,25 +5,19 @@ in the order of (time, priority, serial number), and does not depend on the meth
 bit-identical results.
 """
 
-import math
-from collections import defaultdict
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
 from itertools import zip_longest
 from typing import Any
 
 import torch
 from torch import Tensor
-from torch.optim import Optimizer
-from torch.optim.lr_scheduler import LRScheduler
 
-from .._base.log import SIMULATOR
 from .._base.provenance import versions
 from .._base.switches import Wish, checked_wish
 from ..auto.choice import Automatic
 from ..auto.pilot import Pilot
 from ..core.clocked import ClockedMethod
-from ..core.gossip import PairGossipMethod
 from ..core.limits import check_count
 from ..core.loops import (
     SERVER,
@@ -49,14 +43,13 @@ from ..core.tree import version
 from ..core.values import refuse
 from ..errors import Deadlock, Failure, WorkerLost
 from ..shared_steps.plan import MAIN
-from ..trace import Event, Incident, Trace, Traffic
+from ..trace import Event, Incident, Trace
 from .clock import Clock
 from .clocked_visits import ClockedVisits, Surroundings
-from .cluster import Cluster, Crash, Join, Leave, MemberEvent
-from .faults import Crashes, hooks
+from .cluster import Cluster, ClusterDraws, Crash, Join, Leave, MemberEvent
+from .faults import Crashes
 from .gradients import Count, GradientResult, Gradients, PendingGradient, check_batched, result_of
-from .one_way import OneWayMessages
-from .optimizer import with_optimizer
+from .one_way import OneWayMessages, PeerVisits
 from .population import PeerPopulation, ServerPopulation, average, population
 from .processors import Processors
 from .recorder import Recorder
@@ -64,133 +57,10 @@ from .reductions import Reductions
 from .run import Run
 from .server_visits import ServerVisits
 from .shared_steps import JobStage, SimulatedSharing, shareable
-from .speedup import Alone, Speedup, fastest_step, recipe_of, speedup_at, stretched
 from .timed_rounds import TimedRounds
 from .timing_only import run_server, stand_in, timing_only
 from .transport import Transport
 from .workers import Computed, SimulatedWorker
-
-
-def simulate(
-    method: Method,
-    problem: Problem,
-    cluster: Cluster | None = None,
-    *,
-    gradients: int,
-    seed: int = 0,
-    evaluate_every: int | None = None,
-    batched: Count = 1,
-    threaded: int = 1,
-    watch: Callable[[Event], None] | None = None,
-    optimizer: Optimizer | None = None,
-    scheduler: LRScheduler | None = None,
-    speedup: bool | Alone = False,
-    share_steps: Wish = "auto",
-    ahead: Wish | None = None,
-) -> Run:
-    """Train ``problem`` with ``method`` on a simulated ``cluster``.
-
-    Runs with the same arguments are bit-identical on the same kind of processor, with the same version of torch and the
-    same number of torch threads. The last bits of a long sum depend on that number, so the header of the trace records
-    it.
-
-    The gradients of different workers do not depend on each other, so several can be computed at once (``batched``,
-    ``threaded``). The results then equal those of single gradients up to rounding, and are bit-identical only with the
-    same setting. The header of the trace records both settings, so that a run can be repeated exactly.
-
-    Args:
-        method: How the workers train together; ``Automatic()`` needs no tuning.
-        problem: The model and data to train. It has its own seed for its data and minibatches.
-        cluster: The workers, their speed and their network; None: ``Cluster()``.
-        gradients: The total number of minibatch gradients that the workers compute, at least 1.
-        seed: The random seed of the cluster.
-        evaluate_every: Gradients between two evaluations of the model; None: only at the end.
-        batched: Gradients per batched call, at least 1. ``"auto"`` measures which way is the fastest, so repeated runs
-            may choose different ones.
-        threaded: Gradients computed at once, each in a thread, at least 1. Either this or ``batched`` must be 1.
-        watch: Called with every event as it happens, for example for a progress bar.
-        optimizer: A ``torch.optim.SGD``, ``Adam`` or ``AdamW`` over a model like the problem's. The method uses its
-            settings as with a `Replica`.
-        scheduler: The optimizer's learning-rate scheduler. It counts the gradients of all workers. Neither object is
-            modified.
-        speedup: Whether to measure `Run.speedup`. One machine then runs ``optimizer``, or else the method's rule, at
-            several lengths: usually 2 to 4 times ``gradients`` in total. An `Alone` keeps these runs for later calls.
-        share_steps: Whether the workers share the micro-batches of an `Accumulated` problem's steps: "always", "never",
-            or with "auto" if the method is `Automatic`.
-        ahead: Whether the helpers of shared steps work one step ahead: "always", "never", or with "auto" while that pays
-            and their gradients stay close to the true ones. None: as ``offbeat launch`` without ``--ahead``.
-
-    Raises:
-        ValueError: If an argument is invalid.
-        Diverged: If a gradient or loss is not finite, or has the wrong shape.
-        Deadlock: If all nodes wait for each other.
-        WorkerLost: If no worker is left.
-
-    Examples:
-        >>> run = ob.simulate(ob.DanaZero(lr=0.05), ob.tasks.Quadratic(), ob.Cluster(workers=8), gradients=400)
-        >>> len(run.trace), run.figures["loss"] < run.trace[0].loss
-        (400, True)
-    """
-    cluster = cluster or Cluster()
-    check_count("gradients", gradients)  # before a scheduler is followed that far
-    if not isinstance(speedup, bool | Alone):
-        raise ValueError(
-            f"speedup = {speedup!r}: must be True, False, or an Alone() that caches the single-machine runs"
-        )
-    method = with_optimizer(method, optimizer, scheduler, problem, gradients, cluster.workers)
-    simulation = Simulation(
-        method, problem, cluster, gradients, seed, evaluate_every, batched, threaded, watch, share_steps, ahead
-    )
-    measure = None
-    if speedup:
-        if optimizer is None:
-            recipe = recipe_of(method, gradients, cluster.workers)
-        else:
-            recipe = with_optimizer(Local(), optimizer, scheduler, problem, gradients, 1)
-        measure = against_alone(recipe, problem, gradients, Alone() if speedup is True else speedup)
-    run = simulation.run()
-    run.speedup = measure(run, cluster, seed) if measure else None
-    for notice in run.trace.notices:
-        SIMULATOR.warning(
-            f"after {notice.gradients:,} gradients{', the run has failed' if notice.what == 'failed' else ''}: {notice.text}"
-        )
-    return run
-
-
-def against_alone(
-    recipe: Method, problem: Problem, gradients: int, alone: Alone
-) -> Callable[[Run, Cluster, int], Speedup]:
-    """A function that returns the speed-up of a run on a cluster with a seed, over ``recipe`` on one machine.
-
-    Raises ``ValueError`` if ``problem`` has no loss, so that this is known before any run.
-    """
-    wide = widened(problem)
-    if "loss" not in (figures := wide.evaluate(wide.x0())):
-        raise ValueError(
-            f"a speed-up compares losses, and the metrics of {type(problem).__name__} are {list(figures)}: take a "
-            "problem whose evaluate() returns a 'loss', or do not ask for the speed-up"
-        )
-    lone = losses_alone(recipe, problem, gradients, alone)
-
-    def measure(run: Run, cluster: Cluster, seed: int) -> Speedup:
-        loss = math.inf if run.trace.verdict else run.figures["loss"]  # a failed run has reached no goal
-        return speedup_at(loss, run.seconds, fastest_step(cluster, seed), gradients, lone)
-
-    return measure
-
-
-def losses_alone(recipe: Method, problem: Problem, gradients: int, alone: Alone) -> Callable[[int], float]:
-    """A function that returns the final loss of one machine at a length. The ``recipe`` is made for ``gradients``."""
-
-    def train(method: Method, length: int) -> float:
-        (run,) = run_all([Simulation(method, problem, Cluster(1), length, watch=alone.watch)])
-        return math.inf if isinstance(run, Failure) else run.figures["loss"]
-
-    def lone(length: int) -> float:
-        method = stretched(recipe, gradients, length)
-        return alone._loss(method, problem, length, lambda: train(method, length))
-
-    return lone
 
 
 class Simulation:
@@ -236,13 +106,11 @@ class Simulation:
         self.constant_gradient = GradientResult(torch.zeros_like(self.x0), 0.0) if size else None
 
         self.clock = Clock()
-        self.slowdowns, self.crashes = hooks(cluster.faults, "slowdown"), hooks(cluster.faults, "crash")
+        self.draws = ClusterDraws(cluster, seed, self.clock)
         self.granted = 0  # gradients started, except lost ones
         self.workers: dict[int, SimulatedWorker] = {}
-        self.streams: dict[int, Iterator[float]] = {}
-        self.steps: dict[int, int] = {}
+        self.steps: dict[int, int] = {}  # gradients that each worker has begun in its earlier incarnations
         self.step_times: dict[int, StepTimes] = {}  # of workers that were left out of a round, until they begin again
-        self.last_sent: defaultdict[int, float] = defaultdict(float)  # bytes of gone workers after their last events
         self.newcomers: dict[int, Node] = {}
         self.blocked: SimulatedWorker | None = None  # the simulation cannot continue without its gradient
         self.start_early: Callable[[Point, int], PendingGradient | None] | None = None  # starts a gradient in a thread
@@ -300,9 +168,10 @@ class Simulation:
         self.population = population(served if isinstance(served, ServerMethod) else self.method, x, self.seed)
         self.peers = self.population if isinstance(self.population, PeerPopulation) else None
         self.one_way = OneWayMessages(
-            self.transport, self.workers, self.population, self.trace, self._loses(), self._resume
+            self.transport, self.workers, self.population, self.trace, self.draws.loses, self._resume
         )
         self.reductions = Reductions(self.transport, self.workers, _first if constant else average, self._advance)
+        self.peer_visits = PeerVisits(self.method, self.transport, self.workers, self.population, self._resume)
         self.visits = self._server_visits()
         self.rounds = self._timed_rounds()
         return method
@@ -326,7 +195,7 @@ class Simulation:
         if not isinstance(self.method, ClockedMethod):
             return ServerVisits(*parts)
         is_over, remove = lambda: self.granted >= self.gradients, partial(self._remove, what="left")
-        return ClockedVisits(Surroundings(self.trace, is_over, remove, self._step_time), *parts)
+        return ClockedVisits(Surroundings(self.trace, is_over, remove, self.draws.step_time), *parts)
 
     def _timed_rounds(self) -> TimedRounds | None:
         if self.peers is None or (rounds := round_clock(self.method)) is None:
@@ -374,21 +243,11 @@ class Simulation:
             raise self._stuck_failure()
         self.recorder.evaluate(self.visits.end() if self.visits else 0.0)
         last = self.trace.evaluations[-1]
-        self._record_traffic(last.seconds)
+        for traffic in self.transport.remaining_traffic(last.seconds):
+            self.trace.note(traffic)
         if (verdict := self.pilot.verdict(last.seconds)) is not None:
             self.trace.note(verdict)
         return Run(self.population.x(), self.trace, last.seconds, last.figures, verdict and self.recorder.kept.best)
-
-    def _record_traffic(self, seconds: float) -> None:
-        """Record the bytes that no event has: the server's replies, and what workers sent after their last events."""
-        for number, size in sorted(self.transport.replies.items()):
-            if size:
-                self.trace.note(Traffic(seconds, number, "replies", 0.0, size))
-        for number, worker in self.workers.items():
-            self.last_sent[number] += worker.sent
-        for number, size in sorted(self.last_sent.items()):
-            if size:
-                self.trace.note(Traffic(seconds, number, "messages", size, 0.0))
 
     def _change_method(self) -> None:
         """Switch the method as the pilot has decided, as a host does: all workers restart from another model."""
@@ -429,8 +288,8 @@ class Simulation:
             self.gradients,
             self.transport,
             self.recorder,
-            self._step_time,
-            self._crashes_helper,
+            self.draws.step_time,
+            self._try_crash_helper,
             self._record_shared,
             self.wish,
             self.ahead,
@@ -439,22 +298,22 @@ class Simulation:
 
     def _record_shared(self, main: SimulatedWorker, computed: Computed, g: Tensor) -> bool:
         self.steps[MAIN] = main.steps
-        if not self._is_usable(main, result_of(g, computed.loss, float(g.norm()))):
+        if not self._try_accept(main, result_of(g, computed.loss, float(g.norm()))):
             return False
         self.granted += 1
         self._record(main, computed, None)
         return True
 
-    def _crashes_helper(self, number: int, step: int, seconds: float) -> bool:
-        if (death := self._death(number, step)) is None:
+    def _try_crash_helper(self, number: int, step: int, seconds: float) -> bool:
+        if (crash := self.draws.crash(number, step)) is None:
             return False
-        part, downtime = death
+        part, downtime = crash
         at = self.clock.now + part * seconds
         for event in Crash(number, at), Join(number, at + downtime):
             self.clock.at(event.at, 0, self._on_member, event)
         return True
 
-    def _on_sharer(self, shared: SimulatedSharing, event: MemberEvent) -> None:
+    def _on_member_of_shared_steps(self, shared: SimulatedSharing, event: MemberEvent) -> None:
         """The helpers wait while worker 0 is away. It comes back with the state of its last step."""
         what = {Join: "joined", Leave: "left", Crash: "crashed"}[type(event)]
         self.trace.note(Incident(self.clock.now, event.worker, what))
@@ -481,19 +340,16 @@ class Simulation:
 
     def _new_worker(self, node: Node) -> SimulatedWorker:
         steps = self.steps.get(node.id, 0)
-        return SimulatedWorker(node, loop(self.method, node), self._stream(node.id), self.x0, self.clock.now, steps)
-
-    def _stream(self, number: int) -> Iterator[float]:
-        if number not in self.streams:
-            self.streams[number] = self.cluster.speed.stream(self.seed, number)
-        return self.streams[number]
+        return SimulatedWorker(
+            node, loop(self.method, node), self.draws.stream(node.id), self.x0, self.clock.now, steps
+        )
 
     def _on_member(self, event: MemberEvent) -> None:
         """Let a worker join, leave or crash."""
         if len(self.trace) >= self.gradients:
             return  # events after the last gradient have no effect
         if self.shared is not None:
-            self._on_sharer(self.shared, event)
+            self._on_member_of_shared_steps(self.shared, event)
             return
         if isinstance(event, Join) and event.worker in self.workers:  # it still computes its last gradient
             self.workers[event.worker].returning = True
@@ -545,7 +401,7 @@ class Simulation:
         orderly = what == "left"
         self.one_way.return_all(worker, orderly)
         self._answer_without(worker, self.population.leave(worker.node, orderly))
-        for newcomer in self.population.arrivals(None):
+        for newcomer in self.population.admit_waiting(None):
             self._start(newcomer, newcomer.id)
         if worker.returning:
             self._on_member(Join(worker.node.id, self.clock.now))
@@ -565,7 +421,7 @@ class Simulation:
     def _end_loop(self, worker: SimulatedWorker) -> None:
         del self.workers[worker.node.id]
         worker.gone = True
-        self.last_sent[worker.node.id] += worker.sent
+        self.transport.keep_count(worker)
         self.steps[worker.node.id] = worker.steps
         worker.loop.close()
 
@@ -587,12 +443,12 @@ class Simulation:
     def _grant(self, worker: SimulatedWorker, request: Gradient | Begin) -> None:
         """Start a gradient, unless the run has enough or the worker leaves."""
         if self.peers and worker.node.id in self.peers.nodes:
-            for newcomer in self.peers.arrivals(worker.node):
+            for newcomer in self.peers.admit_waiting(worker.node):
                 self._start(newcomer, worker.node.id)
         if request.free and isinstance(request, Gradient):
             worker.undelivered = 0
         is_over = self.granted >= self.gradients
-        if self.visits and isinstance(request, Gradient) and self.visits.withholds(worker, request, is_over):
+        if self.visits and isinstance(request, Gradient) and self.visits.try_divert(worker, request, is_over):
             return
         if worker.leaving and request.free:
             if not worker.owed:  # else it leaves when the reply has arrived
@@ -607,11 +463,11 @@ class Simulation:
             worker.pending = True
             worker.visits = 0
             worker.waited = now - worker.idle
-            worker.compute = self._step_time(number)
+            worker.compute = self.draws.step_time(number)
             if isinstance(request, Begin):
                 self._resume(worker, None)
-            if self.crashes and (death := self._death(number, worker.steps - 1)):
-                (part, downtime), worker.is_doomed = death, True
+            if self.draws.may_crash and (crash := self.draws.crash(number, worker.steps - 1)):
+                (part, downtime), worker.is_doomed = crash, True
                 self.clock.at(now + part * worker.compute, 0, self._crash, worker, downtime)
                 return
             worker.in_flight = True
@@ -623,17 +479,6 @@ class Simulation:
                 self.processors.compute(number, worker.compute, self.finishing, worker)
             else:
                 self.clock.at(worker.due, 2, self.finishing, worker)  # after all events at this time that may affect it
-
-    def _death(self, number: int, step: int) -> tuple[float, float] | None:
-        """See `Fault.crash`."""
-        return next(filter(None, (crash(self.seed, number, step) for crash in self.crashes)), None)
-
-    def _step_time(self, number: int) -> float:
-        """The seconds of a gradient that a worker begins now."""
-        seconds = next(self._stream(number))
-        for slowdown in self.slowdowns:
-            seconds *= slowdown(number, self.clock.now)
-        return seconds
 
     def _finish(self, worker: SimulatedWorker) -> None:
         """Handle the virtual end of a worker's gradient: let the worker continue with the result."""
@@ -672,23 +517,25 @@ class Simulation:
         assert gradient is not None
         if version(worker.x) != worker.version:  # other nodes share this tensor, and would get the change at once
             raise ValueError(f"{self.method!r} has changed parameters in place: its handlers must return new tensors")
-        if not self._is_usable(worker, gradient):
+        if not self._try_accept(worker, gradient):
             return
         worker.node.count_of(self.problem, worker.steps - 1)
         worker.node.clock(worker.compute, worker.waited)
         computed = Computed(worker.steps - 1, worker.x, gradient.loss, worker.compute, worker.waited)
         self._advance(worker, gradient.g, computed)
 
-    def _is_usable(self, worker: SimulatedWorker, gradient: GradientResult) -> bool:
+    def _try_accept(self, worker: SimulatedWorker, gradient: GradientResult) -> bool:
         """Whether the run goes on with a gradient, and does not roll back. Raises `Diverged`."""
         self.recorder.evaluate_due()
         if gradient.is_malformed:
-            raise self.recorder.diverged(gradient.error, worker.node.id, worker.steps - 1, "correct the problem's grad")
+            raise self.recorder.record_divergence(
+                gradient.error, worker.node.id, worker.steps - 1, "correct the problem's grad"
+            )
         if gradient.error and self.pilot.retreat(f"training has diverged: {gradient.error}"):
             self.clock.at(self.clock.now, 0, self._change_method)
             return False
         if gradient.error:
-            raise self.recorder.diverged(gradient.error, worker.node.id, worker.steps - 1)
+            raise self.recorder.record_divergence(gradient.error, worker.node.id, worker.steps - 1)
         return True
 
     def _before_visit(self, worker: SimulatedWorker, computed: Computed, push: Message) -> None:
@@ -701,7 +548,7 @@ class Simulation:
             worker.unserved = 0  # it already computes its next gradient
         else:
             worker.pending = False
-        event = self.recorder.gradient(worker, computed, push)
+        event = self.recorder.record_gradient(worker, computed, push)
         if self.processors and len(self.trace) % max(1, self.gradients // 100) == 0:
             counts = {SERVER: len(self.trace)} | {w.node.id: w.steps for w in self.workers.values()}
             for load in self.processors.loads(counts):
@@ -736,7 +583,7 @@ class Simulation:
                 self._record(worker, computed, None)
                 computed = None
             if self.peers:
-                self.peers.changed(worker.node)
+                self.peers.note_change(worker.node)
             worker.waits = request
             if isinstance(request, Gradient) and worker.pending:  # it has begun
                 return self._use(worker) if worker.gradient else None
@@ -753,7 +600,7 @@ class Simulation:
                     raise TypeError(f"{self.method!r} sends a request to a server, but only a ServerMethod has one")
                 return self.visits.send(worker, request.msg, computed)
             if isinstance(request, Ask):
-                return self._ask(worker, request)
+                return self.peer_visits.send(worker, request)
             if isinstance(request, EndRound):
                 return self._end_round(worker)
             worker.waits = None
@@ -771,37 +618,6 @@ class Simulation:
         if sent is not None:
             worker.transits.append(self.clock.now - sent)
         self.clock.at(self.clock.now, 1, self._advance, worker, answer)
-
-    # visits between peers
-
-    def _ask(self, worker: SimulatedWorker, request: Ask) -> None:
-        if not isinstance(self.method, PairGossipMethod):
-            raise TypeError(
-                f"{self.method!r} sends a request to node {request.to}, but only peers of a PairGossipMethod answer"
-            )
-        if request.to in self.workers:
-            self.transport.send(worker.node.id, request.to, request.msg, self._on_peer_visit, worker, request)
-        else:
-            self._resume(worker, None)
-
-    def _on_peer_visit(self, worker: SimulatedWorker, request: Ask) -> None:
-        """Handle the arrival of a worker's message at the peer that it visits."""
-        assert isinstance(self.method, PairGossipMethod)
-        if worker.gone:
-            return  # the visitor crashed meanwhile
-        peer = self.workers.get(request.to)
-        if peer is None:
-            self._resume(worker, None)
-            return
-        peer.node.state, reply = self.method.meet(peer.node.state, request.msg)
-        peer.visits += 1
-        worker.undelivered = peer.undelivered = 0  # each has received the other's work
-        self.population.changed(peer.node)
-        self.transport.send(request.to, worker.node.id, reply, self._resume, worker, reply, self.clock.now)
-
-    def _loses(self) -> Callable[[int, int, int], bool]:
-        losses = hooks(self.cluster.faults, "loses")
-        return lambda source, to, step: any(loses(self.seed, source, to, step) for loses in losses)
 
     # failures
 

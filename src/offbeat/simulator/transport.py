@@ -6,6 +6,7 @@ from typing import Any
 
 from ..core.loops import SERVER
 from ..core.method import Message
+from ..trace import Traffic
 from .clock import Clock
 from .cluster import Cluster
 from .faults import hooks
@@ -38,6 +39,7 @@ class Transport:
         """Whether messages cost nothing and arrive at once."""
         self.replies: defaultdict[int, float] = defaultdict(float)
         """The bytes that the server has sent to each worker."""
+        self._last_sent: defaultdict[int, float] = defaultdict(float)  # bytes of gone workers after their last events
         self._sizes: dict[int, float] = {}  # of constant messages, by their id
         self._kept: list[Message] = []  # keeps these messages alive, so that their ids stay valid
 
@@ -47,7 +49,7 @@ class Transport:
 
     def send(self, source: int, to: int, message: Message, act: Callable[..., None], *args: Any) -> None:
         """Send ``message`` from ``source`` to ``to``, and call ``act(*args)`` when it arrives."""
-        size = self._counted(source, to, message)
+        size = self._count(source, to, message)
         if self.instant:
             act(*args)
         else:
@@ -55,7 +57,7 @@ class Transport:
 
     def send_measured(self, source: int, to: int, message: Message, act: Callable[..., None], *args: Any) -> None:
         """Like `send`, but call ``act(transfer, *args)`` with the message's `Transfer`."""
-        size, began = self._counted(source, to, message), self.clock.now
+        size, began = self._count(source, to, message), self.clock.now
 
         def depart() -> None:
             self.traffic.send(source, to, size, arrive, self.clock.now)
@@ -66,7 +68,7 @@ class Transport:
 
         self._prepare(source, depart)
 
-    def _counted(self, source: int, to: int, message: Message) -> float:
+    def _count(self, source: int, to: int, message: Message) -> float:
         """The size of a ``message`` in bytes, which are added to those of its sender."""
         size = self.size(message)
         if source == SERVER:
@@ -104,6 +106,21 @@ class Transport:
             self._sizes[id(message)] = size = self.network.size(message, self.scale, self.shortest)
             self._kept.append(message)
         return size
+
+    def keep_count(self, worker: SimulatedWorker) -> None:
+        """Keep the number of bytes that a worker has sent since its last event, because no further event will follow."""
+        self._last_sent[worker.node.id] += worker.sent
+
+    def remaining_traffic(self, seconds: float) -> list[Traffic]:
+        """Notes for the bytes that no event has, in a run that has ended at ``seconds``.
+
+        These are the server's replies, and what each worker has sent after its last event.
+        """
+        sent = self._last_sent.copy()
+        for number, worker in self.workers.items():
+            sent[number] += worker.sent
+        replies = [Traffic(seconds, n, "replies", 0.0, size) for n, size in sorted(self.replies.items()) if size]
+        return replies + [Traffic(seconds, n, "messages", size, 0.0) for n, size in sorted(sent.items()) if size]
 
     def _healed(self, a: int, b: int, now: float) -> float:
         """The time from which ``a`` and ``b`` can communicate: see `Fault.healed`."""

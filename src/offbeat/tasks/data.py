@@ -122,6 +122,11 @@ class File:
             raise self.corrupt("it has no words")
         return text
 
+    def lines(self) -> list[str]:
+        """The lines of the `text`, without their ends."""
+        lines = self.text().split("\n")  # not ``splitlines``: lines contain other separators
+        return lines if lines[-1] else lines[:-1]
+
     def corrupt(self, reason: str) -> DataCorrupt:
         """The error to raise if the content is not valid."""
         return DataCorrupt(

@@ -19,7 +19,7 @@ from torch import Tensor, nn
 from torch.nn import functional as F
 
 from ..core.values import require, require_count
-from .data import File, Source, Where, folder
+from .data import Source, Where, folder
 from .recipe import Recipe
 from .supervised import Dtype, Supervised
 from .transformer import LanguageModel
@@ -198,7 +198,7 @@ def words(name: str, folder: Path) -> Corpus:
     """
     source = SOURCES[name]
     files = source.read(folder)
-    train, test = (_lines(files[f"wiki.{part}.tokens"]) for part in ("train", "test"))
+    train, test = (files[f"wiki.{part}.tokens"].lines() for part in ("train", "test"))
     number: dict[str, int] = {END: 0, UNKNOWN: 1}
     for line in train:
         for word in line.split():
@@ -252,11 +252,6 @@ def perplexity(_: nn.Module, means: dict[str, float]) -> dict[str, float]:
 def bits(_: nn.Module, means: dict[str, float]) -> dict[str, float]:
     """The loss, also in bits."""
     return {**means, "bits": means["loss"] / math.log(2)}
-
-
-def _lines(file: File) -> list[str]:
-    lines = file.text().split("\n")  # not ``splitlines``: lines contain other separators
-    return lines if lines[-1] else lines[:-1]
 
 
 def _numbers(parts: Iterable[Iterable[int]]) -> Tensor:

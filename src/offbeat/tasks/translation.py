@@ -19,7 +19,7 @@ from torch import Tensor, nn
 from torch.utils.data import Dataset
 
 from ..core.values import require, require_count
-from .data import File, Source, Where, folder
+from .data import Source, Where, folder
 from .recipe import Recipe
 from .supervised import Dtype, Supervised
 from .transformer import BOS, EOS, PAD, UNK, Translator, next_token_loss
@@ -212,7 +212,7 @@ def load(name: str, folder: Path, min_count: int, longest: int) -> ParallelCorpu
     source, split = SPLIT[name]
     names = tuple(source.files)
     files = source.read(folder)
-    lines = {name: _lines(files[name]) for name in names}
+    lines = {name: files[name].lines() for name in names}
     for one, other in (names[:2], names[2:]):
         if len(lines[one]) != len(lines[other]):
             raise files[other].corrupt(f"it has {len(lines[other])} lines, {files[one].path} has {len(lines[one])}")
@@ -297,11 +297,6 @@ def _tokens(_: Tensor, targets: Tensor) -> Tensor:
 
 def _nats(scores: Tensor, targets: Tensor) -> Tensor:
     return next_token_loss(scores, targets).double() * _tokens(scores, targets)
-
-
-def _lines(file: File) -> list[str]:
-    lines = file.text().split("\n")
-    return lines if lines[-1] else lines[:-1]
 
 
 def _build(task: TranslationTask, corpus: ParallelCorpus) -> Supervised:

@@ -45,7 +45,7 @@ class PurityCheck:
         self.calls: Counter[str] = Counter()
         self.warned: set[str] = set()
 
-    def due(self, way: str) -> bool:
+    def count_call(self, way: str) -> bool:
         """Whether to check the next gradient that is computed this ``way``: the second one, because the first may fill
         caches, and then each one whose number is a power of two."""
         self.calls[way] += 1
@@ -79,7 +79,7 @@ class PurityCheck:
             )
         return result
 
-    def outdated(self, call: int) -> None:
+    def report_outdated(self, call: int) -> None:
         """Stop and warn, because the ``call``-th gradient of its kind differs from its recording."""
         self.stop()
         self._warn(

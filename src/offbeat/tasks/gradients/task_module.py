@@ -51,9 +51,9 @@ class TaskModule:
         self.buffers = [(m, n, b, b.clone()) for m in self.module.modules() for n, b in m.named_buffers(recurse=False)]
         self.built = {name: b.clone() for name, b in self.module.named_buffers()}
         self.purity = PurityCheck(self.module, self.loss, self.buffers, self.norms, self.generators, self.stop)
-        self.recorded = RecordedGraphs(self.generators, self.purity.outdated)
+        self.recorded = RecordedGraphs(self.generators, self.purity.report_outdated)
         """Recordings of single gradients."""
-        self.recorded_batches = RecordedGraphs(changed=self.purity.outdated)
+        self.recorded_batches = RecordedGraphs(changed=self.purity.report_outdated)
         """Recordings of batched gradients."""
 
     def same_constants(self, module: nn.Module) -> bool:
@@ -117,7 +117,7 @@ class TaskModule:
     def _checked(self, number: int, x: Tensor, inputs: Tensor, targets: Tensor) -> Pair:
         """`single`, sometimes with a check that it is a pure function."""
         gradient = partial(self.single, number, x, inputs, targets)
-        return self.purity.check(gradient) if self.purity.due("single") else gradient()
+        return self.purity.check(gradient) if self.purity.count_call("single") else gradient()
 
     def _pure(self, number: int, x: Tensor, inputs: Tensor, targets: Tensor) -> Pair:
         """`single`, but without reading or writing the module's own parameters and buffers."""
@@ -136,7 +136,7 @@ class TaskModule:
         keys = [(p.problem.seed, p.worker, p.step) for p in points]  # type: ignore[attr-defined]
         number = derive(DRAW, *keys[0])
         with Seeded(self.generators, number):
-            if self.purity.due("batched"):
+            if self.purity.count_call("batched"):
                 self.purity.check(partial(self.single, number, points[0].x, *self.minibatches.take(*keys[0])))
         with Seeded(self.generators, number):
             before = [g.get_state() for g in self.generators]
