@@ -1,8 +1,12 @@
-"""Experiments: each method with each number of workers and each seed, on one task, with equally many gradients.
+"""Compares methods by simulation, each with several numbers of workers and seeds, and with equally many gradients.
 
-grid = Grid(("asgd", "dana-zero", GapAware(momentum=0.8)), Digits(), workers=(1, 8, 32))
-comparison = compare(grid, jobs=2)
-comparison.write("runs/first")
+    grid = Grid(("asgd", "dana-zero", GapAware(momentum=0.8)), Digits(), workers=(1, 8, 32))
+    comparison = compare(grid, jobs=2)
+    comparison.write("runs/first")
+
+One run of a comparison is a *cell*. For a task, `grid` lists the cells, `processes` runs them, and `comparison`
+averages their results. The modules whose names begin with ``script_`` do the same for a user's training script, whose
+runs are judged by `scores`. Both kinds are saved by `store`.
 """
 
 from ..errors import CellFailed

@@ -1,4 +1,4 @@
-"""A cell is one run of a comparison, on a task or on a script."""
+"""The key and the result of a *cell*, which is one run of a comparison on a task or on a script."""
 
 import hashlib
 import re
@@ -18,7 +18,7 @@ Curve = list[tuple[int, float]]
 
 
 class Key(NamedTuple):
-    """The place of a cell in its grid."""
+    """Identifies a cell of a comparison, by the label of its method, its number of workers and its seed."""
 
     label: str
     workers: int
@@ -38,7 +38,7 @@ class Cell:
 
     key: Key
     figures: dict[str, float]
-    """For a task: `Run.summary`, or nothing if the run failed. For a script: its ``score`` and simulated ``seconds``."""
+    """For a task: `Run.summary`, or nothing if it failed. For a script: its ``score`` and simulated ``seconds``."""
     failure: str
     """The name of the `Failure` that ended it; empty if none did."""
     message: str
@@ -59,12 +59,12 @@ class Cell:
 
 
 def digest(text: str) -> str:
-    """Eight characters that tell ``text`` from others that begin alike."""
+    """A hash of eight characters, to distinguish labels that are equal after they have been shortened."""
     return hashlib.sha256(text.encode(errors="backslashreplace")).hexdigest()[:8]
 
 
 def stems_of(labels: Collection[str]) -> dict[str, str]:
-    """Each of the ``labels`` as a part of a file name. They differ also on a file system that ignores case."""
+    """Map each label to a text that is safe in a file name, and is unique even on a file system that ignores case."""
     plain = {label: re.sub(r"[^\w.=-]+", "_", label).strip("_")[:100] for label in labels}
     uses = Counter(stem.casefold() for stem in plain.values())
     return {

@@ -1,4 +1,4 @@
-"""The results of a comparison: its cells, their metrics over seeds, and whether a stored one can be continued."""
+"""The results of a comparison on a task: means over seeds, tables of them, and checks for resuming a stored one."""
 
 import json
 import math
@@ -36,7 +36,7 @@ Record = dict[str, str | float]
 
 
 class ComparisonRow(NamedTuple):
-    """The cells of one method with one number of workers, over all seeds."""
+    """A row of the table: the runs of one method with one number of workers, and their statistics over seeds."""
 
     label: str
     workers: int
@@ -51,7 +51,7 @@ class ComparisonRow(NamedTuple):
 
     @property
     def collapsed(self) -> list[Cell]:
-        """The cells that have `failed`, and those that ran to their end although the watchdog found them failed."""
+        """The cells that have `failed`, and those that ran to the end but count as failed by their `Trace.verdict`."""
         return [cell for cell in self.cells if cell.failure or "failed" in cell.figures]
 
 
@@ -74,7 +74,7 @@ class Comparison:
     _KIND: ClassVar[str] = "task"
     _NEEDED: ClassVar[tuple[str, ...]] = (*NEEDED, "task", "warmup", "alone", "parameters")
     _SHARED: ClassVar[tuple[str, ...]] = ("task", *NEEDED, "warmup", "parameters", "provenance")
-    """The settings in which a comparison must equal one that it continues. Versions may differ: each trace has its own."""
+    """Settings in which a comparison must equal one that it resumes. Versions may differ: each trace has its own."""
 
     @property
     def keys(self) -> list[Key]:
@@ -103,8 +103,9 @@ class Comparison:
     def rows(self) -> list[ComparisonRow]:
         """The cells averaged over seeds, in the order of the grid.
 
-        ``throughput`` is the number of gradients per second, relative to the cell of the same method with one worker. If
-        the grid has no such cell, it is relative to a single worker that never waits. It says nothing about the loss.
+        ``throughput`` is the number of gradients per second, relative to the cell of the same method with one worker.
+        If the grid has no such cell, it is relative to a single worker that never waits. It says nothing about the
+        loss.
         """
         done = {cell.key: cell for cell in self.cells}
         places: dict[tuple[str, int, float], list[Cell]] = {}
@@ -165,7 +166,7 @@ class Comparison:
         return records
 
     def notes(self) -> list[str]:
-        """What a reader of the `table` must know."""
+        """The sentences that are printed below the `table` to explain it."""
         return [
             "The figures are means over the seeds that finished, ± the sample standard deviation.",
             "The throughput counts gradients per second against one worker, whatever the loss. It is no speed-up.",
@@ -210,7 +211,7 @@ class Comparison:
         return replace(self, cells=[*ordered, *cells.values()])
 
     def difference(self, folder: Path) -> str:
-        """What the run in ``folder`` is, if it is no comparison whose cells this one can use; otherwise empty."""
+        """Describe how the run in ``folder`` differs from this comparison. Empty if this one can reuse its cells."""
         stored = store.content_of(folder) if (folder / store.FILE).is_file() else {}
         return self._difference(stored) if stored.get("kind") == self._KIND else "another kind of run"
 
@@ -229,7 +230,10 @@ def _failures_of(row: ComparisonRow) -> str:
 
 
 def as_written_now(stored: Any) -> Any:
-    """A ``stored`` ``repr``, or each one of a dictionary, as this release writes it; unchanged if it cannot be read."""
+    """Rewrite a stored ``repr``, or each value of a dictionary of them, as this release would write it.
+
+    A text that cannot be parsed is returned unchanged.
+    """
     if isinstance(stored, dict):
         return {label: as_written_now(text) for label, text in stored.items()}
     with suppress(ValueError):

@@ -12,7 +12,10 @@ from .scores import Score
 
 
 class Crossing(NamedTuple):
-    """A run is seen only at its evaluations, so it has reached the target between two of them."""
+    """The simulated time at which the run of a script first reached a target score.
+
+    A run is scored only at its evaluations, so this is an estimate between two bounds.
+    """
 
     seconds: float  # by a straight line between the two; the `latest` if there is no earlier one
     earliest: float  # the last evaluation that missed the target; 0 if there is none
@@ -36,7 +39,10 @@ def seconds_at(cell: Cell, steps: Sequence[float]) -> list[float]:
 
 
 def telling_scores(cell: Cell, score: Score) -> Curve:
-    """The finite scores of a ``cell``, one for each step. The first training losses are means of too few minibatches."""
+    """The scores of a ``cell`` that can be compared with a target: the finite ones, and one for each step.
+
+    Training losses from the first tenth of the run are left out, because they are means of too few minibatches.
+    """
     first = cell.curve[-1][0] // 10 if cell.curve and score.source == "loss" else 0
     by_step: dict[int, float] = {}
     for step, value in cell.curve:

@@ -1,4 +1,4 @@
-"""`Excerpt`: stands for a trace that is too long for the memory, in the summary and on the page of its run."""
+"""Reads traces that are too long to fit into memory, for the summary and the page of their run."""
 
 import math
 from collections.abc import Callable
@@ -12,7 +12,10 @@ from ..watch.view import View
 
 
 class Excerpt(Trace):
-    """A random sample of a trace's events with the last one, and its newest notes. Totals are those of the whole."""
+    """Stands in for a long trace. It has a random sample of the events, the last event, and the newest notes.
+
+    Its `gradients`, `throughput` and `figures` are those of the whole trace.
+    """
 
     def __init__(self, view: View) -> None:
         super().__init__(view.header)

@@ -1,4 +1,4 @@
-"""Grids of runs: each method with each number of workers and each seed, on one task, with equally many gradients."""
+"""`Grid` plans a comparison on a task: it labels the methods, applies shared settings, and builds the simulations."""
 
 from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass, fields, is_dataclass, replace
@@ -65,9 +65,9 @@ class Grid:
     """Every method with every number of workers and every seed: one cell each, all with the same number of gradients.
 
     ``lr``, ``momentum`` and ``weight_decay`` apply to each method that has such a field, also in its rule or its inner
-    method. A setting that an entry of ``methods`` names is kept, even if it equals the default of its class. The default
-    ``lr`` suits SGD, so methods with Adam keep their own unless you give one. With many workers it is too high for
-    some: ``lr=None`` leaves each method its own default, as ``offbeat compare`` does.
+    method. A setting that an entry of ``methods`` names is kept, even if it equals the default of its class. The
+    default ``lr`` suits SGD, so methods with Adam keep their own unless you give one. With many workers it is too high
+    for some: ``lr=None`` leaves each method its own default, as ``offbeat compare`` does.
 
     Examples:
         >>> grid = ob.Grid(("asgd", "dana-zero"), ob.tasks.Quadratic(), workers=(2, 4), seeds=(0,), gradients=40)
@@ -206,7 +206,8 @@ class Grid:
     def header(self, example: Mapping[str, Any] | None = None) -> dict[str, Any]:
         """The header of the grid's `Comparison`. ``example`` is the header of one of its traces.
 
-        Without one it prepares each run once, so that errors in task, data or settings are raised before any run starts.
+        Without one it prepares each run once, so that errors in task, data or settings are raised before any run
+        starts.
         """
         if example is None:
             with torch_threads(1):  # as in the cells: initial weights may depend on their number

@@ -28,7 +28,7 @@ _ESCAPES = re.compile(r"\x1b(?:\[[0-?]*[ -/]*[@-~]|\][^\x07\x1b]*(?:\x07|\x1b\\)
 
 
 class Unreadable(ValueError):
-    """A line matches the pattern, and its number could be misread."""
+    """A line of output matches the score's pattern, but its number is ambiguous, as ``1,234`` is."""
 
 
 def without_colours(line: str) -> str:
@@ -39,7 +39,8 @@ class ScoreReader:
     """Finds the score in each line of one run's output, by the user's ``pattern``.
 
     The score is the number in the pattern's first group, or else the one at the end of its match, or the next one. A
-    pattern only points to it: ``([\\d.]+)`` also reads all of ``1.5e-03``, and finds the line of a run that prints ``nan``.
+    pattern only points to it: ``([\\d.]+)`` also reads all of ``1.5e-03``, and finds the line of a run that prints
+    ``nan``.
     """
 
     def __init__(self, pattern: str) -> None:
@@ -47,7 +48,7 @@ class ScoreReader:
         self._usual = "0.0"  # a number in the form that the pattern expects
 
     def find(self, line: str) -> str | None:
-        """The text of the score in a ``line``, for `value_of`. Empty if it has none; None if the line does not match."""
+        """The text of the score in a ``line``, for `value_of`. Empty if it has none; None if it does not match."""
         if match := self._pattern.search(line):
             word = self._word_at(match)
             text = "" if word is None else _text_of(word, match)

@@ -1,4 +1,4 @@
-"""Runs the cells of grids, in this process or in several."""
+"""Runs the cells of grids: in this process, in a pool of processes, or on an executor that the caller provides."""
 
 import os
 import signal
@@ -31,7 +31,7 @@ PAUSE = 0.05
 
 
 class Future(Protocol):
-    """What `Executor.submit` returns."""
+    """The part of ``concurrent.futures.Future`` that a comparison needs from the result of `Executor.submit`."""
 
     def done(self) -> bool: ...
     def result(self) -> Any: ...
@@ -129,7 +129,7 @@ def run_grids(
 
 
 class CellGroup(NamedTuple):
-    """Cells that differ only in their seeds, and are run side by side."""
+    """Cells that differ only in their seeds, and run side by side so that their gradients can be batched."""
 
     grid_index: int
     """The index of their grid."""

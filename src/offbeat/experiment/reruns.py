@@ -1,4 +1,4 @@
-"""Repeats runs from their traces."""
+"""Repeats a run from its trace: a simulation is run again, and a real run is replayed."""
 
 from collections.abc import Callable
 from typing import Any

@@ -1,4 +1,8 @@
-"""How a comparison judges the runs of a script: by its evaluations, by lines of its output, or by its training loss."""
+"""Scores the runs of a script, so that a comparison can rank them.
+
+A `Score` comes from the script's evaluations, from its training loss, or from a number that it prints. `ScoreReader`
+finds that number by the pattern of ``--score``, and reads either all of it or nothing.
+"""
 
 import math
 import re
@@ -28,7 +32,7 @@ class NoScore(ValueError):
 
 @dataclass(frozen=True)
 class Score:
-    """The figure by which the runs of a script are compared: that of the model which the program keeps."""
+    """The metric that ranks the runs of a script, and how to read it. It judges the model that the script keeps."""
 
     source: Literal["evaluation", "output", "loss"]
     name: str  # of the evaluation's metric, or the pattern of the lines
@@ -37,7 +41,7 @@ class Score:
 
     @classmethod
     def of(cls, alone: ScriptResult, pattern: str | None, is_higher_better: bool) -> Score:
-        """The score for a script that has this result ``alone``, with the user's flags."""
+        """Choose the score from the result of the script ``alone``, or from the user's ``--score`` pattern."""
         if pattern is not None:
             return cls("output", pattern, is_higher_better)
         if (status := alone.status).score:
@@ -74,7 +78,7 @@ class Score:
         return (max if self.is_higher_better else min)(filter(math.isfinite, values), default=math.nan)
 
     def read(self, result: ScriptResult, folder: Path) -> tuple[Curve, float]:
-        """The scores of the run in ``folder``, and the one that counts. Raises `NoScore`."""
+        """Return the curve of scores of the run in ``folder``, and its final score. Raises `NoScore`."""
         status = result.status
         if self.source == "evaluation":
             kept = status.kept if status.score == self.name and self.keeps_best is not None else None

@@ -1,4 +1,4 @@
-"""Runs the cells that the comparison of a script lacks, each in a process of its own."""
+"""Runs the missing cells of a comparison on a script, each in a process of its own."""
 
 import math
 import os
@@ -28,7 +28,7 @@ from .script_run import CRASHED, REFUSED, ScriptProcess, ScriptResult, UserProgr
 
 
 class AloneFailed(Exception):
-    """The script has no score when it runs alone, so that no other cell is worth running."""
+    """The script's first run, on one machine, crashed or was refused or stopped, so no other cell is worth running."""
 
     def __init__(self, cell: Cell) -> None:
         super().__init__(cell.message)
@@ -36,12 +36,16 @@ class AloneFailed(Exception):
 
 
 class InputChanged(Exception):
-    """Something that the runs read has changed, so that a further one would not be comparable."""
+    """A file that the runs read has changed during the comparison, so further runs would not be comparable."""
 
 
 @dataclass(frozen=True)
 class ScriptCells:
-    """How the cells of a ``comparison`` are run. Each has a folder in ``folder``. The first one sets its score."""
+    """Starts the runs that a ``comparison`` still lacks, and turns their results into cells.
+
+    Each run gets a folder of its own inside ``folder``. The first one is the script on one machine. No other run starts
+    before it has ended, because it decides by which `Score` the runs are compared.
+    """
 
     comparison: ScriptComparison
     folder: Path
@@ -148,8 +152,10 @@ class ScriptCells:
 
 
 def _without_numbers(warnings: list[str]) -> list[str]:
-    """The first of those ``warnings`` that differ only in their numbers. Left out are those about single steps, and the
-    advice to compare."""
+    """Deduplicate ``warnings``: of those that differ only in their numbers, keep the first.
+
+    Warnings about single steps are dropped, and so is the advice to run a comparison.
+    """
     texts = (re.sub(r"^worker 0: ", "", text) for text in warnings)
     general = [text for text in texts if not re.search(r"^worker \d+, step \d+|^set aside|offbeat compare", text)]
     return list({re.sub(r"\d+", "", text): text for text in reversed(general)}.values())[::-1]

@@ -1,4 +1,7 @@
-"""The comparison of methods on a user's script: how each row compares with the script alone."""
+"""The results of a comparison on a user's script: how each method does against the script on one machine ("alone").
+
+A speed-up compares the simulated times at which two runs first met a target score, which `crossing_of` interpolates.
+"""
 
 import decimal
 import math
@@ -54,7 +57,7 @@ def curve_of(row: ComparisonRow) -> Curve:
 
 
 class Placing(NamedTuple):
-    """How a row compares with the script alone."""
+    """How a row does against the script on one machine: its time to the target, its speed-up and remarks."""
 
     row: ComparisonRow
     remarks: list[str]
@@ -64,9 +67,11 @@ class Placing(NamedTuple):
 
 
 class ScriptComparison(Comparison):
-    """The comparison of methods on a script. It also has rows of the script alone, and one for each gain.
+    """A comparison of methods on a user's script.
 
-    Its header's ``target`` and ``keeps_best`` only say how the cells are judged, so they can change without a new run.
+    Besides the methods, it has a baseline: the script on one machine, with the label `ALONE`. Each of them has a row
+    for each *gain*, which here is a factor for the script's learning rate. The header's ``target`` and ``keeps_best``
+    only say how the cells are judged, so they can change without a new run.
     """
 
     _KIND = "script"
@@ -266,7 +271,7 @@ class ScriptComparison(Comparison):
         ]
 
     def notes(self) -> list[str]:
-        """What a reader of the `table` must know."""
+        """The sentences that are printed below the `table` to explain it."""
         if (score := self.score) is None:
             return []
         placings, is_tuned = self.placings(), len({1.0, *self.header["gains"]}) > 1
@@ -293,7 +298,7 @@ class ScriptComparison(Comparison):
         return f"{text}. The script alone counts with the gain that reaches it first." if is_tuned else f"{text}."
 
     def lead_of_alone(self, row: ComparisonRow | None) -> str:
-        """Both scores, if that of the script alone is better than that of a ``row``; else empty."""
+        """If the script alone scores better than ``row``, both scores as text, as in "1.2 against 1.3"; else empty."""
         score, alone = self.score, self.alone
         if score is None or alone is None or row is None or score.is_as_good(score_of(row), score_of(alone)):
             return ""
@@ -309,7 +314,10 @@ class ScriptComparison(Comparison):
 
 
 def _timed(placing: Placing, lone: Crossing | None, ends_sooner: bool) -> Placing:
-    """``placing`` with its speed-up over the ``lone`` run. One that the evaluations do not bear out is left out."""
+    """Add to ``placing`` its speed-up over the run on one machine, which reached the target at ``lone``.
+
+    If the evaluations are too far apart to prove a speed-up, it gets a remark instead.
+    """
     if (own := placing.crossing) is None or lone is None or not own.latest:
         return placing._replace(remarks=placing.remarks + [NO_FASTER] * (not ends_sooner))
     speedup, least = lone.seconds / own.seconds, lone.earliest / own.latest

@@ -1,4 +1,9 @@
-"""`RunFiles`: the command's side of the overlay in which a simulated script runs. See `overlay.simulated` for the other side."""
+"""Keeps track of the files that a simulated script writes and reads, so that its runs are independent and comparable.
+
+The script runs in an overlay, which redirects its writes into the run's folder: see `overlay.simulated`. `RunFiles`
+sets that up from the parent process, and afterwards delivers the files. `Inputs` records the code and data that the
+runs of a comparison have read, to detect when they change.
+"""
 
 import contextlib
 import getpass
@@ -37,11 +42,17 @@ UNSURVEYED = re.compile(r"\.git|\.venv|__pycache__|\.idea|\.DS_Store|.*\.(log|ou
 
 
 class RunFiles:
-    """Prepares the overlay of the run in ``folder``. Once the run has ended and is `close`d, it tells what that has done.
+    """Prepares the overlay for one run of a script. After `close`, it reports on the run's files and can deliver them.
 
-    The run may write the files whose paths begin with one of ``own`` directly. ``begun`` is the one that marks its first
-    step, and it appends to the real ``channels``: see `open_channels`. A cell names the folder of its ``comparison``.
-    Raises ``ValueError`` if ``folder`` has other files in the way.
+    Args:
+        folder: The run's folder, into which its writes are redirected.
+        own: Prefixes of the names in ``folder`` that the run may write directly.
+        begun: The name of the file that marks the run's first step.
+        channels: Files to which the run really appends: see `open_channels`.
+        comparison: The folder of the comparison, if the run is one of its cells.
+
+    Raises:
+        ValueError: If ``folder`` has other files in the way.
     """
 
     def __init__(
@@ -92,11 +103,11 @@ class RunFiles:
             shutil.rmtree(folder, ignore_errors=True)
 
     def keep(self) -> None:
-        """The run has a result, so no later one may clear its files away."""
+        """Mark the run as having a result, so that a later attempt does not delete its files."""
         (self.folder / MARK).unlink(missing_ok=True)
 
     def refusal(self) -> str:
-        """Why the run is not independent; empty if it is."""
+        """Why the run must be refused, as when it has changed a file outside of its overlay; else empty."""
         if reasons := self.facts[Fact.REFUSED]:
             return min(reasons)
         if self._before is not None and (changed := self._before.items() ^ self._survey().items()):
@@ -155,7 +166,10 @@ class RunFiles:
         return sorted(os.path.relpath(own, self.folder) for own in left)
 
     def _entries(self) -> Iterator[tuple[str, str]]:
-        """The uppermost files and folders of the run that are no folders of the user's: each path, and its version."""
+        """Yield the topmost files and folders that the run has written, looking inside folders that the user has too.
+
+        Each is a pair: the path that the script has used, and the path in the run's folder.
+        """
         queue = deque(
             (path, self.setup.place(str(self.folder), path)) for path in (self.setup.home, *self.setup.anchors)
         )
@@ -270,9 +284,10 @@ def _created(folders: Collection[str]) -> list[str]:
 
 
 def open_channels() -> list[str]:
-    """The files through which the caller hears from a program, as a CI job does through ``GITHUB_OUTPUT``.
+    """Find the files through which a program reports to its caller, as it does in a CI job through ``GITHUB_OUTPUT``.
 
-    An environment variable has the full path of such a file. One with content in the working folder is a log of the user's.
+    They are those whose full path is the value of an environment variable. A file that is in the working folder and is
+    not empty does not count, because it is taken for one of the user's logs.
     """
     files = {
         Path(os.path.realpath(path)) for path in os.environ.values() if os.path.isabs(path) and os.path.isfile(path)

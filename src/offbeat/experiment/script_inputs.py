@@ -18,18 +18,21 @@ INPUTS = ".inputs.json"
 """Only the user can read it, since a path may be the value of an argument."""
 KINDS = Fact.READ, Fact.IMPORTED, Fact.READ_ALL, Fact.LISTED, Fact.TESTED
 SMALL, BUDGET = 1 << 24, 1 << 28
-"""The most bytes of a file that gets a digest, and of all such files. The others count as changed when their times have."""
+"""The most bytes of a file that gets a digest, and of all such files. Others count as changed if their times are."""
 
 
 class Input(NamedTuple):
-    """What a run has found at a path."""
+    """The fingerprint of a file or folder that a run has read."""
 
     stamp: str  # changes with any edit, and is cheap
     digest: str = ""  # of the content; if it is the same, the stamp does not matter
 
 
 class Inputs:
-    """The record in the ``folder`` of a comparison. A comparison of an earlier release has none."""
+    """The fingerprints of everything that the runs of a comparison have read, stored in its ``folder``.
+
+    A comparison that an earlier release has written has no such record.
+    """
 
     def __init__(self, folder: Path, entries: dict[tuple[str, str], Input]) -> None:
         self._folder, self._entries = Path(os.path.realpath(folder)), entries
@@ -96,7 +99,7 @@ class Inputs:
         return False
 
     def _listing(self, folder: str) -> Iterator[os.DirEntry[str]]:
-        """Without what running the script or offbeat adds."""
+        """The entries of a ``folder``, without those that running the script or offbeat adds to it."""
         real = Path(os.path.realpath(folder))
         own = self._folder.relative_to(real).parts[:1] if self._folder.is_relative_to(real) else ()
         with os.scandir(folder) as entries:

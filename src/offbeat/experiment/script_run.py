@@ -1,4 +1,7 @@
-"""The simulation of a user's script, in a process of its own: see `replica.simulated` for what happens in there."""
+"""Starts the simulation of a user's script in a child process, and collects its result.
+
+`replica.simulated` is the other side, which runs inside that process.
+"""
 
 import contextlib
 import os
@@ -35,7 +38,7 @@ NO_STEP = "{} has taken no step of an optimizer, so there is nothing to simulate
 
 @dataclass(frozen=True)
 class UserProgram:
-    """A script as the user has typed it, and how to start it."""
+    """A user's script: the ``words`` that they have typed, and the ``command`` and environment that start it."""
 
     words: Sequence[str]
     command: Sequence[str]
@@ -51,7 +54,7 @@ class UserProgram:
 
 
 class ScriptResult(NamedTuple):
-    """How the simulation of a script has ended."""
+    """The outcome of a simulated script: its trace, its last status, and any failure with its message."""
 
     trace: Trace  # empty if the script has not come to write one
     status: SimulationStatus
@@ -64,10 +67,11 @@ class ScriptResult(NamedTuple):
 
 
 class ScriptProcess:
-    """Starts ``program`` on simulated workers, with its results in ``folder``. ``method`` is None if the script chooses.
+    """A child process that runs ``program`` on simulated workers, with its results in ``folder``.
 
-    What the script writes lands in that folder too: see `RunFiles`, whose errors it raises. So does the output of a cell,
-    which names the folder of its ``comparison``. Any other simulation shares the terminal of this process.
+    ``method`` is None if the script chooses it. The files that the script writes land in ``folder`` too: see
+    `RunFiles`, whose errors the constructor raises. A cell passes the folder of its ``comparison``, and its output goes
+    to a file. Any other simulation shares the terminal of this process.
     """
 
     def __init__(
@@ -113,9 +117,11 @@ class ScriptProcess:
         self.files.close()
 
     def result(self, about: Mapping[str, object], is_stopped: bool = False) -> ScriptResult:
-        """Once the process has ended, read its results, and write their summary with further entries ``about`` it.
+        """Wait for the process, read its results, and write ``summary.json``.
 
-        It ``is_stopped`` if this process has asked it to end.
+        Args:
+            about: Further entries for the summary.
+            is_stopped: Whether this process has asked the child to end.
         """
         self.child.wait()
         status, words = self.status, last_words.LastWords.take(self.folder / LAST_WORDS)

@@ -1,4 +1,4 @@
-"""The folder of a comparison: ``comparison.json`` with its header and its cells, and a trace for each cell."""
+"""Writes and reads the folder of a comparison: ``comparison.json`` with its header and cells, and each cell's trace."""
 
 import json
 from collections.abc import Iterator, Sequence
@@ -32,7 +32,7 @@ def write(folder: Path, header: dict[str, Any], cells: Sequence[Cell], new: Sequ
 
 
 def content_of(folder: Path) -> dict[str, Any]:
-    """The header in ``folder``, with its ``kind`` and the entries of its ``cells``. Raises ``ValueError`` for damage."""
+    """The header in ``folder``, with its ``kind`` and its ``cells`` as entries. Raises ``ValueError`` for damage."""
     with explaining_damage(folder):
         content = upgraded(json.loads((folder / FILE).read_text(encoding="utf-8")), str(folder / FILE))
         return {name: value for name, value in content.items() if name != "format"}

@@ -1,4 +1,4 @@
-"""The metrics of a run as text, for tables and messages."""
+"""Chooses the metrics of a run that are worth showing, and formats them for tables and messages."""
 
 import math
 from collections.abc import Mapping
@@ -7,7 +7,9 @@ from .._base.throughput import FIGURES
 from ..trace import Trace
 
 WATCHDOG = "Watchdog"
-"""The name of the failure of a run that is complete and finite, and has a `Trace.verdict`."""
+"""The stored name of the failure of a run that is complete and finite, but has a `Trace.verdict`. Users are shown
+"diverged": see `Cell.shown_failure`.
+"""
 COUNTS = ("crashes", "lost_gradients", "undone_gradients", "lost_messages", "megabytes")
 """Figures that are shown only if they are not 0."""
 

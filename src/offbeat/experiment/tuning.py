@@ -1,4 +1,4 @@
-"""The search for a learning rate, which is the same for every method and sees only validation data."""
+"""Tunes the learning rate of each method in a grid. All get the same search, which sees only validation data."""
 
 import contextlib
 import math
@@ -26,15 +26,19 @@ CLEAR, ALIKE, NOTHING = 0.1, 0.02, 0.005
 
 
 def untried(best: float, tried: Collection[float]) -> list[float]:
-    """The rates to try next: the ``best`` so far, half and twice that. There are none once the search has ended."""
+    """Learning rates to try next: ``best``, half and twice that, unless ``tried`` or the search is at its limit."""
     return [lr for lr in (best / 2, best, best * 2) if lr not in tried and len(tried) < MOST_LRS]
 
 
 class LrSearch:
-    """The search for one method, in factors of its first rate. ``untrained`` is the loss of a model that knows nothing.
+    """The search for one method's learning rate, as a factor of its initial one.
 
-    Runs that have collapsed differ only by noise, so the best of three says nothing about the direction. The search
-    therefore leaps on while its best run has gained little, or while its lowest rate is about as good as the best one.
+    The caller runs the factors of each of the `stages`, and enters their validation losses into ``losses``.
+    ``untrained`` is the loss of a model that has learnt nothing.
+
+    The search first climbs by factors of 2. But runs that have collapsed differ only by noise, so the best of three
+    says nothing about the direction. It therefore goes on in larger leaps while its best run has gained little, or
+    while its lowest learning rate is about as good as the best one.
     """
 
     def __init__(self, untrained: float) -> None:
@@ -70,6 +74,7 @@ class LrSearch:
             yield due
 
     def _doubts(self, is_up: bool) -> bool:
+        """Whether to leap beyond the highest factor so far (``is_up``), or else beyond the lowest."""
         best, edge = self.losses[self.best], self.losses[max(self.losses) if is_up else min(self.losses)]
         is_alike, is_clear = edge <= best + ALIKE * abs(best), self._has_gained(CLEAR)
         return is_alike and not is_clear and best < math.inf if is_up else is_alike or not is_clear
@@ -90,10 +95,10 @@ def tune(grid: Grid, *, jobs: int | None = None, watch: Callable[[Cell], None] |
     """Return ``grid`` with each method at its best learning rate, which is added to its label.
 
     Each method begins at its rate in the grid, and goes on by factors of 2 until the best rate has a worse one on each
-    side. The runs have the grid's first seed, and are judged by their final ``validation_loss``. A run that has
-    failed counts as the worst. If the best run is hardly better than an untrained model, or than the lowest rate, the
-    search looks up to a thousand times further. The label says if the best rate is still at the edge, or learns nothing.
-    A schedule is multiplied by these factors.
+    side. The runs have the grid's first seed, and are judged by their final ``validation_loss``. A run that has failed
+    counts as the worst. If the best run is hardly better than an untrained model, or than the lowest rate, the search
+    looks up to a thousand times further. The label says if the best rate is still at the edge, or learns nothing. A
+    schedule is multiplied by these factors.
 
     Args:
         grid: A grid with one number of workers, whose task has validation data.

@@ -1,7 +1,10 @@
-"""Predictions from the record of a run: `fit` models its cluster, `predict` simulates other runs, `advise` ranks
-methods."""
+"""Predicts from the trace of one run how fast other runs would be on the same machines.
 
-from .advise import Advice, advise
+`fit` builds a model of the recorded cluster, `predict` simulates another method or number of workers on it, and
+`advise` ranks methods by these predictions. A *record* is the trace of the run from which they start.
+"""
+
+from .advice import Advice, advise
 from .fit import Fit, fit
 from .model import KINDS, Prediction, calibrated, cluster_of, predict
 

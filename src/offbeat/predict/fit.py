@@ -1,4 +1,4 @@
-"""A model of a cluster, computed from the trace of a run on it.
+"""Fits a model of a cluster to the trace of a run on it: step times, processors and network.
 
 A trace has the seconds that each gradient took. If more threads were at work than the machine has cores, these include
 waiting for a core. The processor times of the processes (`trace.Load`) show how much. So the model has the time of a
@@ -46,7 +46,10 @@ SMALL_MESSAGE = 65_536
 
 @dataclass(frozen=True)
 class Fit:
-    """The model of a recorded cluster. Processor times of workers are means, those of the server's visits medians."""
+    """The model of a recorded cluster, with the speed that was measured on it.
+
+    The processor times of workers are means, and those of the server's visits are medians.
+    """
 
     method: str
     """The ``repr`` of the recorded method."""
@@ -376,8 +379,10 @@ def _simulated_network(trace: Trace) -> Network:
 
 
 def _fit_network(trace: Trace, waited: torch.Tensor, machines: Machines | None, size: float, shards: int) -> Network:
-    """The network of a real run. It takes the time of an exchange that processors do not explain, with that to wake a
-    thread."""
+    """Estimate the network of a real run, from the part of an exchange's time that the processors do not explain.
+
+    That part includes the time to wake a thread.
+    """
     dtype = str(trace.header.get("dtype", "")).removeprefix("torch.")
     floats = dtype if dtype in ("float64", "bfloat16", "float16") else None
     if not len(waited):

@@ -34,7 +34,7 @@ SHORTEST = 2000
 
 
 class RecordedRecipe(NamedTuple):
-    """What one machine would run in place of a recorded run."""
+    """The problem, optimizer and number of steps with which one machine would repeat a recorded run."""
 
     problem: Problem
     rule: Rule
@@ -89,7 +89,10 @@ def estimated_throughput(fit: Fit, workers: int, preset: Preset = None) -> float
 
 
 def sharing_prospect(fit: Fit, micro_batches: int, workers: int, preset: Preset = None) -> Prospect:
-    """That of shared steps of this many ``micro_batches``, in lockstep. If they are too few, they are cut into equal parts."""
+    """Estimate how ``workers`` machines would do with shared steps of this many ``micro_batches``, in lockstep.
+
+    If there are fewer micro-batches than workers, they are cut into equal parts.
+    """
     network = machines_like(fit, workers, preset).network
     shapes = [(math.ceil(fit.parameters / BUCKETS),)] * BUCKETS  # a record does not have the real ones
     coding = PackerPair.of(BucketLayout(shapes, [torch.float32] * BUCKETS)).codings()[-1]
@@ -104,7 +107,7 @@ def sharing_prospect(fit: Fit, micro_batches: int, workers: int, preset: Preset 
 
 
 def useful_machines(fit: Fit, most: int, preset: Preset = None) -> tuple[int, int]:
-    """How many of ``most`` machines the automatic mode would use, and the minibatches of the run for which that holds."""
+    """How many of ``most`` machines the automatic mode would use, and the assumed run length in minibatches."""
     length = min(max(fit.length, SHORTEST), MAX_GRADIENTS)
     cluster = replace(machines_like(fit, most, preset), faults=())
     decisions = Simulation(Automatic(), TimeOnly(fit.parameters), cluster, length).run().trace.decisions

@@ -1,4 +1,4 @@
-"""Predictions of other runs on a recorded cluster. The simulator computes their times, and no gradients."""
+"""Predicts the speed of a method on a fitted cluster, by a simulation that computes times and no gradients."""
 
 from collections.abc import Callable
 from dataclasses import dataclass, replace

@@ -1,4 +1,4 @@
-"""A picture of predictions: gradients per second and share of waiting over the number of workers."""
+"""Plots predicted gradients per second, and the share of time spent waiting, against the number of workers."""
 
 from collections.abc import Sequence
 from pathlib import Path

@@ -1,8 +1,8 @@
-"""Studies: the claims of papers, checked by new runs on small tasks. Only a few compare with published numbers.
+"""Studies that check the claims of papers by new runs on small tasks. Only a few compare with published numbers.
 
-`STUDIES` has them by name. `Study.grids` are the runs that a study needs, and `Results` stores those that are
-done. The study makes a table and a picture of all results. The five papers have a `PaperStudy` each, which
-also tunes its methods and computes verdicts. Two `CurveStudy` show all five: on CIFAR-10, and as an illustration.
+`STUDIES` has them by name. A `Study` lists the runs that it needs, and makes a table and a picture of their results.
+`Results` stores the runs that are done. Each of the five papers has a `PaperStudy`, which also tunes its methods and
+computes verdicts. Two `CurveStudy` classes show learning curves for all five: on CIFAR-10, and as a quick illustration.
 """
 
 from .auto import AutoStudy

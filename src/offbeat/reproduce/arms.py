@@ -1,4 +1,8 @@
-"""The arms of a study: a method on a cluster, and the search that chooses its learning rate."""
+"""The arms of a study, and the search that tunes their learning rates.
+
+As in a clinical trial, an *arm* is one of the settings that a study compares: a method on a cluster, with several
+seeds.
+"""
 
 import math
 import time
@@ -45,7 +49,10 @@ def lasting_seconds(outcome: Cell, loss: str, goal: float) -> float:
 
 @dataclass(frozen=True)
 class _StepDecay(Schedule):
-    """``peak * Warmup(rise, start) * MultiStep(milestones)`` in floats. Tensors cost more than a tiny net's gradient."""
+    """The schedule ``peak * Warmup(rise, start) * MultiStep(milestones)``, computed in Python floats.
+
+    With tensors, it would cost more than the gradient of a tiny network.
+    """
 
     peak: float
     rise: int
@@ -80,7 +87,7 @@ class Collapsed(Failure):
 
 @dataclass(frozen=True)
 class LongGrid(LeanGrid):
-    """A grid whose runs take minutes or hours. Each notes its processor time, and is ended once it has collapsed."""
+    """A grid whose runs take minutes or hours. Each records its processor time, and ends early if it has collapsed."""
 
     floor: float = 0.0
     """A run has collapsed if its accuracy stays below this for a quarter of its length."""
@@ -104,7 +111,7 @@ class LongGrid(LeanGrid):
 
 
 class Variant(NamedTuple):
-    """One of the settings among which an arm chooses."""
+    """One choice of hyperparameters that an `Arm` tries, each with its own search for the learning rate."""
 
     name: str
     method: Method
@@ -113,7 +120,7 @@ class Variant(NamedTuple):
 
 
 class SearchRun(NamedTuple):
-    """A run of a search, with the figures by which it is judged."""
+    """One run of an arm's hyperparameter search, with the validation metrics by which it was judged."""
 
     variant: str
     lr: float
@@ -125,11 +132,13 @@ class SearchRun(NamedTuple):
 
 @dataclass(frozen=True)
 class Arm:
-    """A method with its task, cluster and schedule. It has a run for each seed.
+    """One setting that a study compares: a method with its task, cluster and schedule. It has a run for each seed.
 
     All tuned arms get the same search, with the first seed and on validation data only: ``lr``, half and twice that,
-    and further factors of 2 until the best rate has a worse one on each side. Each of an arm's ``variants`` gets
-    such a search, and only the best one runs with the other seeds.
+    and further factors of 2 until the best learning rate has a worse one on each side. Each of an arm's ``variants``
+    gets such a search, and only the best one runs with the other seeds.
+
+    An arm has no state. Its methods take the ``results`` so far, and derive from them how far its search has come.
     """
 
     label: str

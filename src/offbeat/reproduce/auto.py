@@ -1,4 +1,7 @@
-"""The speed-up of N machines with the recipe of one, in the automatic mode and with the methods of papers.
+"""The study of the automatic mode: how much sooner N machines reach the loss of one, with that machine's settings.
+
+It compares the automatic mode and the methods of papers on seven *recipes*. Each is a task, an optimizer with its
+schedule, and a number of steps, as a user would have them for one machine.
 
 The constants of whole steps were fitted to these recipes, and their rivals are not tuned. Messages cost no processor
 time. Seeds often differ by a fifth, and for the small transformer by a factor of two.
@@ -43,7 +46,7 @@ LONGER: dict[Scale, int] = {"laptop": 1, "paper": 10}
 
 
 def with_momentum(rule: Rule) -> Rule:
-    """``rule`` for a method that needs momentum. Plain SGD gets 0.9, and a rate at which its steps are as long."""
+    """Adapt ``rule`` for a method that needs momentum. Plain SGD gets 0.9, and lr / 10 to keep its step size."""
     if isinstance(rule, SGD) and not rule.momentum:
         return replace(rule, lr=scaled(rule.lr, 0.1), momentum=0.9)
     return rule
@@ -64,7 +67,7 @@ METHODS: dict[str, Callable[[Rule], Method]] = {
 
 
 class Case(NamedTuple):
-    """A line of the table."""
+    """A method on a fleet of machines with a given link, which is one line of the study's table."""
 
     method: str
     machines: str
@@ -96,6 +99,8 @@ CASES = (
 
 
 class AutoStudy(Study):
+    """Measures the speed-up of each of the `CASES` on each of the `RECIPES`."""
+
     name = "auto"
     minutes = 15
     data = ("mnist", "cifar10", "tinyshakespeare")

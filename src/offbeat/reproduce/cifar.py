@@ -1,4 +1,12 @@
-"""The five papers on CIFAR-10, each with its recipe as far as we know it. At laptop scale, net and epochs are smaller."""
+"""Tests the five papers on CIFAR-10, each with its own recipe as far as we know it.
+
+At laptop scale, the network is smaller and the runs are shorter.
+
+Jin et al. claim that the asynchronous methods lead only while the learning rate is high, so their arms also run a
+*race*, in which they are compared at equal simulated times. It ends when the first of them lowers its learning rate or
+ends its run. An arm's figure is its mean test loss over the second half of the race, because a single evaluation at a
+high learning rate is noisy.
+"""
 
 import math
 from collections.abc import Collection, Sequence
@@ -39,7 +47,7 @@ from .tasks import HeldOut
 
 
 class PaperRecipe(NamedTuple):
-    """How a paper trains on images."""
+    """The network, epochs, batch size and schedule with which a paper trains on images."""
 
     model: Model
     epochs: int
@@ -91,6 +99,8 @@ COLLAPSED = 0.15
 
 
 class CifarStudy(CurveStudy):
+    """Draws learning curves on CIFAR-10 for the methods of each of the ``papers``, and for their rivals."""
+
     name = "cifar"
     minutes = 330
     data = ("cifar10",)
@@ -202,6 +212,8 @@ class CifarStudy(CurveStudy):
 
 
 class DanaOnCifar(CifarStudy):
+    """The part of `CifarStudy` that concerns DANA."""
+
     name = "dana-cifar"
     minutes = 66
     paper = "DANA"
@@ -210,6 +222,8 @@ class DanaOnCifar(CifarStudy):
 
 
 class JinOnCifar(CifarStudy):
+    """The part of `CifarStudy` that concerns Jin et al."""
+
     name = "jin-cifar"
     minutes = 133
     paper = "Jin et al."

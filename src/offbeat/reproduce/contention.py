@@ -56,6 +56,8 @@ SETUPS = {
 
 
 class Contention(Study):
+    """Measures the gradients per second of up to 128 workers without training, and compares them with formulas."""
+
     name = "contention"
     paper = "Jin, Yuan, Iandola, Keutzer, 'How to scale distributed deep learning?', arXiv:1611.04581"
     claim = "with many workers, contention at a parameter server slows training down"

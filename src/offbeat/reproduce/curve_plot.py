@@ -1,4 +1,7 @@
-"""The picture of a study's learning curves, drawn from `Study.curves`."""
+"""Draws the pictures of studies: learning curves for a `CurveStudy`, and a dot for each seed for a `PaperStudy`.
+
+Studies import this module only when they draw, because it loads matplotlib.
+"""
 
 import math
 from collections.abc import Mapping, Sequence

@@ -1,4 +1,4 @@
-"""Studies that show learning curves for each paper, and give no verdicts."""
+"""The base class of studies that show learning curves for each paper, and give no verdicts."""
 
 from abc import abstractmethod
 from collections.abc import Sequence
@@ -14,7 +14,7 @@ if TYPE_CHECKING:
 
 
 class Panel(NamedTuple):
-    """Arms whose learning curves share a pair of axes. The first is the paper's own method."""
+    """One plot of a `CurveStudy`, with a learning curve for each arm. The first arm is the paper's own method."""
 
     paper: str
     """A name in `PAPERS`."""
@@ -29,7 +29,7 @@ class Panel(NamedTuple):
 
 
 class CurveStudy(Study):
-    """A study that consists of panels. Its record has their curves, so that they can be drawn again."""
+    """A study that plots learning curves. Its record has the curves, so that they can be redrawn."""
 
     caption: ClassVar[str]
     """What the picture says about itself."""

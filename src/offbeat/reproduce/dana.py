@@ -1,4 +1,4 @@
-"""DANA: whether looking ahead lets many workers keep the momentum and the learning rate of one."""
+"""Tests DANA's claim that its look-ahead lets many workers keep the momentum and the learning rate of one."""
 
 import math
 from dataclasses import replace
@@ -37,7 +37,7 @@ RIVALS = {16: ("NAG-ASGD", "Multi-ASGD", "DC-ASGD"), 32: ("Multi-ASGD", "DC-ASGD
 SEARCHES = {32: 0.025, 64: 0.0125}
 """The learning rate at which the searches of all methods begin, for each number of workers that has them."""
 STEPS: dict[Scale, int] = {"laptop": 1000, "paper": 2000}
-"""Steps of each worker. On CIFAR-10, programs that seem to come from the authors' group give each of 32 workers 1,955."""
+"""Steps of each worker. On CIFAR-10, programs that seem to be by the authors' group give each of 32 workers 1,955."""
 WARMUPS = {1: 1955, 16: 122, 32: 61, 64: 390}
 """Steps of each worker in five epochs: of CIFAR-10, and with 64 workers of ImageNet at a total batch of 16K."""
 GAPS = (PLAIN, "NAG-ASGD", DANA)
@@ -58,6 +58,8 @@ def inverse_accuracy(outcome: Cell) -> float:
 
 
 class Dana(PaperStudy):
+    """Compares DANA-Zero with earlier asynchronous methods and with one worker, by gap, accuracy and time to a loss."""
+
     name = "dana"
     minutes = 40
     data = ("mnist",)

@@ -1,4 +1,4 @@
-"""Gap-Aware: whether it is better to divide gradients by their gap than by their lag."""
+"""Tests Gap-Aware's claim that it is better to divide stale gradients by their gap than by their lag."""
 
 from typing import ClassVar
 
@@ -41,6 +41,8 @@ SETTING = (
 
 
 class GapAwareStudy(PaperStudy):
+    """Compares the two penalties with 32 and 64 workers, at equal and at tuned learning rates."""
+
     name = "gap-aware"
     minutes = 11
     data = ("tinyshakespeare",)

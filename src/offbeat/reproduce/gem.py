@@ -1,4 +1,8 @@
-"""GEM: whether it stays stable with 100 workers, and generalises better than the momentum SGD that it matches."""
+"""Two studies of GEM (Gradient Energy Matching).
+
+`Gem` tests whether it stays stable with 100 workers, and generalises better than the momentum SGD that it matches.
+`GemFigures` repeats the paper's own experiments, and shows the published numbers beside ours.
+"""
 
 from dataclasses import replace
 from typing import ClassVar
@@ -36,6 +40,8 @@ SETTING = (
 
 
 class Gem(PaperStudy):
+    """Compares GEM with Downpour, with dividing by the lag, and with one worker that runs momentum SGD."""
+
     name = "gem"
     minutes = 14
     data = ("mnist",)

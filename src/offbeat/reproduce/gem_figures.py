@@ -47,6 +47,8 @@ def until(outcome: Cell) -> float:
 
 
 class GemFigures(Study):
+    """Repeats the paper's experiments on MNIST, and compares the results with numbers read from its figures."""
+
     name = "gem-figures"
     minutes = 30
     data = ("mnist",)

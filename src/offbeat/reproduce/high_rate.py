@@ -23,7 +23,7 @@ GOAL = 0.7
 
 
 class Standing(NamedTuple):
-    """How an arm has done at the high rate. A figure is inf if its run has failed, or has missed the goal."""
+    """An arm's result in the race at the high learning rate. A figure is inf if its run failed or missed the goal."""
 
     loss: float
     """The mean test loss over the second half of the race."""

@@ -1,4 +1,4 @@
-"""The five papers in a few minutes, without a download: short versions of their studies, on small digits.
+"""Illustrates the five papers in a few minutes and without a download, by short versions of their studies on digits.
 
 The task was chosen by running only the rivals. It shows the problem that each paper addresses: a server's momentum
 collapses, dividing by the lag is slow, Downpour collapses, and local SGD falls behind all-reduce.
@@ -108,6 +108,8 @@ SENTENCES = {
 
 
 class Illustration(CurveStudy):
+    """Draws one plot for each paper, and sums it up in a sentence. The runs are too small to count as evidence."""
+
     name = "papers"
     paper = "DANA, Gap-Aware, GEM, SlowMo and Jin et al."
     claim = "the main claim of each of the five papers, as a quick illustration"

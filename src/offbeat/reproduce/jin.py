@@ -1,4 +1,8 @@
-"""Jin et al.: which method reaches a loss first, by the number of nodes, and with slow or failing ones."""
+"""Two studies of Jin et al., who compare all-reduce, elastic averaging and gossip.
+
+`JinStudy` tests which method reaches a loss first, by the number of nodes, and with slow or failing ones. `Contention`
+tests how a parameter server limits the throughput of a cluster.
+"""
 
 import math
 from dataclasses import replace
@@ -30,7 +34,7 @@ WARMUP = 16
 """Steps of each worker in which a tuned rate rises, at laptop scale."""
 MESSAGE = 0.06
 """The time to send the model, in steps. It is our estimate: ResNet-18 has 46.8 MB, which take 7 to 37 ms at 56 to 10
-Gbit/s, and we assume 0.2 to 0.35 s for a gradient of 32 images. The paper's small cluster is at the fast end of that."""
+Gbit/s, and we assume 0.2 to 0.35 s for a gradient of 32 images. The paper's small cluster is at the fast end."""
 GOALS: dict[Scale, tuple[float, float]] = {"laptop": (2.45, 2.35), "paper": (1.0, 0.6)}
 """An early and a late test loss. The late one chooses learning rates and decides the claims."""
 SYNCHRONOUS = "all-reduce"
@@ -60,6 +64,8 @@ SETTING = (
 
 
 class JinStudy(PaperStudy):
+    """Compares the time to a test loss on 8, 32 and 100 nodes, at equal and at tuned learning rates."""
+
     name = "jin"
     minutes = 11
     data = ("tinyshakespeare",)

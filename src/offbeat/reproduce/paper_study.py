@@ -1,4 +1,4 @@
-"""The rules that keep the study of a paper from flattering it: controls, equal tuning, and computed verdicts."""
+"""The base class for testing a paper's claims fairly: with controls, equal tuning, and computed verdicts."""
 
 from __future__ import annotations  # `inspect.signature` would fail on names that only type checkers import
 
@@ -47,7 +47,11 @@ def seconds_to(goal: float) -> Measure:
 
 
 class PaperStudy(Study):
-    """A study that consists of arms. One of them has the label `ONE`, and their task has a trivial predictor."""
+    """A study that compares arms over several seeds, and computes a verdict for each claim of a paper.
+
+    It needs two controls: an arm with one worker and the label `ONE`, and a task that reports the loss of a trivial
+    predictor. If the controls or the searches leave a doubt, all claims are undecided.
+    """
 
     seeds = SEEDS
     first_seed = 100  # lower seeds have served to design the studies, so they cannot judge them

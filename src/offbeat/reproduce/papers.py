@@ -4,6 +4,8 @@ from typing import NamedTuple
 
 
 class Paper(NamedTuple):
+    """One of the five papers that offbeat implements, with its methods."""
+
     title: str
     methods: tuple[str, ...]
     """Those that it proposes or compares, by their names on the command line."""

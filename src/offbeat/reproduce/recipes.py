@@ -20,7 +20,7 @@ from ..tasks.data import folder
 
 
 class Training(NamedTuple):
-    """What a user has for one machine."""
+    """A recipe: the task, the optimizer and the number of steps with which a user would train on one machine."""
 
     task: Recipe
     parameters: int
@@ -40,7 +40,7 @@ PLAYS = TinyShakespeare(dim=32, layers=1, heads=2, context=16, batch=8, eval_win
 
 @dataclass(frozen=True)
 class PlaysToWikipedia(Recipe):
-    """The transformer that has learnt `PLAYS` goes on with those characters of WikiText-2 that it knows."""
+    """Fine-tunes the transformer that was trained on `PLAYS` on WikiText-2, reduced to the characters that it knows."""
 
     seed: int = 0
 
@@ -70,12 +70,14 @@ class SmallDigitNet(nn.Sequential):
 
 @dataclass(frozen=True)
 class UprightDigits(mnist.Mnist):
+    """MNIST with a `SmallDigitNet`, on which `MirroredDigits` pretrains."""
+
     model = SmallDigitNet
 
 
 @dataclass(frozen=True)
 class MirroredDigits(Recipe):
-    """A convolutional net that has learnt MNIST goes on with the mirror images of its digits."""
+    """Fine-tunes a convolutional network that was trained on MNIST on the mirror images of its digits."""
 
     seed: int = 0
 
@@ -102,7 +104,7 @@ class LetterLSTM(nn.Module):
 
 @dataclass(frozen=True)
 class RecurrentPlays(Recipe):
-    """An LSTM learns the text of `PLAYS`. Its gradients are clipped to the length ``clip``."""
+    """An LSTM learns the text of `PLAYS`. Its gradient norm is clipped to ``clip``."""
 
     seed: int = 0
     clip: float = 0.25
@@ -153,7 +155,7 @@ def _with_noise(images: Tensor, generator: torch.Generator) -> Tensor:
 
 @cache
 def _pretrained(task: Recipe, rule: Rule, gradients: int, data: Path) -> Supervised:
-    """The problem of ``task`` with a model that has been trained on it, once for each process and folder of ``data``."""
+    """The problem of ``task`` with a model pretrained on it, once for each process and folder of ``data``."""
     x = simulate(Local(rule), task, Cluster(1), gradients=gradients).x
     return replace(task.problem, model=partial(_with_weights, task.problem.model, x))
 

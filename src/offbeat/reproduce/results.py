@@ -1,4 +1,4 @@
-"""The runs of studies, stored as comparisons that are named by their settings. So no run is done twice."""
+"""Stores the runs of studies under a hash of their settings, so that no run is done twice, even by another study."""
 
 import hashlib
 import json

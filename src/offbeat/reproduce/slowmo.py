@@ -1,4 +1,4 @@
-"""SlowMo: whether a step of slow momentum after each average improves its base method."""
+"""Tests SlowMo's claim that a step of slow momentum after each average improves its base method."""
 
 from dataclasses import replace
 from typing import Any, ClassVar
@@ -42,7 +42,7 @@ SPECIAL: dict[str, Method] = {
 }
 """Two methods that should be equal at a constant learning rate."""
 MESSAGE = 0.3
-"""The time to send the model, in steps. In the paper's table 2, all-reduce takes about 1.5 times as long as local SGD."""
+"""Time to send the model, in steps. In the paper's table 2, all-reduce takes about 1.5 times as long as local SGD."""
 SETTING = (
     "a search for the learning rate at each beta of 0.2, 0.4, 0.6 and 0.8. A base has two searches, whose rates are a "
     "factor of 1.4 apart. As in the paper, gossip is stochastic gradient push, the period is 12 for local steps and 48 "
@@ -52,6 +52,8 @@ SETTING = (
 
 
 class SlowMoStudy(PaperStudy):
+    """Compares local and gossip versions of SGD and Adam with and without SlowMo. All-reduce is the control."""
+
     name = "slowmo"
     minutes = 12
     data = ("mnist",)

@@ -1,4 +1,4 @@
-"""SparseLoCo: the loss over the bytes that travel in both directions.
+"""Tests SparseLoCo's claim that it reaches DiLoCo's loss with far fewer bytes, counted in both directions.
 
 We know SparseLoCo from its authors' code, and HeLoCo from its abstract and code. Only DiLoCo's outer step is tuned.
 Messages take no time, and all workers have the same kind of data.
@@ -51,6 +51,8 @@ def dense(rule: AdamW) -> DiLoCo:
 
 
 class Sparse(Study):
+    """Compares SparseLoCo at four levels of sparsity with DiLoCo, and both with a slow worker and with crashes."""
+
     name = "sparse"
     minutes = 25
     data = ("tinyshakespeare",)

@@ -1,4 +1,4 @@
-"""The base class of studies: runs, any published numbers, and a picture."""
+"""What all studies share: their base class, the rows of their tables, the list of papers, and estimates of duration."""
 
 from __future__ import annotations  # `inspect.signature` would fail on names that only type checkers import
 
@@ -46,7 +46,7 @@ class Published(NamedTuple):
 
 
 class Finding(NamedTuple):
-    """A figure of ours over all seeds, with the published one."""
+    """A row of a study's table: a metric of one method over all seeds, and the paper's value if it has one."""
 
     label: str
     workers: int
@@ -141,7 +141,10 @@ def texts(rows: Sequence[Finding]) -> list[list[str]]:
 
 @dataclass(frozen=True)
 class Study(ABC):
-    """A claim of a paper, and the runs that show whether it holds here."""
+    """The base class of studies. A subclass states a claim, lists the runs that test it, and presents their results.
+
+    Runs come in stages, so that later ones can depend on earlier results: see `complete`.
+    """
 
     name: ClassVar[str]
     """Its name on the command line."""
@@ -217,8 +220,11 @@ class Study(ABC):
 def as_they_are(
     methods: Mapping[str, Method], task: Problem, workers: int, seeds: Sequence[int], gradients: int, **settings: Any
 ) -> Grid:
-    """A grid of ``methods``, by label, with their own rates. ``settings`` are other fields of the grid. By default only
-    the last model is evaluated."""
+    """A grid that leaves the hyperparameters of ``methods`` unchanged, and adds no warm-up.
+
+    The keys of ``methods`` are their labels, and ``settings`` are other fields of the grid. By default only the last
+    model is evaluated.
+    """
     return Grid(
         tuple(methods.items()),
         task,

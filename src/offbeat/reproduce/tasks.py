@@ -1,4 +1,4 @@
-"""The tasks of the papers' studies. Their networks are tiny, so that each worker can take as many steps as in a paper."""
+"""The tasks of the papers' studies. Their networks are tiny, so each worker can take as many steps as in a paper."""
 
 from dataclasses import dataclass, replace
 from functools import partial
@@ -81,7 +81,7 @@ class ShiftedDigits(Recipe):
 
 @dataclass(frozen=True)
 class Controlled(Recipe):
-    """A task of the library, with validation data and a trivial predictor that counts labels."""
+    """Adds a study's controls to a built-in task: validation data, and a trivial predictor that counts labels."""
 
     task: Recipe
     seed: int = 0

@@ -1,4 +1,4 @@
-"""Verdicts: whether the runs of several seeds decide a claim."""
+"""Decides from the runs of several seeds whether a claim holds, by confidence intervals for ratios of their metrics."""
 
 import math
 from collections.abc import Mapping, Sequence

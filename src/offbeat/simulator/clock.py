@@ -1,4 +1,4 @@
-"""A virtual clock with a heap of scheduled calls."""
+"""The virtual clock of a simulation, which is its queue of events."""
 
 import heapq
 from collections.abc import Callable
@@ -6,7 +6,7 @@ from typing import Any
 
 
 class Clock:
-    """Makes scheduled calls in the order of (time, priority, time of scheduling)."""
+    """A queue of scheduled calls. It makes them by time, then by priority, and then in the order of scheduling."""
 
     def __init__(self) -> None:
         self.now = 0.0

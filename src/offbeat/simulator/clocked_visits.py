@@ -15,7 +15,7 @@ from .workers import Computed, SimulatedWorker, Transfer
 
 
 class Surroundings(NamedTuple):
-    """What these visits need of their simulation."""
+    """The trace and the callbacks that `ClockedVisits` needs from its simulation."""
 
     trace: Trace  # whose header has the run's gradients, if they are known
     is_over: Callable[[], bool]  # whether all of them have been begun
@@ -24,7 +24,11 @@ class Surroundings(NamedTuple):
 
 
 class ClockedVisits(ServerVisits):
-    """Tells the method what each exchange has cost, and records its plans."""
+    """The visits of a `ClockedMethod`, whose workers end their rounds by the clock.
+
+    It tells the method what each exchange has cost, and writes the method's plans into the trace. It also lets workers
+    stand by and return, and delivers their unsent steps when they leave or the run ends.
+    """
 
     def __init__(self, run: Surroundings, *args: Any) -> None:
         """``args`` are those of `ServerVisits`."""
@@ -99,7 +103,10 @@ class ClockedVisits(ServerVisits):
         return self.method.standby(self.server.state, self.server.own[worker.node.id])
 
     def _stand_by(self, worker: SimulatedWorker) -> None:
-        """A real worker times its steps with the one minibatch that each loop gets. This one needs no gradient for it."""
+        """Make a worker an idle spare, and report its step time if the server does not know that yet.
+
+        A real worker measures it with the one minibatch that each loop gets. A simulated one only needs to draw a time.
+        """
         self._standing_by[worker.node.id] = worker
         if not worker.node.step:
             step = self.run.step_time(worker.node.id)

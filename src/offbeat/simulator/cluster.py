@@ -1,4 +1,8 @@
-"""A simulated cluster as a value: its workers, their speed, and when they join and leave."""
+"""The description of a simulated cluster: its workers, when they join and leave, and its faults.
+
+A `Cluster` is an immutable value. The effects of a `Fault` are pure functions of seed, worker and step, or of the time.
+`ClusterDraws` evaluates them for one run.
+"""
 
 import math
 from collections.abc import Iterator
@@ -17,7 +21,7 @@ from .speed import Gamma, Recorded, Speed
 
 @dataclass(frozen=True)
 class MemberEvent:
-    """A change of the set of workers at a given time."""
+    """The base class of `Join`, `Leave` and `Crash`, which change the set of workers at a given time."""
 
     worker: int
     """The worker: 0, 1, 2, ..."""
@@ -113,8 +117,8 @@ class Cluster:
         stalls. Additional workers copy those of others. The latency is that of an empty message. The bandwidth is that
         of the fastest message, or at a server, that of the two messages with the shortest time between them. Crashes
         and lost messages become rates. A trace does not show links that differ, half duplex and partitions, so the
-        model has none. The trace of a real run has no transit times either: its model has a network without cost, unless
-        you replace it.
+        model has none. The trace of a real run has no transit times either: its model has a network without cost,
+        unless you replace it.
 
         Raises ``ValueError`` if the file is not a trace, or if the trace has no step times.
         """
@@ -168,7 +172,7 @@ class ClusterDraws:
 
 
 def _network(trace: Trace) -> Network:
-    """Latency and bandwidth that explain the messages of a trace."""
+    """Estimate the latency and the bandwidth of a run from the transit times in its trace."""
     messages = [event for event in trace if event.sent]
     transits = [event.transit for event in trace if event.transit > 0]
     latency = trace.header.get("ping", 0.0)

@@ -1,8 +1,8 @@
 """A simulation whose caller computes the gradients, one after the other, and decides when it ends.
 
-A training script is such a caller: it has its own loop, and its length may depend on its results. A gradient is asked for
-at the virtual time at which it ends. So the workers get the caller's minibatches in the order in which they finish, and a
-gradient that a crash interrupts uses none up.
+A training script is such a caller: it has its own loop, and its length may depend on its results. The simulation asks
+for each gradient at the virtual time at which it ends. So the workers get the caller's minibatches in the order in
+which they finish, and a gradient that a crash interrupts consumes no minibatch.
 """
 
 from collections.abc import Callable
@@ -28,7 +28,7 @@ Settings = Callable[[ParameterServer], None]
 
 
 class _CallersModel(NamedTuple):
-    """A `Problem` of which a simulation knows only the first parameters."""
+    """A placeholder `Problem` for the caller's model. It has only the initial parameters and their shapes."""
 
     start: Tensor
     shapes: Shapes
@@ -47,10 +47,12 @@ class _CallersModel(NamedTuple):
 
 
 class DrivenSimulation(Simulation):
-    """Runs ``method`` from the parameters ``x0`` [d]. The caller repeats two steps: compute the gradient of the worker that
-    is `due`, and `give` it. Then it calls `stop`. All three may raise a `Failure`.
+    """Simulates ``method`` from the parameters ``x0`` [d], with gradients that the caller computes.
 
-    ``adapt`` returns a method as the workers run it, with the caller's optimizer in it.
+    The caller repeats two steps: compute the gradient of the worker that is `due`, and `give` it. At the end it calls
+    `stop`. These calls may raise a `Failure`.
+
+    ``adapt`` takes a method, and returns the version that the workers run, which uses the caller's optimizer.
     """
 
     due: SimulatedWorker
@@ -73,7 +75,7 @@ class DrivenSimulation(Simulation):
         self.trace.header["gradients"] = gradients
 
     def give(self, result: GradientResult, settings: Settings) -> None:
-        """Continue with the gradient of the worker that is `due`, until the next one is."""
+        """Supply the gradient of the worker that is `due`, and simulate until the next gradient is needed."""
         self.due.early, self._settings[self.due.node.id] = result, settings
         self._find_due()
 
@@ -84,7 +86,7 @@ class DrivenSimulation(Simulation):
         return self.population.x()
 
     def end_rounds(self) -> None:
-        """Let workers that take whole steps send them now, as at the end of an epoch. Another worker may be `due` then."""
+        """Let workers send their whole steps now, as at the end of an epoch. This may change who is `due`."""
         if isinstance(self.visits, ClockedVisits):
             for worker in self._withdraw():
                 self.visits.hurry(worker)
@@ -109,8 +111,10 @@ class DrivenSimulation(Simulation):
         self.due = blocked[0]
 
     def _withdraw(self, also_doomed: bool = False) -> list[SimulatedWorker]:
-        """Take back the gradients that have begun, which the caller has not computed. Returns their workers.
-        ``also_doomed``: also those that a crash would interrupt."""
+        """Cancel the gradients that have begun and that the caller has not computed yet. Returns their workers.
+
+        Gradients that a crash is going to interrupt are cancelled only with ``also_doomed``.
+        """
         self._withdrawals += 1
         self.finishing = partial(self._finish_unless_withdrawn, self._withdrawals)
         begun = [w for w in self.workers.values() if w.in_flight or (also_doomed and w.is_doomed)]

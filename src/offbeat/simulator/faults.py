@@ -50,7 +50,7 @@ class Fault:
 
 
 def hooks(faults: Sequence[Fault], name: str) -> list[Callable[..., Any]]:
-    """The method ``name`` of those ``faults`` that override it."""
+    """The bound methods called ``name`` of the ``faults`` that override it, so that a run need not call the others."""
     return [getattr(fault, name) for fault in faults if getattr(type(fault), name) is not getattr(Fault, name)]
 
 
@@ -60,6 +60,8 @@ def _draw(*parts: int) -> float:
 
 @dataclass(frozen=True)
 class _Window(Fault):
+    """The base class of faults that last from one virtual time to another."""
+
     _: KW_ONLY
     start: float = 0.0
     """Beginning of the fault in virtual seconds, at least 0."""

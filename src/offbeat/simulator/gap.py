@@ -11,11 +11,12 @@ are not sampled."""
 
 
 class GapTracker:
-    """Measures gaps, also in units of each parameter's usual update: the root of a running mean of squared updates.
+    """Measures the gap: the distance between the current model and the parameters at which a gradient was computed.
 
-    In that mean, the weight of an update is ``decay`` times that of the next one. New updates get growing weights,
-    because scaling all earlier ones down would need another pass over the vector. The root is updated when 5 % of the
-    total weight is new.
+    The *normalised* gap divides each parameter's distance by its usual update, which is the root of a running mean of
+    its squared updates. In that mean, the weight of an update is ``decay`` times that of the next one. New updates get
+    growing weights, because scaling all earlier ones down would need another pass over the vector. The root is
+    recomputed when 5 % of the total weight is new.
     """
 
     decay, heavy, news = 0.99, 1e6, 1.05
@@ -32,7 +33,7 @@ class GapTracker:
         self.scale, self.due = 0.0, 0.0  # root of `weights` at the last update of `inverse`, and `weights` at the next
 
     def measure(self, x: Tensor, point: Tensor) -> tuple[float, float]:
-        """The gap between the model ``x`` and ``point``, both [d]: RMSE, and the mean in units of the usual updates."""
+        """The gap between the model ``x`` and ``point``, both [d], as a root mean square and as the normalised gap."""
         if x is point:
             return 0.0, 0.0
         difference = torch.sub(x, point, out=self.difference)
@@ -44,7 +45,7 @@ class GapTracker:
         return rmse, total / len(sampled) * self.scale
 
     def record_update(self, x: Tensor) -> None:
-        """Record that the model is now ``x`` [d]."""
+        """Record that the model is now ``x`` [d], and add its change to the running mean of squared updates."""
         if x is not self.last:
             sampled = x if self.stride == 1 else x[:: self.stride].clone()
             step = torch.sub(sampled, self.sampled, out=self.step)

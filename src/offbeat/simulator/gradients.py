@@ -1,9 +1,11 @@
-"""Gradients of a simulated run: one at a time, several in one batched call, or several in threads.
+"""Computes the gradients of simulated runs: one at a time, several in one batched call, or several in threads.
 
-The gradients of workers in flight depend on no later event, so several can be computed at once. A batched call suits
+A gradient that a worker has begun depends on no later event, so several can be computed at once. A batched call suits
 small networks, in which calling an operation costs more than its arithmetic. Threads suit networks that are too large
-for that and too small to use all cores for one gradient. Both give the results of single gradients only to rounding, so
-neither is the default. Choose a number, or `AUTO`, which measures the fastest way on the first gradients of a run.
+for that and too small to use all cores for one gradient. Both match single gradients only up to rounding, so neither is
+the default. Choose a number, or `AUTO`, which measures the fastest way on the first gradients of a run.
+
+The rounding also depends on the number of torch's own threads, which `torch_threads` fixes.
 """
 
 import math
@@ -36,7 +38,7 @@ WAITING = 1 << 30
 
 
 class GradientResult(NamedTuple):
-    """A computed gradient."""
+    """A gradient with its loss, and what is wrong with it if it is not finite or has the wrong shape."""
 
     g: Tensor  # [d]
     loss: float
@@ -101,7 +103,7 @@ class Gradients:
 
 
 class GradientThreads:
-    """Computes ``count`` gradients at once, each in a single thread."""
+    """A pool of ``count`` threads that compute one gradient each. Until `close`, torch uses no further threads."""
 
     def __init__(self, count: int) -> None:
         self.count = count

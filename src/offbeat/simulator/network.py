@@ -118,7 +118,7 @@ class Network:
 
 
 def span(nodes: Iterable[int | None]) -> str:
-    """The names of the workers among ``nodes``, as text."""
+    """The numbers of the workers among ``nodes`` as text for a message, such as "0 to 7" or "0, 2, 5"."""
     workers = sorted(n for n in nodes if n is not None and n >= 0)
     return (
         f"{workers[0]} to {workers[-1]}"
@@ -128,12 +128,14 @@ def span(nodes: Iterable[int | None]) -> str:
 
 
 class _Wire(NamedTuple):
+    """The latency in seconds and the bandwidth in bytes per second of the link between two nodes."""
+
     latency: float
     bandwidth: float
 
 
 class NetworkTraffic:
-    """The transfers of a run."""
+    """Computes when each transfer of a run arrives, from the queues at the network cards and links that it passes."""
 
     def __init__(self, network: Network, clock: Clock, healed: Callable[[int, int, float], float]) -> None:
         """``healed(a, b, now)`` is the time from which ``a`` and ``b`` can communicate: see `Fault.healed`."""

@@ -1,4 +1,8 @@
-"""One-way messages between simulated peers: sending, losing, receiving and returning them."""
+"""Simulates the communication in runs without a server, with one class for each kind of request of a peer.
+
+`OneWayMessages` carries gossip, `PeerVisits` exchanges between pairs, and `Reductions` all-reduces. `TimedRounds` ends
+rounds by the clock. None of them waits for a peer that has left or crashed.
+"""
 
 from collections import deque
 from collections.abc import Callable, Mapping
@@ -13,7 +17,7 @@ from .workers import Letter, SimulatedWorker, may_send
 
 
 class OneWayMessages:
-    """The one-way messages of a run, which no receiver answers."""
+    """Simulates gossip, which gets no reply: it sends, loses and delivers messages, and returns undeliverable ones."""
 
     def __init__(
         self,
@@ -62,9 +66,10 @@ class OneWayMessages:
         self.resume(worker, {s: got[s] for s in sources if s in got})
 
     def return_all(self, worker: SimulatedWorker, orderly: bool) -> None:
-        """Return the undelivered messages to and from a worker that has left or crashed, before any average without it.
+        """Give the messages on their way to a worker that is gone back to their senders, before any average without it.
 
-        ``orderly``: it has left, so that it hands on the messages that it has received.
+        If the worker has left in an ``orderly`` way and not crashed, it takes in its inbox and the messages of dead
+        senders, so that it can hand them on with its state.
         """
         for letter in worker.incoming:
             source = letter.source.node
@@ -96,7 +101,7 @@ class OneWayMessages:
 
 
 class PeerVisits:
-    """Simulates the visits of a `PairGossipMethod`, such as AD-PSGD: one peer sends a message to another, which replies.
+    """Simulates the visits of a `PairGossipMethod`, such as AD-PSGD: a peer sends a message to another, which replies.
 
     ``resume(worker, reply, sent=None)`` continues the visitor's loop. The reply is None if the other peer is gone.
     """

@@ -1,4 +1,4 @@
-"""The members of a run and the model that they have together.
+"""Tracks the members of a simulated run, the model that they train together, and the gaps of their gradients.
 
 `ServerPopulation` is for runs with a server, `PeerPopulation` for those without. They decide which nodes take part from
 which round on, and with which state a newcomer starts.
@@ -22,7 +22,7 @@ PIECE = 1 << 16
 
 
 class Population(ABC):
-    """The members of a run and the model that they have together."""
+    """The members of a run and their joint model. It hides from the simulation whether the run has a server."""
 
     def __init__(self, method: Method, x0: Tensor) -> None:
         self.method = method
@@ -34,7 +34,7 @@ class Population(ABC):
         """The run's current model, which is evaluated and saved. [d]"""
 
     def mean(self) -> Tensor:
-        """The model `x` to rounding, at a lower cost, to measure gaps. [d]"""
+        """The run's model [d] for measuring gaps. It equals `x` up to rounding, and may be cheaper to compute."""
         return self.x()
 
     def begin(self, nodes: list[Node]) -> None:
@@ -44,7 +44,12 @@ class Population(ABC):
 
     @abstractmethod
     def enter(self, node: Node) -> int | None:
-        """Add a node. Returns the node that sent its state (itself: none did), or None if it waits for a round."""
+        """Add a node to the run.
+
+        Returns:
+            The number of the node that sends it the model, which is its own if nothing is sent. None if it must wait
+            for a round to begin: see `admit_waiting`.
+        """
 
     @abstractmethod
     def leave(self, node: Node, orderly: bool) -> dict[int, Message]:
@@ -54,14 +59,17 @@ class Population(ABC):
         """
 
     def admit_waiting(self, node: Node | None) -> list[Node]:
-        """Newcomers that can start now: those that wait for the round that ``node`` begins; None: for dead nodes."""
+        """Admit and return the newcomers that have waited for the round which ``node`` begins now.
+
+        With None, return those that can start because the last member has gone.
+        """
         return []
 
     def note_change(self, node: Node) -> None:
-        """Handle a possible change of the node's state."""
+        """Update the joint model's statistics, after the state of a node may have changed."""
 
     def download(self, x0: Tensor) -> Message:
-        """What the node that has just entered is sent, if it has the first model ``x0`` [d]. Only its size matters."""
+        """The first message to the node that has just entered, given the model ``x0`` [d]. Only its size matters."""
         return x0
 
     def lag(self, node: Node) -> int:
@@ -74,10 +82,10 @@ class Population(ABC):
 
 
 class ServerPopulation(Population):
-    """A run with a server: the model is the server's.
+    """The members of a run with a parameter server, which holds the model.
 
-    The results of a visit are not checked. A simulation checks each gradient instead, so that it shows how a run
-    diverges.
+    Unlike a real server, it does not check the results of a visit. A simulation checks each gradient instead, so that
+    it shows how a run diverges.
     """
 
     def __init__(self, method: ServerMethod, x0: Tensor) -> None:
@@ -108,11 +116,12 @@ class ServerPopulation(Population):
 
 
 class PeerPopulation(Population):
-    """A run without a server: the model is the mean of the peers' models.
+    """The members of a run without a server, whose model is the mean of the peers' models.
 
-    `Membership` decides which peers take part in which round. If a round was queried before a member died, the
-    simulation answers in the place of the dead member. A newcomer gets its state from its donor, or from the first peer
-    that begins the round for which the newcomer waits. If no peer is left, it gets the state of the last one.
+    `Membership` decides which peers take part in which round. If the members of a round were queried before one of them
+    died, the simulation answers in the place of the dead one. A newcomer copies its state from a *donor* that
+    `Membership` chooses, or from the first peer that begins the round for which the newcomer waits. If no peer is left,
+    it gets the state of the last one.
     """
 
     def __init__(self, method: Method, x0: Tensor, seed: int) -> None:

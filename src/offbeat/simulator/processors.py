@@ -1,4 +1,4 @@
-"""The processors of a simulated cluster: workers share cores, and a server serves one visit at a time.
+"""Simulates contention for processors: workers share cores, and a server serves one visit at a time.
 
 A machine shares its cores fairly: of ``n`` busy threads on ``c`` cores, each runs at ``min(1, c / n)`` of its speed.
 """
@@ -62,7 +62,7 @@ class _Job(NamedTuple):
 
 
 class Machine:
-    """One machine, with the jobs that share its cores."""
+    """One simulated computer. It runs jobs side by side, and slows them all if they need more cores than it has."""
 
     def __init__(self, clock: Clock, cores: float, others: float) -> None:
         self.clock, self.cores, self.others = clock, cores, others
@@ -115,7 +115,7 @@ class Machine:
 
 @dataclass(eq=False)
 class _Used:
-    """Processor seconds of one node."""
+    """The processor seconds that a node has used in all, has used for exchanges, and has spent waiting for a core."""
 
     processor: float = 0.0
     exchange: float = 0.0
@@ -123,7 +123,7 @@ class _Used:
 
 
 class Processors:
-    """The machines of a run."""
+    """Runs the gradients, messages and server visits of a simulation on its machines, and accounts for their time."""
 
     def __init__(self, machines: Machines, clock: Clock) -> None:
         self.machines, self.clock = machines, clock

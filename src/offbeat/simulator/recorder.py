@@ -19,7 +19,10 @@ from .workers import Computed, SimulatedWorker
 
 
 class Recorder:
-    """Writes the events of a run into its trace."""
+    """Writes the gradients and evaluations of a simulated run into its trace.
+
+    It also shows each gradient to the ``pilot``, if there is one, and keeps the best model so far for a rollback.
+    """
 
     def __init__(
         self,
@@ -41,7 +44,7 @@ class Recorder:
         self.gradient_size = math.nan  # see `Vitals.gradient`; it counts for the next event
 
     def record_gradient(self, worker: SimulatedWorker, computed: Computed, push: Message | None) -> Event:
-        """Record a gradient just before its effect (``push`` at the server) changes the model."""
+        """Record a gradient just before it changes the model. ``push`` is its message to the server, if it has one."""
         population, transits = self.population, worker.transits
         lag = int("early" in computed.shared) if computed.shared else population.lag(worker.node) + worker.visits
         transit = sum(transits) / len(transits) if transits else 0.0
@@ -87,7 +90,10 @@ class Recorder:
             self.evaluate()
 
     def evaluate(self, earliest: float = 0.0) -> None:
-        """Evaluate the model after the gradients so far, once. It exists with the last one, and at ``earliest``."""
+        """Evaluate the model, unless that was done after the last gradient. Raises `Diverged` if it is not finite.
+
+        The evaluation is dated at the last gradient, or at the time ``earliest`` if that is later.
+        """
         if self.evaluated == len(self.trace):
             return
         self.evaluated = len(self.trace)
@@ -100,7 +106,7 @@ class Recorder:
     def record_divergence(
         self, reason: str, worker: int, step: int, cure: str = "lower the learning rate or lengthen the warm-up"
     ) -> Diverged:
-        """The failure of a run that diverges at this gradient."""
+        """Record that the run has diverged at this step of a worker, and return the error to raise."""
         self.trace.note(Incident(self.clock.now, worker, "diverged"))
         place = f"worker {worker}, step {step}, at {self.clock.now:.6g} s after {len(self.trace)} gradients"
         method = type(self.population.method).__name__

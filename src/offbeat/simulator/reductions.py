@@ -19,7 +19,7 @@ class _Reduction:
 
 
 class Reductions:
-    """The all-reduces of a run that are not complete."""
+    """Simulates all-reduces: it collects a message from each living member, and answers all with the mean."""
 
     def __init__(
         self,

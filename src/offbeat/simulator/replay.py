@@ -1,4 +1,8 @@
-"""Replay of a real run in one process, in the recorded order, to examine what happened on a cluster."""
+"""Replays a real run in one process, in the order that its trace has recorded, to examine what happened on a cluster.
+
+With a server, that is the order in which it applied the messages. Peers have no common order, so each records its own
+operations, and the replay performs an operation as soon as its inputs exist.
+"""
 
 import math
 from collections import defaultdict, deque
@@ -49,7 +53,7 @@ from .run import Run
 
 
 class _ReplayedWorker:
-    """A worker of a server: its loop and its last request."""
+    """A worker in the replay of a run with a server. It runs the method's loop, and keeps its pending request."""
 
     def __init__(self, method: ServerMethod, worker: int, state: Any, step: int, seed: int) -> None:
         method, self.dial = _with_dial(method)
@@ -82,7 +86,7 @@ class _ReplayedWorker:
         return self.method.push(self.node.state) if event.sent > 0 else None
 
     def send_empty(self, is_back: bool) -> Message:
-        """The message without steps that follows a pass, or with which a worker that has stood by ``is_back``."""
+        """The message without steps that a worker sends after a pass, or when it ``is_back`` from standing by."""
         assert isinstance(self.method, ClockedMethod)
         self._use_reply()
         self.last_messages, method, node = None, self.method, self.node
@@ -212,7 +216,7 @@ def _added(trace: Trace, method: Automatic) -> Method:
 
 
 def _with_dial[M: Method](method: M) -> tuple[M, Dial]:
-    """``method`` with a dial for its learning rate, and the dial, which has no effect if the rate is a schedule."""
+    """Return ``method`` with an adjustable learning rate, and the `Dial` that sets it unless it is a schedule."""
     dial = dial_of(method)
     return (method, Dial(math.nan)) if dial is None else (with_rate(method, dial), dial)
 
@@ -257,7 +261,7 @@ MessageKey = tuple[int, int, int]
 
 
 class _Incarnation:
-    """One incarnation of a peer, with the operations that are still to be replayed."""
+    """One stay of a peer in the recorded run, from joining to leaving, with the operations left to replay."""
 
     def __init__(self) -> None:
         self.operations: deque[list[Any]] = deque()
@@ -378,7 +382,7 @@ class _PeerReplay:
         return peer.left if name == "begin" else name == "born" and tuple(arguments[0]) not in self.states
 
     def _mean(self, peers: list[_Incarnation]) -> Tensor:
-        """The mean [d] of the peers' models, which the coordinator has added in the order in which their loops ended."""
+        """The mean [d] of the peers' models, which the coordinator added in the order in which their loops ended."""
         nodes = [peer.node for peer in sorted(peers, key=lambda peer: peer.place) if peer.node is not None]
         mean: Tensor = _mean_in_order([self.method.params(node.state) for node in nodes])
         return mean

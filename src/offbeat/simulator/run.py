@@ -1,4 +1,4 @@
-"""The result of a run: the model, the trace and the metrics."""
+"""The results of a simulation: the `Recorder` writes its trace while it runs, and a `Run` is what it returns."""
 
 from collections import Counter
 from dataclasses import dataclass
@@ -47,8 +47,10 @@ class Run:
         - ``relative_work``: the gradients per second, relative to the fastest worker alone, without start-up. This is
           throughput, not a speed-up at equal loss
         - ``mean_waiting``, ``max_waiting``: the fraction of its time that a worker waited, as mean and maximum over the
-          workers; ``trace.throughput().waiting`` has each one's. These three are missing if no worker has taken two steps
-        - ``mean_gain``, ``last_gain``: how many times as far the model moves in a round as with the fastest worker alone;
+          workers; ``trace.throughput().waiting`` has each one's. These three are missing if no worker has taken two
+          steps
+        - ``mean_gain``, ``last_gain``: how many times as far the model moves in a round as with the fastest worker
+        alone;
           only for a method that has a gain
         - ``megabytes``: the messages of all workers
         - ``crashes``, ``lost_messages``

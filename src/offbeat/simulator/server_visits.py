@@ -1,4 +1,8 @@
-"""Visits of simulated workers to their server, and its replies."""
+"""Simulates the exchanges between workers and a parameter server. A *visit* is one message with its reply.
+
+`ServerVisits` serves any `ServerMethod`. `ClockedVisits` adds what a `ClockedMethod` needs, such as that of whole
+steps.
+"""
 
 import math
 from collections.abc import Callable, Mapping
@@ -13,7 +17,7 @@ from .workers import Computed, SimulatedWorker
 
 
 class ServerVisits:
-    """The visits of a run with a server: one at a time, in the order in which messages arrive."""
+    """Carries workers' messages to the server, and its replies back. It serves one at a time, in order of arrival."""
 
     def __init__(
         self,
@@ -25,8 +29,12 @@ class ServerVisits:
         resume: Callable[[SimulatedWorker, Any, float], None],
         grant: Callable[[SimulatedWorker, Any], None],
     ) -> None:
-        """``record`` writes a gradient into the trace before its effect. ``advance`` continues a worker's loop with an
-        answer, and ``resume`` schedules that as the next event at the same time. ``grant`` starts a gradient."""
+        """Args:
+        record: Writes a gradient into the trace, before the server applies it.
+        advance: Continues a worker's loop with an answer, at once.
+        resume: Does the same as the next event at the present time.
+        grant: Starts a worker's next gradient.
+        """
         self.transport, self.clock, self.workers = transport, transport.clock, workers
         self.population = population
         self.record, self.advance, self.resume, self.grant = record, advance, resume, grant
@@ -38,7 +46,7 @@ class ServerVisits:
         return self.population.server
 
     def send(self, worker: SimulatedWorker, msg: Message, computed: Computed | None) -> None:
-        """Send a worker's message, made of the gradient ``computed``."""
+        """Send a worker's message to the server. ``computed`` is its gradient, unless that is recorded already."""
         self.transport.send(worker.node.id, SERVER, msg, self._arrive, worker, msg, computed)
 
     def post(self, worker: SimulatedWorker, msg: Message, computed: Computed | None) -> None:
@@ -47,23 +55,26 @@ class ServerVisits:
         self.send(worker, msg, computed)
 
     def release(self, replies: Mapping[int, Message]) -> None:
-        """Send replies."""
+        """Send the server's ``replies``, which are keyed by worker, and schedule its next timeout."""
         for node, reply in replies.items():
             self._send_reply(self.workers[node], reply)
         self._set_alarm()
 
     def catch_up(self) -> None:
-        """Called before a worker joins, visits or leaves."""
+        """Bring the server's state up to date, if necessary. Called before a worker joins, visits or leaves."""
 
     def try_divert(self, worker: SimulatedWorker, request: Gradient, is_over: bool) -> bool:
-        """Whether a worker that asks for a gradient does something else first. ``is_over``: the run needs no more."""
+        """Give a worker that asks for a gradient something else to do first, and return whether that has happened.
+
+        ``is_over`` says that the run needs no more gradients.
+        """
         return False
 
     def review(self) -> None:
-        """Called after a worker was told to leave, or has lost gradients that others must compute."""
+        """Call back workers that stand by, if needed. Called after a worker was told to leave, or lost gradients."""
 
     def end(self) -> float:
-        """Let the server complete its model. Returns the time from which it exists, if that follows the last gradient."""
+        """Let the server complete its final model. Returns when that was ready, or 0 if with the last gradient."""
         return 0.0
 
     def _send_reply(self, worker: SimulatedWorker, reply: Message) -> None:

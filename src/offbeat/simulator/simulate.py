@@ -1,4 +1,8 @@
-"""Puts a torch optimizer's settings, and its scheduler's learning rates, into a method that is to be simulated."""
+"""`simulate`, the simulator's entry point.
+
+It puts a torch optimizer's settings into the method, runs a `Simulation`, and on request also trains on one machine to
+measure the speed-up.
+"""
 
 import math
 from collections.abc import Callable
@@ -71,8 +75,8 @@ def simulate(
             several lengths: usually 2 to 4 times ``gradients`` in total. An `Alone` keeps these runs for later calls.
         share_steps: Whether the workers share the micro-batches of an `Accumulated` problem's steps: "always", "never",
             or with "auto" if the method is `Automatic`.
-        ahead: Whether the helpers of shared steps work one step ahead: "always", "never", or with "auto" while that pays
-            and their gradients stay close to the true ones. None: as ``offbeat launch`` without ``--ahead``.
+        ahead: Whether the helpers of shared steps work one step ahead: "always", "never", or with "auto" while that
+            pays and their gradients stay close to the true ones. None: as ``offbeat launch`` without ``--ahead``.
 
     Raises:
         ValueError: If an argument is invalid.
@@ -114,8 +118,13 @@ def simulate(
 def with_optimizer(
     method: Method, optimizer: Any, scheduler: Any, problem: Problem, gradients: int, workers: int
 ) -> Method:
-    """``method`` as a `Replica` with this ``optimizer`` runs it. The ``scheduler`` steps once for each of the
-    ``gradients`` of all ``workers``. Either may be None. Raises ``ValueError`` if they do not fit."""
+    """Return ``method`` with the settings of a torch ``optimizer``, as a `Replica` with that optimizer would run it.
+
+    The ``scheduler`` steps once for each of the ``gradients`` of all ``workers``. Optimizer and scheduler may be None.
+
+    Raises:
+        ValueError: If the optimizer, the scheduler and the problem do not fit together.
+    """
     if optimizer is None:
         if scheduler is not None:
             raise ValueError(f"scheduler = {type(scheduler).__name__} without its optimizer: give optimizer= too")
@@ -137,9 +146,13 @@ def with_optimizer(
 def against_alone(
     recipe: Method, problem: Problem, gradients: int, alone: Alone
 ) -> Callable[[Run, Cluster, int], Speedup]:
-    """A function that returns the speed-up of a run on a cluster with a seed, over ``recipe`` on one machine.
+    """Prepare to measure the speed-up of runs over one machine that trains with the method ``recipe``.
 
-    Raises ``ValueError`` if ``problem`` has no loss, so that this is known before any run.
+    Returns:
+        A function that takes a finished run, its cluster and its seed, and returns the speed-up.
+
+    Raises:
+        ValueError: If ``problem`` reports no loss. This is checked here, so that it is known before any run.
     """
     wide = widened(problem)
     if "loss" not in (figures := wide.evaluate(wide.x0())):
@@ -157,7 +170,11 @@ def against_alone(
 
 
 def losses_alone(recipe: Method, problem: Problem, gradients: int, alone: Alone) -> Callable[[int], float]:
-    """A function that returns the final loss of one machine at a length. The ``recipe`` is made for ``gradients``."""
+    """Return a function that maps a number of steps to the final loss of one machine that trains for that long.
+
+    The schedules of ``recipe`` are made for ``gradients`` steps, and are stretched to each length. ``alone`` caches the
+    losses. A run that diverges has the loss inf.
+    """
 
     def train(method: Method, length: int) -> float:
         (run,) = run_all([Simulation(method, problem, Cluster(1), length, watch=alone.watch)])

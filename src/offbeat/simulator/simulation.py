@@ -1,8 +1,16 @@
-"""The simulator: runs a method on a cluster of many workers in one process, deterministically, on a virtual clock.
+"""The discrete-event loop that runs a method's workers on a virtual clock.
 
-The loop of a worker runs until it makes a request that takes time. The simulation answers requests by discrete events,
-in the order of (time, priority, serial number), and does not depend on the method. The same arguments give
-bit-identical results.
+Each worker is a generator from `core.loops`, which runs until it makes a request that takes time, such as a gradient or
+a message. The `Simulation` schedules the answer as an event, and knows only the kinds of method. Events happen in the
+order of (time, priority, serial number), so the same arguments give bit-identical results. The priorities are:
+
+    -1  resume the end of a gradient, once the caller has computed it
+     0  a worker joins, leaves or crashes, or the method changes
+     1  a message arrives, or a worker's loop continues
+     2  a gradient or another job on a processor ends
+     3  a timed round leaves out its late workers
+
+A simulation computes no gradient itself. It pauses when it needs one, so that `run_all` can batch several.
 """
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
@@ -64,7 +72,12 @@ from .workers import Computed, SimulatedWorker
 
 
 class Simulation:
-    """A run in progress. Usually `simulate` creates and runs it."""
+    """One simulated run: it starts and removes workers, grants their gradients, and routes their requests.
+
+    Call `run`, or else `begin`, then `proceed` until it asks for no more gradients, and then `end`. The arguments are
+    those of `simulate`, which users call instead. The parts that depend on the method, such as `population` and
+    `visits`, are made anew when an automatic run rolls back.
+    """
 
     def __init__(
         self,
@@ -154,7 +167,10 @@ class Simulation:
         self.finishing: Callable[[SimulatedWorker], None] = self._finish_all if fast else self._finish
 
     def _prepare(self, method: Method, x: Tensor) -> Method:
-        """Make the parts that depend on the method, for a start at ``x`` [d]. Returns the method for this model."""
+        """Make the parts that depend on the method, for a run that starts from the parameters ``x`` [d].
+
+        Returns the method as it is fitted to this model, still with its arithmetic.
+        """
         constant = self.constant_gradient is not None
         if not constant:
             method = method.for_model(len(x), shapes_of(self.problem))
@@ -177,7 +193,7 @@ class Simulation:
         return method
 
     def _for_workers(self, method: Method) -> Method:
-        """The run's ``method`` as its workers have it. A server has it as it is."""
+        """The version of ``method`` that the workers run. A subclass may adapt it; a server gets it unchanged."""
         return method
 
     def _server_visits(self) -> ServerVisits | None:
@@ -204,7 +220,7 @@ class Simulation:
         return TimedRounds(rounds, self.clock, self.workers, self.peers, self.trace, latency, self._advance, is_ending)
 
     def run(self) -> Run:
-        """Run to the end. Raises a `Failure`."""
+        """Run to the end and return the result. Raises a `Failure` if the run diverges or cannot continue."""
         (run,) = run_all([self])
         if isinstance(run, Failure):
             raise run
@@ -223,10 +239,16 @@ class Simulation:
             self._start(node, node.id)
 
     def proceed(self, single: bool) -> list[SimulatedWorker]:
-        """Simulate until a gradient must be known. Returns its worker, and unless ``single`` all others whose gradients
-        are in flight and not computed yet, in the order in which they will be needed.
+        """Process events until the run cannot continue without the value of a gradient.
 
-        The list is empty when no event is left. Raises a `Failure`.
+        The caller computes that gradient, stores it in the worker's ``early`` field, and calls this again.
+
+        Returns:
+            The worker whose gradient is needed. Unless ``single``, also all others that have begun a gradient which
+            is not computed yet, in the order in which they will be needed. The list is empty when no event is left.
+
+        Raises:
+            Failure: If the run diverges.
         """
         while self.clock.step():
             if self.blocked:
@@ -238,7 +260,7 @@ class Simulation:
         return []
 
     def end(self) -> Run:
-        """The result, once no event is left."""
+        """Evaluate the model and return the result, once no event is left. Raises a `Failure` if it is stuck."""
         if self.granted < self.gradients:
             raise self._stuck_failure()
         self.recorder.evaluate(self.visits.end() if self.visits else 0.0)
@@ -250,7 +272,7 @@ class Simulation:
         return Run(self.population.x(), self.trace, last.seconds, last.figures, verdict and self.recorder.kept.best)
 
     def _change_method(self) -> None:
-        """Switch the method as the pilot has decided, as a host does: all workers restart from another model."""
+        """Roll back for the pilot, as a host does: all workers restart from another model, with the new method."""
         change, pilot = self.pilot.change, self.pilot
         if change is None or self.automatic is None or len(self.trace) >= self.gradients:
             return
@@ -276,7 +298,7 @@ class Simulation:
     # shared steps
 
     def _share(self, helpers: Iterable[int], main: Node | None = None) -> None:
-        """Let worker 0 take all steps from now on. It keeps its optimizer if it has been the node ``main``."""
+        """Begin shared steps, in which worker 0 runs the optimizer. It keeps the state of ``main``, if given."""
         assert self.accumulated is not None
         assert isinstance(self.population, ServerPopulation)
         assert isinstance(self.method, ClockedMethod)
@@ -297,6 +319,7 @@ class Simulation:
         self.shared = SimulatedSharing(stage, server, self._new_worker(main), helpers)
 
     def _record_shared(self, main: SimulatedWorker, computed: Computed, g: Tensor) -> bool:
+        """Record the gradient ``g`` [d] of a shared step. Returns False if the run rolls back instead."""
         self.steps[MAIN] = main.steps
         if not self._try_accept(main, result_of(g, computed.loss, float(g.norm()))):
             return False
@@ -305,6 +328,7 @@ class Simulation:
         return True
 
     def _try_crash_helper(self, number: int, step: int, seconds: float) -> bool:
+        """Draw and return whether a helper crashes in a job of ``seconds``. If so, schedule its crash and rejoin."""
         if (crash := self.draws.crash(number, step)) is None:
             return False
         part, downtime = crash
@@ -314,7 +338,10 @@ class Simulation:
         return True
 
     def _on_member_of_shared_steps(self, shared: SimulatedSharing, event: MemberEvent) -> None:
-        """The helpers wait while worker 0 is away. It comes back with the state of its last step."""
+        """Let a worker join, leave or crash in a run with shared steps.
+
+        The helpers wait while worker 0 is away. It comes back with the state of its last step.
+        """
         what = {Join: "joined", Leave: "left", Crash: "crashed"}[type(event)]
         self.trace.note(Incident(self.clock.now, event.worker, what))
         if event.worker != MAIN:
@@ -327,7 +354,7 @@ class Simulation:
     # members
 
     def _start(self, node: Node, source: int) -> None:
-        """Start the loop of a node that has its state, when the model has arrived from ``source`` (itself: at once)."""
+        """Start the loop of a node once the model has arrived from ``source``, or at once if that is itself."""
         worker = self._new_worker(node)
         worker.step_times = self.step_times.pop(node.id, worker.step_times)
         self.workers[node.id] = worker
@@ -376,7 +403,7 @@ class Simulation:
             self.visits.review()
 
     def _enter(self, number: int) -> None:
-        """Let a worker become a newcomer."""
+        """Add a joining worker to the population, and start it unless it must wait for the next round."""
         node = self.newcomers[number] = Node(number, self.method)
         if self.visits:
             self.visits.catch_up()
@@ -481,7 +508,7 @@ class Simulation:
                 self.clock.at(worker.due, 2, self.finishing, worker)  # after all events at this time that may affect it
 
     def _finish(self, worker: SimulatedWorker) -> None:
-        """Handle the virtual end of a worker's gradient: let the worker continue with the result."""
+        """Handle the virtual time at which a worker's gradient ends. If its value is not known yet, pause the run."""
         if worker.gone:
             return  # it crashed meanwhile
         result = worker.early or self.constant_gradient
@@ -497,7 +524,7 @@ class Simulation:
             self._use(worker)
 
     def _finish_all(self, first: SimulatedWorker) -> None:
-        """Handle the end of the first gradient, in a run that `run_server` can simulate to its end."""
+        """Replace `_finish` in a run that only measures time and has no faults: `run_server` simulates all the rest."""
         assert isinstance(self.population, ServerPopulation)
         server = self.population.server
         push = server.method.push(first.node.state)
@@ -512,7 +539,7 @@ class Simulation:
             self.transport.replies[number] += worker.steps * reply
 
     def _use(self, worker: SimulatedWorker) -> None:
-        """Let a worker's gradient take effect."""
+        """Check a worker's finished gradient, and pass it to the worker's loop."""
         gradient, worker.gradient = worker.gradient, None
         assert gradient is not None
         if version(worker.x) != worker.version:  # other nodes share this tensor, and would get the change at once
@@ -525,7 +552,11 @@ class Simulation:
         self._advance(worker, gradient.g, computed)
 
     def _try_accept(self, worker: SimulatedWorker, gradient: GradientResult) -> bool:
-        """Whether the run goes on with a gradient, and does not roll back. Raises `Diverged`."""
+        """Check a gradient, after any evaluation that is due. Returns False if it is not finite and a rollback follows.
+
+        Raises:
+            Diverged: If the gradient is malformed, or is not finite and the run cannot roll back.
+        """
         self.recorder.evaluate_due()
         if gradient.is_malformed:
             raise self.recorder.record_divergence(
@@ -539,7 +570,7 @@ class Simulation:
         return True
 
     def _before_visit(self, worker: SimulatedWorker, computed: Computed, push: Message) -> None:
-        """Handle the moment before the server serves a message with this gradient."""
+        """Record a gradient just before the server applies the message ``push`` that carries it."""
         self.recorder.evaluate_due()
         self._record(worker, computed, push)
 
@@ -613,7 +644,7 @@ class Simulation:
                 worker.inbox.clear()
 
     def _resume(self, worker: SimulatedWorker, answer: Any, sent: float | None = None) -> None:
-        """Let a worker continue with ``answer`` as the next event. ``sent``: when this answer was sent, if it was."""
+        """Schedule a worker's loop to continue with ``answer``. If that is a message, ``sent`` is when it was sent."""
         worker.waits = None
         if sent is not None:
             worker.transits.append(self.clock.now - sent)
@@ -648,10 +679,10 @@ class Simulation:
 
 
 def run_all(simulations: Sequence[Simulation]) -> list[Run | Failure]:
-    """Run all simulations to their end. Those whose problems have the same `Batched.batch_key` run alternately,
-    and share the calls that compute gradients.
+    """Run several simulations to their end, and return for each its result or the failure that ended it.
 
-    Returns the result of each, or the failure that ended it.
+    Simulations whose problems have the same `Batched.batch_key` take turns, so that one batched call can compute
+    gradients for all of them.
     """
     results: dict[Simulation, Run | Failure] = {}
     groups: dict[int, list[Simulation]] = {}

@@ -1,6 +1,6 @@
-"""How long workers take for a gradient, in virtual seconds: a `Speed` gives each worker an endless stream of times.
+"""Distributions of the time that a worker takes for a gradient, in virtual seconds.
 
-The k-th time of a worker is a pure function of (seed, worker, k).
+A `Speed` gives each worker an endless stream of step times. The k-th one is a pure function of (seed, worker, k).
 """
 
 import math
@@ -16,7 +16,7 @@ from ..core.values import require
 
 @dataclass(frozen=True)
 class Speed(ABC):
-    """A distribution of seconds per gradient."""
+    """The base class for distributions of step times, which are the seconds that a worker takes for a gradient."""
 
     @abstractmethod
     def stream(self, seed: int, worker: int) -> Iterator[float]:
@@ -46,7 +46,7 @@ class Fixed(Speed):
 
 @dataclass(frozen=True)
 class _Spread(Speed):
-    """Random times around a mean for each machine, which is also random."""
+    """The base class for step times that vary around a mean, which is itself drawn at random for each machine."""
 
     mean: float = 1.0
     """Mean over machines and gradients, in seconds, above 0."""

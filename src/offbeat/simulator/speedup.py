@@ -1,7 +1,8 @@
-"""The speed-up of a cluster: the time that its fastest machine alone needs for a run's final loss, over the run's time.
+"""Measures the speed-up of a cluster: how much longer its fastest machine alone needs to reach a run's final loss.
 
-That machine trains with the same optimizer (the *recipe*) for several lengths, each with the whole schedule. A point in
-the middle of one long run would not be comparable, because its learning rate has not decayed yet.
+That machine trains with the same optimizer (the *recipe*) several times, for different numbers of steps, each time with
+the whole schedule. A point in the middle of one long run would not be comparable, because its learning rate has not
+decayed yet.
 """
 
 import math
@@ -97,9 +98,12 @@ def stretched[T](value: T, steps: int, length: int) -> T:
 
 
 def recipe_of(method: Method, gradients: int, workers: int) -> Method:
-    """What one machine runs instead of ``method`` on ``workers`` workers: its rule, or without one the method itself.
+    """The single-machine baseline: the update rule of ``method`` alone, or without a rule the method itself.
 
-    The schedules of the result count the ``gradients``. Raises ``ValueError`` if one machine cannot run it.
+    The schedules of ``method`` are made for ``workers`` workers, and those of the result count all ``gradients``.
+
+    Raises:
+        ValueError: If one machine cannot run it.
     """
     rule = local_rule(method) or server_rule(method)
     recipe = method if rule is None else Local(rule)

@@ -12,7 +12,7 @@ from .workers import SimulatedWorker
 
 
 class TimedRounds:
-    """Takes the part of a coordinator: it ends each round, and leaves late workers out of it."""
+    """Plays the coordinator for peers with timed rounds: it ends each round, and leaves late workers out."""
 
     def __init__(
         self,
@@ -25,7 +25,7 @@ class TimedRounds:
         advance: Callable[[SimulatedWorker, Members], None],
         is_ending: Callable[[], bool],
     ) -> None:
-        """``advance(worker, members)`` answers an `EndRound`. ``is_ending()``: whether no more gradients are started."""
+        """``advance(worker, members)`` answers an `EndRound`. ``is_ending()``: whether no more gradients begin."""
         self.rounds, self.clock, self.workers, self.peers, self.trace = rounds, clock, workers, peers, trace
         self.latency, self.advance, self.is_ending = latency, advance, is_ending
         self._alarm = math.inf  # when `_leave_out` is called next

@@ -1,7 +1,7 @@
-"""Methods without their arithmetic, for simulations that measure time and train no model.
+"""Strips the arithmetic from a method, for simulations that measure time and train no model.
 
-In such a run all points are equal and all gradients are 0, so all messages of a method have the same size and cost. A
-timing-only method computes with no tensor: its handlers always return the results of their first calls.
+In such a run the parameters never change and all gradients are 0, so all messages of a method have the same size and
+cost. The stripped method's handlers therefore return the results of their first calls, and touch no tensor.
 """
 
 from collections.abc import Callable, Iterable, Mapping
@@ -20,8 +20,11 @@ from .workers import SimulatedWorker
 
 
 def stand_in(method: ServerMethod, x0: Tensor) -> Tensor:
-    """A short vector filled with ``x0`` [1], for which the messages of ``method`` are in proportion to those for a
-    large model. Each fragment, and each group of a compression codec, needs elements of its own."""
+    """A short vector, filled with ``x0`` [1], that stands for a large model.
+
+    It is long enough for the messages of ``method`` to be in proportion to those for the large model: each fragment,
+    and each group of a compression codec, needs elements of its own.
+    """
     size = 1 if method.elementwise else 1024 * method.fragments
     while method.differences and size < 1 << 16 and method.packed(2 * size) != 2 * method.packed(size):
         size *= 2

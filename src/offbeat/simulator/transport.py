@@ -1,4 +1,4 @@
-"""Transport of messages between simulated nodes, with their sizes and costs."""
+"""Sends the messages of a simulation, and accounts for their sizes."""
 
 from collections import defaultdict
 from collections.abc import Callable, Mapping, Sequence
@@ -16,7 +16,10 @@ from .workers import SimulatedWorker, Transfer
 
 
 class Transport:
-    """Sends messages over the cluster's network and counts the bytes that each worker sends."""
+    """Delivers messages between simulated nodes, after the sender's processor and the network have taken their time.
+
+    It also counts the bytes that each worker and the server send.
+    """
 
     def __init__(
         self,
@@ -108,7 +111,7 @@ class Transport:
         return size
 
     def keep_count(self, worker: SimulatedWorker) -> None:
-        """Keep the number of bytes that a worker has sent since its last event, because no further event will follow."""
+        """Keep the number of bytes that a worker has sent since its last event, because no other will follow."""
         self._last_sent[worker.node.id] += worker.sent
 
     def remaining_traffic(self, seconds: float) -> list[Traffic]:

@@ -1,4 +1,4 @@
-"""The state of one simulated worker, and of the messages on their way to it."""
+"""The state that a simulation keeps for each worker, and for its gradients and messages."""
 
 from collections import deque
 from collections.abc import Iterator, Mapping
@@ -15,7 +15,7 @@ from .gradients import GradientResult, PendingGradient
 
 
 class Computed(NamedTuple):
-    """A computed gradient that is not recorded yet."""
+    """A gradient that a worker has computed, with the measurements that go into the trace when it takes effect."""
 
     step: int  # the number of the gradient at its worker
     x: Tensor  # where it was taken [d]
@@ -27,7 +27,7 @@ class Computed(NamedTuple):
 
 
 class Transfer(NamedTuple):
-    """What a message has cost."""
+    """The size of a message, and the time that its sender and the network have taken for it."""
 
     bytes: float = 0.0
     wire: float = 0.0  # seconds from its departure to its arrival, without the latency
@@ -36,7 +36,10 @@ class Transfer(NamedTuple):
 
 @dataclass(eq=False, slots=True)
 class SimulatedWorker:
-    """A worker: its loop, its gradient in flight and its messages."""
+    """One stay of a worker in a simulated run: its loop, the gradient that it computes, and its pending messages.
+
+    A worker that joins again gets a new object, so events that were scheduled for the old one find it ``gone``.
+    """
 
     node: Node
     loop: Loop
@@ -75,7 +78,7 @@ class SimulatedWorker:
 
 @dataclass(eq=False)
 class Letter:
-    """A one-way message in transit."""
+    """A one-way message in transit. Whether it is ``lost`` is drawn at the time at which it is ``sent``."""
 
     source: SimulatedWorker
     to: SimulatedWorker

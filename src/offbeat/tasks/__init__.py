@@ -1,4 +1,8 @@
-"""Problems to train, with real models and data. Each is a function of one flat parameter vector."""
+"""The built-in tasks: models with data sets, for experiments without a script.
+
+To a simulation, each task is a function of one flat parameter vector. Most are a `Recipe`, which builds a `Supervised`
+problem at its first use.
+"""
 
 import inspect
 from typing import NamedTuple

@@ -201,15 +201,15 @@ class Named:
 
 
 class Text(Named):
-    """Bytes as Python 3 pickles them for Python 2."""
+    """The placeholder for bytes that Python 3 has pickled in a form which Python 2 can read."""
 
 
 class Type(Named):
-    """The type of an array's elements."""
+    """The placeholder for a pickled ``numpy.dtype``."""
 
 
 class Array(Named):
-    """An array."""
+    """The placeholder for a pickled numpy array."""
 
 
 KNOWN: dict[tuple[str, str], type[Named]] = {

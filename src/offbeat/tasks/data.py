@@ -1,4 +1,4 @@
-"""The files of the library's data sets: where they are, and whether they are the published ones. A task downloads nothing.
+"""Finds the files of the built-in data sets, and checks that they are the published ones. A task downloads nothing.
 
 A data set is looked for in the folder that the environment variable ``OFFBEAT_DATA`` names, else in the user's cache
 folder (on Linux ``~/.cache/offbeat``). Each file's content, after decompression, is compared with the published one:
@@ -113,7 +113,7 @@ class File:
         return f"{'differs' if self.official else 'unchecked'}: sha256 {self.sha256}"
 
     def text(self) -> str:
-        """The content as UTF-8 text with the line ends of Unix. Raises `DataCorrupt` if it is not UTF-8, or is blank."""
+        """The content as UTF-8 text with Unix line ends. Raises `DataCorrupt` if it is not UTF-8, or is blank."""
         try:
             text = _without_windows_marks(self.content).decode("utf-8")
         except UnicodeDecodeError as error:

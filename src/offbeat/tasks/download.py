@@ -1,4 +1,8 @@
-"""Downloads of data sets. Only ``offbeat tasks --download`` starts one, and never a task."""
+"""Downloads data sets over HTTP, and checks them against their published checksums.
+
+Only ``offbeat tasks --download`` starts a download, and never a task. What has arrived stays on the disk, so that a
+broken transfer continues from there.
+"""
 
 import gzip
 import hashlib
@@ -78,7 +82,7 @@ def _alone_in(target: Path, tell: Tell) -> Iterator[None]:
 def _from_any(
     addresses: list[str], remote: str, checksums: dict[str, str], target: Path, tell: Tell, meter: Meter
 ) -> str:
-    """Store the files with these ``checksums`` from the first of ``addresses`` whose ``remote`` has them. Returns it."""
+    """Store the files with these ``checksums`` from the first of ``addresses`` whose ``remote`` has them; return it."""
     reasons, kept = [], 0
     for address in addresses:
         url = f"{address}/{remote}"
@@ -102,7 +106,7 @@ def _from_any(
 
 
 def _store(part: Path, is_archive: bool, checksums: dict[str, str]) -> None:
-    """Unpack all wanted files of a download beside it, or none. Raises ``ValueError`` unless they are the published ones."""
+    """Unpack all wanted files beside the download, or none. Raises ``ValueError`` if they are not as published."""
     lacking = dict(checksums)
     with _damage_as_value_error(), ExitStack() as files:
         for name, content in files.enter_context(closing(_contents(part, is_archive, checksums))):

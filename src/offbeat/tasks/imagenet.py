@@ -99,7 +99,7 @@ class ImageNet(Recipe):
 
 
 class Listed(NamedTuple):
-    """The content of a data set's folders."""
+    """The classes and the image files that were found in ImageNet's folders."""
 
     classes: tuple[str, ...]
     """The classes by number."""

@@ -178,7 +178,7 @@ class TinyShakespeare(LanguageTask):
 
 
 class Corpus(NamedTuple):
-    """A text as numbers."""
+    """A tokenised text, split into a training and a test part, with its vocabulary."""
 
     vocabulary: tuple[str, ...]
     """Each token's text, by its number."""

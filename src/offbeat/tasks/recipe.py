@@ -1,4 +1,4 @@
-"""The base class of the library's tasks, which are given by a few plain values."""
+"""`Recipe`, the base class of the built-in tasks, and `OnDevice`, which moves such a task to a GPU."""
 
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping, Sequence

@@ -1,4 +1,7 @@
-"""Convolutional networks for images, with residual ones as in their papers. They get bytes and normalise them."""
+"""Convolutional networks for images, mostly ResNets as in their papers. They take raw bytes and normalise them.
+
+`WinogradConv` speeds up the convolutions on 4 x 4 pixels, on which `resnet6` would otherwise spend half of its time.
+"""
 
 from collections.abc import Callable
 
@@ -72,9 +75,9 @@ def resnet20(classes: int, mean: Numbers, std: Numbers) -> Classifier:
 def resnet18(classes: int, mean: Numbers, std: Numbers) -> Classifier:
     """ResNet-18 with a 3 x 3 stem for 32 x 32 images: 11,173,962 parameters for 10 classes.
 
-    The text of SlowMo (Wang, Tantia, Ballas, Rabbat, arXiv:1910.00643) names ResNet-18 for CIFAR-10. We assume the usual
-    form: the ImageNet network of arXiv:1512.03385 with stride 1 and no pooling at the start, and projections (option B)
-    if the shape changes.
+    The text of SlowMo (Wang, Tantia, Ballas, Rabbat, arXiv:1910.00643) names ResNet-18 for CIFAR-10. We assume the
+    usual form: the ImageNet network of arXiv:1512.03385 with stride 1 and no pooling at the start, and projections
+    (option B) if the shape changes.
     """
     body = _stages(
         64, [(64, 2, 1), (128, 2, 2), (256, 2, 2), (512, 2, 2)], lambda c, w, s: Basic(c, w, s, _project(c, w, s))
@@ -107,7 +110,7 @@ def resnet50(classes: int, mean: Numbers, std: Numbers) -> Classifier:
 
 
 class Basic(nn.Module):
-    """Two 3 x 3 convolutions beside a shortcut."""
+    """The basic residual block: two 3 x 3 convolutions and a shortcut."""
 
     activation = staticmethod(F.relu)
 
@@ -153,8 +156,10 @@ class BottleneckBlock(nn.Module):
 
 
 class Wide(nn.Module):
-    """Two 3 x 3 convolutions, each after normalisation and ReLU. If the shape changes, the shortcut is a 1 x 1
-    convolution."""
+    """The block of a Wide ResNet: two 3 x 3 convolutions, each after normalisation and ReLU.
+
+    If the shape changes, the shortcut is a 1 x 1 convolution.
+    """
 
     def __init__(self, channels: int, width: int, stride: int) -> None:
         super().__init__()
@@ -171,7 +176,10 @@ class Wide(nn.Module):
 
 
 class Padded(nn.Module):
-    """Option A: every ``stride``-th pixel, and zeros for the new channels, half of them on either side."""
+    """The shortcut without parameters (He's option A): every ``stride``-th pixel, and zeros for the new channels.
+
+    Half of the new channels go on either side.
+    """
 
     def __init__(self, width: int, stride: int) -> None:
         super().__init__()

@@ -37,7 +37,7 @@ class Attention(nn.Module):
 
 
 class TransformerBlock(nn.Module):
-    """Attention to itself, to a memory (``cross``), and a network of one hidden layer with four times the width."""
+    """Self-attention, then attention to a memory if ``cross``, and a feed-forward layer of four times the width."""
 
     def __init__(self, dim: int, heads: int, dropout: float, cross: bool = False) -> None:
         super().__init__()

@@ -155,7 +155,7 @@ class Wmt16EnDe(TranslationTask):
 
 
 class ParallelCorpus(NamedTuple):
-    """Sentence pairs as numbers."""
+    """Tokenised sentence pairs for training and testing, with the vocabularies of both languages."""
 
     vocabularies: tuple[tuple[str, ...], tuple[str, ...]]
     """Each token's text by its number, of the source and of the target; the first four are `MARKS`."""

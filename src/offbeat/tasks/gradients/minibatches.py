@@ -1,4 +1,8 @@
-"""The examples of a supervised problem, and the minibatches of its workers."""
+"""Makes the minibatch and the random numbers of each gradient a pure function of seed, worker and step.
+
+The contexts here seed the generators of the process for one call, and restore them afterwards. `Minibatches` chooses
+and augments the examples.
+"""
 
 from collections.abc import Callable, Sequence
 from contextlib import nullcontext

@@ -24,11 +24,13 @@ _INNER = set(vars(nn.Module()))  # attributes that all modules have
 
 
 class PurityCheck:
-    """An occasional check of what a gradient changes in its module. It warns once of each kind of change.
+    """Checks now and then whether computing a gradient changes the module, and warns once of each kind of change.
 
-    ``buffers`` are those of the module with their values before a gradient; those of ``expected`` modules may change.
-    ``stop`` is called if a gradient depends on more than parameters, minibatch and random numbers, or if hooks must
-    run.
+    Args:
+        buffers: For each buffer, its module, its name, the tensor, and its initial value.
+        expected: The modules whose buffers may change, such as batch normalisation.
+        stop: Turns recordings off. It is called if a gradient depends on more than parameters, minibatch and random
+            numbers, or if the module has hooks that must run.
     """
 
     def __init__(
@@ -46,8 +48,10 @@ class PurityCheck:
         self.warned: set[str] = set()
 
     def count_call(self, way: str) -> bool:
-        """Whether to check the next gradient that is computed this ``way``: the second one, because the first may fill
-        caches, and then each one whose number is a power of two."""
+        """Count a gradient that is computed this ``way``, and return whether to check it.
+
+        Those whose number is a power of two are checked, except for the first, which may fill caches.
+        """
         self.calls[way] += 1
         return self.calls[way] > 1 and not self.calls[way] & (self.calls[way] - 1)
 
@@ -104,7 +108,7 @@ class PurityCheck:
 
 
 class Attributes(NamedTuple):
-    """The attributes of a module and its parts, as values that can be compared, by name."""
+    """A copy of the Python attributes of a module and its submodules, to find out which a forward pass changes."""
 
     values: dict[str, Any]
     """Plain Python values, containers and objects of these, and the states of generators."""

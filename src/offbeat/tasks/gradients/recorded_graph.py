@@ -1,8 +1,12 @@
-"""Recordings of the tensor operations of a function, which replay it without autograd and without `vmap`.
+"""Speeds up the gradients of small models by recording their tensor operations, and checks that this is valid.
 
 A call with many small operations spends most of its time in Python: in modules, transforms and the bookkeeping of
-autograd. The tensor operations themselves are the same at each call with tensors of the same shapes, and a replay gives
-the same bits.
+autograd. The operations themselves are the same at each call with tensors of the same shapes. So `RecordedGraphs`
+replays them without autograd and without `vmap`, and gets the same bits.
+
+That needs a module which keeps no state from one forward pass to the next, such as a counter, a list, or a buffer that
+learns. So does any simulation, since it has one module for all workers, and starts each gradient from the initial
+buffers. With such a state it would simulate another model, so `PurityCheck` looks for one.
 """
 
 from collections import Counter
@@ -210,6 +214,8 @@ def _seeded(func: Any) -> Any:
 
 
 class _Line(NamedTuple):
+    """A line of a recorded function: its source, and the names of the tensors that it reads and makes."""
+
     call: str
     read: set[str]
     made: set[str]

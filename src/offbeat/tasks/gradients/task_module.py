@@ -27,7 +27,11 @@ IGNORED = -100
 
 
 class TaskModule:
-    """What a problem builds on first use, once per process: the module, its vector, the data and recorded gradients."""
+    """The torch module and the data of a `Supervised` problem, with the code that computes gradients on them.
+
+    A problem builds it at its first use, once per process. Each gradient first loads its parameters and the initial
+    buffers, so that all simulated workers can share the module.
+    """
 
     def __init__(
         self,

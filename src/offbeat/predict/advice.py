@@ -1,4 +1,8 @@
-"""A ranking of methods for a recorded cluster. Their speeds are computed; how well they learn is a rule of thumb."""
+"""Advice for a recorded cluster: which method suits it, and what more machines would gain in the automatic mode.
+
+`advise` ranks methods. Their speeds are simulated, but how well they learn is a rule of thumb. The other functions
+estimate the throughput or the speed-up of several machines like the recorded ones, relative to one of them alone.
+"""
 
 import math
 from collections.abc import Callable
@@ -17,7 +21,7 @@ TIE = 0.1
 
 @dataclass(frozen=True)
 class Contender:
-    """A method, with all that is known about it except its speed."""
+    """A method that `advise` considers, with what is known about how well it learns."""
 
     name: str
     """Its name on the command line."""
@@ -104,7 +108,7 @@ CANDIDATES = (
 
 @dataclass(frozen=True)
 class Advice:
-    """A method in the ranking."""
+    """One entry of the ranking: a method, its predicted speed, and an explanation for the user."""
 
     candidate: Contender
     prediction: Prediction | None
