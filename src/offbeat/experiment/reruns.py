@@ -1,4 +1,4 @@
-"""Repeats runs from their traces."""
+"""Repeats a run from its trace: a simulation is run again, and a real run is replayed."""
 
 from collections.abc import Callable
 from typing import Any
@@ -9,7 +9,7 @@ from ..core.problem import Problem
 from ..names import read
 from ..simulator.replay import replay
 from ..simulator.run import Run
-from ..simulator.simulation import simulate
+from ..simulator.simulate import simulate
 from ..trace import Event, Trace
 from .threads import torch_threads
 

@@ -14,22 +14,25 @@ from .._base.files import replace_text
 from .._base.json import dumps
 from ..overlay.simulated.journal import Fact
 
-FILE = ".inputs.json"
+INPUTS = ".inputs.json"
 """Only the user can read it, since a path may be the value of an argument."""
 KINDS = Fact.READ, Fact.IMPORTED, Fact.READ_ALL, Fact.LISTED, Fact.TESTED
 SMALL, BUDGET = 1 << 24, 1 << 28
-"""The most bytes of a file that gets a digest, and of all such files. The others count as changed when their times have."""
+"""The most bytes of a file that gets a digest, and of all such files. Others count as changed if their times are."""
 
 
 class Input(NamedTuple):
-    """What a run has found at a path."""
+    """The fingerprint of a file or folder that a run has read."""
 
     stamp: str  # changes with any edit, and is cheap
     digest: str = ""  # of the content; if it is the same, the stamp does not matter
 
 
 class Inputs:
-    """The record in the ``folder`` of a comparison. A comparison of an earlier release has none."""
+    """The fingerprints of everything that the runs of a comparison have read, stored in its ``folder``.
+
+    A comparison that an earlier release has written has no such record.
+    """
 
     def __init__(self, folder: Path, entries: dict[tuple[str, str], Input]) -> None:
         self._folder, self._entries = Path(os.path.realpath(folder)), entries
@@ -38,12 +41,12 @@ class Inputs:
     def read(cls, folder: Path) -> Self:
         """Raises ``ValueError`` if the record is damaged."""
         try:
-            rows = json.loads((folder / FILE).read_text("utf-8"))
+            rows = json.loads((folder / INPUTS).read_text("utf-8"))
             return cls(folder, {(kind, path): Input(stamp, digest) for kind, path, stamp, digest in rows})
         except FileNotFoundError:
             return cls(folder, {})
         except (ValueError, TypeError) as error:
-            raise ValueError(f"{folder / FILE} is damaged ({error}): name another folder with --out") from None
+            raise ValueError(f"{folder / INPUTS} is damaged ({error}): name another folder with --out") from None
 
     def changed(self) -> str:
         """The first path at which a run would now find something else; empty if there is none."""
@@ -74,7 +77,7 @@ class Inputs:
         if not (changed := self.changed()):
             self._entries |= new
             rows = [[*key, *entry] for key, entry in self._entries.items()]
-            replace_text(self._folder / FILE, dumps(rows), private=True)
+            replace_text(self._folder / INPUTS, dumps(rows), private=True)
         return changed
 
     def _stamp(self, kind: str, path: str) -> str:
@@ -96,7 +99,7 @@ class Inputs:
         return False
 
     def _listing(self, folder: str) -> Iterator[os.DirEntry[str]]:
-        """Without what running the script or offbeat adds."""
+        """The entries of a ``folder``, without those that running the script or offbeat adds to it."""
         real = Path(os.path.realpath(folder))
         own = self._folder.relative_to(real).parts[:1] if self._folder.is_relative_to(real) else ()
         with os.scandir(folder) as entries:

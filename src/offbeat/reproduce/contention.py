@@ -56,6 +56,8 @@ SETUPS = {
 
 
 class Contention(Study):
+    """Measures the gradients per second of up to 128 workers without training, and compares them with formulas."""
+
     name = "contention"
     paper = "Jin, Yuan, Iandola, Keutzer, 'How to scale distributed deep learning?', arXiv:1611.04581"
     claim = "with many workers, contention at a parameter server slows training down"
@@ -85,9 +87,9 @@ class Contention(Study):
         rows = []
         for (name, n, *_), outcome in results.items():
             seconds = means(outcome, "seconds")  # over hundredths of the run
-            rate = 25 * n / (seconds[99] - seconds[74])
+            per_second = 25 * n / (seconds[99] - seconds[74])
             arithmetic = Published(SETUPS[name].formula(n), f"arithmetic: {SETUPS[name].text}")
-            rows.append(Finding(name, n, "gradients per second", [rate], 0, arithmetic))
+            rows.append(Finding(name, n, "gradients per second", [per_second], 0, arithmetic))
         return rows
 
     def draw(self, results: dict[Key, Cell]) -> Figure:

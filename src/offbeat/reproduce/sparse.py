@@ -1,4 +1,4 @@
-"""SparseLoCo: the loss over the bytes that travel in both directions.
+"""Tests SparseLoCo's claim that it reaches DiLoCo's loss with far fewer bytes, counted in both directions.
 
 We know SparseLoCo from its authors' code, and HeLoCo from its abstract and code. Only DiLoCo's outer step is tuned.
 Messages take no time, and all workers have the same kind of data.
@@ -37,8 +37,8 @@ BYTES = "wire_megabytes"
 
 def inner(scale: Scale, steps: int) -> AdamW:
     """The inner rule of a learner that takes ``steps`` steps."""
-    rate = 0.004 if scale == "laptop" else 0.001
-    return AdamW(rate * Warmup(max(1, steps // 20)) * Cosine(steps, floor=0.1))
+    lr = 0.004 if scale == "laptop" else 0.001
+    return AdamW(lr * Warmup(max(1, steps // 20)) * Cosine(steps, floor=0.1))
 
 
 def sparse(keep: int) -> str:
@@ -51,6 +51,8 @@ def dense(rule: AdamW) -> DiLoCo:
 
 
 class Sparse(Study):
+    """Compares SparseLoCo at four levels of sparsity with DiLoCo, and both with a slow worker and with crashes."""
+
     name = "sparse"
     minutes = 25
     data = ("tinyshakespeare",)

@@ -15,7 +15,7 @@ from .workers import Computed, SimulatedWorker, Transfer
 
 
 class Surroundings(NamedTuple):
-    """What these visits need of their simulation."""
+    """The trace and the callbacks that `ClockedVisits` needs from its simulation."""
 
     trace: Trace  # whose header has the run's gradients, if they are known
     is_over: Callable[[], bool]  # whether all of them have been begun
@@ -24,7 +24,11 @@ class Surroundings(NamedTuple):
 
 
 class ClockedVisits(ServerVisits):
-    """Tells the method what each exchange has cost, and records its plans."""
+    """The visits of a `ClockedMethod`, whose workers end their rounds by the clock.
+
+    It tells the method what each exchange has cost, and writes the method's plans into the trace. It also lets workers
+    stand by and return, and delivers their unsent steps when they leave or the run ends.
+    """
 
     def __init__(self, run: Surroundings, *args: Any) -> None:
         """``args`` are those of `ServerVisits`."""
@@ -55,7 +59,7 @@ class ClockedVisits(ServerVisits):
     def catch_up(self) -> None:
         self.release(self.server.elapse(self.clock.now))
 
-    def withholds(self, worker: SimulatedWorker, request: Gradient, is_over: bool) -> bool:
+    def try_divert(self, worker: SimulatedWorker, request: Gradient, is_over: bool) -> bool:
         if worker.leaving and request.free:
             if not worker.owed:  # else it leaves when the reply has arrived
                 self._hand_in(worker, lambda: self.run.remove(worker))
@@ -99,14 +103,17 @@ class ClockedVisits(ServerVisits):
         return self.method.standby(self.server.state, self.server.own[worker.node.id])
 
     def _stand_by(self, worker: SimulatedWorker) -> None:
-        """A real worker times its steps with the one minibatch that each loop gets. This one needs no gradient for it."""
+        """Make a worker an idle spare, and report its step time if the server does not know that yet.
+
+        A real worker measures it with the one minibatch that each loop gets. A simulated one only needs to draw a time.
+        """
         self._standing_by[worker.node.id] = worker
         if not worker.node.step:
             step = self.run.step_time(worker.node.id)
-            self.clock.at(self.clock.now + step, 1, self._probed, worker, step)
+            self.clock.at(self.clock.now + step, 1, self._report_step_time, worker, step)
         self._review(worker)
 
-    def _probed(self, worker: SimulatedWorker, step: float) -> None:
+    def _report_step_time(self, worker: SimulatedWorker, step: float) -> None:
         if not worker.gone:
             self.server.state = self.method.probed(self.server.state, self.server.own[worker.node.id], step)
 

@@ -1,4 +1,4 @@
-"""The processors of a simulated cluster: workers share cores, and a server serves one visit at a time.
+"""Simulates contention for processors: workers share cores, and a server serves one visit at a time.
 
 A machine shares its cores fairly: of ``n`` busy threads on ``c`` cores, each runs at ``min(1, c / n)`` of its speed.
 """
@@ -62,7 +62,7 @@ class _Job(NamedTuple):
 
 
 class Machine:
-    """One machine, with the jobs that share its cores."""
+    """One simulated computer. It runs jobs side by side, and slows them all if they need more cores than it has."""
 
     def __init__(self, clock: Clock, cores: float, others: float) -> None:
         self.clock, self.cores, self.others = clock, cores, others
@@ -82,14 +82,14 @@ class Machine:
         self._schedule_end()
 
     @property
-    def rate(self) -> float:
+    def speed(self) -> float:
         """The present speed of a job, at most 1."""
         runnable = self.threads + self.others
         return min(1.0, self.cores / runnable) if runnable else 1.0
 
     def _update(self) -> None:
         """Bring the progress up to date."""
-        passed = (self.clock.now - self._at) * self.rate
+        passed = (self.clock.now - self._at) * self.speed
         self.progress += passed
         self.used += passed * self.threads
         self.busy += passed * (self.threads + self.others)
@@ -99,7 +99,7 @@ class Machine:
         """Schedule the end of the next job to finish. This replaces the event that was scheduled before."""
         self._serial += 1
         if self.jobs:
-            seconds = max(0.0, self.jobs[0].end - self.progress) / self.rate
+            seconds = max(0.0, self.jobs[0].end - self.progress) / self.speed
             self.clock.at(self.clock.now + seconds, 2, self._on_end, self._serial)
 
     def _on_end(self, serial: int) -> None:
@@ -115,7 +115,7 @@ class Machine:
 
 @dataclass(eq=False)
 class _Used:
-    """Processor seconds of one node."""
+    """The processor seconds that a node has used in all, has used for exchanges, and has spent waiting for a core."""
 
     processor: float = 0.0
     exchange: float = 0.0
@@ -123,7 +123,7 @@ class _Used:
 
 
 class Processors:
-    """The machines of a run."""
+    """Runs the gradients, messages and server visits of a simulation on its machines, and accounts for their time."""
 
     def __init__(self, machines: Machines, clock: Clock) -> None:
         self.machines, self.clock = machines, clock

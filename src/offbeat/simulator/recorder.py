@@ -19,7 +19,10 @@ from .workers import Computed, SimulatedWorker
 
 
 class Recorder:
-    """Writes the events of a run into its trace."""
+    """Writes the gradients and evaluations of a simulated run into its trace.
+
+    It also shows each gradient to the ``pilot``, if there is one, and keeps the best model so far for a rollback.
+    """
 
     def __init__(
         self,
@@ -40,8 +43,8 @@ class Recorder:
         self.objective: Objective = "fixed"
         self.gradient_size = math.nan  # see `Vitals.gradient`; it counts for the next event
 
-    def gradient(self, worker: SimulatedWorker, computed: Computed, push: Message | None) -> Event:
-        """Record a gradient just before its effect (``push`` at the server) changes the model."""
+    def record_gradient(self, worker: SimulatedWorker, computed: Computed, push: Message | None) -> Event:
+        """Record a gradient just before it changes the model. ``push`` is its message to the server, if it has one."""
         population, transits = self.population, worker.transits
         lag = int("early" in computed.shared) if computed.shared else population.lag(worker.node) + worker.visits
         transit = sum(transits) / len(transits) if transits else 0.0
@@ -52,7 +55,7 @@ class Recorder:
             model = population.mean()
             gap, normalised = population.gap.measure(model, computed.x)
             extra = population.measure(worker.node, push)
-            population.gap.moved(model)
+            population.gap.record_update(model)
         elif self.pilot is not None:  # an automatic run plans by times alone
             extra = population.measure(worker.node, push)
         if extra and computed.costs:
@@ -87,20 +90,23 @@ class Recorder:
             self.evaluate()
 
     def evaluate(self, earliest: float = 0.0) -> None:
-        """Evaluate the model after the gradients so far, once. It exists with the last one, and at ``earliest``."""
+        """Evaluate the model, unless that was done after the last gradient. Raises `Diverged` if it is not finite.
+
+        The evaluation is dated at the last gradient, or at the time ``earliest`` if that is later.
+        """
         if self.evaluated == len(self.trace):
             return
         self.evaluated = len(self.trace)
         x = self.population.x()
         if not bool(torch.isfinite(x).all()):
-            raise self.diverged("the parameters are not finite", self.trace[-1].worker, self.trace[-1].step)
+            raise self.record_divergence("the parameters are not finite", self.trace[-1].worker, self.trace[-1].step)
         figures = {name: float(value) for name, value in self.problem.evaluate(x).items()}
         self.trace.note(Evaluation(max(earliest, self.trace[-1].seconds), len(self.trace), figures))
 
-    def diverged(
+    def record_divergence(
         self, reason: str, worker: int, step: int, cure: str = "lower the learning rate or lengthen the warm-up"
     ) -> Diverged:
-        """The failure of a run that diverges at this gradient."""
+        """Record that the run has diverged at this step of a worker, and return the error to raise."""
         self.trace.note(Incident(self.clock.now, worker, "diverged"))
         place = f"worker {worker}, step {step}, at {self.clock.now:.6g} s after {len(self.trace)} gradients"
         method = type(self.population.method).__name__

@@ -1,4 +1,8 @@
-"""A ranking of methods for a recorded cluster. Their speeds are computed; how well they learn is a rule of thumb."""
+"""Advice for a recorded cluster: which method suits it, and what more machines would gain in the automatic mode.
+
+`advise` ranks methods. Their speeds are simulated, but how well they learn is a rule of thumb. The other functions
+estimate the throughput or the speed-up of several machines like the recorded ones, relative to one of them alone.
+"""
 
 import math
 from collections.abc import Callable
@@ -17,7 +21,7 @@ TIE = 0.1
 
 @dataclass(frozen=True)
 class Contender:
-    """A method, with all that is known about it except its speed."""
+    """A method that `advise` considers, with what is known about how well it learns."""
 
     name: str
     """Its name on the command line."""
@@ -104,7 +108,7 @@ CANDIDATES = (
 
 @dataclass(frozen=True)
 class Advice:
-    """A method in the ranking."""
+    """One entry of the ranking: a method, its predicted speed, and an explanation for the user."""
 
     candidate: Contender
     prediction: Prediction | None
@@ -143,15 +147,15 @@ def _ranked(advice: list[Advice]) -> list[Advice]:
     """``advice`` in the order that `advise` describes."""
     left, ranked = list(advice), []
     while left:
-        fastest = max(_rate(a) for a in left)
-        tied = [a for a in left if _rate(a) >= (1 - TIE) * fastest]
-        best = min(tied, key=lambda a: (a.candidate.staleness, -_rate(a)))
+        fastest = max(_speed_of(a) for a in left)
+        tied = [a for a in left if _speed_of(a) >= (1 - TIE) * fastest]
+        best = min(tied, key=lambda a: (a.candidate.staleness, -_speed_of(a)))
         left.remove(best)
         ranked.append(best)
     return ranked
 
 
-def _rate(advice: Advice) -> float:
+def _speed_of(advice: Advice) -> float:
     return advice.prediction.rate if advice.prediction else 0.0
 
 
@@ -160,8 +164,10 @@ def _explained(advice: Advice, fastest: float) -> Advice:
     prediction, candidate = advice.prediction, advice.candidate
     if prediction is None:
         return advice
-    rate = f"{100 * prediction.rate / fastest:.0f} % of the fastest; " if prediction.rate < fastest else "the fastest; "
-    why = f"{rate}waits {100 * prediction.waiting:.0f} % of its time, limited by {prediction.limit}"
+    speed = (
+        f"{100 * prediction.rate / fastest:.0f} % of the fastest; " if prediction.rate < fastest else "the fastest; "
+    )
+    why = f"{speed}waits {100 * prediction.waiting:.0f} % of its time, limited by {prediction.limit}"
     if math.isfinite(candidate.highest_lag):
         why += f"; mean lag {prediction.lag:.0f}"
         if prediction.lag > candidate.highest_lag + 1:
