@@ -34,8 +34,11 @@ class WorkerLost(Failure):
 
 
 class MustRestart(SystemExit):
-    """The run has gone back to a checkpoint. The main worker's script is ahead of it, so its process ends, and its
-    launcher starts it again. It is a ``SystemExit``, so that no script takes it for an error that it could handle."""
+    """Ends the main worker's process after the run has gone back to a checkpoint.
+
+    The script is ahead of that checkpoint, so its launcher has to start it again. This is a ``SystemExit``, so that no
+    script takes it for an error that it could handle.
+    """
 
     STATUS = 75
 
@@ -72,7 +75,7 @@ class NumberTaken(LinkLost):
 
 
 class UpdateRefused(LinkLost):
-    """The host has refused an update that it puts down to this worker's machine. The worker reloads the run's model."""
+    """The host has refused an update, and blames this worker's machine for it. The worker reloads the run's model."""
 
 
 class MessageRejected(LinkLost):
@@ -87,4 +90,4 @@ class MessageRejected(LinkLost):
 
 
 class CellFailed(RuntimeError):
-    """A run of a comparison failed, and not by a `Failure` of its method: its process died, or the code has a bug."""
+    """A run of a comparison has failed for another reason than a `Failure`: its process died, or the code has a bug."""

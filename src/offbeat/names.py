@@ -1,4 +1,8 @@
-"""Values of the library as text, such as ``DanaZero(lr=0.05)``, on the command line or in the header of a trace."""
+"""Turns text such as ``DanaZero(lr=0.05)`` into the method, schedule, cluster or other value that it describes.
+
+Such text comes from the command line, from the header of a trace, and from other processes of a run. It is parsed and
+never evaluated, so it can only call the constructors that `names` lists.
+"""
 
 import importlib
 import inspect
@@ -69,8 +73,11 @@ def names() -> dict[str, Callable[..., Any]]:
 
 
 class _Constructors(Mapping[str, Callable[..., Any]]):
-    """Those of `names`, and before them the ``given`` ones. The library's methods and their parts are imported one by
-    one. Only another name imports everything."""
+    """Looks up the constructors for `read` by name, and imports as little as possible to do so.
+
+    The ``given`` constructors take precedence over those of `names`. The library's methods and their parts are imported
+    one by one. Only another name imports everything.
+    """
 
     def __init__(self, **given: Callable[..., Any]) -> None:
         imported = (cls for kind in KINDS for cls in concrete_subclasses(kind) if _in_library(cls))

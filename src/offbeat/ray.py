@@ -47,7 +47,7 @@ LINGER = 10.0
 
 @dataclass(frozen=True)
 class RunResult:
-    """The result of a run."""
+    """What a finished run on Ray returns: its trace, its model, and the outcome of each worker."""
 
     trace: Trace
     model: dict[str, torch.Tensor]
@@ -59,9 +59,15 @@ class RunResult:
 
 
 class HostActor:
-    """Hosts one run in the folder or store ``out``. After a restart by Ray, it resumes from the newest snapshot.
+    """The Ray actor that hosts a run. After Ray has restarted it, it resumes from the newest snapshot.
 
-    ``resume`` and ``imports`` are those of `launch`, and ``variables`` the `shared_variables`.
+    Args:
+        config: The settings of the run.
+        token: The secret that workers need to join.
+        out: The run's folder, or the URL of a store such as ``s3://bucket/run``.
+        resume: As for `launch`.
+        imports: As for `launch`.
+        variables: The `shared_variables` of the process that has started the run.
     """
 
     def __init__(
@@ -166,7 +172,7 @@ class HostActor:
 
 @dataclass(frozen=True)
 class ActorAddress:
-    """The present address of a run. Its actor is asked for it at each dial, because the actor may have moved."""
+    """A callable that asks the ``host`` actor for its address. Workers call it for each connection, as it may move."""
 
     host: Any
 
@@ -178,7 +184,7 @@ class ActorAddress:
 
 
 class RayRun:
-    """A run in progress on the cluster."""
+    """A handle to a run in progress on a Ray cluster, as `start` returns it."""
 
     def __init__(self, host: Any, tasks: list[Any]) -> None:
         self.host, self.tasks = host, tasks

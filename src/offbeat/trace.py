@@ -73,7 +73,7 @@ class Event(NamedTuple):
 
 
 class Incident(NamedTuple):
-    """An event in the life of a worker.
+    """Something that has happened to a worker, such as joining, leaving or crashing.
 
     Examples:
         >>> cluster = ob.Cluster(2, ob.Fixed(1.0), events=(ob.Crash(1, at=2.5),))
@@ -96,7 +96,7 @@ class Incident(NamedTuple):
 
 
 class Evaluation(NamedTuple):
-    """The problem's metrics for the run's model at that moment."""
+    """The metrics of the run's model, such as its test loss, after ``seconds`` and ``gradients`` of training."""
 
     seconds: float
     gradients: int
@@ -104,8 +104,11 @@ class Evaluation(NamedTuple):
 
 
 class Operations(NamedTuple):
-    """What a peer of a real run did and received, in order, for `simulator.replay`. For the worker of a server: its last
-    message, or that it shares memory with the server."""
+    """A note that only `simulator.replay` reads, to repeat a real run.
+
+    For a peer, it lists in order what the peer did and received. For the worker of a server, it has the worker's last
+    message, or says that the worker shares memory with the server.
+    """
 
     worker: int
     life: int  # the number of its incarnation
@@ -145,7 +148,7 @@ class Load(NamedTuple):
 
 
 class Traffic(NamedTuple):
-    """Bytes of payloads that are in no `Event.sent`, since the last such note with this ``worker`` and ``what``."""
+    """A note of the payload bytes that no `Event.sent` counts, since the last one for this ``worker`` and ``what``."""
 
     seconds: float
     worker: int  # -1: a connection on which no worker has joined, such as one that serves frozen parameters
@@ -157,7 +160,7 @@ class Traffic(NamedTuple):
 
 
 class Notice(NamedTuple):
-    """A message from the run about its own state."""
+    """A message that the run has shown to its user, such as a forecast, a warning or an alarm."""
 
     seconds: float
     gradients: int
@@ -169,13 +172,13 @@ class Notice(NamedTuple):
 
 
 class Rollback(Notice):
-    """The choice of an automatic run to go back to its last good model."""
+    """The notice that an automatic run has gone back to its last good model."""
 
     __slots__ = ()
 
 
 class Undo(Notice):
-    """The choice to return to the model from before a `Rollback`, which has not helped."""
+    """The notice that a `Rollback` has not helped, so that the run has returned to the model from before it."""
 
     __slots__ = ()
 
@@ -226,7 +229,7 @@ def line(what: Entry) -> str:
 
 
 class Parser:
-    """Makes the entries of one trace from its lines, in their order. It is the inverse of `line`."""
+    """Turns the lines of one trace file into entries, and so inverts `line`. It must get the lines in their order."""
 
     def __init__(self) -> None:
         self.damaged: list[int] = []

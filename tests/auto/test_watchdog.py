@@ -104,9 +104,9 @@ def test_healthy_courses_raise_nothing(name):
 def test_a_resumed_watchdog_remembers_the_best_loss_and_the_trouble():
     first, second, third = Watchdog(4), Watchdog(4), Watchdog(4)
     watch(collapsing, dog=first, steps=range(2016))
-    second.restore(first.state(), first.gradients)
+    second.load_state_dict(first.state_dict(), first.gradients)
     assert watch(collapsing, dog=second, steps=range(2016, STEPS))[0]
-    third.restore(second.state(), second.gradients)
+    third.load_state_dict(second.state_dict(), second.gradients)
     assert third.verdict() == second.verdict()
 
 

@@ -98,7 +98,7 @@ def test_workers_that_share_a_gpu_beside_an_idle_one_are_told_once(
 ) -> None:
     pretend_cuda(monkeypatch, count)
     crowded, sizes = machine.CrowdedGpu(len(devices)), (len(devices) - 1, len(devices), len(devices))
-    said = [crowded.warning(RunStatus({"devices": dict(enumerate(devices[:size]))})) for size in sizes]
+    said = [crowded.check(RunStatus({"devices": dict(enumerate(devices[:size]))})) for size in sizes]
     assert [text.rpartition("launch with --gpus ")[2] for text in said] == ["", gpus, ""]
 
 

@@ -22,12 +22,12 @@ def status(board: NoticeBoard) -> dict:
 def test_each_notice_is_shown_once_as_it_is_and_a_guest_skips_earlier_ones(is_guest: bool, tmp_path: Path) -> None:
     board, run = NoticeBoard(make_logger()), LocalRun(tmp_path, (), (), 1, guest=object() if is_guest else None)
     board.post("it begins")
-    assert run._new_notices(status(board)) == ["it begins"] * (not is_guest)
+    assert run._take_new_notices(status(board)) == ["it begins"] * (not is_guest)
     for _ in range(2 * KEPT):
         board.post("laptop/1 (worker 2): DataLoader worker 0 is slow")
-        assert run._new_notices(status(board)) == ["laptop/1 (worker 2): DataLoader worker 0 is slow"]
-    assert not run._new_notices(status(board))
-    (late,) = run._new_notices({"notices": [("another", 2 * LATE, "it rains")]})
+        assert run._take_new_notices(status(board)) == ["laptop/1 (worker 2): DataLoader worker 0 is slow"]
+    assert not run._take_new_notices(status(board))
+    (late,) = run._take_new_notices({"notices": [("another", 2 * LATE, "it rains")]})
     assert re.fullmatch(r"at \d\d:\d\d:\d\d: it rains", late)
 
 

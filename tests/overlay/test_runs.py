@@ -290,7 +290,7 @@ def test_another_program_runs_unless_it_would_bypass_the_overlay(begin, tmp_path
 
 
 def test_a_change_that_the_system_cannot_deny_is_found_afterwards(begin, monkeypatch):
-    monkeypatch.setattr(landlock, "version", lambda: 0)
+    monkeypatch.setattr(landlock, "landlock_version", lambda: 0)
     with inside(run := begin()):
         append("data/a")
     assert not run.refusal()

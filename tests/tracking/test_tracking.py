@@ -107,8 +107,8 @@ def test_rows_continue_if_the_trace_is_cut_and_grows_again() -> None:
     rows, uninterrupted = Rows(), Rows()
     received = list(rows.take(ENTRIES[:702]))
     rows.restart()
-    received += [*rows.take(ENTRIES[:402]), *rows.take(ENTRIES[402:]), *rows.rest()]
-    assert received == [*uninterrupted.take(ENTRIES), *uninterrupted.rest()]
+    received += [*rows.take(ENTRIES[:402]), *rows.take(ENTRIES[402:]), *rows.flush()]
+    assert received == [*uninterrupted.take(ENTRIES), *uninterrupted.flush()]
     counts = [row.gradients for row in received]
     assert counts == sorted(counts)
     assert len(counts) == len(set(counts))

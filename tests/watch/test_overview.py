@@ -129,7 +129,7 @@ def test_an_overview_has_the_attributes_of_its_format(path: Path) -> None:
         pace.timed,
     )
     counts = [len(getattr(each, "__dict__", None) or each.__slots__) for each in objects]
-    assert (FORMAT, counts) == ("offbeat overview 6", [15, 2, 4, 15, 10, 3, 8, 9, 3])
+    assert (FORMAT, counts) == ("offbeat overview 7", [15, 2, 4, 15, 10, 3, 8, 9, 3])
 
 
 def test_a_launcher_keeps_up_with_a_long_trace(path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -154,14 +154,14 @@ def test_a_curve_of_any_length_keeps_all_sums_in_few_bins(scale: float) -> None:
 
 def test_the_rate_falls_without_gradients_and_is_zero_after_a_crash() -> None:
     view = view_of(incident_entry(0, 0, "joined"), *(gradient_entry(k / 10, 0, k) for k in range(50)))
-    assert view.rate(4.9) == pytest.approx(10)
-    assert view.rate(4.95) == pytest.approx(10)  # no gradient is overdue yet
-    assert view.rate(30) < 2
+    assert view.gradients_per_second(4.9) == pytest.approx(10)
+    assert view.gradients_per_second(4.95) == pytest.approx(10)  # no gradient is overdue yet
+    assert view.gradients_per_second(30) < 2
     view.take(incident_entry(5.0, 0, "crashed", 1))
-    assert (view.rate(5.0), view.alive, view.crashes) == (0, [], 1)
+    assert (view.gradients_per_second(5.0), view.alive, view.crashes) == (0, [], 1)
     view.take(incident_entry(6.0, 0, "joined"))
     assert view.alive == [0]
-    assert view.rate(6.0) == 0  # gradients of its previous incarnation do not count
+    assert view.gradients_per_second(6.0) == 0  # gradients of its previous incarnation do not count
 
 
 def test_the_view_of_a_long_run_has_a_bounded_size() -> None:
@@ -218,7 +218,7 @@ def test_the_page_has_the_names_of_the_machines() -> None:
 def test_the_rate_of_a_worker_with_long_rounds_is_steady() -> None:
     """Each message has 90 gradients with the same time."""
     view = view_of_trace(in_rounds((0.01,)))
-    assert view.rate(view.seconds) == pytest.approx(90 / 1.2)
+    assert view.gradients_per_second(view.seconds) == pytest.approx(90 / 1.2)
     rates = page_data(view, RunStatus(), "run")["curves"]["0"]["rate"]
     assert all(rate == 90 / 1.2 for rate in rates[len(rates) // 2 : 3 * len(rates) // 4])
 
@@ -272,7 +272,7 @@ def test_a_folder_without_a_run_is_refused(tmp_path: Path) -> None:
 
 
 def test_watching_does_not_import_torch() -> None:
-    code = "import sys, offbeat.watch.process, offbeat.watch.background; sys.exit('torch' in sys.modules)"
+    code = "import sys, offbeat.watch.background; sys.exit('torch' in sys.modules)"
     package_only = "import sys, offbeat; sys.exit('torch' in sys.modules)"
     if subprocess.run([sys.executable, "-c", package_only], timeout=300).returncode:
         pytest.skip("the package itself imports torch")
@@ -304,7 +304,7 @@ def test_prometheus_can_read_the_metrics() -> None:
     assert (value["offbeat_worker_lag", "1"], value["offbeat_worker_gap", "1"]) == (1, 0.5)
     assert value["offbeat_evaluation", 'top-"1"\\'] == 0.5
     assert value["offbeat_run_over",] == 0
-    assert value["offbeat_gradients_per_second",] == pytest.approx(view.rate(4.0))
+    assert value["offbeat_gradients_per_second",] == pytest.approx(view.gradients_per_second(4.0))
     assert families["offbeat_gradients"].type == "counter"
     assert families["offbeat_worker_gap"].type == "gauge"
     assert all(family.documentation.endswith(".") for family in families.values())
@@ -475,7 +475,7 @@ def test_an_error_in_the_data_of_the_page_is_logged_once(
         raise KeyError("gap")
 
     run = watch()
-    monkeypatch.setattr("offbeat.watch.summary.page_data", fail)
+    monkeypatch.setattr("offbeat.watch.watcher.page_data", fail)
     for _ in range(2):
         with pytest.raises(RemoteDisconnected):
             run.get()
@@ -489,7 +489,7 @@ def test_many_viewers_share_the_same_data(
     (tmp_path / "trace.jsonl").write_text(line({"method": "ASGD()"}) + "\n" + line(gradient_entry(1.0)) + "\n")
     wait_until(lambda: json.loads(run.get()[1])["gradients"], "the gradient")
     made = list[object]()
-    monkeypatch.setattr("offbeat.watch.summary.page_data", lambda *args: made.append(args) or len(made))
+    monkeypatch.setattr("offbeat.watch.watcher.page_data", lambda *args: made.append(args) or len(made))
     for reused, texts in ((-1.0, ["1", "2", "3"]), (math.inf, ["3", "3", "3"])):
         monkeypatch.setattr("offbeat.watch.watcher.REUSED", reused)
         assert [run.get()[1] for _ in range(3)] == texts

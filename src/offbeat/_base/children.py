@@ -1,6 +1,13 @@
-"""`Child`: a process that can be asked to stop, and that ends with its parent and with all that it has started.
+"""Child processes that can be asked to stop cleanly, and that never outlive their parent.
 
-On Linux and macOS these processes are a process group, and on Windows a job object.
+`Child` starts a process, and can kill it together with everything that it has started. On Linux and macOS these
+processes form a process group, and on Windows a job object.
+
+A child is asked to stop by a message, because on Windows a signal ends its receiver at once. The parent listens on a
+loopback port (`Requests`). The child connects as soon as it is able to stop cleanly (`follow_parent`). It takes the end
+of the connection as a request to stop too, so it notices when its parent dies. Signal handlers call the same functions
+as a message does. A child first sends a random word from its environment, so that no other program on the machine can
+pass for it.
 """
 
 import contextlib
@@ -22,22 +29,25 @@ TERMINATED, KILLED = 15, 9
 PIECE = 1 << 16
 """The most bytes of output that are read at once."""
 TICK = 0.02
-"""Seconds between two looks at a process."""
+"""Seconds between two checks of whether a process has ended."""
 QUIET = 0.25
-"""The most seconds for which `await_output` waits."""
+"""The longest time in seconds for which `await_output` waits for output."""
 
 
 class Child:
-    """Starts ``command``. ``streams`` are the arguments ``stdin``, ``stdout`` and ``stderr`` of ``subprocess.Popen``.
+    """A child process, which the constructor starts.
 
-    Ctrl-C reaches only its parent, which decides what follows, unless it ``shares_terminal``. Then it is also no process
-    group of its own.
-
-    With the size of a ``terminal``, its standard output is a pseudo-terminal on Linux, and not a pipe. Many programs show
-    their progress only there.
-
-    When the parent ends, in whatever way, a child that follows it is asked to stop (see `stopping`). Any other one is
+    When the parent ends, in whatever way, a child that has called `follow_parent` is asked to stop. Any other child is
     terminated, except on macOS.
+
+    Args:
+        command: The program and its arguments.
+        environment: The child's environment variables.
+        shares_terminal: If true, Ctrl-C reaches the child directly, and the child gets no process group of its own.
+            Otherwise Ctrl-C reaches only the parent, which decides what follows.
+        terminal: If given, the child's standard output on Linux is a pseudo-terminal of this size, and not a pipe. Many
+            programs show their progress only on a terminal.
+        **streams: The arguments ``stdin``, ``stdout`` and ``stderr`` of ``subprocess.Popen``.
     """
 
     def __init__(
@@ -77,12 +87,12 @@ class Child:
 
     @property
     def output(self) -> int:
-        """The descriptor of the pipe or the terminal of its standard output."""
+        """The file descriptor from which the parent reads the child's standard output."""
         assert self._output is not None
         return self._output.fileno()
 
     def read(self) -> bytes | None:
-        """What has arrived there: None if that is nothing, and no bytes at its end."""
+        """Read the child's output without waiting. Returns None if nothing has arrived, and empty bytes at its end."""
         if sys.platform == "win32":
             from .windows import read_pipe
 
@@ -98,7 +108,7 @@ class Child:
             return b""
 
     def end_input(self, data: bytes) -> bool:
-        """Write ``data`` to the pipe of its standard input, and close that. Returns False if it no longer reads."""
+        """Write ``data`` to the child's standard input, and close that. Returns False if the child no longer reads."""
         assert self._process.stdin is not None
         try:
             with self._process.stdin as pipe:
@@ -108,9 +118,9 @@ class Child:
         return True
 
     def poll(self) -> int | None:
-        """Its exit status, or minus the number of the signal that has ended it. None while it runs.
+        """Return the exit status, or minus the number of the signal that has ended the child, or None while it runs.
 
-        Once it has ended, all that it had started is killed.
+        Once the child has ended, all processes that it had started are killed.
         """
         if self._status is None:
             self._requests.accept()
@@ -120,14 +130,17 @@ class Child:
         return self._status
 
     def wait(self, seconds: float = float("inf")) -> int | None:
-        """As `poll`, after waiting at most ``seconds`` for its end."""
+        """Wait at most ``seconds`` for the child to end, and return the result of `poll`."""
         until = time.perf_counter() + seconds
         while self.poll() is None and time.perf_counter() < until:
             time.sleep(TICK)
         return self._status
 
     def ask(self, request: Request = Request.STOP) -> None:
-        """Send it ``request``. A process that does not follow its parent yet has nothing to save, and is terminated."""
+        """Send ``request`` to the child.
+
+        A child that has not called `follow_parent` yet has nothing to save, so a request to stop terminates it.
+        """
         if self._status is None and request is Request.PREPARE:
             self._requests.send(request)
         elif self._status is None:
@@ -137,19 +150,22 @@ class Child:
                     os.kill(self.pid, signal.SIGTERM)
 
     def kill(self) -> None:
-        """Kill it and all that it has started."""
+        """Kill the child and all processes that it has started."""
         if self._status is None:
             self._endings.add(KILLED)
             self._group.kill(KILLED)
 
     def close(self) -> None:
-        """Stop reading its output."""
+        """Stop reading the child's output."""
         if self._output is not None:
             self._output.close()
 
 
 def _pseudo_terminal(size: os.terminal_size) -> tuple[IO[bytes], IO[bytes]] | None:
-    """Its ends for reading and for writing. None if there is none, or if it may lose output at its end, as on macOS."""
+    """Open a pseudo-terminal, and return its ends for reading and for writing.
+
+    Returns None if none is available, and on systems other than Linux: that of macOS may lose the last output.
+    """
     if sys.platform == "linux":
         import termios
 
@@ -164,8 +180,10 @@ def _pseudo_terminal(size: os.terminal_size) -> tuple[IO[bytes], IO[bytes]] | No
 
 
 def await_output(children: Sequence[Child]) -> None:
-    """Wait for a `TICK`, and then until one of the ``children`` has printed something or closed its output, as it does
-    when it ends. Windows cannot wait for pipes."""
+    """Sleep for a `TICK`, and then until one of the ``children`` prints or closes its output, for `QUIET` at most.
+
+    A child closes its output when it ends. Windows cannot wait for pipes, so there this only sleeps for the `TICK`.
+    """
     time.sleep(TICK)
     if children and sys.platform != "win32":
         waiting = select.poll()
@@ -179,7 +197,7 @@ _PR_SET_PDEATHSIG = 1
 
 
 class _ProcessGroup:
-    """A process and its descendants on Linux and macOS. It has the methods of `windows.JobObject`."""
+    """A child and its descendants on Linux and macOS. `windows.JobObject` has the same methods for Windows."""
 
     def start(
         self,
@@ -208,7 +226,7 @@ class _ProcessGroup:
         return process
 
     def reap(self, process: subprocess.Popen[bytes]) -> int | None:
-        """The status of the first process if it has ended. The others are killed then."""
+        """Return the exit status of the first process, or None while it runs. Once it has ended, kill the others."""
         if hasattr(os, "waitid"):  # peek first: until the process is reaped, no other group can get its number
             with contextlib.suppress(ChildProcessError):
                 found = os.waitid(os.P_PID, process.pid, os.WEXITED | os.WNOHANG | os.WNOWAIT)
@@ -220,5 +238,6 @@ class _ProcessGroup:
         return process.poll()
 
     def kill(self, number: int) -> None:
+        """Send the signal ``number`` to the group, or only to the first process if that shares the terminal."""
         with contextlib.suppress(ProcessLookupError, PermissionError):
             (os.killpg if self._is_group else os.kill)(self._leader, number)

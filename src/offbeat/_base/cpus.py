@@ -1,4 +1,10 @@
-"""The CPUs and the memory that a process may use, which can be less than those of the machine."""
+"""Facts about this PC, read from the operating system, and a way to keep it awake during a run.
+
+- `cpus` and `memory` say what this process may use. In a container or a batch job, that is less than the PC has.
+- `addresses` lists the PC's network addresses. Nothing is sent to find them.
+- `is_wsl` tells whether this Linux runs inside Windows, whose driver then owns the GPUs.
+- `kept_awake` keeps the PC from sleeping while nobody uses it. The screen may still turn off, and the lid still works.
+"""
 
 import math
 import os
@@ -22,9 +28,10 @@ def cpus(root: Path = Path("/")) -> int:
 
 
 class IdleCpus:
-    """Tells how many CPUs a thread may use now without taking one from another: its own, and the idle ones.
+    """A callable that returns how many CPUs the calling thread may use now without taking one from another thread.
 
-    Linux counts the threads that are running. Elsewhere the idle time of the last moment stands for them.
+    That is the thread's own CPU plus the idle ones. On Linux it counts the running threads. Other systems have no such
+    count, so it uses the idle time since the last reading.
     """
 
     EVERY = 0.02 if sys.platform == "linux" else 0.25

@@ -1,4 +1,7 @@
-"""Files that are written completely or not at all, and that survive a power cut."""
+"""Writes files atomically, so that a crash or a power cut leaves either the old file or the whole new one.
+
+It also creates files that other users cannot read, and on Windows waits for files that another program has open.
+"""
 
 import os
 import stat
@@ -22,10 +25,14 @@ IN_USE = (5, 32, 33, 1224)
 
 @contextmanager
 def whole_file(path: Path, durable: bool = True, private: bool = False) -> Iterator[BinaryIO]:
-    """A file to write to. After ``with``, its name is ``path``.
+    """Open a temporary file for writing, and rename it to ``path`` at the end of the ``with`` block.
 
-    After an error nothing is left of it, and an earlier file of that name is unchanged. ``durable``: it is on the disk
-    by then, and survives a power cut. ``private``: other users cannot read it.
+    After an error nothing is left of the new file, and an earlier file at ``path`` is unchanged.
+
+    Args:
+        path: The final name of the file.
+        durable: Whether to wait until the file is on the disk, so that it survives a power cut.
+        private: Whether to keep other users from reading it.
     """
     part = path.with_name(f"{path.name}.part")
     try:

@@ -19,7 +19,7 @@ PROTOCOL = "offbeat protocol 14"
 
 
 class OtherVersion(ValueError):
-    """A file or a message has another version of its format. The error's text names both versions and the cure."""
+    """A file or a message has a version of its format that cannot be read. The text names both versions and the fix."""
 
 
 def number(format: str) -> int:
@@ -66,4 +66,4 @@ def check(found: object, known: str, what: str, writer: str = "") -> bool:
 
 
 class Corrupt(ValueError):
-    """A frame or a payload is damaged, invalid or not due. The message says what is wrong."""
+    """A frame or a payload is damaged, invalid or unexpected at this point. The message says what is wrong."""

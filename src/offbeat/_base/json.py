@@ -1,4 +1,4 @@
-"""Standard JSON, which has no nan and no infinities: they are written as null, and read as nan."""
+"""Writes and reads standard JSON. That has no nan and no infinities, so they are written as null and read as nan."""
 
 import json
 import math

@@ -1,7 +1,7 @@
-"""The exit status by which a script tells its launcher whether a restart could help.
+"""Lets a failed script tell its launcher why it has failed, so that the launcher knows whether a restart could help.
 
-Python ends with status 1 after any exception, and so do the commands that may have started the script, such as torchrun.
-So the script leaves a finer status in a file that its launcher has named.
+Python exits with status 1 after any exception, and so do commands that may have started the script, such as torchrun.
+So the script writes a more specific status into a file that the launcher names in an environment variable.
 """
 
 import contextlib
@@ -43,14 +43,17 @@ class Status(IntEnum):
 
 
 class LastWords(NamedTuple):
+    """The reason for a script's failure: a `Status`, and offbeat's message if offbeat has refused the script."""
+
     status: Status = Status.UNKNOWN
     refusal: str = ""
 
     @classmethod
     def of(cls, error: BaseException) -> LastWords:
-        """Those of a script that ends with ``error``. A library may have raised that in the place of a refusal.
+        """Classify the ``error`` that ends a script.
 
-        A refusal may have a ``headline``, which says in a few words what is refused.
+        Its cause and its context count too, because a library may have caught a refusal and raised another error. A
+        refusal may have an attribute ``headline``, which says in a few words what is refused.
         """
         for each in error, error.__cause__, error.__context__:
             if getattr(each, "ends_run", False) is True:

@@ -1,8 +1,13 @@
-"""The loggers of a run: ``offbeat.server``, ``offbeat.worker``, ``offbeat.launch`` and ``offbeat.simulator``.
+"""Logging, and the functions that make text safe to log or to store.
 
-Losses and errors are warnings; ordinary events, such as a worker that joins, are information. The commands of this
-library configure where their lines go. In a user's script, that is up to the user. If the script configures nothing,
-lines go to the standard error, by `Unconfigured`.
+The loggers are ``offbeat.server``, ``offbeat.worker``, ``offbeat.launch`` and ``offbeat.simulator``. Lost workers and
+errors are warnings. Ordinary events, such as a worker that joins, are information. offbeat's commands configure where
+the lines go. In a user's script that is up to the user, and if the script configures nothing, `Unconfigured` writes
+them to the standard error.
+
+`printable` escapes what a terminal would obey. `without_secrets` and `without_values` remove secrets from text that
+other people may read. Any argument of a script may be a key or a password, and its name does not tell, so the value of
+no argument is kept.
 """
 
 import logging
@@ -57,7 +62,7 @@ WORKER.addFilter(_clear_bars)
 
 
 class Lines(logging.StreamHandler[TextIO]):
-    """Writes lines to the present ``sys.stderr``. Drops those that cannot be written, for example on a full disk."""
+    """A logging handler that writes to the current ``sys.stderr``, and drops lines if that fails, as on a full disk."""
 
     def __init__(self, form: str = "offbeat: %(message)s") -> None:
         super().__init__(sys.stderr)
@@ -76,7 +81,7 @@ class Lines(logging.StreamHandler[TextIO]):
 
 
 class Unconfigured(Lines):
-    """Shows all lines of a script that has not configured logging. Removes itself as soon as the script has."""
+    """The logging handler for a script that has not configured logging. It removes itself as soon as the script has."""
 
     def emit(self, record: logging.LogRecord) -> None:
         if logging.getLogger().handlers:

@@ -1,4 +1,9 @@
-"""Whether a script is ported, what to change in one that was written for lockstep, and the errors by which that shows."""
+"""Checks whether a user's script can run under offbeat, and gives advice if it cannot.
+
+A script is *ported* if it creates a `Replica` or imports one of offbeat's integrations. One that was written for DDP
+fails with typical errors, for which `advice` says what to change. `require_supported` checks the version of
+transformers. Nothing here imports torch or transformers, so a launcher can use it too.
+"""
 
 import contextlib
 import re
@@ -26,11 +31,11 @@ ADVICE = {
     r"Sampler' object has no attribute 'set_epoch'": "Remove the call of set_epoch: the run shuffles each pass",
     r"^StopIteration$": OWN_SHARE,
 }
-"""By a pattern for the line of an error. A script may fail so before it has imported offbeat."""
+"""The advice for each regular expression that matches an error. A script may fail so before it has imported offbeat."""
 
 PORT = re.compile(rb"\bReplica\(|^[ \t]*(from|import)[ \t]+offbeat\.integrations", re.MULTILINE)
 before_replica: list[Callable[[], None]] = []
-"""What is called when this process begins to make a replica, and so turns out to be ported."""
+"""Callbacks that run when this process begins to create a `Replica`, which proves that its script is ported."""
 
 
 def advice(lines: Iterable[str]) -> list[str]:

@@ -1,4 +1,4 @@
-"""Versions and hardware, to be recorded with measured figures."""
+"""Describes the software versions and the hardware, which are stored with measured results."""
 
 import os
 import platform

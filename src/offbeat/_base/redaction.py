@@ -14,7 +14,7 @@ _QUERY = re.compile(r"(://[^\s?]*\?)[^\s'\")]+")
 _NAMED = re.compile(r"(--[^\W\d][\w.-]*|-[^\W\d]\w*(?==)|[+~]*[^\W\d][\w./-]*(?==[^=]))(=.*)?", re.DOTALL)
 """A flag, or a setting as Hydra takes it, and perhaps its value. Base64 has equals signs only at its end."""
 ROUNDS = 200_000
-"""Of the digest of a script's arguments. They make it slow to guess a password from it."""
+"""The iterations of PBKDF2 in `arguments_digest`. They make it slow to guess a password from the digest."""
 
 
 def without_secrets(text: str) -> str:
@@ -47,7 +47,7 @@ def without_values_of(script: Sequence[str], text: str) -> str:
 
 
 def arguments_digest(script: Sequence[str]) -> str:
-    """A text that tells whether a ``script`` has had the same arguments before; empty if it has none."""
+    """Return a digest that shows whether two runs of a ``script`` had the same arguments; empty if it has none."""
     start = _first_argument(script)
     salt, text = ("\0".join(words).encode(errors="surrogateescape") for words in (script[:start], script[start:]))
     return hashlib.pbkdf2_hmac("sha256", text, salt, ROUNDS).hex()[:16] if script[start:] else ""

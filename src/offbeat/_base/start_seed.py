@@ -11,24 +11,26 @@ from pathlib import Path
 from .files import replace_text
 from .log import LAUNCH
 
-VARIABLE = "OFFBEAT_START_SEED"
-FILE = "start-seed.txt"
-"""The file with the seed, in the folder of a run or of a guest's copy."""
-SEEDS = 1 << 32
-"""How many there are. NumPy takes no larger one."""
+START_VARIABLE = "OFFBEAT_START_SEED"
+START_FILE = "start-seed.txt"
+"""The file with the start seed, in the folder of a run or of a guest's copy."""
+START_SEEDS = 1 << 32
+"""The number of possible start seeds. NumPy accepts no larger seed."""
 
 
-def store(folder: Path, seed: int) -> None:
-    """Keep the ``seed`` for a resume. A failure is logged."""
+def store_start_seed(folder: Path, seed: int) -> None:
+    """Store the start ``seed`` in ``folder`` for a resume. A failure is only logged."""
     try:
-        replace_text(folder / FILE, str(seed))
+        replace_text(folder / START_FILE, str(seed))
     except OSError as error:
-        LAUNCH.warning(f"{folder / FILE} cannot be written ({error}), so a resumed program needs a seed of its own")
+        LAUNCH.warning(
+            f"{folder / START_FILE} cannot be written ({error}), so a resumed program needs a seed of its own"
+        )
 
 
-def settle(folder: Path) -> int:
-    """The seed of the run in ``folder``. It is drawn and stored if there is none."""
+def settle_start_seed(folder: Path) -> int:
+    """Return the start seed of the run in ``folder``. If it has none yet, draw one and store it."""
     with contextlib.suppress(OSError, ValueError):
-        return int((folder / FILE).read_text("utf-8")) % SEEDS
-    store(folder, seed := secrets.randbelow(SEEDS))
+        return int((folder / START_FILE).read_text("utf-8")) % START_SEEDS
+    store_start_seed(folder, seed := secrets.randbelow(START_SEEDS))
     return seed

@@ -19,9 +19,9 @@ from dataclasses import dataclass
 from enum import Enum
 
 VARIABLE = "OFFBEAT_PARENT_PORT"
-"""The environment variable that tells a child the port."""
+"""The environment variable that tells a child the port on which its parent listens."""
 WORD = "OFFBEAT_PARENT_WORD"
-"""The environment variable with the word by which a child is known."""
+"""The environment variable with the random word by which the parent recognises its child."""
 CONNECT_TIMEOUT = 10.0
 """Seconds within which the parent's port must accept a connection, and within which the word must follow."""
 MAX_UNKNOWN = 64
@@ -31,18 +31,18 @@ JOB = "OFFBEAT_PARENT_JOB"
 
 
 class Request(Enum):
-    """What a process is asked to do. The value is the message."""
+    """What a parent asks a child to do. The value is the byte that is sent."""
 
     STOP = b"s"
     FINISH = b"f"
-    """As `STOP`, for a host whose run will not be resumed."""
+    """Like `STOP`, but tells a host that its run will not be resumed."""
     PREPARE = b"p"
     """Tells a host that its workers are being stopped, and that it will be next."""
 
 
 @dataclass(eq=False)
 class _Unknown:
-    """A connection whose word has not arrived."""
+    """A connection to the parent's port that has not yet sent the whole word. It is closed at the time ``until``."""
 
     sock: socket.socket
     until: float
@@ -50,7 +50,11 @@ class _Unknown:
 
 
 class Requests:
-    """The parent's end, for one child. Several processes may connect, such as the ranks that the child starts."""
+    """The port through which a parent sends each `Request` to one child.
+
+    Several processes may connect, such as the ranks that the child starts. A connection that has sent the right word is
+    called a *follower*.
+    """
 
     def __init__(self) -> None:
         self._listener = socket.create_server(("127.0.0.1", 0), backlog=socket.SOMAXCONN)
@@ -63,7 +67,7 @@ class Requests:
         """What the child needs in its environment."""
 
     def send(self, request: Request) -> bool:
-        """Send ``request`` to all that follow this process, now or later. Returns whether any does now."""
+        """Send ``request`` to all followers, also to those that connect later. Returns whether there is one now."""
         self._request = request
         for follower in self._followers:
             self._tell(follower)
@@ -71,7 +75,7 @@ class Requests:
         return bool(self._followers)
 
     def accept(self) -> None:
-        """Take new connections, and forget those that have ended. Call this from time to time."""
+        """Accept new connections, and forget those that have ended. The owner must call this regularly."""
         unknown, self._unknown = self._unknown, []
         for connection in unknown:
             self._examine(connection)
@@ -102,18 +106,20 @@ class Requests:
             connection.sock.close()
 
     def _tell(self, follower: socket.socket) -> None:
+        """Send the last request, if there is one, to a follower."""
         if self._request is not None:
             with contextlib.suppress(OSError):  # it has ended
                 follower.send(self._request.value)
 
     def close(self) -> None:
-        """Close the port. Whoever still follows takes that as `Request.STOP`."""
+        """Close the port and all connections. Followers take that as `Request.STOP`."""
         for sock in self._listener, *self._followers, *(connection.sock for connection in self._unknown):
             sock.close()
         self._followers, self._unknown = [], []
 
 
 def _is_open(follower: socket.socket) -> bool:
+    """Return whether a follower is still connected."""
     try:
         return bool(follower.recv(1))
     except OSError as error:
@@ -121,9 +127,10 @@ def _is_open(follower: socket.socket) -> bool:
 
 
 def follow_parent(on_request: Callable[[Request], None]) -> None:
-    """Have a thread call ``on_request`` for each request up to the first one to stop. The parent's end counts as that.
+    """In a child process, start a thread that calls ``on_request`` for each request of the parent.
 
-    Does nothing in a process that was not started with `Requests`.
+    The thread ends after the first request to stop. The death of the parent counts as such a request. This function
+    does nothing in a process that was not started as a `Child`.
     """
     if not (port := os.environ.get(VARIABLE, "")).isdecimal():
         return

@@ -1,4 +1,4 @@
-"""Environment variables that turn something on or off."""
+"""Reads and checks simple settings: environment variables that are 0 or 1, and choices of auto, always or never."""
 
 import os
 from typing import Literal, get_args
@@ -13,7 +13,7 @@ def is_on(variable: str, default: bool = False) -> bool:
 
 
 Wish = Literal["auto", "always", "never"]
-"""Whether a user wants steps to be shared."""
+"""A user's choice for a feature, such as ``--share-steps`` or ``--ahead``."""
 
 
 def checked_wish(name: str, value: object) -> Wish:

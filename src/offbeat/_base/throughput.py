@@ -1,7 +1,8 @@
-"""What a run gains from its workers: its throughput in units of the fastest one, their waiting, and the method's gain.
+"""Measures how well a run uses its workers: its throughput, the time that they wait, and the method's gain.
 
-The terminal, the pages and the summary all get these figures here. They are summed up from the entries of a trace, in
-memory that does not grow with the length of the run.
+Throughput is the run's steps per second, divided by those of its fastest worker alone. The terminal, the pages and the
+summary all get these figures from `Throughput`. It sums them up from the entries of a trace, in memory that does not
+grow with the length of the run.
 """
 
 import math
@@ -21,15 +22,19 @@ LISTED = 8
 FIGURES = ("relative_work", "mean_waiting", "max_waiting", "mean_gain", "last_gain")
 """The names that `Throughput.figures` may have."""
 MARKS = ("overdue", "gain", "spared", "early", "early_gap", "audits", "differences")
-"""The figures of a step that show an exchange during the next one (a reply is overdue, or its round has ended), the
-seconds that helpers have spared its worker, whether they have worked ahead, with which gap, and their audits."""
+"""The entries of `Event.extra` that `Throughput.add` reads.
+
+``overdue`` and ``gain`` show that an exchange overlaps the next step, because a reply is overdue or a round has ended.
+``spared`` is the time in seconds that helpers have saved the main worker. ``early`` says whether they have worked
+ahead, and ``early_gap`` with which gradient error. ``audits`` and ``differences`` count passed and failed audits.
+"""
 SHARED_TRAFFIC = "shared steps"
-"""The `Traffic.what` of moves and of helpers' gradients."""
+"""The `Traffic.what` of weight deltas and of helpers' gradients."""
 
 
 @dataclass(slots=True)
 class Durations:
-    """The seconds of some steps."""
+    """A histogram of step times, with one bin for each power of two. It tells usual steps from those with a pause."""
 
     count: int = 0
     seconds: float = 0.0
@@ -56,7 +61,10 @@ class Durations:
 
 @dataclass(slots=True)
 class WorkerTimes:
-    """The steps of one worker, over all its incarnations. The first step of each is start-up, and is not timed."""
+    """How long one worker has computed and waited, over all its restarts.
+
+    The first step after each start includes start-up work, and is not timed.
+    """
 
     gradients: int = 0
     timed: Durations = field(default_factory=Durations)
@@ -92,7 +100,7 @@ class WorkerTimes:
 
 
 class Names(dict[int, str]):
-    """What users call each worker: by its machine in a run with an invitation, and otherwise by its number."""
+    """Maps a worker's number to the name that users see: its machine's in a run with an invitation, else "worker 3"."""
 
     @classmethod
     def of(cls, machines: Iterable[Mapping[str, Any]]) -> Names:
@@ -117,7 +125,7 @@ class Names(dict[int, str]):
 
 
 class Throughput:
-    """The throughput of a run, from its gradients and incidents in the order of its trace."""
+    """Computes the throughput of a run. The caller adds its gradients and incidents in the order of the trace."""
 
     def __init__(self) -> None:
         self.workers: dict[int, WorkerTimes] = {}
@@ -127,7 +135,7 @@ class Throughput:
         self._shared = 0  # timed steps with helpers
         self._start = self._start_alone = 0.0  # seconds of the main worker's first steps, and what these take alone
         self._lagged = 0  # steps with early gradients
-        self._gap = math.nan  # the last one that a helper has measured
+        self._gradient_error = math.nan  # the last one that a helper has measured
         self._audits = self._differences = 0.0  # the audits that have passed, and those that have not
         self._elapsed: dict[int, float] = {}
         """For each worker that trains: the seconds from the end of its first step to that of its last one."""
@@ -141,8 +149,8 @@ class Throughput:
         pace.gradients += 1
         if (extra.get("early") or 0) > 0:
             self._lagged += 1
-        if (gap := extra.get("early_gap")) is not None and gap >= 0:
-            self._gap = gap
+        if (error := extra.get("early_gap")) is not None and error >= 0:
+            self._gradient_error = error
         if 0 < (audits := extra.get("audits") or 0) < math.inf:
             self._audits += audits
         if 0 < (differences := extra.get("differences") or 0) < math.inf:
@@ -254,7 +262,7 @@ class Throughput:
             said["waiting"] = percent(figures["mean_waiting"]), whose
         if self._lagged:
             share = percent(self._lagged / sum(pace.gradients for pace in self.workers.values()))
-            error = f" (last gradient error: {100 * self._gap:.1f} %)" if self._gap >= 0 else ""
+            error = f" (last gradient error: {100 * self._gradient_error:.1f} %)" if self._gradient_error >= 0 else ""
             said["lag"] = "1 step", f"in {share} of the steps, for which helpers have worked ahead{error}"
         if total := self._audits + self._differences:
             found = "a difference from" if self._differences else "no difference from"

@@ -1,4 +1,9 @@
-"""The secret of a run: where it comes from, and how long it must be at an address that other machines can reach."""
+"""What protects the connections of a run and of its live page: the token and TLS.
+
+The *token* is the secret that all processes of a run share. It comes from ``OFFBEAT_TOKEN`` or from a private file, and
+must be long enough if other machines can reach the port. Connections to other machines are encrypted with TLS, unless
+``OFFBEAT_NO_TLS`` is set. No certificate is checked: the other end proves who it is with the token.
+"""
 
 import contextlib
 import os
@@ -59,7 +64,7 @@ def secret_in(path: Path) -> str:
 
 
 def key(token: str) -> bytes:
-    """The bytes of a token that count. The environment may have some that are no UTF-8."""
+    """Return the bytes of a token, without padding around it. A token from the environment need not be valid UTF-8."""
     return unpadded(token).encode(errors="surrogateescape")
 
 

@@ -1,4 +1,7 @@
-"""What offbeat needs of Windows beyond Python's library: job objects, pipes that do not block, and private files."""
+"""What offbeat needs from the Windows API: job objects, pipes that do not block, and private files.
+
+This module can be imported only on Windows.
+"""
 
 import sys
 

@@ -5,4 +5,5 @@ import sys
 
 
 def is_wsl() -> bool:
+    """Return whether this Linux runs inside Windows (WSL)."""
     return sys.platform == "linux" and "microsoft" in platform.release().lower()

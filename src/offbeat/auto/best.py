@@ -8,11 +8,13 @@ from .watchdog import Watchdog
 
 @dataclass
 class BestModel[T]:
-    """Tracks the best model for a rollback. An engine names its models by a ``T``, such as the number of a snapshot,
-    and must keep `best` and `candidate`.
+    """Tracks which saved model is the best one to go back to in a rollback.
 
-    A model is judged by the first complete window of gradients after it. Earlier gradients do not count: they were
-    computed at older models, and the model may have diverged since.
+    The host or the simulator saves the models, and names each by a ``T``, such as the number of a snapshot. It must
+    keep the two that `best` and `candidate` name.
+
+    A model is judged by the first complete window of gradients after it was saved. Earlier gradients do not count: they
+    were computed at older models, and the model may have diverged since.
     """
 
     best: T

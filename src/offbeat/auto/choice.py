@@ -1,4 +1,4 @@
-"""`Automatic`: what a run does if no method is named."""
+"""Defines `Automatic`, the method that a run uses if the user names none."""
 
 from dataclasses import dataclass, replace
 

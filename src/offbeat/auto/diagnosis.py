@@ -20,7 +20,7 @@ NOTABLE_LAG = 2.0
 
 
 def diagnosis(finding: Symptom, method: Method) -> str:
-    """One message on a ``finding`` in a run of ``method``."""
+    """Return the message for a ``finding`` in a run of ``method``: what has happened, its likely cause, and the fix."""
     cause, cure = _cause(finding, method)
     if finding.what == "rise":
         on_purpose = "This is expected if the script has changed its loss, its data or its learning rate"

@@ -1,7 +1,7 @@
-"""`Outlook`: tells the user of `AddedMoves` the throughput of the workers, and what to change if they will not help.
+"""Tells the user of whole steps (`AddedMoves`) what throughput to expect, and what to change if workers do not help.
 
-It names no speed-up at the same loss. That depends on the recipe, and an estimate from times alone can be several times
-too high. The planner's estimate serves only as a bound, to say that there will be none.
+The messages name no speed-up at the same loss. That depends on the training recipe, and an estimate from timings alone
+can be several times too high. The planner's estimate serves only as an upper bound, to say that there will be none.
 """
 
 import math
@@ -43,7 +43,10 @@ ADVICE = {
 
 
 class Outlook:
-    """The forecast for a run launched with ``workers`` workers. It is given once, and again after a lasting change."""
+    """Decides when to show the forecast of a run's throughput, and words it. The run was launched with ``workers``.
+
+    The forecast is given once, when the timings have settled, and again after a lasting change.
+    """
 
     def __init__(self, workers: int) -> None:
         self.workers = workers
@@ -73,9 +76,9 @@ class Outlook:
             self._costs[event.worker] = costs
         figures = {**figures, "exchange": max(figures["exchange"], figures.get("longest_exchange", 0.0))}
         losses = {in_pass: figures["exchange"], total: LOST_ROUNDS * figures["round"]}  # seconds, by minibatches
-        shares = {length: seconds / (length * max(event.compute, 1e-9)) for length, seconds in losses.items() if length}
-        overall, length = 1 / (1 / overall + sum(shares.values())), max(shares, key=shares.__getitem__, default=0)
-        shortest = f"{'a run' if length == total else 'an epoch'} of {length:,} steps"
+        shares = {count: seconds / (count * max(event.compute, 1e-9)) for count, seconds in losses.items() if count}
+        overall, count = 1 / (1 / overall + sum(shares.values())), max(shares, key=shares.__getitem__, default=0)
+        shortest = f"{'a run' if count == total else 'an epoch'} of {count:,} steps"
         seen, is_first = (figures["planned"], overall >= NO_GAIN), self._gains is None
         # a verdict that wavers must not put off the first one
         holds = self._seen is not None and seen[0] == self._seen[0] and (is_first or seen[1] == self._seen[1])

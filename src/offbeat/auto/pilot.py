@@ -1,4 +1,8 @@
-"""`Pilot`: follows the gradients of a run, raises the alarm, and decides when an automatic run rolls back."""
+"""Decides what a run does when its training diverges, and what it tells the user.
+
+`Pilot` passes each gradient to the `Watchdog`. On an alarm, an automatic run rolls back to its last good model with a
+lower learning rate. Any other run only shows a `diagnosis`: what has happened, its likely cause, and the fix.
+"""
 
 import math
 from collections.abc import Mapping
@@ -12,12 +16,15 @@ from .diagnosis import diagnosis, happened
 from .outlook import Outlook
 from .watchdog import RISE, UNKNOWN, Objective, Symptom, Vitals, Watchdog
 
-RETREATS, SHORT_PATIENCE = 4, 4
+MAX_ROLLBACKS, SHORT_PATIENCE = 4, 4
 """The maximum number of rollbacks in an automatic run, and the number of bad watchdog windows before each."""
 
 
 class Change(NamedTuple):
-    """The method with which a run continues from its `BestModel`. With ``is_undo``, the last rollback is undone."""
+    """An order to roll back: the run continues from its `BestModel` with ``method``, for the given ``reason``.
+
+    With ``is_undo``, the run instead returns to the model that it had before the last rollback.
+    """
 
     method: Method
     reason: str
@@ -26,8 +33,11 @@ class Change(NamedTuple):
 
 
 class Trial(NamedTuple):
-    """Checks whether a rollback has helped. It has not if the good model now has a high loss too: then the script has
-    changed its loss or its data, and the optimizer is not at fault."""
+    """Checks whether a rollback has helped.
+
+    It has not helped if the good model now has a high loss too. Then the script has changed its loss or its data, and
+    the optimizer is not at fault.
+    """
 
     method: Method  # before the run went back
     troubled: float  # the loss then
@@ -38,9 +48,15 @@ class Trial(NamedTuple):
 
 
 class Pilot:
-    """Supervises a run of ``workers`` workers with ``method``. Only a run that ``is_automatic`` rolls back.
+    """Supervises the training of one run, and orders rollbacks.
 
-    An engine carries out `change`, and then calls `changed`. It gives the method its rule: see `Automatic.running`.
+    The host or the simulator calls `observe` for each gradient. When `change` is set, it carries that out, and calls
+    `commit_change`. It also gives the new method its update rule: see `Automatic.running`.
+
+    Args:
+        method: The method that the run uses.
+        workers: The number of workers.
+        is_automatic: Whether the run is in the automatic mode. No other run rolls back.
     """
 
     def __init__(self, method: Method, workers: int, is_automatic: bool = False) -> None:
@@ -50,7 +66,7 @@ class Pilot:
         self.outlook = Outlook(workers)
         self.change: Change | None = None
         self.trial: Trial | None = None  # while it is open, an engine keeps the model from which the run went back
-        self.retreats, self.was_mistaken = 0, False
+        self.rollbacks, self.was_mistaken = 0, False
 
     def observe(self, event: Event, vitals: Vitals, objective: Objective, standing: float | None) -> Notice | None:
         """Take note of a gradient. Returns the watchdog's notice, if there is one and no `change` answers it.
@@ -70,7 +86,7 @@ class Pilot:
             return None
         if standing is not None and self._blames_optimizer(finding):
             good = standing if standing < UNKNOWN else watchdog.first_loss
-            if self.retreat(happened(finding), Trial(self.method, watchdog.loss(SHORT_PATIENCE), good)):
+            if self.try_roll_back(happened(finding), Trial(self.method, watchdog.loss(SHORT_PATIENCE), good)):
                 return None
         return self._notice(event.seconds, "alarm", finding)
 
@@ -87,16 +103,16 @@ class Pilot:
         texts = self.outlook.observe(event, total, in_pass)
         return [Notice(event.seconds, self.watchdog.gradients, "choice", text) for text in texts]
 
-    def retreat(self, reason: str, trial: Trial | None = None) -> bool:
-        """Decide to roll back to a good model for this ``reason``, if the run may. Returns whether it does."""
-        if not self.may_go_back or self.retreats >= RETREATS:
+    def try_roll_back(self, reason: str, trial: Trial | None = None) -> bool:
+        """Order a rollback with a quarter of the learning rate, if the run may have one. Returns whether it may."""
+        if not self.may_go_back or self.rollbacks >= MAX_ROLLBACKS:
             return False
         assert isinstance(self.method, AddedMoves)
         self.change = Change(replace(self.method, scale=self.method.scale / 4), reason, trial)
         return True
 
-    def changed(self, seconds: float) -> Notice:
-        """Record that the `change` is carried out. Returns what to tell the user."""
+    def commit_change(self, seconds: float) -> Notice:
+        """Record that the caller has carried out `change`. Returns the notice for the user."""
         change, self.change = self.change, None
         assert change is not None
         assert isinstance(change.method, AddedMoves)
@@ -106,7 +122,7 @@ class Pilot:
             self.watchdog.begin_anew()
             text = "the run returns to the model and the learning rate that it had before"
             return Undo(seconds, self.watchdog.gradients, "choice", f"{change.reason}\n{text}")
-        self.retreats += 1
+        self.rollbacks += 1
         self.watchdog.go_back()
         text = f"the run goes back to its last good model, with {change.method.scale:g} times the learning rate"
         return Rollback(seconds, self.watchdog.gradients, "choice", f"{change.reason}\n{text}")
@@ -116,15 +132,15 @@ class Pilot:
         finding = self.watchdog.verdict()
         return finding and self._notice(seconds, "failed", finding)
 
-    def state(self) -> dict[str, Any]:
-        """What a resumed run needs to `restore`."""
-        return {"retreats": self.retreats, "was_mistaken": self.was_mistaken, "watchdog": self.watchdog.state()}
+    def state_dict(self) -> dict[str, Any]:
+        """Return the state that a snapshot keeps for `load_state_dict`."""
+        return {"retreats": self.rollbacks, "was_mistaken": self.was_mistaken, "watchdog": self.watchdog.state_dict()}
 
-    def restore(self, state: Mapping[str, Any], gradients: int) -> None:
-        """Continue from a `state`, which may be empty, with ``gradients`` gradients already applied."""
+    def load_state_dict(self, state: Mapping[str, Any], gradients: int) -> None:
+        """Resume from a `state_dict`, which may be empty, in a run that has already applied ``gradients`` gradients."""
         if state:
-            self.retreats, self.was_mistaken = state["retreats"], state["was_mistaken"]
-        self.watchdog.restore(state["watchdog"] if state else {}, gradients)
+            self.rollbacks, self.was_mistaken = state["retreats"], state["was_mistaken"]
+        self.watchdog.load_state_dict(state["watchdog"] if state else {}, gradients)
 
     def _notice(self, seconds: float, what: str, finding: Symptom) -> Notice:
         what = "rise" if finding.what == "rise" else what

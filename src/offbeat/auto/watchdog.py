@@ -1,14 +1,16 @@
-"""`Watchdog`: notices that training collapses or oscillates although all its numbers stay finite.
+"""Detects training that collapses or oscillates although all its numbers stay finite, and tracks the best model so far.
 
-It looks at means over windows of gradients: of the loss, or of the gradients' size if there is no loss, and of the
-weights' size. A *jolt* is a rise of the first while the weights grow by several percent in each step. What counts as
-trouble depends on what a healthy run may show, and the alarm comes only if the trouble lasts.
+`Watchdog` looks at two means over windows of gradients. One is the loss, or the size of the gradients if there is no
+loss. The other is the size of the weights. A *jolt* is a rise of the first while the weights grow by several percent in
+each step. What counts as trouble depends on what a healthy run may show, and the alarm comes only if the trouble lasts.
 
-- A loss over fixed data should fall: any jolt from which it does not recover counts. A lasting rise without a jolt is
-  only reported, because the script may have changed its loss or its data.
+- A loss over fixed data should fall, so any jolt from which it does not recover counts. A lasting rise without a jolt
+  is only reported, because the script may have changed its loss or its data.
 - Another loss may rise from the start, while small weights grow. A jolt counts if the weights were calm before.
 - Gradients may grow at any time, as when a net leaves a plateau. Only repeated jolts count.
 - Weights that explode always count.
+
+`BestModel` uses the same windows to choose the model for a rollback.
 """
 
 import math
@@ -43,7 +45,7 @@ LEARNT = 0.2
 
 
 class Vitals(NamedTuple):
-    """What is known of one gradient; nan if it is not."""
+    """The measurements of one gradient that the watchdog looks at. An unknown one is nan."""
 
     loss: float
     lag: float = 0.0
@@ -52,7 +54,7 @@ class Vitals(NamedTuple):
 
 
 class Symptom(NamedTuple):
-    """What has gone wrong."""
+    """A finding of the watchdog: the kind of trouble, and the numbers that show it."""
 
     what: Literal["collapse", "explosion", "oscillation", "rise", "short"]
     evidence: str  # the numbers that show it, as a clause
@@ -61,7 +63,10 @@ class Symptom(NamedTuple):
 
 @dataclass
 class _Course:
-    """The course of a run, by windows. Its *value* is the loss, or what stands in for that."""
+    """What the watchdog remembers of a run, window by window. Snapshots store these fields.
+
+    The *value* of a window is its mean loss, or the mean size of its gradients if the script reports no loss.
+    """
 
     objective: Objective = "fixed"
     has_loss: bool = True
@@ -90,7 +95,11 @@ class _Course:
 
 
 class Watchdog:
-    """Watches a run with ``workers`` workers. `observe` takes each gradient, and `verdict` judges the end."""
+    """Detects divergence in a run with ``workers`` workers.
+
+    Call `observe` for each gradient, and `verdict` at the end of the run. The alarm comes after ``patience`` bad
+    windows in a row.
+    """
 
     def __init__(self, workers: int, patience: int = PATIENCE) -> None:
         self.workers, self.patience, self.window = workers, patience, max(WINDOW, ROUNDS * workers)
@@ -153,12 +162,12 @@ class Watchdog:
         """Forget the whole course, because the loss has changed its meaning."""
         self._course, self._window, self._is_alarmed = _Course(), [], False
 
-    def state(self) -> dict[str, Any]:
-        """What a resumed run needs to `restore`."""
+    def state_dict(self) -> dict[str, Any]:
+        """Return the state that a snapshot keeps for `load_state_dict`."""
         return asdict(self._course)
 
-    def restore(self, state: Mapping[str, Any], gradients: int) -> None:
-        """Continue from a `state`, which may be empty, with ``gradients`` gradients already applied."""
+    def load_state_dict(self, state: Mapping[str, Any], gradients: int) -> None:
+        """Resume from a `state_dict`, which may be empty, in a run that has already applied ``gradients`` gradients."""
         self.gradients, self._course = gradients, _Course(**state)
 
     def _close_window(self) -> None:

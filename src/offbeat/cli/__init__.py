@@ -1,4 +1,8 @@
-"""The command line. Modules that import torch are imported only with a command that needs them."""
+"""The ``offbeat`` command line. `main` looks a command up in `COMMANDS`, imports it, parses its flags and runs it.
+
+A command is a dataclass whose fields are its flags: see `command` and `parser`. It is imported only when it is used, so
+that ``offbeat --help`` needs no torch, and ``offbeat launch`` can start its server before it imports torch itself.
+"""
 
 import errno
 import gc
@@ -17,7 +21,7 @@ from .display import err, out, shown, table
 
 
 class CommandEntry(NamedTuple):
-    """The module and class of a command, and its docstring, so that the overview need not import it."""
+    """Where to import a command from. ``about`` repeats its docstring, so that the overview need not import it."""
 
     module: str
     name: str
@@ -69,10 +73,10 @@ COMMANDS = {
         "Work",
         "Run one worker: offbeat worker --server HOST:PORT SCRIPT [ARGUMENTS], or -m MODULE, or --task TASK.",
     ),
-    "pause": CommandEntry("pause", "Pause", "Pause this machine's workers and free its GPUs, until offbeat unpause."),
-    "unpause": CommandEntry("pause", "Unpause", "Return this machine's GPUs to its run."),
+    "pause": CommandEntry("control", "Pause", "Pause this machine's workers and free its GPUs, until offbeat unpause."),
+    "unpause": CommandEntry("control", "Unpause", "Return this machine's GPUs to its run."),
     "attach": CommandEntry(
-        "attach",
+        "control",
         "Attach",
         "Watch a running or finished run from its folder: in the terminal, in a browser or in a tracker.",
     ),

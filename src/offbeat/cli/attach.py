@@ -1,4 +1,8 @@
-"""The command that watches a run from its folder."""
+"""The commands that reach a run through its folder.
+
+``offbeat attach`` watches a run. With ``offbeat pause`` and ``offbeat unpause``, the owner of a machine takes its GPUs
+back from a run, and returns them.
+"""
 
 import math
 from collections.abc import Sequence

@@ -1,4 +1,4 @@
-"""The status of a real run in the terminal: a headline, and one table with a line for each worker."""
+"""Shows the live status of a real run in the terminal: a headline, and a table with a line for each worker."""
 
 import math
 import os
@@ -27,7 +27,7 @@ PAUSE = 5.0
 
 
 class WorkerLine(NamedTuple):
-    """A line of the table. Its fields are the titles, and a column that is empty in all lines is left out."""
+    """One worker's line in the table. The field names are the column titles. A column without any text is left out."""
 
     worker: str
     speed: str  # or why it has none
@@ -67,7 +67,7 @@ def _speed(worker: Mapping[str, Any], is_unused: bool) -> str:
         return f"silent for {worker['seen']:.0f} s"
     if worker.get("helps"):
         return "no jobs" if is_unused else "helps"
-    return f"{rate:,.{1 if rate >= 1 else 3}f}/s" if (rate := worker["rate"]) > 0 else "-"
+    return f"{speed:,.{1 if speed >= 1 else 3}f}/s" if (speed := worker["rate"]) > 0 else "-"
 
 
 def _link(machine: Mapping[str, Any]) -> str:
@@ -90,8 +90,8 @@ def worker_table(status: RunStatus, unused: Collection[int] = ()) -> Text:
 
 def _aligned(cells: list[str], is_left: bool) -> list[str]:
     width = max(map(cell_len, cells))
-    gaps = (" " * (width - cell_len(cell)) for cell in cells)
-    return [cell + gap if is_left else gap + cell for cell, gap in zip(cells, gaps, strict=True)]
+    paddings = (" " * (width - cell_len(cell)) for cell in cells)
+    return [cell + padding if is_left else padding + cell for cell, padding in zip(cells, paddings, strict=True)]
 
 
 def device_lines(status: RunStatus) -> Iterator[str]:
@@ -115,10 +115,10 @@ def headline(status: dict[str, Any]) -> str:
     done, total, alive = status["minibatches"], status["total"], len(status["workers"])
     if not alive and (status["ending"] or status.get("is_done") or status.get("over")):
         return f"{work_done(status)}, {status['ending'] or 'ending'}"
-    rate = sum(w["rate"] for w in status["workers"] if w["rate"] == w["rate"])
-    parts = [work_done(status), f"{rate:,.3g}/s"]
-    if total and rate and done < total:
-        ahead = (total - done) / (rate * max(1.0, done / max(1, status["gradients"])))
+    steps_per_second = sum(w["rate"] for w in status["workers"] if w["rate"] == w["rate"])
+    parts = [work_done(status), f"{steps_per_second:,.3g}/s"]
+    if total and steps_per_second and done < total:
+        ahead = (total - done) / (steps_per_second * max(1.0, done / max(1, status["gradients"])))
         parts.append(f"{timedelta(seconds=round(ahead))} left")
     expected = sum(machine["workers"] for machine in status.get("machines", ()) if machine["present"])
     parts.append(f"{alive} of {max(alive, expected, status['launched'])} workers")
@@ -132,11 +132,16 @@ def headline(status: dict[str, Any]) -> str:
 
 
 class Board:
-    """Shows the status of a run when it is called, and the progress bars of its scripts.
+    """Shows the status of a run, and the progress bars of its scripts. Call it with each new status.
 
-    With a ``live`` display, both are redrawn below all other output. Otherwise they are printed as lines, now and then.
-    It names each device when a worker first uses it. For a run with an invitation, it also reports machines that join or
-    leave. ``show`` and ``first`` are those of `is_shown`.
+    It also names each device when a worker first uses it. For a run with an invitation, it reports machines that join
+    or leave.
+
+    Args:
+        live: The display on which the status and the bars are redrawn, below all other output. If None, they are
+            printed as lines every few seconds.
+        show: Whose bars to show: see `is_shown`.
+        first: The number of this machine's first worker.
     """
 
     def __init__(self, live: Live | None, show: str, first: int) -> None:
@@ -170,7 +175,7 @@ class Board:
             if line not in self._said:
                 self._said.add(line)
                 tell(line)
-        unused = self._unused(status)
+        unused = self._update_unused(status)
         if self._live is None:
             self._print_status(status, unused)
             return
@@ -179,7 +184,7 @@ class Board:
         self._status = [Text(head, no_wrap=False, overflow="fold"), worker_table(RunStatus(status), unused)]
         self._draw(self._live)
 
-    def _unused(self, status: dict[str, Any]) -> set[int]:
+    def _update_unused(self, status: dict[str, Any]) -> set[int]:
         """The helpers that have added nothing to the last `UNUSED` steps, or to any step."""
         helped = {int(worker): work for worker, work in status.get("helped", {}).items()}
         step, unused = status["gradients"], set()

@@ -1,4 +1,4 @@
-"""Commands that list what the library has: methods and tasks."""
+"""The commands ``offbeat methods`` and ``offbeat tasks``, which list what the library has."""
 
 import inspect
 from collections.abc import Sequence

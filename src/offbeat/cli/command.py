@@ -36,11 +36,14 @@ Positional = Annotated[T, POSITIONAL]  # the parser would not look into a `type`
 
 
 class UsageError(Exception):
-    """Bad input. The message names the setting, its value and the cure. It is shown without a traceback."""
+    """The user's input is invalid. The message names the setting, its value and the fix, and no traceback is shown."""
 
 
 class Command(ABC):
-    """A command, such as ``offbeat launch``. Its fields are its flags."""
+    """The base class of commands such as ``offbeat launch``.
+
+    A subclass is a frozen dataclass. Its fields are its flags, and their docstrings are the text of ``--help``.
+    """
 
     GROUPS: ClassVar[dict[str, str]] = {}
     """The headings of ``--help`` in order, each with the fields that are listed under it, also those of a part. A heading

@@ -1,4 +1,7 @@
-"""The command that compares methods, on a task or on a user's script."""
+"""The command ``offbeat compare``, which compares methods in the simulator, on a built-in task or on a user's script.
+
+A comparison consists of *cells*. Each is one simulated run, with one method, number of workers and seed.
+"""
 
 import math
 import os

@@ -1,4 +1,9 @@
-"""Output in the terminal: tables, progress, and the lines of scripts. Also writes the page of a run."""
+"""How commands write to the terminal.
+
+- The consoles `out` and `err`, with tables, progress bars and the output of scripts. `page` writes a run's report.
+- Command lines for the user to paste, quoted for sh and PowerShell, since the other machine's system is unknown.
+- `unblocked_output`, which keeps a server running while its terminal is paused or the disk of its log hangs.
+"""
 
 import math
 import os
@@ -169,8 +174,8 @@ def progress(total: int) -> Iterator[ShowProgress]:
             nonlocal due
             if done >= due:
                 due = total * (10 * done // total + 1) / 10
-                rate = done / max(1e-9, time.perf_counter() - start)
-                err.print(f"{done:,} of {total:,} gradients, {rate:,.0f}/s{escape(remark)}")
+                per_second = done / max(1e-9, time.perf_counter() - start)
+                err.print(f"{done:,} of {total:,} gradients, {per_second:,.0f}/s{escape(remark)}")
 
         due = total / 10
         yield line
@@ -180,16 +185,18 @@ def progress(total: int) -> Iterator[ShowProgress]:
     with Progress(*columns, console=err, auto_refresh=False, transient=True) as bar:
         task = bar.add_task("", total=total)
 
-        def move(done: int, remark: str) -> None:
+        def update_bar(done: int, remark: str) -> None:
             nonlocal due
             now = time.perf_counter()
             if now >= due or done >= total:
                 due = now + 0.25
-                rate = done / max(1e-9, now - start)
-                bar.update(task, completed=done, description=f"{done:,} of {total:,}, {rate:,.0f}/s{escape(remark)}")
+                per_second = done / max(1e-9, now - start)
+                bar.update(
+                    task, completed=done, description=f"{done:,} of {total:,}, {per_second:,.0f}/s{escape(remark)}"
+                )
                 bar.refresh()
 
-        yield move
+        yield update_bar
 
 
 @contextmanager
@@ -210,12 +217,12 @@ def transfer_progress() -> Iterator[Callable[[int, int | None], None]]:
 
     with Progress(BarColumn(), DownloadColumn(), TransferSpeedColumn(), TimeRemainingColumn(), console=err) as bar:
 
-        def move(done: int, total: int | None) -> None:
+        def update_bar(done: int, total: int | None) -> None:
             if not bar.task_ids:  # what an earlier command has fetched must not count for the speed
                 bar.add_task("", completed=done, total=total)
             bar.update(bar.task_ids[0], completed=done, total=total)
 
-        yield move
+        yield update_bar
 
 
 def counting(show_progress: ShowProgress) -> Callable[[Event], None]:

@@ -1,4 +1,4 @@
-"""The last lines of a real run in the terminal, and the summary and the page that have its other figures."""
+"""Reports the end of a real run: prints its outcome, and writes ``summary.json`` and the HTML report."""
 
 import os
 from collections.abc import Sequence

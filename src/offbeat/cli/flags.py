@@ -1,4 +1,4 @@
-"""The flags that several commands have, and the line between the flags of a command and those of a script."""
+"""Declares the flags that commands share, and splits a command line into offbeat's flags and the user's script."""
 
 import re
 import sys

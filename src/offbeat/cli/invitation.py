@@ -1,4 +1,8 @@
-"""What a server prints when it starts: how others can join."""
+"""Tells other machines how to join a run.
+
+An `Invitation` is the code that ``offbeat launch --invite`` prints and ``offbeat join`` reads. `Whereabouts` keeps it
+usable when the host's address changes. For a server without ``--invite``, `invitation` words the command that joins.
+"""
 
 import base64
 import contextlib
@@ -37,7 +41,7 @@ ADVICE = """What usually helps:
 
 @dataclass(frozen=True)
 class Invitation:
-    """All that a machine needs to join a run."""
+    """All that a machine needs to join a run: the host's addresses, its port, and the run's token."""
 
     hosts: tuple[str, ...]
     """The addresses or names of the host's machine."""

@@ -1,4 +1,4 @@
-"""The command that adds this machine to a run, by an invitation."""
+"""The command ``offbeat join``, which adds this machine's workers to a run that another machine hosts."""
 
 import getpass
 import math

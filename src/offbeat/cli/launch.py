@@ -1,4 +1,4 @@
-"""The command that starts all processes of a run."""
+"""The command ``offbeat launch``, which starts and supervises the server and the workers of a run on this machine."""
 
 import os
 import sys
@@ -373,7 +373,7 @@ class LaunchCommand(Command):
 
             def on_status(status: dict[str, Any]) -> None:
                 # the status has only the device of each worker's first rank
-                if not each_worker and self.ranks == 1 and (warning := crowded.warning(RunStatus(status))):
+                if not each_worker and self.ranks == 1 and (warning := crowded.check(RunStatus(status))):
                     err.print(f"offbeat: {shown(warning)}")
                 counts[1:] = [status["gradients"]]
                 show_status(status)

@@ -1,4 +1,4 @@
-"""This machine in a run: the GPUs and the cores of each worker, and with an invitation its name and its program."""
+"""Prepares this machine for a run: assigns GPUs and cores to its workers, and describes it to the host."""
 
 import hashlib
 import math
@@ -94,13 +94,13 @@ def _most_gpus(workers: int, count: int) -> str:
 
 
 class CrowdedGpu:
-    """Finds out, once, whether workers that choose their own devices share a GPU while another one is idle."""
+    """Detects that several ``workers`` have chosen the same GPU while another one is idle. It warns only once."""
 
     def __init__(self, workers: int) -> None:
         self.workers, self._is_known = workers, False
 
-    def warning(self, status: RunStatus) -> str:
-        """A warning with the cure, for the first ``status`` that shows this; else an empty text."""
+    def check(self, status: RunStatus) -> str:
+        """Return a warning if ``status`` is the first that has all devices, and shows a shared GPU; else empty."""
         if self._is_known or len(status.devices) < self.workers:
             return ""
         self._is_known = True

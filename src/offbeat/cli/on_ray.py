@@ -1,4 +1,4 @@
-"""``--on ray``: scripts and comparisons on a Ray cluster."""
+"""Implements ``--on ray``, which runs a script's workers or the simulations of a comparison on a Ray cluster."""
 
 import os
 import runpy

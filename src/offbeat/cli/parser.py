@@ -1,8 +1,11 @@
-"""Reads the flags of a command with cyclopts. A command is a dataclass: its fields are flags, and their docstrings help.
+"""Parses the flags of a command with cyclopts. A command is a dataclass: its fields are flags, their docstrings help.
 
-The parts of a command (a method, a task, a cluster, a grid) are dataclasses too, whose classes may depend on flags such
-as ``--method``. Their fields are flags without a prefix, unless two have the same name. So cyclopts gets one flat
-signature, which is made for each command line.
+The *parts* of a command (a method, a task, a cluster, a grid) are dataclasses too, whose classes may depend on flags
+such as ``--method``. Their fields are flags without a prefix, unless two have the same name. So cyclopts gets one flat
+signature, which is built anew for each command line.
+
+cyclopts only finds the words of each flag, and `value_of_words` converts them. Values other than numbers and text are
+written as in Python, such as ``Gamma(cv=0.1)``.
 """
 
 import inspect
@@ -66,7 +69,10 @@ def _words(app: App, argv: Sequence[str]) -> Mapping[str, Any]:
 
 
 class _Flags:
-    """The flags of a ``command`` with these ``default`` values. Docstrings are read only if somebody ``wants_help``."""
+    """Builds the flat list of flags for a ``command`` and its parts, with the values of ``default`` as their defaults.
+
+    Docstrings are read only if the user ``wants_help``.
+    """
 
     def __init__(self, command: Any, default: Any, wants_help: bool) -> None:
         self.getters: dict[str, Getter] = {}

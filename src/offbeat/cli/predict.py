@@ -1,4 +1,4 @@
-"""Commands that predict runs from the record of one: predict, advise."""
+"""The commands ``offbeat predict`` and ``offbeat advise``, which estimate other runs from the trace of one."""
 
 import math
 from collections.abc import Sequence
@@ -150,8 +150,8 @@ class Advise(Command):
         out.print(_summary(record, at_record), soft_wrap=True)
         out.print(f"named methods for {workers} workers{shown(where)}, the best first:")
         for rank, advice in enumerate(advise(record, workers, preset), start=1):
-            rate = record.rate if advice.measured else advice.prediction.rate if advice.prediction else math.nan
-            speed = f"{rate:,.1f} gradients/s, " if rate == rate else ""
+            per_second = record.rate if advice.measured else advice.prediction.rate if advice.prediction else math.nan
+            speed = f"{per_second:,.1f} gradients/s, " if per_second == per_second else ""
             source = "measured" if advice.measured else "computed"
             out.print(
                 f"{rank:2}. [bold]{shown(advice.candidate.name)}[/]  {source}: {speed}{shown(advice.why)}. "

@@ -1,4 +1,7 @@
-"""The program of a worker: a script, a module, or with ``--trainer`` also an installed command."""
+"""Builds the command and the environment variables that start the user's program as a worker.
+
+The program is a script, a module after ``-m``, or with ``--trainer`` also an installed command.
+"""
 
 import contextlib
 import importlib.metadata

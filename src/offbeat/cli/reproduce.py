@@ -1,4 +1,4 @@
-"""The command that tests the claims of papers."""
+"""The command ``offbeat reproduce``, which tests the claims of papers in the simulator."""
 
 import contextlib
 import json

@@ -1,4 +1,4 @@
-"""Commands that start a single process of a run: server and worker."""
+"""The commands ``offbeat server`` and ``offbeat worker``, each of which runs a single process of a run."""
 
 import contextlib
 import gc

@@ -1,4 +1,4 @@
-"""Commands that start no real run: simulate, compare, replay, report."""
+"""The commands ``offbeat simulate``, ``offbeat replay`` and ``offbeat report``. None of them starts a real run."""
 
 import math
 import os

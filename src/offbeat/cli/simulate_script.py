@@ -1,4 +1,8 @@
-"""Starts a user's script in a simulation, and says what has become of the files that it has written."""
+"""How the commands ``simulate``, ``compare`` and ``reproduce`` run their experiments.
+
+`simulate_script` runs a user's script in a simulation, and tells the user what has become of the files that it wrote.
+`run_with_progress` runs the simulations of a comparison or a study on a built-in task, with a progress bar.
+"""
 
 import contextlib
 import hashlib

@@ -10,13 +10,16 @@ from contextlib import contextmanager, suppress
 from typing import IO, TextIO
 
 WAITING = 10_000
-"""Writes that may wait. Beyond that, the oldest are dropped."""
+"""The most writes that `Unblocked` queues. Beyond that, it drops the oldest."""
 PATIENCE = 5.0
 """Seconds for which a process that ends waits for each of its streams."""
 
 
 class Unblocked(io.RawIOBase):
-    """Writes to the file ``descriptor`` in a thread. After that has lost its reader, `write` raises the error."""
+    """A binary stream whose `write` never blocks, because a thread passes the data on to the file ``descriptor``.
+
+    If the thread finds that the reader has gone, the next `write` raises ``BrokenPipeError``.
+    """
 
     def __init__(self, descriptor: int) -> None:
         self._descriptor = descriptor

@@ -14,9 +14,16 @@ INTERVAL = 5.0
 
 
 class Whereabouts:
-    """Inside of ``with``, a ``server`` that has ``invited`` guests answers those that search for it in the local network.
+    """A context manager that lets guests find the host after its address has changed.
 
-    If the invitation ``has_own_addresses``, and not those that a user has given, it is renewed when they change.
+    Inside ``with``, it answers guests that search the local network for the host. It does nothing unless the server
+    listens on all interfaces.
+
+    Args:
+        server: The host of the run.
+        invited: The run's invitation, or None if it has none.
+        has_own_addresses: Whether the invitation has this machine's addresses, and not ones that the user has given.
+            Only then does `check` renew it when they change.
     """
 
     def __init__(self, server: Host, invited: Invitation | None, has_own_addresses: bool) -> None:

@@ -1,7 +1,4 @@
-"""Where offbeat changes other libraries.
+"""The one place through which offbeat changes the behaviour of other libraries: see `patches`.
 
-    patches.py       the table of all attributes that it replaces for a whole process
-    mixins.py        changes of single objects
-
-Whatever is here can break when a library changes. So each piece checks its target, and says if that is missing.
+Any such change can break when a library changes. So each checks its target, and tells the user if that is missing.
 """

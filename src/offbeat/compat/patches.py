@@ -1,4 +1,8 @@
-"""All attributes of other libraries that offbeat replaces for a whole process. Only `replace` does so."""
+"""The two ways in which offbeat changes other libraries.
+
+`replace` monkey-patches attributes for the whole process. It accepts only patches from the table `PATCHES`, which the
+manual lists too. `extend` overrides methods of a single object, such as a script's trainer, and is to be preferred.
+"""
 
 import pkgutil
 import sys
@@ -9,7 +13,7 @@ from .._base.log import WORKER, show_by_default
 
 
 class Patch(NamedTuple):
-    """Some attributes of one object."""
+    """A row of the table: which attributes of a module or class offbeat replaces, in which versions, and why."""
 
     target: str  # as ``module`` or ``module:Class``
     names: tuple[str, ...]  # "a|b": whichever of these a version has
@@ -126,7 +130,7 @@ FILES = (
     Patch("safetensors.torch", ("serialize_file", "safe_open"), SAFETENSORS, OWN_FILES),
     Patch("safetensors.numpy", ("serialize_file", "safe_open"), SAFETENSORS, OWN_FILES),
 )
-"""Those of `offbeat.overlay`."""
+"""The patches that `offbeat.overlay` applies, to redirect a worker's file access."""
 
 INDEPENDENT, UNPUBLISHED = "a simulated run changes no file of the user's", "a simulated run publishes nothing"
 RUN_FILES = (
@@ -164,7 +168,7 @@ PUBLISHING = (
     Patch("wandb", ("init",), "0.32", UNPUBLISHED),
     Patch("mlflow.tracking._tracking_service.client:TrackingServiceClient", ("__init__",), "3.19", UNPUBLISHED),
 )
-"""Those of `offbeat.overlay.simulated`."""
+"""The patches by which `offbeat.overlay.simulated` keeps a simulated run from uploading anything."""
 
 PATCHES: tuple[Patch, ...] = COLLECTIVES, DDP, PROCESS_STATE, OPERATIONS, MAIN_FIRST, TRAINER, EXIT, QUIT, *FILES
 PATCHES += *RUN_FILES, *RUN_FILES_ON_WINDOWS, *PUBLISHING
@@ -172,7 +176,7 @@ PATCHES += *EVALUATIONS, *TRAINING, ONLY_RANK, *LIGHTNING, DDP_WRAPPER, DDP_GROU
 
 
 class Replaced(NamedTuple):
-    """An attribute that `replace` has set."""
+    """The record of one attribute that `replace` has set, with which the patch can be undone."""
 
     owner: Any
     name: str

@@ -1,4 +1,9 @@
-"""The copy of a run in a guest's folder, as the launchers see it. The guest's first worker writes it: see `RunCopy`."""
+"""Manages the copies from which a run can continue after its host's machine is lost.
+
+A guest has a copy in its own folder. Its first worker writes that (see `RunCopy`), and the functions here let launchers
+recognise it, describe it, take it over and delete it. A run on Ray whose nodes share no file system keeps its copy in a
+`RemoteFolder`, such as ``s3://bucket/run``.
+"""
 
 import contextlib
 import hashlib

@@ -5,14 +5,18 @@ from collections import deque
 from typing import Literal
 
 KEPT = 200
-"""How many warnings wait for their echoes."""
+"""The most warnings that `Echoes` remembers."""
 WARNING = re.compile(r"worker (\d+)\)?: (.+)")
-"""A host may put the number in brackets, after the name of the machine."""
+"""Matches a worker's warning. A host may put the worker's number in brackets, after the name of its machine."""
 Source = Literal["worker", "host"]
 
 
 class Echoes:
-    """The warnings that a terminal has shown from one source, and that have not come from the other one."""
+    """Keeps the terminal from showing a worker's warning twice.
+
+    A warning arrives both in the worker's output and as a notice of the host, in either order. This class remembers
+    the warnings that were shown from one source, until their *echo* comes from the other.
+    """
 
     def __init__(self) -> None:
         self._shown: deque[tuple[str, ...]] = deque(maxlen=KEPT)

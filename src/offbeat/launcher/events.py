@@ -1,4 +1,4 @@
-"""The events that a `Supervisor` handles, and the effects that it returns."""
+"""The input and the output of a `Supervisor`: the events that it handles, and the effects that it orders."""
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field
@@ -12,7 +12,7 @@ from ..runtime.protocol.accounts.lifecycle import End
 
 @dataclass(frozen=True)
 class Exited:
-    """A process has ended."""
+    """Event: the process called ``name`` has ended."""
 
     name: str
     code: int
@@ -24,7 +24,7 @@ class Exited:
 
 @dataclass(frozen=True)
 class Listening:
-    """A server accepts workers."""
+    """Event: the server called ``name`` has begun to accept workers."""
 
     name: str
     over: bool = False
@@ -33,7 +33,7 @@ class Listening:
 
 @dataclass(frozen=True)
 class ServerStatus:
-    """What the first server knows about the workers that have joined. Mappings are by worker number."""
+    """Event: the first server has reported what it knows about the workers. Mappings are by worker number."""
 
     made: float
     """When the server sent it, by the monotonic clock."""
@@ -96,7 +96,7 @@ class ServerStatus:
 
 @dataclass(frozen=True)
 class ShortOfMemory:
-    """A server has too little memory for the model of the workers, and refuses them."""
+    """Event: a server has too little memory for the model of the workers, and refuses them."""
 
     name: str
     message: str
@@ -105,21 +105,21 @@ class ShortOfMemory:
 
 @dataclass(frozen=True)
 class Dismissed:
-    """This machine is a guest, and cannot continue: its host refuses it, or is gone for good."""
+    """Event: this machine is a guest and cannot continue, because its host refuses it or is gone for good."""
 
     why: str
 
 
 @dataclass(frozen=True)
 class Paused:
-    """The owner of this machine has taken it back from the run, or has returned it."""
+    """Event: the owner of this machine has run ``offbeat pause`` or ``offbeat unpause``."""
 
     is_paused: bool
 
 
 @dataclass(frozen=True)
 class Signalled:
-    """The launcher has received a signal that asks it to end."""
+    """Event: the launcher has received a signal that asks it to end."""
 
     number: int
 
@@ -129,28 +129,28 @@ class Signalled:
 
 @dataclass(frozen=True)
 class Start:
-    """Start the process."""
+    """Effect: start the process called ``name``."""
 
     name: str
 
 
 @dataclass(frozen=True)
 class Terminate:
-    """Ask the process to stop."""
+    """Effect: ask the process called ``name`` to stop cleanly."""
 
     name: str
 
 
 @dataclass(frozen=True)
 class Kill:
-    """Kill the process and all that it has started."""
+    """Effect: kill the process called ``name``, and all processes that it has started."""
 
     name: str
 
 
 @dataclass(frozen=True)
 class Notify:
-    """Log the text and show it to the user."""
+    """Effect: log the text, and show it to the user."""
 
     text: str
 

@@ -1,4 +1,7 @@
-"""Chooses and locks the folder of a run. A folder holds one run, and only one process at a time writes to it."""
+"""Chooses and locks the folder of a run, and passes requests to pause through it.
+
+A folder holds one run, and only one process at a time writes to it.
+"""
 
 import contextlib
 import json

@@ -1,11 +1,12 @@
-"""`GuestLauncher`: the connection of a machine that has joined by an invitation, beside those of its workers.
+"""Connects the launcher of a guest, a machine that has run ``offbeat join``, to the host of the run.
 
-To `LocalRun` it is the server's process: it prints the status of the run, and ends when it has got the model.
+`HostFinder` finds the host from the addresses in the invitation. `GuestLauncher` then keeps a connection to it, apart
+from those of the guest's workers. `LocalRun` treats it like a server's process, which prints the status of the run and
+ends when the trained model has been downloaded.
 """
 
 import contextlib
 import json
-import logging
 import math
 import queue
 import threading
@@ -35,16 +36,20 @@ from .processes import Process
 DIAL_TIMEOUT = 8.0
 """Seconds within which one of the host's addresses must answer."""
 BEAT = 1.0
-"""Seconds between two requests for news, or a quarter of the run's time-out if that is less."""
+"""Seconds between two requests for the run's status. A quarter of the run's time-out is used if that is less."""
 WINDOW = 6
-"""Parts of the model that are requested, and have not arrived."""
+"""How many parts of the trained model are requested ahead during its download."""
 ADDRESS = "host.json"
-"""The file in a guest's folder with the present address of its host."""
+"""The file in a guest's folder from which its workers read the current address of the host."""
 OTHER_RUN = "belongs to another run than this invitation: ask for the new one (each new run prints its own)"
+"""The end of the message for an address at which a server rejects the invitation's token."""
 
 
 class Unreached(LinkLost):
-    """No address leads to the host. The message has a line for each, and ``foreign`` are those of another run."""
+    """The host answers at none of its addresses. The message has a line for each address.
+
+    ``foreign`` has the addresses at which the server of another run has answered.
+    """
 
     def __init__(self, failures: dict[str, str], foreign: Collection[str]) -> None:
         super().__init__("\n".join(failures.values()))
@@ -52,7 +57,10 @@ class Unreached(LinkLost):
 
 
 class HostFinder:
-    """Finds the host of an invitation: at one of its ``addresses``, or wherever it is now in the local network."""
+    """Finds the host of an invitation, at one of its ``addresses`` or at a new address in the local network.
+
+    The host is recognised by the run's ``token``.
+    """
 
     def __init__(self, addresses: Sequence[str], token: str) -> None:
         self.addresses, self.token = list(addresses), token
@@ -60,7 +68,10 @@ class HostFinder:
         self._is_nearby = discovery.is_nearby(each.removeprefix(TLS).rpartition(":")[0] for each in addresses)
 
     def find(self) -> str:
-        """The host's address. Raises as `answering`."""
+        """Return an address at which the host answers. If no known one does, search the local network first.
+
+        Raises the errors of `answering`.
+        """
         try:
             return answering(self.addresses, self.token)
         except Unreached:
@@ -69,7 +80,11 @@ class HostFinder:
         return answering(self.addresses, self.token)
 
     def search(self) -> bool:
-        """Ask the local network for a host that has been in it. Returns whether `addresses` has got a new one."""
+        """Broadcast a search for the host, if the invitation has an address in this machine's local network.
+
+        Returns:
+            True if a new address was found and added to `addresses`.
+        """
         targets = [str(each.broadcast_address) for each in discovery.local_networks()] if self._is_nearby else []
         found = discovery.search(targets, self._port, self.token) if targets else None
         if found is None or (address := f"{TLS}{found}:{self._port}") in self.addresses:
@@ -79,9 +94,11 @@ class HostFinder:
 
 
 def answering(addresses: Sequence[str], token: str) -> str:
-    """Dial all ``addresses`` at once. Returns the first one at which a process proves that it knows the ``token``.
+    """Connect to all ``addresses`` at once, and return the first at which a process proves that it knows the ``token``.
 
-    Raises `Unreached` if there is none, and `OtherVersion` for a host of another version.
+    Raises:
+        Unreached: There is no such address.
+        OtherVersion: The host speaks another version of the protocol.
     """
     answers: queue.SimpleQueue[tuple[str, Exception | None]] = queue.SimpleQueue()
 
@@ -112,16 +129,26 @@ def answering(addresses: Sequence[str], token: str) -> str:
 
 
 class HostStopped(LinkLost):
-    """The host was asked to stop, and may be resumed."""
+    """The host has ended because it was asked to stop. Its run may be resumed, so the guest waits for it."""
 
 
 class GuestLauncher(Process):
-    """This machine, as ``request`` presents it to the host that ``finder`` finds.
+    """A guest's connection to the host, behind the interface of a server's `Process`.
 
-    It waits ``patience`` seconds for a host that is gone. With ``wants_model`` it writes the result into ``folder``. The
-    constructor gets the machine's seat. It raises ``ValueError`` if the host refuses it, and `LinkLost`.
+    The constructor asks the host to admit this machine, and gets the numbers of its workers. After `start`, a thread
+    asks for the run's status every second, reconnects if the host is lost, and downloads the model at the end. The
+    workers read the host's address from a file whenever they connect, so they follow a host whose address changes.
 
-    The workers read the host's address from a file whenever they dial, so they follow a host that moves.
+    Args:
+        finder: Finds the host.
+        request: Describes this machine and its script to the host.
+        folder: The guest's folder, for the log, the host's address and the model.
+        patience: Seconds to wait for a host that is gone.
+        wants_model: Whether to download the trained model.
+
+    Raises:
+        ValueError: The host refuses this machine.
+        LinkLost: The host cannot be reached.
     """
 
     def __init__(
@@ -131,21 +158,20 @@ class GuestLauncher(Process):
         folder: Path,
         patience: float,
         wants_model: bool = True,
-        log: logging.Logger = LAUNCH,
     ) -> None:
         super().__init__(folder / "logs" / "launch.log")
         self.finder, self.request, self.folder = finder, copy(request), folder
         self.address, self._address_file = finder.find(), AddressFile(folder.resolve() / ADDRESS)
         self._address_file.write(self.address, "")
-        self.patience, self.wants_model, self.logger = patience, wants_model, log
+        self.patience, self.wants_model = patience, wants_model
         self.result: f.FinalModel | None = None
-        """That of the run, once it is over and the model is here if it is wanted."""
+        """The description of the run's result. It is set when the run is over and the model, if wanted, is here."""
         self.on_loss: Callable[[], None] = lambda: None
-        """Called when the user has been told that the host is gone."""
+        """A callback that runs right after the user has been told that the host is gone."""
         self._lines: deque[bytes] = deque()
         self._stopping = threading.Event()
         self._thread: threading.Thread | None = None
-        self._round_trips: deque[float] = deque(maxlen=10)  # the host may be busy, so the least one is the link's
+        self._round_trips: deque[float] = deque(maxlen=10)  # in seconds; the minimum leaves out the host's delays
         self._network = ProcessNetwork(finder.token, Rendezvous.timeout)
         self._host: HostLink | None = None
         try:
@@ -154,20 +180,25 @@ class GuestLauncher(Process):
             self._network.close()
             raise
         self.first, self.name = self._news.first, self._news.name
-        """The number of its first worker, and its name in the run."""
+        """The number of this machine's first worker, and the machine's name in the run."""
         self.request.name, self.request.first = self.name, self.first
         self.hash_seed = self._news.hash_seed
         """The ``PYTHONHASHSEED`` of the run."""
         self.start_seed = self._news.start_seed
-        """See `_base.start_seed`."""
+        """The random seed with which a program begins under ``--trainer``."""
 
     @property
     def status(self) -> dict[str, Any]:
-        """The run's, as the host has last sent it."""
+        """The status of the run, as the host has last sent it."""
         return dict(json.loads(self._news.status))
 
     def _find_host(self) -> None:
-        """Find the host that was lost. Raises `LinkLost`, and ``ValueError`` if another run has taken its place."""
+        """Find the host again after the connection was lost, and tell the workers if its address has changed.
+
+        Raises:
+            LinkLost: The host is still unreachable.
+            ValueError: Another run has taken its address, or the new address cannot be written for the workers.
+        """
         self.finder.search()  # first, because a dial of an address that nobody has takes long to fail
         try:
             address = self.finder.find()
@@ -181,10 +212,15 @@ class GuestLauncher(Process):
             except OSError as error:
                 raise ValueError(f"the host has moved to {address}, and {error}: fix that, and join again") from None
             self.address = address
-            self.logger.warning(f"the host's address is now {address}")
+            LAUNCH.warning(f"the host's address is now {address}")
 
     def _ask(self) -> f.News:
-        """Ask the host for news, on a new connection if there is none."""
+        """Ask the host for the run's status, on a new connection if there is none.
+
+        Raises:
+            LinkLost: The connection has failed, or the host was stopped.
+            ValueError: The host refuses this machine, or has given its workers' numbers to another one.
+        """
         self._host = host = self._host or HostLink(self._network, self.address, "the host")
         began = time.perf_counter()
         self.request.round_trip = min(self._round_trips, default=0.0)
@@ -205,7 +241,7 @@ class GuestLauncher(Process):
         return news
 
     def _follow(self) -> None:
-        """Report the status until the run is over, then get the model. Connects again whenever the host is lost."""
+        """Report the status until the run is over, then download the model. Reconnect whenever the host is lost."""
         news, waiting = self._news, None
         self._report(news, address=f"{FILE}{self._address_file.path}", over=news.result is not None)
         while not self._stopping.is_set():
@@ -214,7 +250,7 @@ class GuestLauncher(Process):
                     self._find_host()
                 news, asked = self._ask(), time.perf_counter()
                 if waiting is not None:
-                    self.logger.warning("the host is back")
+                    LAUNCH.warning("the host is back")
                 self._news, waiting = news, None
                 self._report(news)
                 if news.result is not None:
@@ -227,7 +263,7 @@ class GuestLauncher(Process):
                     waiting = Waiting(time.perf_counter(), 2 * Rendezvous.timeout)
                     limit = f" for up to {self.patience:,g} s" if self.patience < math.inf else ""
                     cause = lost if isinstance(lost, HostStopped) else "the host is gone, or the network is down"
-                    self.logger.warning(
+                    LAUNCH.warning(
                         f"{cause}. This machine waits{limit}, and then continues by itself; press Ctrl-C to leave"
                     )
                     self.on_loss()
@@ -237,10 +273,11 @@ class GuestLauncher(Process):
                 self._stopping.wait(BEAT)
 
     def _report(self, news: f.News, **more: Any) -> None:
+        """Queue the status in ``news``, updated with ``more``, as the line of JSON that a server would print."""
         self._lines.append(dumps(json.loads(news.status) | {"made": time.perf_counter()} | more).encode())
 
     def _fetch(self, result: f.FinalModel) -> bool:
-        """Write the model and its other files. Returns False if this machine is to leave before."""
+        """Download the trained model, and write its other files. Returns False if the guest was stopped meanwhile."""
         host, offsets = self._host, range(0, result.size, PART)
         assert host is not None
         if defect := result.description._replace(dtypes=()).defect([]):
@@ -258,23 +295,23 @@ class GuestLauncher(Process):
                     if (later := offset + WINDOW * PART) < result.size:
                         host.send(f.AskResult(later))
                     if line := transfer.line(file.tell(), time.perf_counter()):
-                        self.logger.info(line)
+                        LAUNCH.info(line)
         except InterruptedError:
             return False
-        export_file(self.folder, result.description, self.logger)
+        export_file(self.folder, result.description, LAUNCH)
         return True
 
     def _disconnect(self) -> None:
+        """Close the connection to the host, if there is one."""
         host, self._host = self._host, None
         if host is not None:
             host.close()
 
     def _run(self) -> None:
+        """Run `_follow` in the thread, report an error to the launcher, and finally tell the host that it leaves."""
         try:
             self._follow()
-        except (
-            Exception
-        ) as error:  # the launcher must learn of any, or the workers would continue without their machine
+        except Exception as error:  # the launcher must learn of it, or the workers would train on unsupervised
             is_token = isinstance(error, PermissionError) and error.errno is None
             why = f"{self.address} now {OTHER_RUN}" if is_token else str(error) or repr(error)
             self._lines.append(dumps({"failure": why}).encode())
@@ -284,20 +321,24 @@ class GuestLauncher(Process):
             self._disconnect()
             self._network.close()
 
-    # as a `Process`
+    # the interface of `Process`
 
     def start(self, command: Sequence[str], environment: dict[str, str], structured: bool = False) -> None:
+        """Start the thread. The arguments are ignored, since no process is started."""
         self._thread = threading.Thread(target=self._run, name="offbeat's guest", daemon=True)
         self._thread.start()
 
     @property
     def running(self) -> bool:
+        """Whether the thread was started, and `poll` has not reported its end yet."""
         return self._thread is not None
 
-    def lines(self) -> list[bytes]:
+    def read_lines(self) -> list[bytes]:
+        """Return the lines of status that the thread has queued since the last call."""
         return [self._lines.popleft() for _ in range(len(self._lines))]
 
     def poll(self) -> int | None:
+        """Return the exit status 0 once, when the thread has ended or was told to stop. Otherwise return None."""
         if self._thread is None:
             return None
         if self._stopping.is_set():  # a host that does not answer is not waited for
@@ -308,10 +349,13 @@ class GuestLauncher(Process):
         return 0
 
     def ask(self, request: Request) -> None:
+        """Tell the thread to leave the run, whatever the ``request``."""
         self._stopping.set()
 
     def kill(self) -> None:
+        """Tell the thread to leave the run. A thread cannot be killed."""
         self._stopping.set()
 
     def tail(self) -> tuple[str, ...]:
+        """Return no output. A failure is reported in a line of status instead."""
         return ()

@@ -1,4 +1,4 @@
-"""Starts the server of a run without ``offbeat launch``: rank 0 of a job of torchrun, SLURM and others does so."""
+"""Starts the server of a run that torchrun, SLURM or another scheduler has launched. Rank 0 of the job does that."""
 
 import atexit
 import contextlib
@@ -143,7 +143,7 @@ def wait_for_end(run: Rendezvous) -> None:
 
 
 class JobServer:
-    """The server process of a job, which prints its status as JSON lines."""
+    """Rank 0's handle to the server process that it has started. A thread reads the server's status, in JSON lines."""
 
     def __init__(
         self,
@@ -216,8 +216,11 @@ def fail_at_exit() -> None:
 
 
 class _LastExit:
-    """Ends the process with a ``status`` when it is deleted. An exit function cannot change the status, and must not cut
-    the others short. Python empties ``sys`` last, after it has closed the script's files."""
+    """Sets the exit ``status`` of the process, by calling ``os._exit`` when this object is deleted.
+
+    An ``atexit`` function cannot change the status, and must not cut the other ones short. So the object is kept in
+    ``sys``, which Python empties last, after it has closed the script's files.
+    """
 
     def __init__(self, status: int) -> None:
         self._exit = partial(os._exit, status)

@@ -1,4 +1,4 @@
-"""Runs servers and workers as processes of this machine. `Supervisor` decides what happens to them."""
+"""Runs the servers and workers of a run as processes of this machine. `Supervisor` decides what happens to them."""
 
 import contextlib
 import json
@@ -50,7 +50,10 @@ LATE = 30.0
 
 @dataclass
 class LocalRun:
-    """A run on this machine: one server, or several with a shard of the model each, and some workers."""
+    """The launcher's main loop. It passes what the processes do to a `Supervisor`, and carries out its decisions.
+
+    A run has some workers, and one server, or several that each hold a shard of the model.
+    """
 
     folder: Path
     """Where logs, trace, snapshots and the model are written."""
@@ -91,8 +94,9 @@ class LocalRun:
     first_worker: int = 0
     """The number of the first worker."""
     is_trainer: bool = False
-    may_be_unported: bool = False
     """Whether the workers run under ``--trainer``."""
+    may_be_unported: bool = False
+    """Whether the script may lack a port to offbeat, so that one worker is tried first: see `Supervisor`."""
     _echoes: Echoes = field(default_factory=Echoes, init=False)
     _announced: set[str] | None = field(default=None, init=False)  # the names of the notices in the last status
 
@@ -173,7 +177,7 @@ class LocalRun:
         for name, process in self._processes.items():
             code = process.poll()
             if name in self._servers:
-                yield from self._read(name, process.lines())
+                yield from self._read(name, process.read_lines())
             else:
                 self._show_output(name, has_exited=code is not None)
             if code is not None:
@@ -182,7 +186,7 @@ class LocalRun:
     def _show_output(self, name: str, has_exited: bool) -> None:
         """Pass on what a worker has written."""
         process, screen, worker = self._processes[name], self._screens[name], int(name.split()[1])
-        for part in process.output():
+        for part in process.read_output():
             screen.add(part, time.perf_counter())
         lines = screen.take_lines(time.perf_counter(), has_ended=has_exited or process.writer is None)
         bars = screen.bars if self.terminal is None else screen.rows
@@ -212,7 +216,7 @@ class LocalRun:
                 yield ServerStatus.of(content)
                 if self.guest is not None:
                     self.guest.request.has_ended = self._supervisor.have_scripts_ended
-                for notice in self._new_notices(content):
+                for notice in self._take_new_notices(content):
                     self._show_notice(notice)
                 with contextlib.suppress(OSError):  # the terminal is closed
                     self.on_status(content | {"workers": [numbers(worker) for worker in content["workers"]]})
@@ -222,7 +226,7 @@ class LocalRun:
                 self._addresses[name] = content["address"]
                 yield Listening(name, bool(content.get("over")))
 
-    def _new_notices(self, status: dict[str, Any]) -> list[str]:
+    def _take_new_notices(self, status: dict[str, Any]) -> list[str]:
         """The host's notices that are yet to be shown. A guest skips those before it came."""
         notices = [*status.get("notices", ()), *((text, 0.0, text) for text in status.get("refusals", ()))]
         known = self._announced

@@ -9,7 +9,10 @@ NAMES = {True: ".pause", False: ".unpause"}
 
 @dataclass(frozen=True)
 class PauseRequest:
-    """An empty file in the launcher's ``folder``. The launcher answers by removing it."""
+    """Carries ``offbeat pause`` and ``offbeat unpause`` to a launcher, on any system and without a port.
+
+    The request is an empty file in the launcher's ``folder``. The launcher answers by removing it.
+    """
 
     folder: Path
 

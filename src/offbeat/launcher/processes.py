@@ -1,4 +1,8 @@
-"""Runs one process of a launch. It can be restarted, and its output goes to a log."""
+"""Runs processes that can be restarted.
+
+`Process` is one server or worker of a `LocalRun`, with its output in a `LogFile`. `keep` restarts a single worker
+without a `Supervisor`, for launchers that restart nothing, such as srun and mpirun.
+"""
 
 import contextlib
 import os
@@ -51,7 +55,12 @@ class LogFile:
 
 
 class Process:
-    """A `Child` that can be restarted. All output is appended to ``log``. ``terminal`` is that of `Child`."""
+    """One server or worker, which can be started again after it has ended.
+
+    Args:
+        log: The file to which its output is appended.
+        terminal: The size of its pseudo-terminal: see `Child`.
+    """
 
     def __init__(self, log: Path, terminal: os.terminal_size | None = None) -> None:
         self.log = LogFile(log)
@@ -63,10 +72,10 @@ class Process:
         self._line = b""  # an incomplete line
 
     def start(self, command: Sequence[str], environment: dict[str, str], structured: bool = False) -> None:
-        """Start the process.
+        """Start the process. `read_output` then yields its standard output.
 
-        `output` yields its standard output. If that is ``structured``, only its errors are logged, which it writes to
-        the log itself. Otherwise `output` logs all of its output, so that a script continues when the disk is full.
+        If that output is ``structured``, as a server's JSON is, only the errors are logged, and the process writes them
+        to the log itself. Otherwise `read_output` logs all output, so that a script continues when the disk is full.
         """
         self.close()
         self.log.add(b"")  # creates the file
@@ -93,7 +102,7 @@ class Process:
         """Whether its output has ended, and `poll` has yet to report the end of the process."""
         return self._child is not None and self._writer is None
 
-    def output(self) -> Iterator[bytes]:
+    def read_output(self) -> Iterator[bytes]:
         """What it has written since the last call. If its output has ended, the last part is empty."""
         while self._writer is not None and (part := self._writer.read()) is not None:
             if part and not self._structured:
@@ -102,10 +111,10 @@ class Process:
             if not part:
                 self.close()
 
-    def lines(self) -> list[bytes]:
-        """The complete lines of its `output`."""
+    def read_lines(self) -> list[bytes]:
+        """Return the lines of standard output that the process has completed since the last call."""
         complete: list[bytes] = []
-        for part in self.output():
+        for part in self.read_output():
             if not part and self._line:
                 complete.append(self._line)
             *parts, rest = (self._line + part).split(b"\n")

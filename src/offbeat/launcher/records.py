@@ -1,4 +1,4 @@
-"""What a `Supervisor` remembers about one process of the run, through all its restarts."""
+"""What the launcher remembers about each process of a run: how it has ended, how often, and when to restart it."""
 
 import math
 import signal
@@ -22,6 +22,8 @@ CRASHED = 0xC000_0000
 
 
 class ProcessState(Enum):
+    """Where a process is in its cycle of starts, deaths and restarts."""
+
     IDLE = auto()  # not started yet
     RUNNING = auto()
     DEAD = auto()  # has ended, and may be restarted
@@ -31,7 +33,10 @@ class ProcessState(Enum):
 
 @dataclass
 class ProcessRecord:
-    """A server or a worker. Times are in seconds of the monotonic clock."""
+    """What the launcher remembers about a server or a worker, through all its restarts.
+
+    Times are in seconds of the monotonic clock.
+    """
 
     name: str
     number: int

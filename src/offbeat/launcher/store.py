@@ -13,7 +13,7 @@ KEPT = (STARTED, "trace.jsonl", "frozen/*.bin", "snapshots/*", "model.pt", *FILE
 
 
 class RemoteFolder:
-    """A folder at an address that fsspec understands."""
+    """Copies the folder of a run to and from a store, at an ``address`` that fsspec understands."""
 
     def __init__(self, address: str) -> None:
         """Raises ``ImportError`` if fsspec, or its package for this kind of store, is not installed."""

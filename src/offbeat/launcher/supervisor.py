@@ -3,13 +3,14 @@
 `Supervisor` is a state machine without processes, files or a clock: events go in, effects come out, and `LocalRun`
 carries them out. A run goes through these phases:
 
-    STARTING  the servers start; when all of them listen, the workers are started
-    RUNNING   processes that die are restarted, up to a limit
-    CLOSING   the first server has ended by itself: the run is complete, and scripts may continue
-    STOPPING  after a signal, or when no worker or server is left: workers leave, then the servers end
-    KILLING   after a second signal
+    STARTING  The servers start. When all of them listen, the workers are started.
+    RUNNING   Processes that die are restarted, up to a limit.
+    CLOSING   The first server has ended by itself, so the run is complete. Scripts may still run their last lines.
+    STOPPING  A signal has come, or no worker or server is left. The workers leave, and then the servers end.
+    KILLING   A second signal has come, and all processes are killed.
 
-At a guest of another machine's run, its connection to the host takes the place of the server: see `guest.GuestLauncher`.
+A run has several servers only if its model is sharded. The first one hands out the minibatches, and only its status is
+read. On a guest, the connection to the host takes the place of the server: see `guest.GuestLauncher`.
 """
 
 import math
@@ -41,20 +42,31 @@ START_TIMEOUT = 120.0
 SERVER_GRACE = 120.0
 """Seconds after which a server that was asked to stop is killed. It writes a snapshot and the model meanwhile."""
 END_PATIENCE = 2.0
-"""Seconds after the end of all workers in which the server may find that the run is complete."""
+"""Seconds that the server has, after all workers have ended, to find that the run is complete and end by itself."""
 GUEST_END_PATIENCE = 120.0
-"""The same at a guest, whose host may wait for workers that are restarted."""
+"""`END_PATIENCE` on a guest. It is longer, because the host may be waiting for workers that are being restarted."""
 STATUS_WAIT = 10.0
 """Seconds to wait for a status that shows whether a dead worker had left the run."""
 TRIES, PROGRAM_TRIES = 3, 2
-"""Allowed failures at the start with one status: `TRIES` in general, `PROGRAM_TRIES` for an error in the script."""
+"""How many failures in a row, at its start and with one status, make the launcher give a process up.
+
+`PROGRAM_TRIES` applies if the status shows an error in the script, and `TRIES` otherwise.
+"""
 STEP_TRIES = 3
-"""Allowed failures at one step of the run. Each restart repeats the steps before it, which may take minutes."""
+"""How many failures at one step of the run make the launcher give a process up.
+
+Each restart repeats the steps before that one, which may take minutes.
+"""
 CHECKPOINT_TRIES = 6
-"""Allowed failures of worker 0 after one checkpoint. Each restart halves the time until the next one is written."""
+"""How many failures of worker 0 without a new checkpoint make the launcher give it up.
+
+Each restart halves the time until the next checkpoint is written.
+"""
 JOIN_TIME, TRAINER_JOIN_TIME = 45.0, 300.0
-"""Seconds after which the user is told what a script may lack that has not joined. With ``--trainer`` it rarely lacks
-anything, and shows its own progress while it loads its model."""
+"""Seconds after which the user gets a hint if no script has joined the run.
+
+The wait is longer with ``--trainer``: such a program rarely lacks anything, and shows its own progress while it loads.
+"""
 HOW_TO_JOIN = (
     "A program joins by ob.Replica in a loop of its own (docs/tutorial.md), by the flag --trainer if it has a Hugging Face "
     "Trainer, by offbeat's Accelerator (both in docs/recipes/programs.md), or by OffbeatStrategy in Lightning "
@@ -67,7 +79,7 @@ NO_TRAINER = (
 
 
 class Phase(Enum):
-    """See the module."""
+    """The phase of a run, as the launcher sees it. The module's docstring explains each."""
 
     STARTING = auto()
     RUNNING = auto()
@@ -79,13 +91,30 @@ class Phase(Enum):
 class RunOutcome(Enum):
     """How a run has ended."""
 
-    OVER = auto()  # by itself
+    OVER = auto()  # the run has ended by itself
     FAILED = auto()
-    STOPPED = auto()  # by a signal
+    STOPPED = auto()  # a signal has stopped it
 
 
 class Supervisor:
-    """The state of a run of some ``servers`` and ``workers``. Each may be restarted ``restarts`` times an hour."""
+    """The state machine that decides when the processes of a run on this machine are started, restarted and stopped.
+
+    Call `begin` once, and then `handle` for each event and regularly without one, until `ended` is true. Both return
+    the effects that the caller must carry out. Afterwards, `ending`, `why` and `failed` say how the run has ended. Each
+    ``now`` is the time of the monotonic clock in seconds.
+
+    Args:
+        servers: The number of servers.
+        workers: The number of workers on this machine.
+        restarts: How often each process may be restarted in an hour.
+        logs: The folder of the processes' logs, which messages name.
+        grace: Seconds that a worker has to leave after it was asked to, before it is killed.
+        first_worker: The number of this machine's first worker.
+        is_guest: Whether another machine hosts the run.
+        is_trainer: Whether the workers run under ``--trainer``.
+        may_be_unported: Whether the script may lack a port to offbeat. The other workers then start only when the first
+            has joined. Such a script is refused, and must not have written its files several times by then.
+    """
 
     def __init__(
         self,
@@ -99,11 +128,6 @@ class Supervisor:
         is_trainer: bool = False,
         may_be_unported: bool = False,
     ) -> None:
-        """``logs`` is the folder of the processes' logs. ``grace``: seconds that workers have to leave when asked to.
-        ``first_worker`` is the number of the first one. ``is_guest``: whether another machine hosts the run.
-        ``is_trainer``: whether the workers run under ``--trainer``. If their script ``may_be_unported``, the others start
-        only when the first has joined: such a script is refused, and must not have written its files several times."""
-
         def record(kind: str, number: int) -> ProcessRecord:
             return ProcessRecord(f"{kind} {number}", number, kind == "server", f"{logs}/{kind}-{number}.log")
 
@@ -119,22 +143,23 @@ class Supervisor:
         self.phase = Phase.STARTING
         self.ending = RunOutcome.OVER
         self.why = ""
-        """Why the run has failed."""
+        """The message that says why the run has failed; empty if it has not."""
         self.is_refused = False
-        """Whether that is a `RunRefused`."""
+        """Whether the run has failed because a worker raised `RunRefused`."""
         self.failed: list[str] = []
-        """Processes that have ended with an error and were not restarted."""
+        """The names of the processes that have ended with an error and were not restarted."""
         self.ended = False
         """Whether all processes have ended for good."""
         self._status = ServerStatus(-math.inf)
-        self._resumed_steps: Mapping[int, int] = {}  # in the first status since the last start of the first server
-        self._joined = set[int]()  # workers, in any of their processes
+        self._resumed_steps: Mapping[int, int] = {}  # each worker's steps when the first server last started
+        self._joined = set[int]()  # the workers that have joined the run at least once
         self._signals = 0
         self._is_paused = False  # whether the owner has taken the machine back, so that no worker is started
-        self._untried = self.workers[1:] if may_be_unported else []  # those that wait for the first one
-        self._is_main_due = False  # whether worker 0 runs once more, also during a pause, because the others are done
+        self._untried = self.workers[1:] if may_be_unported else []  # not started until the first worker joins
+        self._is_main_due = False  # whether worker 0 must run once more to save the result, even during a pause
         self._began = 0.0
-        self._idle: float | None = None  # since when no worker is left
+        self._idle: float | None = None  # the time since which no worker is left
+        # each of these messages is shown only once
         self._reported_wait = False  # that the run waits for a machine, since it last had a worker
         self._reported_late = False  # that scripts continue after the end of the run
         self._reported_absence = False  # that no script has joined
@@ -142,34 +167,37 @@ class Supervisor:
 
     @property
     def have_finished(self) -> bool:
-        """Whether a worker of this machine has come to the end of its loop, and all have ended with status 0."""
+        """Whether all workers here have exited with status 0, and at least one has finished its training loop."""
         workers = self.workers
         return all(w.code == 0 for w in workers) and any(w.number in self._status.finished for w in workers)
 
     @property
     def whole(self) -> bool:
-        """Whether all servers have written the last snapshot and the model, as their exit statuses say."""
+        """Whether all servers have written their last snapshot and their model, as their exit statuses show."""
         return all(server.code in (0, INCOMPLETE) for server in self.servers)
 
     @property
     def have_scripts_ended(self) -> bool:
-        """Whether no worker of this machine is left, and one has ended by itself."""
+        """Whether all workers of this machine had ended before the last status, and at least one of them by itself."""
         are_ended = all(w.state is ProcessState.ENDED and w.ended < self._status.made for w in self.workers)
         return are_ended and any(worker.has_ended_itself for worker in self.workers)
 
     def is_cut_off(self, name: str) -> bool:
-        """Whether a guest's worker was asked to end while its host takes no workers. Its error then says only that."""
+        """Return whether the worker ``name`` of a guest was asked to stop while the host no longer accepts workers.
+
+        Such a worker's errors only say that it cannot reach the host, so they are not shown.
+        """
         return self.is_guest and self.processes[name].terminated and bool(self._status.ending)
 
     def begin(self, now: float) -> list[Effect]:
-        """Start the run. ``now`` is the monotonic time, here and below."""
+        """Start the run. Returns the effects that start its servers."""
         self._began = now
         for server in self.servers:
             self._start(server, now)
         return self._take_effects()
 
     def handle(self, event: Event | None, now: float) -> list[Effect]:
-        """Handle ``event``, or with None the passing of time."""
+        """Handle ``event``, or only the passing of time if it is None. Returns the effects to carry out, in order."""
         if isinstance(event, Exited):
             self._on_exited(event, now)
         elif isinstance(event, Listening):
@@ -190,6 +218,7 @@ class Supervisor:
     # events
 
     def _on_exited(self, event: Exited, now: float) -> None:
+        """Record that a process has ended. If it has died unexpectedly, leave it ``DEAD`` for `_decide_restart`."""
         p = self.processes[event.name]
         p.code = event.code
         p.lines = event.lines
@@ -227,6 +256,7 @@ class Supervisor:
             self.phase = Phase.CLOSING
 
     def _on_listening(self, event: Listening, now: float) -> None:
+        """Start the workers once all servers listen, unless the server has resumed a run that is already complete."""
         self.processes[event.name].listening = True
         if self.phase is not Phase.STARTING:
             return
@@ -239,6 +269,7 @@ class Supervisor:
                     self._start(worker, now)
 
     def _on_status(self, status: ServerStatus) -> None:
+        """Note from a server's status which of the current worker processes have joined, stepped or been stopped."""
         if self._status.made <= self.servers[0].started:
             self._resumed_steps = status.steps
         self._status = status
@@ -253,14 +284,16 @@ class Supervisor:
             worker.steps = min(worker.steps, steps) if worker.joined else steps
 
     def _on_shortage(self, event: ShortOfMemory, now: float) -> None:
+        """Fail the run, because a server has too little memory for the model. No restart could help."""
         if self.phase is not Phase.RUNNING:
             return
         for worker in self.workers:
-            if worker.state is ProcessState.DEAD:  # of the refusal, which its output would only repeat
+            if worker.state is ProcessState.DEAD:  # it died of the refusal, which its output would only repeat
                 worker.state = ProcessState.ENDED
         self._stop(now, RunOutcome.FAILED, f"{event.name} refuses the run: {event.message}")
 
     def _on_paused(self, is_paused: bool) -> None:
+        """Record that a pause begins or ends. `_advance` then stops or starts the workers."""
         if is_paused and not self._is_paused:
             self._report("this machine is paused: its workers leave the run until offbeat unpause")
         elif self._is_paused and not is_paused:
@@ -268,6 +301,7 @@ class Supervisor:
         self._is_paused = is_paused
 
     def _on_signal(self, number: int, now: float) -> None:
+        """Stop the run cleanly at the first signal, and kill all processes at the next."""
         self._signals += 1
         if self._signals == 1:
             what = f"workers have {self.grace:g} s to finish their steps and leave"
@@ -288,6 +322,7 @@ class Supervisor:
     # what follows from the state and the time
 
     def _advance(self, now: float) -> None:
+        """Do all that is due by ``now``: restart or kill processes, and take the next step of the current phase."""
         for p in self.processes.values():
             if p.state is ProcessState.DEAD:
                 self._decide_restart(p, now)
@@ -311,11 +346,15 @@ class Supervisor:
         self.ended = all(p.state is ProcessState.ENDED for p in self.processes.values())
 
     def _is_held(self, p: ProcessRecord) -> bool:
-        """Whether a pause keeps a process from running."""
+        """Return whether ``offbeat pause`` keeps the process ``p`` from running."""
         return self._is_paused and not p.is_server and not (p.number == 0 and self._is_main_due)
 
     def _start_untried(self, now: float) -> None:
-        """Start the other workers once the first has joined, or has taken so long that it may be waiting for them."""
+        """Start the workers that were held back because the script may lack a port.
+
+        They start once the first worker has joined, or has taken so long that it may be waiting for them. If it ends
+        without joining, they never start.
+        """
         first = self.workers[0]
         is_late = first.state is ProcessState.RUNNING and now > first.started + TRAINER_JOIN_TIME
         if first.state is ProcessState.ENDED and not self._joined:
@@ -327,7 +366,7 @@ class Supervisor:
                 self._start(self._untried.pop(0), now)
 
     def _look_after_main(self, now: float) -> None:
-        """Start worker 0 if the run waits for it, or stop a run that cannot begin without it."""
+        """Start worker 0 again if the host waits for it, or fail a run that cannot begin without it."""
         main = self.workers[0]
         end = self._status.end
         if main.state in (ProcessState.RUNNING, ProcessState.DEAD) or self._status.made <= main.ended:
@@ -346,6 +385,7 @@ class Supervisor:
             self._stop(now, RunOutcome.FAILED, why)
 
     def _while_starting(self, now: float) -> None:
+        """Fail the run if a server does not listen in time."""
         if now - self._began > START_TIMEOUT:
             late = next(server for server in self.servers if not server.listening)
             self._stop(
@@ -353,6 +393,7 @@ class Supervisor:
             )
 
     def _while_running(self, now: float) -> None:
+        """Stop the workers during a pause. If no worker is left, decide whether to wait, to restart some or to end."""
         running = [worker for worker in self.workers if worker.state is ProcessState.RUNNING]
         for worker in filter(self._is_held, running):
             if worker.number not in self._status.finished:  # else it may be saving its result
@@ -405,12 +446,15 @@ class Supervisor:
 
     @property
     def _has_never_joined(self) -> bool:
-        """Whether a status from well after the end of all workers shows that none has joined."""
+        """Whether no worker of this machine has ever joined, according to a status from well after they all ended."""
         return not self._joined and self._status.made > max(w.ended for w in self.workers) + END_PATIENCE
 
     @property
     def _is_host_occupied(self) -> bool:
-        """Whether the host has other workers, waits for its own, writes the model, or resumes from its snapshot."""
+        """Whether the host still has something to do although this machine's workers have ended.
+
+        It may have other workers, wait for its main worker, write the model, or be resuming from a snapshot.
+        """
         status = self._status
         awaits_main = self.is_guest and status.end in (End.AWAITS_START, End.AWAITS_MAIN)
         is_restarting = status.made <= self.servers[0].started or not all(server.listening for server in self.servers)
@@ -418,7 +462,7 @@ class Supervisor:
 
     @property
     def _is_interrupted(self) -> bool:
-        """Whether the run has work left, and the last of its scripts has not ended by itself."""
+        """Whether the run has work left because its last worker was stopped or died before its script ended."""
         status = self._status
         own = {worker.number: worker for worker in self.workers}
         if status.is_done or status.last_left in status.finished | status.ended_guests:
@@ -429,9 +473,10 @@ class Supervisor:
         return not any(worker.has_ended_itself or worker.number in status.finished for worker in self.workers)
 
     def _has_lost_work(self, worker: ProcessRecord) -> bool:
-        """Whether a worker with status 0 had ended its loop before the first server was restarted from a snapshot.
+        """Return whether a ``worker`` that has ended normally must run again, because the server has lost its work.
 
-        Its process may have ended later, but has delivered no gradient to the restarted server.
+        That is so if it had ended its loop before the first server was restarted from a snapshot. Its process may have
+        ended later, but has delivered no gradient to the restarted server.
         """
         n = worker.number
         status = self._status
@@ -441,6 +486,7 @@ class Supervisor:
         )
 
     def _while_closing(self, now: float) -> None:
+        """After a complete run, stop the other servers and the workers that never joined, and wait for the scripts."""
         first = self.servers[0]  # assigns the minibatches: when it is done, the others are too
         if first.state is ProcessState.ENDED:
             for server in self.servers:
@@ -459,7 +505,7 @@ class Supervisor:
                 )
 
     def _stop(self, now: float, ending: RunOutcome, why: str = "") -> None:
-        """Terminate the workers; the servers follow when these have ended."""
+        """Begin to end the run with this outcome. The workers are asked to stop now, and the servers after them."""
         if self.phase is Phase.KILLING:
             return
         self.phase = Phase.STOPPING
@@ -474,6 +520,7 @@ class Supervisor:
             self._terminate(worker, now, self.grace)
 
     def _decide_restart(self, p: ProcessRecord, now: float) -> None:
+        """Schedule the restart of the dead process ``p``, or give it up."""
         over = self.phase is Phase.CLOSING
         is_status_due = self._status.made <= p.ended and now < p.ended + STATUS_WAIT
         if is_status_due and not (p.is_server or over):
@@ -482,15 +529,15 @@ class Supervisor:
             self._abandon(p, f"{p.name} {p.outcome} after it had left the run: it is not started again:{p.output}")
         elif over:
             self._abandon(p, f"{p.name} {p.outcome} when the run was over:{p.output}")
-        elif why := self._hopeless(p):
+        elif why := self._count_exit(p):
             self._give_up(p, now, why)
         else:
             p.restart_at = p.ended + p.back_off()
             p.state = ProcessState.WAITING
             self._report(f"{p.name} {p.outcome}: starting it again in {p.pause:g} s (see {p.log})")
 
-    def _hopeless(self, p: ProcessRecord) -> str:
-        """Count the end of a process. Returns why it is not to be restarted, or an empty text."""
+    def _count_exit(self, p: ProcessRecord) -> str:
+        """Count the death of ``p`` against the limits. Returns why it must not be restarted; empty if it may be."""
         if p.is_server and p.code == INCOMPLETE:
             return "because the scripts have ended early"
         if p.joined and p.number in self._status.sent_away:
@@ -512,6 +559,7 @@ class Supervisor:
         return ""
 
     def _give_up(self, p: ProcessRecord, now: float, why: str) -> None:
+        """Stop restarting ``p``. The run fails if it is a server, or the main worker of shared steps."""
         if p.is_server:
             self._stop(now, RunOutcome.FAILED, f"{p.name} {p.outcome} {why}:{p.output}")
             return
@@ -531,13 +579,14 @@ class Supervisor:
         self._abandon(p, f"{p.name} {p.outcome} {why}: it is not restarted, and {rest}:{p.output}")
 
     def _abandon(self, p: ProcessRecord, text: str) -> None:
+        """Mark ``p`` as ended for good, add it to `failed` if it counts as failed, and show ``text`` to the user."""
         p.state = ProcessState.ENDED
         if p.code > 0 or (p.number in self._status.finished and not p.terminated):  # also if a signal has ended it
             self.failed.append(p.name)
         self._report(text)
 
     def _enforce(self, p: ProcessRecord, now: float) -> None:
-        """The process has outlived its deadline after it was asked to stop, or killed."""
+        """Kill a process that has not stopped by its deadline. If it has already been killed, stop waiting for it."""
         if not p.killed:
             self._report(f"{p.name} has not ended {p.grace:g} s after it was asked to: it is killed")
             self._kill(p, now)
@@ -548,6 +597,7 @@ class Supervisor:
     # effects
 
     def _start(self, p: ProcessRecord, now: float) -> None:
+        """Start the process, and note its joins and steps so far, to tell later what the new process has done."""
         p.state = ProcessState.RUNNING
         p.started = now
         p.joined = False
@@ -566,14 +616,17 @@ class Supervisor:
             self._effects.append(Terminate(p.name))
 
     def _kill(self, p: ProcessRecord, now: float) -> None:
+        """Kill the process, and set a deadline for its end."""
         p.killed = True
         p.deadline = now + self.grace
         self._effects.append(Kill(p.name))
 
     def _report(self, text: str) -> None:
+        """Show ``text`` to the user."""
         self._effects.append(Notify(text))
 
     def _take_effects(self) -> list[Effect]:
+        """Return the effects that have been queued, and empty the queue."""
         effects = self._effects
         self._effects = []
         return effects

@@ -1,4 +1,8 @@
-"""`VirtualTerminal`: what a terminal would show of a script's output, as finished lines and as progress bars. No input or output."""
+"""Turns the raw output of a worker's script into finished lines and progress bars, which the launcher can show.
+
+`VirtualTerminal` works out what a terminal would display, and `Echoes` drops warnings that were already shown. This
+module does no I/O.
+"""
 
 import codecs
 import re
@@ -22,6 +26,8 @@ def plain(text: str) -> str:
 
 @dataclass
 class _Row:
+    """One row of the virtual screen, which a progress bar may overwrite many times."""
+
     written: str = ""  # up to the cursor, with colours
     earlier: str = ""  # what the row showed when the cursor last went back; `written` covers its beginning
     is_bar: bool = False  # whether text was written after the cursor had gone back

@@ -1,7 +1,7 @@
-"""Leads the calls by which a process uses files through an `Overlay`.
+"""Redirects the file functions of a process, such as ``open`` and ``torch.save``, through an `Overlay`.
 
-An audit hook could only refuse a call, and does not see native code. So the functions themselves are replaced, as the table
-of `compat.patches` lists them. Each calls its original with the path that the overlay names.
+An audit hook could only refuse a call, and does not see native code. So the functions themselves are replaced, as the
+table in `compat.patches` lists them. Each replacement calls its original with the path that the overlay chooses.
 """
 
 import contextlib
@@ -24,6 +24,8 @@ CAPABILITIES = os.supports_dir_fd, os.supports_fd, os.supports_follow_symlinks
 
 
 class _CallState(threading.local):
+    """Records for each thread whether it is inside a replaced function, whose own calls are not redirected."""
+
     is_inside = False  # of a replacement, whose own calls go to the real files
 
 
@@ -46,7 +48,10 @@ def unredirected(is_inside: bool = True) -> Iterator[None]:
 
 
 class _Replacement:
-    """Stands for a function or a class. Like a built-in function, it does not become a method if a class has it."""
+    """The object that takes the place of a patched function or class, and passes each call to a handler.
+
+    If the original is a built-in function, then like that it does not become a method when a class has it.
+    """
 
     def __init__(self, original: Call, handle: Call, module: str) -> None:
         update_wrapper(self, original, updated=())
@@ -75,7 +80,10 @@ class _Replacement:
 
 
 class RedirectedCalls:
-    """Until `undo`, the calls of this process go through the ``overlay``, also those of libraries that it imports later."""
+    """Redirects the file functions of this process through ``overlay``, from its creation until `undo`.
+
+    Libraries that the process imports later are patched when they are imported.
+    """
 
     def __init__(self, overlay: Overlay) -> None:
         self.overlay = overlay
@@ -228,7 +236,7 @@ class RedirectedCalls:
         """The `located` path if the overlay decides about its removal; None if the call goes to the real file."""
         if (text := text_of(path)) is None or folder is not None:
             return None
-        return None if self.overlay.releases(real := self.overlay.locate(text)) else real
+        return None if self.overlay.try_release(real := self.overlay.locate(text)) else real
 
     def _make_folder(self, original: Call, path: Any, *args: Any, **options: Any) -> None:
         text = text_of(path)
@@ -287,7 +295,7 @@ class OverlayEntry:
 
 
 class OverlayEntries:
-    """What ``os.scandir`` returns."""
+    """The iterator that the redirected ``os.scandir`` returns. Like the original, it is also a context manager."""
 
     def __init__(self, entries: list[Any]) -> None:
         self._entries = iter(entries)

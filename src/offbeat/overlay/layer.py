@@ -1,4 +1,4 @@
-"""`Overlay`: a process's own versions of files, in front of the file system."""
+"""Defines `Overlay`, which gives a process private versions of the files that it changes."""
 
 import contextlib
 import errno
@@ -43,11 +43,17 @@ def shared_places() -> list[str]:
 
 
 class Overlay:
-    """What one process sees of the file system: its own version of each file that it has changed, and otherwise the real one.
+    """Maps each path to the file that a process uses: its own version if it has changed it, else the real one.
 
-    Its versions lie in ``folder``, under their full paths. It changes no real file, except locks, temporary files
-    and those in `shared` places, and a subclass may allow more by `_permit`. Folders are real. All paths are `located`, and the methods call
-    the file system directly, so `calls` must not lead those calls here again.
+    The process changes no real file, except locks, temporary files and files in `shared` places. A subclass may allow
+    more by overriding `_permit`. Folders are always the real ones.
+
+    All paths that the methods take must be normalised by `located`. The methods call the file system directly, so the
+    caller must make sure that those calls are not redirected to the overlay again.
+
+    Args:
+        folder: Where the process's own versions are kept, under their full paths.
+        shared: The prefixes of paths that are never redirected. The default is `shared_places`.
     """
 
     def __init__(self, folder: Path, shared: list[str] | None = None) -> None:
@@ -118,8 +124,8 @@ class Overlay:
         os.makedirs(os.path.dirname(self._versions[path]), exist_ok=True)
         yield self._versions[path]
 
-    def releases(self, path: str) -> bool:
-        """Whether the real file or folder is the process's to delete, which it is about to do."""
+    def try_release(self, path: str) -> bool:
+        """Prepare for the deletion of ``path``. Returns whether the process may delete the real file or folder."""
         is_own = path not in self._versions and self._is_shared(path)
         self.temporary.discard(path)
         return is_own

@@ -1,12 +1,13 @@
-"""The overlays of a real run, whose workers all run the same script. The file that the user finds is the main worker's.
+"""The overlays of a real run, whose workers all run the same script. The user ends up with the main worker's files.
 
-Nobody knows in advance which files the main worker will write. So another worker may create a file that does not exist, but
-only *borrows* its name, and leaves a record of that `FileLoan`. If the main worker writes to that name too, it first moves the
-file into the borrower's overlay. A file that exists and is not on loan to a worker stays as it is, and that worker gets a
-version of its own. So files with a name for each worker, and those by which workers meet, are where the script expects them.
+Nobody knows in advance which files the main worker will write. So another worker may create a file that does not exist,
+but it only *borrows* the name, and leaves a record of that `FileLoan`. If the main worker writes to that name too, it
+first moves the file into the borrower's overlay. A file that exists and is not on loan to a worker stays as it is, and
+that worker gets a version of its own. So files with a name for each worker, and files through which workers
+communicate, are where the script expects them.
 
-The records lie in the user's home folder, which the machines of a cluster share. They outlast the run, so that the next one
-can replace the files of each worker.
+The records are in the user's home folder, which the machines of a cluster share. They outlast the run, so that the next
+run can replace the files of each worker.
 """
 
 import atexit
@@ -36,7 +37,7 @@ TABLES = ".csv", ".tsv"
 
 
 class FileLoan(NamedTuple):
-    """The record of a file that another worker than the main one has created."""
+    """Records that a worker other than the main one has created a real file, which the main worker may take back."""
 
     run: str
     worker: int
@@ -44,7 +45,7 @@ class FileLoan(NamedTuple):
 
 
 class Loans:
-    """The records of all of this user's workers, as the ``worker`` of a ``run`` sees them."""
+    """Reads and writes the `FileLoan` records of all this user's runs, on behalf of one ``worker`` of a ``run``."""
 
     def __init__(self, run: str, worker: int) -> None:
         self.run, self.worker = run, worker
@@ -93,6 +94,8 @@ class Loans:
 
 
 class _WorkerOverlay(Overlay):
+    """What the overlays of all workers have in common: the rules for log files to which several workers append."""
+
     def __init__(self, folder: Path, loans: Loans) -> None:
         super().__init__(folder)
         self._loans, home = loans, Path.cwd().resolve()
@@ -123,7 +126,7 @@ class _WorkerOverlay(Overlay):
 
 
 class MainOverlay(_WorkerOverlay):
-    """The main worker changes the real files, and takes those back that are on loan."""
+    """The overlay of the main worker. It changes the real files, and first moves a borrowed one to its borrower."""
 
     def __init__(self, folder: Path, loans: Loans) -> None:
         super().__init__(folder, loans)
@@ -138,7 +141,7 @@ class MainOverlay(_WorkerOverlay):
             self._seen.add(path)
         return path
 
-    def releases(self, path: str) -> bool:
+    def try_release(self, path: str) -> bool:
         self.temporary.discard(path)
         return True
 
@@ -189,7 +192,7 @@ class MainOverlay(_WorkerOverlay):
 
 
 class OtherOverlay(_WorkerOverlay):
-    """Another worker changes only the real files that are on loan to it."""
+    """The overlay of any worker but the main one. Of the real files, it changes only those that are on loan to it."""
 
     def __init__(self, folder: Path, loans: Loans) -> None:
         super().__init__(folder, loans)

@@ -1,6 +1,7 @@
-"""Reports: an HTML page with pictures of a run or a comparison, in one file, and the same pictures as files beside it.
+"""Writes the report of a finished run or comparison: one HTML file with its pictures, and the pictures as files too.
 
-Other modules of the library import this package only when they need it, because matplotlib is an optional dependency.
+`pages` collects a report's content, `run_pictures` and `comparison_pictures` plot it with the helpers in `drawing`, and
+`markup` writes the files. Other modules import this package only when they need it, because matplotlib is optional.
 """
 
 from .drawing import label_ends

@@ -1,4 +1,4 @@
-"""The pictures of a comparison."""
+"""Plots a comparison of methods: `task_drawings` for one on a built-in task, `script_drawings` for a user's script."""
 
 import math
 from functools import partial
@@ -30,8 +30,8 @@ from .markup import Drawings
 from .theme import LINE, canvas, styles
 
 
-def drawings_of(comparison: Comparison) -> Drawings:
-    """The pictures of the comparison's page."""
+def task_drawings(comparison: Comparison) -> Drawings:
+    """Return the pictures for the page of a comparison on a built-in task."""
     name, clock, drawings = comparison.main_figure, clock_name(comparison.header), Drawings()
     subject = {"accuracy": "accuracy", "gradients_per_second": "speed"}.get(name, "loss")
     if not comparison.figures or len(comparison.header["workers"]) > 1:  # else each method would be a single dot

@@ -1,4 +1,4 @@
-"""Curves, histograms, axes and legends that the pictures have in common."""
+"""What all plots share: colours and styles, smoothed curves, histograms, axes, legends, and export as PNG or SVG."""
 
 import math
 from collections.abc import Iterable, Sequence
@@ -85,12 +85,12 @@ def step_seconds(trace: Trace) -> Array:
     if trace.header.get("engine") != "runtime":
         return seconds
     workers = column_values(trace, "worker")
-    lengths = np.nan_to_num(column_values(trace, "compute") + column_values(trace, "waited"))
-    later: dict[tuple[float, float], float] = {}  # for each report, the length of its steps after this one
+    durations = np.nan_to_num(column_values(trace, "compute") + column_values(trace, "waited"))
+    later: dict[tuple[float, float], float] = {}  # for each report, the duration of its steps after this one
     for k in reversed(range(len(seconds))):
         report = workers[k], seconds[k]
         seconds[k] = max(0.0, seconds[k] - later.setdefault(report, 0.0))
-        later[report] += lengths[k]
+        later[report] += durations[k]
     return seconds
 
 

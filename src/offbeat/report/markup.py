@@ -1,4 +1,4 @@
-"""Writes a page from one of the templates in this folder, and its pictures."""
+"""Writes the files of a report: the HTML page from a template in this folder, its pictures, and a comparison's CSVs."""
 
 import base64
 from collections.abc import Callable, Mapping
@@ -23,7 +23,7 @@ Drawings = dict[str, tuple[str, Callable[[], Figure]]]
 
 
 class Picture(NamedTuple):
-    """A picture as a template takes it."""
+    """A picture as the HTML templates embed it: a PNG file in base64, its width on the page, and its caption."""
 
     base64: str
     width: int

@@ -1,4 +1,4 @@
-"""The page of a comparison and the page of a run."""
+"""Loads a finished run or comparison from its folder, and collects the tables, notes and pictures of its report."""
 
 import json
 import re
@@ -18,7 +18,7 @@ from ..run_folder.export import loading_calls
 from ..run_folder.model_file import BEST_MODEL, MODEL
 from ..trace import Trace, file_in
 from ..watch.status import RunStatus
-from . import comparison_pictures, run_pictures, script_pictures
+from . import comparison_pictures, run_pictures
 from .drawing import Array, finite_values, workers_text
 from .markup import Drawings, write_page, write_pictures
 from .shares import is_about_sharing, shares_of, shares_over_time
@@ -36,7 +36,7 @@ STALE = "mean_lag", "mean_gap"
 
 
 class Single(NamedTuple):
-    """A simulated or real run."""
+    """The result of a single run, simulated or real, as opposed to a `Comparison`."""
 
     trace: Trace
     summary: dict[str, Any]
@@ -83,10 +83,10 @@ def _comparison_page(comparison: Comparison, folder: Path) -> Path:
     header, rows = comparison.header, comparison.rows()
     write_sheets(comparison, folder)
     if isinstance(comparison, ScriptComparison):
-        subject, drawings = header["name"], script_pictures.drawings_of(comparison)
+        subject, drawings = header["name"], comparison_pictures.script_drawings(comparison)
         setting = {"script": " ".join(header["script"]), "seconds per step": header["speed"]}
     else:
-        subject, drawings = header["task"].partition("(")[0], comparison_pictures.drawings_of(comparison)
+        subject, drawings = header["task"].partition("(")[0], comparison_pictures.task_drawings(comparison)
         setting = {
             "task": _readable(header["task"]),
             "parameters": header["parameters"] and f"{header['parameters']:,}",

@@ -1,4 +1,4 @@
-"""The pictures of one run."""
+"""Plots a single run: its loss, when each worker waited, staleness, the method's metrics, and who did the work."""
 
 import math
 from collections.abc import Sequence
@@ -100,13 +100,13 @@ def align(figure: Figure, axes: Axes, trace: Trace, top: float) -> None:
 
 def timeline(trace: Trace, throughput: Throughput, names: Names | None = None) -> Figure:
     """A row for each worker, which shows when it computed and when it waited."""
-    line, names = _timeline_of(trace), names or Names()
-    rows = line.shares()
+    bins, names = _timeline_of(trace), names or Names()
+    rows = bins.shares()
     height = min(0.28 * len(rows), 2 + 0.01 * len(rows), 6)
     figure = canvas(WIDTH, height + 0.8)
     axes = figure.add_subplot()
     waiting = np.array(list(rows.values()), dtype=np.float64)
-    edges = np.minimum(line.width * np.arange(waiting.shape[1] + 1), trace[-1].seconds)
+    edges = np.minimum(bins.width * np.arange(waiting.shape[1] + 1), trace[-1].seconds)
     if len(rows) > BARS:
         mixture = LinearSegmentedColormap.from_list("waiting", [COMPUTING, WAITING])
         axes.pcolormesh(edges, np.arange(len(rows) + 1) - 0.5, waiting, cmap=mixture, vmin=0, vmax=1)
@@ -138,10 +138,10 @@ def timeline(trace: Trace, throughput: Throughput, names: Names | None = None) -
 def _timeline_of(trace: Trace) -> Timeline:
     if isinstance(trace, Excerpt):
         return trace.view.timeline
-    line = Timeline()
+    bins = Timeline()
     for times in trace.times():
-        line.add(*times)
-    return line
+        bins.add(*times)
+    return bins
 
 
 def _shortened(name: str) -> str:

@@ -15,11 +15,11 @@ from .drawing import Array, add_legend, clipped, escaped, mean_curve, smoothed, 
 from .markup import Drawings
 from .theme import FAINT, INK, Look, canvas, styles
 
-Line = tuple[Array, Array]
+Points = tuple[Array, Array]
 
 
-def drawings_of(comparison: ScriptComparison) -> Drawings:
-    """The pictures of the comparison's page."""
+def script_drawings(comparison: ScriptComparison) -> Drawings:
+    """Return the pictures for the page of a comparison on a user's script."""
     score, drawn, drawings = comparison.score, comparison.at_best_gains(), Drawings()
     target = comparison.target
     which = "Each line is a mean over the seeds" + (
@@ -37,12 +37,12 @@ def drawings_of(comparison: ScriptComparison) -> Drawings:
     return drawings
 
 
-def _losses(row: ComparisonRow, over: str) -> Line | None:
+def _losses(row: ComparisonRow, over: str) -> Points | None:
     lines = [smoothed(cell.trace, over) for cell in row.cells if len(cell.trace)]
     return mean_curve(lines) if lines and all(len(x) for x, _ in lines) else None
 
 
-def _scores(row: ComparisonRow, over: str) -> Line | None:
+def _scores(row: ComparisonRow, over: str) -> Points | None:
     if not (curve := curve_of(row)):
         return None
     steps, values = zip(*curve, strict=True)
@@ -51,7 +51,7 @@ def _scores(row: ComparisonRow, over: str) -> Line | None:
 
 
 def _curves(
-    rows: list[ComparisonRow], name: str, line_of: Callable[[ComparisonRow, str], Line | None], target: float | None
+    rows: list[ComparisonRow], name: str, line_of: Callable[[ComparisonRow, str], Points | None], target: float | None
 ) -> Figure:
     """A figure over time and over steps, with a column for each number of workers. Each panel has the script alone.
 

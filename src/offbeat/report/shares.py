@@ -34,7 +34,10 @@ def is_about_sharing(figure: str) -> bool:
 
 
 def shares_of(trace: Trace) -> dict[int, Array]:
-    """Each worker's share of each step [events]. The result is empty if no worker has helped another."""
+    """Return each worker's share of each step [events]. The result is empty if no worker has helped another.
+
+    A helper takes no step, so it has no events of its own. Its shares are columns of the main worker's events.
+    """
     columns = filter(None, map(SHARE.fullmatch, trace.columns))
     helped = {int(column[1]): np.nan_to_num(column_values(trace, column[0])) for column in columns}
     if not helped:

@@ -1,4 +1,7 @@
-"""The tracker that writes CSV files."""
+"""The trackers that come with offbeat: CSV files, TensorBoard, Weights & Biases and MLflow.
+
+Each imports its library only when it is created, so this module needs none of them.
+"""
 
 import csv
 from collections.abc import Mapping

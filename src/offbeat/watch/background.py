@@ -1,6 +1,6 @@
-"""Starts the watcher of a run in a process of its own.
+"""Runs the `Watcher` of a run in a process of its own, so that the run continues if the page or a tracker fails.
 
-The run continues if the watcher fails. The watcher ends with the process that has started it.
+`prepare_watcher` starts this module as a program, and `main` is what runs there. That process ends with its parent.
 """
 
 import contextlib
@@ -54,7 +54,7 @@ def prepare_watcher(
 
         settings = dumps({"folder": str(folder), "page": page, "track": list(track)})
         with open(folder / "logs" / LOG, "ab") as file:
-            command = [sys.executable, "-m", f"{__package__}.process", settings]
+            command = [sys.executable, "-m", __name__, settings]
             process = Child(command, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=file)
         try:
             if address := _first_line(process):

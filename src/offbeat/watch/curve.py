@@ -11,7 +11,7 @@ FINEST = 2.0**-10
 
 @dataclass(slots=True)
 class GradientSums:
-    """The number of some gradients, and the sums of their losses, lags and gaps."""
+    """Running sums of the loss, lag and gap of some gradients, from which their means follow."""
 
     gradients: int = 0
     loss: float = 0.0
@@ -57,7 +57,10 @@ class GradientSums:
 
 
 class Curve:
-    """The gradients of a run, or of one of its workers, in bins by the time at which they took effect."""
+    """The loss, lag and gap of a run or of one worker over time, in at most `BINS` bins of `GradientSums`.
+
+    A gradient belongs to the time at which it took effect. The bins get wider as the run gets longer.
+    """
 
     def __init__(self) -> None:
         self.width = FINEST  # seconds

@@ -1,4 +1,4 @@
-"""Makes rows of figures from the trace of a run, and passes them to trackers. No tracker can delay or end the run."""
+"""Turns the trace of a run into rows of metrics, and passes them to trackers. No tracker can delay or end the run."""
 
 import logging
 import math
@@ -24,7 +24,7 @@ LOG = logging.getLogger("offbeat.tracking")
 
 
 class TrackedRow(NamedTuple):
-    """Figures of a run, and the gradients and seconds after which it had them."""
+    """The arguments of one call of `Tracker.log`: the metrics, and the run's progress in gradients and seconds."""
 
     figures: dict[str, float]
     gradients: int
@@ -32,7 +32,7 @@ class TrackedRow(NamedTuple):
 
 
 class Rows:
-    """Makes rows from the entries of a trace.
+    """Averages the entries of a trace into the rows that trackers log.
 
     The trace begins again if a server resumes from a snapshot. Gradients that are in earlier rows are then skipped.
     """
@@ -68,8 +68,8 @@ class Rows:
                     # gradients that arrived during the evaluation may be in a row already, and steps must not decrease
                     yield TrackedRow(_finite(figures), max(self._last, when[0]), when[1])
 
-    def rest(self) -> Iterator[TrackedRow]:
-        """The row of the remaining gradients, after the end of the trace."""
+    def flush(self) -> Iterator[TrackedRow]:
+        """Yield a last row with the gradients that are in none yet. Call it at the end of the trace."""
         if self._sums.gradients and self._view.gradients > self._last:
             yield self._row()
 
@@ -105,7 +105,7 @@ class Feed:
 
     def close(self) -> None:
         """Send the last row, and give the trackers `CLOSING` seconds to record all rows."""
-        self._send(self.rows.rest())
+        self._send(self.rows.flush())
         until = time.perf_counter() + CLOSING
         for thread in self._threads:
             thread.send(None, max(0.0, until - time.perf_counter()))
@@ -124,7 +124,7 @@ class Feed:
 
 
 class _TrackerThread(threading.Thread):
-    """The thread of one tracker. Logs the tracker's first error only."""
+    """The thread that creates one tracker and passes the queued rows to it. It logs only the tracker's first error."""
 
     def __init__(self, label: str, cls: type[Tracker], folder: Path, name: str, parameters: Mapping[str, Any]) -> None:
         super().__init__(name=f"tracker {label}", daemon=True)

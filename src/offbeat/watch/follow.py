@@ -1,4 +1,11 @@
-"""Reads files that grow: the trace of a run, and the log of its launcher."""
+"""Reads the trace and the log of a run while they grow, and caches what it has read of a long trace.
+
+`Tail` returns the new lines of a file, and `Follower` the new entries of a trace.
+
+An *overview* is a pickled `View`: all that the summary and the pages need of a long trace, in a few megabytes. An
+`OverviewReader` stores one now and then, so that nobody has to read the same part of a trace twice. These files are
+only a cache: one that is missing, damaged, or of another version or another trace is ignored.
+"""
 
 import contextlib
 from pathlib import Path

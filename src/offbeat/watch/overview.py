@@ -21,7 +21,7 @@ from .view import Presence, View, WorkerView
 
 LONG = 8 << 20
 """Bytes of a trace, about 30,000 gradients, up to which it is read whole instead."""
-FOLDER, FORMAT = ".overview", "offbeat overview 6"
+FOLDER, FORMAT = ".overview", "offbeat overview 7"
 INTERVAL, KEPT = 600.0, 4
 """Seconds of the run between two stored overviews, and their number. A resumed run drops the end of its trace, and with
 it the newest ones."""
@@ -30,7 +30,7 @@ PAUSE = 5.0
 
 
 class _Unpickler(pickle.Unpickler):
-    """Makes no other objects than those of an overview, so that reading a file runs no code of its choice."""
+    """Unpickles only the classes that an overview consists of, so that a file cannot run code of its own choice."""
 
     def find_class(self, module: str, name: str) -> type:
         parts = View, WorkerView, Presence, Curve, GradientSums, Timeline, Throughput, WorkerTimes, Durations

@@ -1,4 +1,4 @@
-"""The status of a run: a file in its folder, which the server writes once a second and watchers read."""
+"""Reads and writes ``status.json`` in a run's folder. The server replaces it once a second, and watchers read it."""
 
 import json
 import time
@@ -25,7 +25,7 @@ def write(folder: Path, status: dict[str, Any]) -> None:
 
 @dataclass(frozen=True)
 class RunStatus:
-    """The last status of a run, and what follows from its age."""
+    """The last status that a run's server has reported, with its age, from which follows whether the run is alive."""
 
     content: dict[str, Any] = field(default_factory=dict)
     """The content of the file: see `Host.status`. Empty without a file: in a simulation, or before a run begins."""

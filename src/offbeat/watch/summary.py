@@ -23,12 +23,12 @@ def run_clock(view: View, status: RunStatus) -> float:
 
 
 def time_left(view: View, status: RunStatus) -> float:
-    """Seconds until all minibatches are used, at the recent rate; nan if unknown."""
-    done, rate = float(status.content.get("minibatches", 0)), view.rate(run_clock(view, status))
-    if not (status.total and done and rate) or status.over:
+    """Seconds until all minibatches are used, at the recent speed; nan if unknown."""
+    done, speed = float(status.content.get("minibatches", 0)), view.gradients_per_second(run_clock(view, status))
+    if not (status.total and done and speed) or status.over:
         return math.nan
     # a gradient may use several minibatches
-    return max(0.0, status.total - done) / float(rate * done / max(1, view.gradients))
+    return max(0.0, status.total - done) / float(speed * done / max(1, view.gradients))
 
 
 def page_data(view: View, status: RunStatus, name: str, log: Sequence[str] = ()) -> dict[str, Any]:
@@ -63,7 +63,7 @@ def page_data(view: View, status: RunStatus, name: str, log: Sequence[str] = ())
         "unit": unit_of_progress(status.content.get("minibatches", 0), status.content.get("gradients", 0)),
         "shared": view.throughput.is_shared,
         "shares": {str(number): _rounded(share) for number, share in status.shares.items()},
-        "rate": _rounded(view.rate(clock)),
+        "rate": _rounded(view.gradients_per_second(clock)),
         "loss": _rounded(view.loss),
         "alive": len(view.alive),
         "launched": max(status.content.get("launched") or 0, len(view.workers)),
@@ -84,7 +84,7 @@ def _worker(number: int, worker: WorkerView, waiting: float | None, clock: float
         "worker": number,
         "alive": worker.alive,
         "gradients": worker.gradients,
-        "rate": _rounded(worker.rate(clock)),
+        "rate": _rounded(worker.gradients_per_second(clock)),
         "waiting": _rounded(waiting),
         "lag": worker.lag,
         "gap": _rounded(worker.gap),
@@ -106,28 +106,28 @@ def _timeline(timeline: Timeline) -> dict[str, Any]:
 
 
 def _curve(curve: Curve, clock: float, incarnations: Sequence[Presence]) -> dict[str, Any]:
-    """The rate and the means of each bin, and its middle in seconds. The last bin ends at ``clock``.
+    """The speed and the means of each bin, and its middle in seconds. The last bin ends at ``clock``.
 
     A message may have the gradients of a long round. So those of a bin count for the time since the last message before
-    it, or since its worker has joined. The rate since the last message is unknown, unless the worker is gone.
+    it, or since its worker has joined. The speed since the last message is unknown, unless the worker is gone.
     """
     bins = curve.until(clock)
     width = curve.width
-    if len(bins) > 1 and clock - (len(bins) - 1) * width < width / 2:  # the last bin is too short to have a rate
+    if len(bins) > 1 and clock - (len(bins) - 1) * width < width / 2:  # the last bin is too short to have a speed
         bins = bins[:-1]
     means = [one.means() for one in bins]
     spans = [min(width, clock - k * width) or width for k in range(len(bins))]
-    joins, rates, since = {int(one.since / width): one.since for one in incarnations}, list[float](), 0.0
+    joins, speeds, since = {int(one.since / width): one.since for one in incarnations}, list[float](), 0.0
     for k, one in enumerate(bins):
         if k in joins:
-            rates, since = rates + [0.0] * (k - len(rates)), joins[k]
+            speeds, since = speeds + [0.0] * (k - len(speeds)), joins[k]
         if one.gradients:
-            rates += [one.gradients / max(one.last - since, spans[k] / 2)] * (k + 1 - len(rates))
+            speeds += [one.gradients / max(one.last - since, spans[k] / 2)] * (k + 1 - len(speeds))
             since = one.last
-    rates += [0.0 if incarnations and incarnations[-1].outcome else math.nan] * (len(bins) - len(rates))
+    speeds += [0.0 if incarnations and incarnations[-1].outcome else math.nan] * (len(bins) - len(speeds))
     return {
         "seconds": [_rounded(k * width + span / 2) for k, span in enumerate(spans)],
-        "rate": [_rounded(rate) for rate in rates],
+        "rate": [_rounded(speed) for speed in speeds],
         **{name: [_rounded(m[name]) for m in means] for name in ("loss", "lag", "lag_max", "gap")},
     }
 
@@ -159,10 +159,13 @@ def _families(view: View, status: RunStatus) -> Iterator[str]:
     yield from family("run_seconds", "gauge", "Seconds since the run began.", ("", clock))
     yield from family("run_over", "gauge", "1 when the run is over.", ("", float(status.over)))
     alarms = float(sum(notice.what not in ("choice", "rise", "warning") for notice in view.notices))
-    yield from family("alarms_total", "counter", "Alarms of the watchdog, and its verdict.", ("", alarms))
+    yield from family("alarms_total", "counter", "Alarms that training diverges, and a failed end.", ("", alarms))
     yield from family("gradients_total", "counter", "Gradients that have been applied.", ("", float(view.gradients)))
     yield from family(
-        "gradients_per_second", "gauge", "Recent gradients per second of all workers.", ("", float(view.rate(clock)))
+        "gradients_per_second",
+        "gauge",
+        "Recent gradients per second of all workers.",
+        ("", float(view.gradients_per_second(clock))),
     )
     yield from family("loss", "gauge", "Mean of the last minibatch losses of all workers.", ("", view.loss))
     yield from family("workers_alive", "gauge", "Workers that are in the run.", ("", float(len(view.alive))))
@@ -177,7 +180,12 @@ def _families(view: View, status: RunStatus) -> Iterator[str]:
     yield from family(
         "worker_gradients_total", "counter", "Gradients of the worker.", *per_worker(lambda w: w.gradients)
     )
-    yield from family("worker_gradients_per_second", "gauge", "Recent rate.", *per_worker(lambda w: w.rate(clock)))
+    yield from family(
+        "worker_gradients_per_second",
+        "gauge",
+        "Its recent gradients per second.",
+        *per_worker(lambda w: w.gradients_per_second(clock)),
+    )
     yield from family("worker_loss", "gauge", "Mean of its last minibatch losses.", *per_worker(lambda w: w.loss))
     meaning = "Updates of the model between reading it and applying the worker's last gradient."
     yield from family("worker_lag", "gauge", meaning, *per_worker(lambda w: w.lag))

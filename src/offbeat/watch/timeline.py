@@ -6,9 +6,9 @@ from .curve import BINS, FINEST
 
 
 class Timeline:
-    """The seconds that each worker has computed and waited in each bin of a run's time.
+    """Records when each worker has computed and when it has waited, in at most `BINS` bins of time.
 
-    All gradients of a message have the time of its arrival. They are laid out backwards from there.
+    All gradients of one message carry the time of its arrival, so their durations are laid out backwards from there.
     """
 
     def __init__(self) -> None:

@@ -1,7 +1,7 @@
-"""The state of a run, summed up from the entries of its trace. No input or output, and no clock.
+"""Sums up the entries of a trace into the state of the run that the pages, metrics and trackers show.
 
-Its size is bounded, however long the run is: curves have a limited number of points, gradients are sampled, and only the last
-incidents are kept.
+A `View` has a bounded size, however long the run is: curves have a limited number of points, gradients are sampled, and
+only the last incidents are kept. This module does no I/O and has no clock.
 """
 
 import math
@@ -25,14 +25,14 @@ INCARNATIONS = 50
 EVALUATIONS = 400
 """Largest number of evaluations that are kept. If there are more, every second one is dropped, except the last."""
 RECENT = 50
-"""How many of its last messages determine a worker's rate, and how many gradients its loss."""
+"""How many of its last messages determine a worker's speed, and how many gradients its loss."""
 FIELDS = frozenset(Event._fields)
 """A figure of the method's own with one of these names would hide the run's."""
 
 
 @dataclass
 class Presence:
-    """When one incarnation of a worker was in the run, in seconds since the run began."""
+    """One stay of a worker in the run, from joining until leaving, in seconds since the run began."""
 
     since: float
     until: float | None = None
@@ -42,7 +42,7 @@ class Presence:
 
 @dataclass
 class WorkerView:
-    """One worker, over all its incarnations."""
+    """The part of a `View` that describes one worker, over all its restarts."""
 
     gradients: int = 0
     lag: int = 0
@@ -72,8 +72,8 @@ class WorkerView:
         """Mean of the last losses; nan if none is known."""
         return sum(self.losses) / len(self.losses) if self.losses else math.nan
 
-    def rate(self, now: float) -> float:
-        """Recent gradients per second. If the next message is overdue, the rate falls as if it came ``now``."""
+    def gradients_per_second(self, now: float) -> float:
+        """Recent gradients per second. If the next message is overdue, the figure falls as if it came ``now``."""
         if not self.alive or len(self.moments) < 2:
             return 0.0
         (first, before), (last, after), messages = self.moments[0], self.moments[-1], len(self.moments) - 1
@@ -84,7 +84,7 @@ class WorkerView:
 
 
 class View:
-    """The state of a run after the entries that `take` was given."""
+    """A summary of a run so far. The caller passes each entry of the trace to `take`, in order."""
 
     def __init__(self) -> None:
         self.header: dict[str, Any] = {}
@@ -131,9 +131,9 @@ class View:
         """How often workers have crashed."""
         return sum(worker.crashed for worker in self.workers.values())
 
-    def rate(self, now: float) -> float:
+    def gradients_per_second(self, now: float) -> float:
         """Recent gradients per second of all workers together."""
-        return sum(worker.rate(now) for worker in self.workers.values())
+        return sum(worker.gradients_per_second(now) for worker in self.workers.values())
 
     @property
     def loss(self) -> float:

@@ -12,11 +12,11 @@ from .._base.log import printable
 from .._base.throughput import method_text
 from ..trace import Entry
 from ..tracking import Tracker
-from . import summary
 from .feed import Feed
 from .follow import Follower, Tail
 from .overview import is_long, stored
 from .status import RunStatus
+from .summary import SHOWN, metrics, page_data
 from .view import View
 from .web import Web
 
@@ -63,7 +63,7 @@ class Watcher:
         self.folder, self.trackers = folder, trackers or {}
         self.view, self.status = View(), RunStatus()
         self._lock = threading.Lock()  # protects view, status and log, which the threads of the page read
-        self._log: deque[str] = deque(maxlen=summary.SHOWN)  # the last lines of the launcher's log
+        self._log: deque[str] = deque(maxlen=SHOWN)  # the last lines of the launcher's log
         self._log_file = Tail(folder / "logs" / "launch.log")
         self._trace_folder = folder
         self._begin_trace()
@@ -140,10 +140,10 @@ class Watcher:
         with self._lock:
             made, text = self._last_state
             if time.perf_counter() - made > REUSED:
-                text = dumps(summary.page_data(self.view, self.status, str(self.folder), list(self._log)))
+                text = dumps(page_data(self.view, self.status, str(self.folder), list(self._log)))
                 self._last_state = time.perf_counter(), text
             return text
 
     def _metrics(self) -> str:
         with self._lock:
-            return summary.metrics(self.view, self.status)
+            return metrics(self.view, self.status)

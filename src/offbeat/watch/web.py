@@ -1,7 +1,7 @@
-"""Serves a run's page, its data and its metrics to this machine, or over HTTPS to clients that know the page's token.
+"""The web server of a live run. It serves this machine over HTTP, or over HTTPS any client that knows the page's token.
 
-There are three paths, and no files: ``/`` is the page, ``/state`` the data that it draws, ``/metrics`` the metrics for
-Prometheus.
+There are three paths, and no files are served. ``/`` is the page, ``/state`` has the data that it draws (`page_data`),
+and ``/metrics`` has the `metrics` for Prometheus. The size of each answer is bounded, however long the run is.
 """
 
 import base64
@@ -80,7 +80,14 @@ def cookie(token: str) -> str:
 
 
 class Web(ThreadingHTTPServer):
-    """Serves at ``listener`` what ``state`` (JSON) and ``metrics`` (text) return."""
+    """The HTTP server of the live page.
+
+    Args:
+        listener: The listening socket, from `listen`.
+        state: Returns the JSON for ``/state``.
+        metrics: Returns the text for ``/metrics``.
+        token: The secret that clients need if other machines can reach the socket.
+    """
 
     daemon_threads = True
 
@@ -142,7 +149,7 @@ class Web(ThreadingHTTPServer):
 
 
 class Handler(BaseHTTPRequestHandler):
-    """Answers one request."""
+    """Answers one HTTP request to `Web`, after it has checked that the client may see the page."""
 
     server: Web
     timeout = PATIENCE

@@ -1,4 +1,8 @@
-"""`RunCalls`: the calls that a `RunOverlay` needs in addition, since it has folders and links, and lets no write pass."""
+"""Redirects the file functions of a simulated run.
+
+A simulated run needs more of them than a real worker: its overlay has folders and links of its own, and no write may
+reach the user's files.
+"""
 
 import contextlib
 import os
@@ -22,7 +26,7 @@ WRITES = os.O_WRONLY | os.O_RDWR | os.O_CREAT | os.O_TRUNC
 
 
 class RunCalls(RedirectedCalls):
-    """It also notes what the run reads."""
+    """Redirects the file functions of this process through a `RunOverlay`, and notes which files the run reads."""
 
     overlay: RunOverlay
 

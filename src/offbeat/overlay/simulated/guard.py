@@ -1,4 +1,10 @@
-"""`Guard`: an audit hook for what bypasses the overlay, such as ``io.FileIO``, imports and other programs."""
+"""Keeps a simulated run from changing the user's files in ways that bypass its overlay.
+
+`Guard` is an audit hook for what Python reports, such as ``io.FileIO``, imports and the start of other programs.
+
+Python does not see the writes of native code. On Linux, `allow_only` has the kernel deny those with Landlock, which
+needs no privilege and also binds all that the process starts. Its constants are those of ``linux/landlock.h``.
+"""
 
 import contextlib
 import errno

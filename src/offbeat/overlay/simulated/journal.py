@@ -1,6 +1,7 @@
-"""What the command and the processes of one run tell each other about files.
+"""How a command and the processes of its simulated run tell each other about files.
 
-They all have the same version of offbeat, and the command deletes these notes at the end. So they are no stored format.
+The command passes a `RunSetup` to the processes, and they write what they do into a `Journal`. All have the same
+version of offbeat, and the command deletes the journal at the end, so it is not a stored format.
 """
 
 import contextlib
@@ -21,8 +22,10 @@ NOTES = ".overlay"
 
 
 class RunSetup(NamedTuple):
-    """The places that matter to a run. All paths are real and absolute, and that of a folder ends in a separator where
-    it stands for all that begin with it."""
+    """The paths that the overlay of a simulated run needs to know.
+
+    All are absolute and have their links resolved. One that ends in a separator stands for all paths below it.
+    """
 
     folder: str  # the run's own
     home: str  # the command's working folder
@@ -58,7 +61,7 @@ class RunSetup(NamedTuple):
 
 
 class Fact(StrEnum):
-    """What a note says of its path, or of its text."""
+    """The kind of a note in the `Journal`. A note also has a text, which is usually a path."""
 
     # all processes follow these
     DELETED = auto()  # the user's version is gone for the run
@@ -82,7 +85,7 @@ FOLLOWED = Fact.DELETED, Fact.RELINKED, Fact.READ_ALL, Fact.FETCHED
 
 
 class Journal:
-    """The notes in the ``folder`` of a run. Any thread of its processes may add to them."""
+    """The append-only notes of a simulated run, in its ``folder``. Any thread of its processes may add to them."""
 
     def __init__(self, folder: str) -> None:
         self.folder = os.path.join(folder, NOTES)
@@ -104,7 +107,7 @@ class Journal:
             self.add(fact, text)
         return is_new
 
-    def news(self) -> list[tuple[Fact, str]]:
+    def read_new(self) -> list[tuple[Fact, str]]:
         """The `FOLLOWED` notes since the last call. If there are none, this costs one system call."""
         if os.stat(self._common).st_size == (start := self._position):
             return []

@@ -35,11 +35,14 @@ HUB = "the Hugging Face Hub"
 
 
 class NotSent(RuntimeError):
-    """A request was not sent. It is no ``OSError``, which clients would try again for minutes."""
+    """An HTTP request was blocked. This is no ``OSError``, because clients would retry that for minutes."""
 
 
 class Embargo:
-    """From its creation on, this process publishes nothing. It also notes the sizes of what is downloaded."""
+    """Patches HTTP clients, trackers and the Hugging Face Hub, so that this process uploads nothing from now on.
+
+    It also notes the sizes of downloads, by which the overlay recognises downloaded archives.
+    """
 
     def __init__(self, overlay: RunOverlay) -> None:
         self._overlay = overlay

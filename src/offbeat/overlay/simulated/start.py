@@ -1,4 +1,4 @@
-"""Makes this process one of a simulated run."""
+"""Installs the overlay, the guard and the block on uploads in a simulated run's process. `sitecustomize` calls it."""
 
 import os
 import signal
@@ -13,7 +13,7 @@ from .publishing import Embargo
 from .view import RunOverlay
 
 RESTRICTED = "OFFBEAT_RUN_RESTRICTED"
-"""The environment variable which says that a process has inherited the restriction of `landlock`."""
+"""The environment variable which says that a process has inherited the Landlock restriction of `allow_only`."""
 
 _overlay: RunOverlay | None = None
 

@@ -1,4 +1,4 @@
-"""`RunOverlay`: the file system as all processes of one simulated run see it."""
+"""Defines `RunOverlay`, the file system as all processes of one simulated run see it."""
 
 import contextlib
 import errno
@@ -25,12 +25,14 @@ MOST_LINKS = 40
 
 
 class RunOverlay(Overlay):
-    """Unlike its base, it has folders and links of its own too, and keeps nothing only in memory.
+    """The overlay of a simulated run. Unlike a plain `Overlay`, it has folders and links of its own too.
 
-    A file or folder that the run has made lies in the run's folder, and hides the user's. What it has deleted is noted in
-    the `Journal`. So every process of the run sees the changes of the others at once. Below the user's files lie the
-    downloads of an earlier run. A path into the run's own folders stands for the user's path, so the script may pass on
-    ``file.name``, or the working directory after it has changed into a folder that only the run has.
+    A file or folder that the run has made is in the run's folder, and hides the user's. What the run has deleted is
+    noted in the `Journal`. Nothing is kept only in memory, so every process of the run sees the changes of the others
+    at once. The downloads of an earlier run form a third layer, below the user's files.
+
+    A path into the run's own folders stands for the user's path. So the script may pass on ``file.name``, or the
+    working directory after it has changed into a folder that only the run has.
     """
 
     def __init__(self, setup: RunSetup) -> None:
@@ -94,7 +96,7 @@ class RunOverlay(Overlay):
         return self._entry(self._folder(parent, links + 1), name, True, links + 1)
 
     def _follow_journal(self) -> None:
-        for fact, text in self.journal.news():
+        for fact, text in self.journal.read_new():
             if fact is Fact.READ_ALL:
                 self._read_all.add(text)
             elif fact is Fact.FETCHED:
@@ -192,7 +194,7 @@ class RunOverlay(Overlay):
             raise _error(errno.EEXIST, path)
         os.mkdir(self._prepared(path), mode)
 
-    def releases(self, path: str) -> bool:
+    def try_release(self, path: str) -> bool:
         return self._is_shared(path)
 
     def remove(self, path: str) -> None:
