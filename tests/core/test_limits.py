@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 import offbeat as ob
-from offbeat.core.limits import LIMITS, OTHER, limit_of
+from offbeat.core.limits import LIMITS, OTHER_LIMIT, limit_of
 from offbeat.methods.added_moves.timetable import Row
 from offbeat.names import names
 from tests import ROOT
@@ -47,7 +47,7 @@ def test_the_manual_states_each_limit() -> None:
     )
     rows = re.findall(r"(?m)^\| (.*) \| ([\d,]+) \|$", text)
     stated = {int(limit.replace(",", "")): tuple(re.findall(r"`([a-z_]+)`", sizes)) for sizes, limit in rows}
-    assert stated == LIMITS | {OTHER: ("gradients", "steps", "period")}
+    assert stated == LIMITS | {OTHER_LIMIT: ("gradients", "steps", "period")}
 
 
 def test_the_work_for_idle_workers_grows_no_faster_than_their_number(monkeypatch: pytest.MonkeyPatch) -> None:

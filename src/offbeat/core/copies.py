@@ -10,7 +10,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-BASES: tuple[Any, ...] = OrderedDict, defaultdict, dict, list, deque, set, SimpleNamespace, object
+_COPIED_BASES: tuple[Any, ...] = OrderedDict, defaultdict, dict, list, deque, set, SimpleNamespace, object
 
 
 def copy_of[T](data: T) -> T:
@@ -34,7 +34,7 @@ def _copy(item: Any, made: dict[int, Any]) -> Any:
 def _make(item: Any, kind: Any, made: dict[int, Any]) -> None:
     """Put the copy of an ``item`` among those that are ``made``. The ``__new__`` of a base refuses a compiled class."""
     numpy, image = sys.modules.get("numpy"), sys.modules.get("PIL.Image")
-    base = next(each for each in BASES if issubclass(kind, each))
+    base = next(each for each in _COPIED_BASES if issubclass(kind, each))
     if issubclass(kind, Tensor):
         copied = Tensor._make_subclass(kind, Tensor.clone(Tensor.detach(item)), item.requires_grad)
     elif numpy is not None and issubclass(kind, numpy.ndarray):

@@ -14,12 +14,12 @@ LIMITS = {
     10**15: ("parameters",),
 }
 """The names of fields, arguments and flags, by their limit."""
-OTHER = 10**12
+OTHER_LIMIT = 10**12
 """The limit of any other count, such as gradients, steps and periods."""
 
 
 def limit_of(name: str) -> int:
-    return next((limit for limit, names in LIMITS.items() if name in names), OTHER)
+    return next((limit for limit, names in LIMITS.items() if name in names), OTHER_LIMIT)
 
 
 def count_defect(name: str, value: object, least: int = 1) -> str:

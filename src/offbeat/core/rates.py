@@ -39,7 +39,7 @@ class Dial(Schedule):
         return id(self)
 
 
-def _rate_field(method: Method) -> str:
+def _lr_field(method: Method) -> str:
     """The field that has the learning rate: ``lr`` or a rule, else an inner method; empty if there is none."""
     parts = {f.name: getattr(method, f.name) for f in fields(method)}
     own = (name for name, part in parts.items() if name == "lr" or isinstance(part, Rule))
@@ -48,7 +48,7 @@ def _rate_field(method: Method) -> str:
 
 def rate_of(method: Method) -> Rate | None:
     """The learning rate for gradients: the ``lr`` of the method, its rule or inner method; None if there is none."""
-    part = getattr(method, _rate_field(method), None)
+    part = getattr(method, _lr_field(method), None)
     return part.lr if isinstance(part, Rule) else rate_of(part) if isinstance(part, Method) else part
 
 
@@ -60,7 +60,7 @@ def dial_of(method: Method) -> Dial | None:
 
 def with_rate[M: Method](method: M, lr: Rate) -> M:
     """A copy of ``method`` with ``lr`` in place of its `rate_of`."""
-    if not (name := _rate_field(method)):
+    if not (name := _lr_field(method)):
         return method
     part = getattr(method, name)
     new = replace(part, lr=lr) if isinstance(part, Rule) else with_rate(part, lr) if isinstance(part, Method) else lr
@@ -69,7 +69,7 @@ def with_rate[M: Method](method: M, lr: Rate) -> M:
 
 def local_rule(method: Method) -> Rule | None:
     """The rule of the local steps of ``method``; None if its workers take none."""
-    part = None if isinstance(method, GradientServer) else getattr(method, _rate_field(method), None)
+    part = None if isinstance(method, GradientServer) else getattr(method, _lr_field(method), None)
     return part if isinstance(part, Rule) else local_rule(part) if isinstance(part, Method) else None
 
 

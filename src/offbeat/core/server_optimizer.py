@@ -197,7 +197,7 @@ class ServerOptimizer(GradientServer):
         return OptimizerState(state, square), own, reply
 
     def _move(
-        self, step: _Step, s: MasterState, own: WorkerState, stale: Stale, rates: Numbers
+        self, step: _Step, s: MasterState, own: WorkerState, stale: Stale, lrs: Numbers
     ) -> tuple[MasterState, WorkerState, Message]:
         """`Master.serve` with a separate learning rate for each parameter."""
         master, x = step.method, s.x
@@ -206,19 +206,19 @@ class ServerOptimizer(GradientServer):
         if self._decays(step):
             alone = stale._replace(g=torch.zeros_like(x), decay=step.weight_decay * x)
             x = axpy(-step.lr * step.share, master.correction.correct(s.memory, own.memory, alone)[0], x)
-        x, shared, mine = master.move(x, s.mover, own.mover, self._inflow(step, d), rates)
+        x, shared, mine = master.move(x, s.mover, own.mover, self._inflow(step, d), lrs)
         if getattr(self._first, "nesterov", False) and not master.looks_ahead:
             change = master.velocity(shared, mine, d) - master.velocity(s.mover, own.mover, d)
-            x = axpy(-rates * step.momentum, change, x)
+            x = axpy(-lrs * step.momentum, change, x)
         s = MasterState(x, s.step + 1, shared, memory)
-        return s, *self._reply(step, s, own._replace(mover=mine, memory=own_memory), rates)
+        return s, *self._reply(step, s, own._replace(mover=mine, memory=own_memory), lrs)
 
-    def _reply(self, step: _Step, s: MasterState, own: WorkerState, rates: Numbers) -> tuple[WorkerState, Message]:
+    def _reply(self, step: _Step, s: MasterState, own: WorkerState, lrs: Numbers) -> tuple[WorkerState, Message]:
         master = step.method
         if master.looks_ahead and not getattr(self._first, "nesterov", False):
-            sent = master.sends(s.x, master.remove_worker(s.mover, own.mover), rates)
+            sent = master.sends(s.x, master.remove_worker(s.mover, own.mover), lrs)
         else:
-            sent = master.sends(s.x, s.mover, rates)
+            sent = master.sends(s.x, s.mover, lrs)
         return own._replace(at=s.step, sent=sent if master.correction.compares else ()), master.reply(s, sent)
 
 

@@ -24,18 +24,18 @@ def leaves(tree: Any) -> list[Tensor]:
 
 def rebuild(like: Any, tensors: Iterable[Any]) -> Any:
     """A tree with the structure of ``like`` and with ``tensors``, or other objects, in place of its tensors."""
-    return _build(like, iter(tensors))
+    return _rebuild(like, iter(tensors))
 
 
-def _build(like: Any, rest: Iterator[Any]) -> Any:
+def _rebuild(like: Any, rest: Iterator[Any]) -> Any:
     """`rebuild` with an iterator. (A recursive closure would keep the tensors alive until garbage is collected.)"""
     if isinstance(like, Tensor):
         return next(rest)
     if isinstance(like, Mapping):
-        return {key: _build(part, rest) for key, part in like.items()}
+        return {key: _rebuild(part, rest) for key, part in like.items()}
     if not isinstance(like, tuple | list):
         return like
-    parts = [_build(part, rest) for part in like]
+    parts = [_rebuild(part, rest) for part in like]
     return like._make(parts) if hasattr(like, "_make") else tuple(parts)
 
 

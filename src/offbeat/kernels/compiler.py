@@ -66,9 +66,9 @@ start:
   %bytes = load i64, ptr %at_bytes
   %address = ptrtoint ptr %target to i64
   %negated = sub i64 0, %address
-  %gap = and i64 %negated, 63
-  %is_short = icmp ult i64 %bytes, %gap
-  %head = select i1 %is_short, i64 %bytes, i64 %gap
+  %to_align = and i64 %negated, 63
+  %is_short = icmp ult i64 %bytes, %to_align
+  %head = select i1 %is_short, i64 %bytes, i64 %to_align
   call void @llvm.memcpy.p0.p0.i64(ptr %target, ptr %source, i64 %head, i1 0)
   br label %test
 test:
@@ -104,11 +104,11 @@ class Compiler:
         llvm.initialize_native_target()
         llvm.initialize_native_asmprinter()
         triple, features = llvm.get_process_triple(), llvm.get_host_cpu_features()
-        machine = llvm.Target.from_triple(triple).create_target_machine(
+        target = llvm.Target.from_triple(triple).create_target_machine(
             cpu=llvm.get_host_cpu_name(), features=features.flatten(), opt=2, jit=True
         )
         self._has_fma = not triple.startswith("x86") or bool(features.get("fma"))
-        self._engine = llvm.create_mcjit_compiler(llvm.parse_assembly(""), machine)
+        self._engine = llvm.create_mcjit_compiler(llvm.parse_assembly(""), target)
         self._loops: dict[Loop, int] = {}
         self._run = ctypes.CFUNCTYPE(ctypes.c_int64, ctypes.c_void_p)(self._compiled(_RUN, "run"))
         self.copy = self._compiled(_COPY, "copy")

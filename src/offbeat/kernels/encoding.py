@@ -86,7 +86,7 @@ def _sketch(x: Vector) -> Tensor:
         parts.append(Block(Formula(compute, (chunk,)), SKETCH + 1))
     rows = torch.stack(list(each_row(lambda k: BlockRow(wanted=[parts[k]]), len(parts), lambda values: values)))
     largest = float(rows[:, -1].max())
-    x.know(bounds.around([-largest, largest], x.dtype))
+    x.set_bounds(bounds.around([-largest, largest], x.dtype))
     return rows[:, :-1].sum(0, keepdim=True, dtype=torch.float64)
 
 

@@ -127,7 +127,7 @@ class Vector(Tensor):
         """The bounds of its numbers, if they are known without computing the vector."""
         return self._bounds if self._viewed() is None else None
 
-    def know(self, bounds: Bounds | None) -> None:
+    def set_bounds(self, bounds: Bounds | None) -> None:
         """Set its `bounds`."""
         self._bounds = bounds
 
@@ -326,7 +326,7 @@ def measure(parts: Sequence[Vector]) -> bool:
         for found, ends in zip(reached, row, strict=True):
             found += ends
     for part, found in zip(parts, extremes, strict=True):
-        part.know(bounds.around(found, part.dtype))
+        part.set_bounds(bounds.around(found, part.dtype))
     return all(math.isfinite(number) for found in extremes for number in found)
 
 

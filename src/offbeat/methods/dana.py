@@ -21,7 +21,7 @@ from ..core.tree import unused
 from ..core.values import ByWorkers
 from .dc_asgd import DelayCompensation
 
-DEFAULT_RATE = ByWorkers(0.05, 8)
+DEFAULT_LR = ByWorkers(0.05, 8)
 """The look-ahead cancels the momenta of the other workers, and not their gradients. So the stable learning rate is that
 of ASGD, which falls as 1 / lag."""
 
@@ -40,7 +40,7 @@ class DanaZero(Master):
     """
 
     velocity_per_worker = looks_ahead = True
-    lr: Rate = DEFAULT_RATE
+    lr: Rate = DEFAULT_LR
     """Learning rate (eta), above 0, or a schedule of the gradients applied by all workers together."""
     momentum: float = 0.9
     """Nesterov momentum (gamma) of each worker, in [0, 1)."""
@@ -109,7 +109,7 @@ class DanaSlim(Master):
     """
 
     takes_model = True
-    lr: Rate = DEFAULT_RATE
+    lr: Rate = DEFAULT_LR
     """Learning rate (eta), above 0, or a schedule of the gradients applied by all workers together."""
     momentum: float = 0.9
     """Nesterov momentum (gamma) of each worker, in [0, 1)."""

@@ -8,10 +8,10 @@ it needs no state of the optimizer. That also holds for Adam, whose weight delta
 
 from torch import Tensor
 
-MOMENTUM = 0.9
+LOOK_AHEAD_MOMENTUM = 0.9
 """The usual momentum of SGD, and Adam's usual beta_1. The gradient error shows if this does not suit an optimizer."""
 
 
-def look_ahead(weights: Tensor, move: Tensor, momentum: float = MOMENTUM) -> Tensor:
-    """The estimate [d] of the next weights, from the present ``weights`` [d] and the ``move`` [d] that has led to them."""
-    return weights.add(move, alpha=momentum)
+def look_ahead(weights: Tensor, weight_delta: Tensor, momentum: float = LOOK_AHEAD_MOMENTUM) -> Tensor:
+    """The estimate [d] of the next weights, from the present ``weights`` [d] and the ``weight_delta`` [d] that has led to them."""
+    return weights.add(weight_delta, alpha=momentum)

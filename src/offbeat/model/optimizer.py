@@ -22,13 +22,13 @@ UNSUPPORTED = ("dampening", "amsgrad", "maximize")
 ANY = "a method whose workers step with any optimizer, such as LocalSGD or DiLoCo"
 
 
-def settings_of(optimizer: Any, rate: str = "lr") -> list[Settings]:
-    """The current hyper-parameters of each group of a ``torch.optim.SGD``, ``Adam`` or ``AdamW``. ``rate``: the key of
+def settings_of(optimizer: Any, lr_key: str = "lr") -> list[Settings]:
+    """The current hyper-parameters of each group of a ``torch.optim.SGD``, ``Adam`` or ``AdamW``. ``lr_key``: the key of
     the learning rate, if the group has it."""
     rows = []
     for group in optimizer.param_groups:
         moments = (*group["betas"], group["eps"]) if "betas" in group else (group["momentum"], 0.0, 0.0)
-        rows.append(Settings(*map(float, (group.get(rate, group["lr"]), *moments, group["weight_decay"]))))
+        rows.append(Settings(*map(float, (group.get(lr_key, group["lr"]), *moments, group["weight_decay"]))))
     return rows
 
 
@@ -123,7 +123,7 @@ def scheduled(rule: Rule, scheduler: Any, steps: Sequence[int]) -> Rule:
             f"{type(scheduler).__name__} changes more than the learning rate, and a simulation follows only that: "
             "give it cycle_momentum=False"
         )
-    rates = [Table(tuple(settings.lr for settings in column)) for column in zip(*table, strict=True)]
+    lrs = [Table(tuple(settings.lr for settings in column)) for column in zip(*table, strict=True)]
     if not isinstance(rule, Grouped):
-        return replace(rule, lr=rates[0])
-    return replace(rule, groups=tuple(replace(group, lr=lr) for group, lr in zip(rule.groups, rates, strict=True)))
+        return replace(rule, lr=lrs[0])
+    return replace(rule, groups=tuple(replace(group, lr=lr) for group, lr in zip(rule.groups, lrs, strict=True)))

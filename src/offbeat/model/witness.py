@@ -12,7 +12,7 @@ from .layout import local
 
 WHOLE = 1 << 21
 """A model with at most this many parameters is copied whole."""
-SAMPLE, TENSORS = 1 << 14, 32
+SAMPLE, WITNESSED_TENSORS = 1 << 14, 32
 """About how many parameters of a larger model are copied, and from how many of its tensors."""
 PLACES = 1 << 10
 """At about how many places these lie. Each place takes a read from main memory, which brings its neighbours too."""
@@ -30,7 +30,9 @@ class Witness:
     def __init__(self, tensors: Sequence[Tensor]) -> None:
         self._tensors, self._is_whole = tensors, sum(local(p).numel() for p in tensors) <= WHOLE
         last = len(tensors) - 1
-        self._sampled = [tensors[k] for k in sorted({k * last // (TENSORS - 1) for k in range(TENSORS)})]
+        self._sampled = [
+            tensors[k] for k in sorted({k * last // (WITNESSED_TENSORS - 1) for k in range(WITNESSED_TENSORS)})
+        ]
         self._versions: list[int] = []
         self._seen: list[Tensor] = []
         self._before: list[Tensor] = []
@@ -60,7 +62,7 @@ class Witness:
 
     def sees_change(self) -> bool:
         """Whether the numbers that it watches have changed since the last `look`."""
-        return not read_even_if_full(lambda fetch: _equal(self._watched(fetch), self._seen, fetch))
+        return not read_even_if_full(lambda fetch: _all_equal(self._watched(fetch), self._seen, fetch))
 
     def vouches(self) -> bool:
         """Whether the parameters are still those of the last `look`. False if that is not known."""
@@ -69,7 +71,7 @@ class Witness:
             # a script that writes only some tensors edits them, perhaps outside of the sample
             if not self._before or any(written) != all(written):
                 return False
-            if read_even_if_full(partial(_equal, self._before, self._seen)):
+            if read_even_if_full(partial(_all_equal, self._before, self._seen)):
                 return False
         return not self.sees_change()
 
@@ -83,11 +85,11 @@ class Witness:
         for t in map(local, self._sampled):
             width = neighbours if (size := t.numel()) >= neighbours else 1
             stride = max(width, int(size * width * spread) | 1)
-            sample = fetch(t).as_strided(((size - width) // stride + 1, width), (stride, 1))
-            samples[t.device, t.dtype, width].append(sample)
+            part = fetch(t).as_strided(((size - width) // stride + 1, width), (stride, 1))
+            samples[t.device, t.dtype, width].append(part)
         return [torch.cat(parts) for parts in samples.values()]
 
 
-def _equal(first: list[Tensor], second: list[Tensor], fetch: Fetch) -> bool:
+def _all_equal(first: list[Tensor], second: list[Tensor], fetch: Fetch) -> bool:
     pairs = zip(map(fetch, first), map(fetch, second), strict=True)
     return len(first) == len(second) and all(a.device == b.device and torch.equal(a, b) for a, b in pairs)

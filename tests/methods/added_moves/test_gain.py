@@ -6,7 +6,7 @@ import pytest
 import torch
 
 from offbeat.core.sketch import SKETCH
-from offbeat.methods.added_moves.gain import LATE, RAMP, STRAINED_RATE, WARM_UP, Changes, Feedback, whole_workers
+from offbeat.methods.added_moves.gain import LATE, RAMP, STRAINED_LR_FACTOR, WARM_UP, Changes, Feedback, whole_workers
 
 pytestmark = pytest.mark.quick
 
@@ -45,7 +45,7 @@ def test_two_calm_workers_have_the_plain_sum():
 @pytest.mark.parametrize(("agreement", "persistence"), [(0.3, 0.0), (0.0, -0.2)], ids=["agreeing", "behind overlap"])
 def test_moves_that_turn_back_lower_the_rate_but_not_the_gain_until_they_keep_their_direction(agreement, persistence):
     strained = after(RAMP, agreement, persistence)
-    assert strained.gain(*EIGHT)[:2] == (8, pytest.approx(STRAINED_RATE))
+    assert strained.gain(*EIGHT)[:2] == (8, pytest.approx(STRAINED_LR_FACTOR))
     assert after(1, 0.0, None, strained).strain == 1  # as after a resume
     assert after(4, 0.0, 0.2, strained).gain(*EIGHT)[:2] == (8, 2)
 
@@ -78,7 +78,7 @@ def test_late_steps_limit_the_momentum_only_under_strain():
     assert calm.gain(*EIGHT, late=100) == calm.gain(*EIGHT)
     gain = strained.gain(*EIGHT, late=LATE)
     assert gain.momentum == 0.5
-    assert STRAINED_RATE < gain.rate == pytest.approx(gain.total / 2)
+    assert STRAINED_LR_FACTOR < gain.rate == pytest.approx(gain.total / 2)
     assert gain.rate < 2 == strained.gain(64.0, 64.0, late=LATE).rate
 
 

@@ -17,7 +17,7 @@ from .codecs import DENSE
 from .plan import DOUBT, QUEUE, YOUTH, Planner
 from .times import ExchangeTimes, Pace
 
-CALLING, BENCHING = 1.02, 1.05
+CALLING, STANDING_BY = 1.02, 1.05
 """The factors by which the speed-up must rise for more workers to be called, and for some to stand by."""
 EVIDENCE, EVIDENT = 2, 20
 """A worker stands by only after `EVIDENCE` of its exchanges have been timed, because the first includes compiling. Its
@@ -123,7 +123,7 @@ class Fleet:
         if set(best) >= set(present):
             is_better = CALLING * seconds[len(best)] < self._seconds(present)
         else:  # that must also hold if the exchanges are faster than they seem
-            is_better = all(BENCHING * self._seconds(best, f) < self._seconds(present, f) for f in (1, 1 / DOUBT))
+            is_better = all(STANDING_BY * self._seconds(best, f) < self._seconds(present, f) for f in (1, 1 / DOUBT))
         return sorted(best if is_better else present)
 
     def paces(self, places: Sequence[int]) -> list[Pace]:

@@ -40,7 +40,7 @@ The steps in a checkpoint from which the run has begun count towards the warm-up
 TOLERATED, RAMP = 0.35, 80
 """The agreement that does not lower the gain grows from 0 to `TOLERATED`, in `RAMP` calm steps of the fastest worker.
 Healthy training from scratch has 0.15 to 0.35, and careful fine-tuning almost none."""
-SAFE_RATE = 2.0
+SAFE_LR_FACTOR = 2.0
 """The workers' learning rate supplies the gain up to this factor."""
 LEAST_MOMENTUM = 0.1
 """A smaller momentum is not worth a copy of the model on the server, so the learning rate supplies its part too."""
@@ -50,9 +50,9 @@ STEADY_RATE = 1.5
 """That factor falls to half of the gain or to this number, whichever is less, but not below 1."""
 FEW_ROUNDS = 16
 """That momentum holds back half a round's progress, which is more than 3 % of a run with fewer rounds."""
-RELIEF, STRAINED_RATE = 0.075, 0.7
+RELIEF, STRAINED_LR_FACTOR = 0.075, 0.7
 """In each round, the strain grows by the agreement, and falls by the persistence and by `RELIEF`. At full strain, the
-factor of the learning rate is `STRAINED_RATE`."""
+factor of the learning rate is `STRAINED_LR_FACTOR`."""
 LATE = 8
 """Steps taken during an exchange react late to an overshoot. At full strain, a round with `LATE` such steps limits the
 server's momentum to 0.5, and more steps limit it further."""
@@ -76,14 +76,14 @@ class Changes(NamedTuple):
         return cls(no_sketch(x), no_sketch(x))
 
     def add(self, new: Tensor, old: Tensor) -> Changes:
-        length, product = float((new - old).norm()), float((new * old).sum())
-        sums = self.products + product, self.lengths + length, self.squares + length * length
+        norm, product = float((new - old).norm()), float((new * old).sum())
+        sums = self.products + product, self.lengths + norm, self.squares + norm * norm
         return Changes(self.new + new, self.old + old, *sums)
 
     def persistence(self) -> float | None:
         """The cosine between this round's move and the one before; None if either is missing."""
-        lengths = float(self.new.norm() * self.old.norm())
-        return float((self.new * self.old).sum()) / lengths if lengths else None
+        norms = float(self.new.norm() * self.old.norm())
+        return float((self.new * self.old).sum()) / norms if norms else None
 
     def agreement(self) -> float | None:
         """c of this round; None unless two workers have moved. Small changes on top of a steady move count little."""
@@ -150,12 +150,12 @@ class Feedback(NamedTuple):
         tolerated = TOLERATED * min(1.0, self.calm / RAMP)
         c = max(0.0, self.agreement - tolerated) / (1 - tolerated)
         total = max(1.0, size * min(1.0, (1 + BOLDNESS * (1 - c)) / (1 + (size - 1) * c)))
-        total = min(total, SAFE_RATE) if keeps_momentum else total
-        rate = min(total, SAFE_RATE) ** (1 - self.strain) * max(STRAINED_RATE, 1 / size) ** self.strain
+        total = min(total, SAFE_LR_FACTOR) if keeps_momentum else total
+        rate = min(total, SAFE_LR_FACTOR) ** (1 - self.strain) * max(STRAINED_LR_FACTOR, 1 / size) ** self.strain
         divisor = max(size, whole)
         momentum, limit = 1 - rate / total * (size / divisor), LATE / (LATE + self.strain * late)
         if momentum > limit:  # the gain and the rate meet halfway
-            rate = min(SAFE_RATE, rate * math.sqrt((1 - limit) / (1 - momentum)))
+            rate = min(SAFE_LR_FACTOR, rate * math.sqrt((1 - limit) / (1 - momentum)))
             total, momentum = rate * (size / divisor) / (1 - limit), limit
         if momentum < LEAST_MOMENTUM:
             rate, momentum = rate / (1 - momentum), 0.0
@@ -166,8 +166,8 @@ class Feedback(NamedTuple):
         ``total`` steps (0: unknown). The server's momentum does not make up for the lower rate, because that does
         the same harm."""
         short = SHORT_RUN * min(1.0, max(0.5, 2 / size))
-        length = WARM_UP * min(1.0, (total or math.inf) / short) ** 2
-        allowed = max(WARM_RATE, 1 / size, position / length)
+        warm_up = WARM_UP * min(1.0, (total or math.inf) / short) ** 2
+        allowed = max(WARM_RATE, 1 / size, position / warm_up)
         factor = min(1.0, allowed / gain.rate) ** self.steepness
         return gain._replace(total=factor * gain.total, rate=factor * gain.rate)
 
@@ -177,7 +177,7 @@ class Feedback(NamedTuple):
         if rounds < FEW_ROUNDS or self.calm <= self.steepness * RAMP:
             return gain
         reach = gain.rate / (1 - gain.momentum)
-        rate = max(1.0, min(reach / 2, STEADY_RATE), min(reach, SAFE_RATE) * SHORT_ROUND / steps)
+        rate = max(1.0, min(reach / 2, STEADY_RATE), min(reach, SAFE_LR_FACTOR) * SHORT_ROUND / steps)
         momentum = (1 - self.strain) * (1 - rate / reach)
         if momentum < max(gain.momentum, LEAST_MOMENTUM):
             return gain

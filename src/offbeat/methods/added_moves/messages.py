@@ -1,4 +1,4 @@
-"""What workers and server send each other: a `Move` with a `Report`, and an `Update` with `Orders`.
+"""What workers and server send each other: a `WorkerUpdate` with a `Report`, and an `ServerUpdate` with `Orders`.
 
 Engines carry only tensors. So a report and orders travel as a `Header`, and are plain numbers again when they arrive.
 """
@@ -72,7 +72,7 @@ def _parsed[Record: (Orders, Report)](kind: type[Record], header: Header) -> Rec
     return kind._make(type(default)(max(0.0, number)) for default, number in zip(kind(), numbers, strict=True))
 
 
-class Move(NamedTuple):
+class WorkerUpdate(NamedTuple):
     """A worker's message. At most one of its vectors is not empty."""
 
     dense: Tensor  # Delta_i, or theta_i if `Report.is_model` [d]
@@ -89,36 +89,36 @@ class Move(NamedTuple):
             raise Malformed(f"an update of {len(self.dense):,} parameters, where {len(like):,} are due")
         return self.dense
 
-    def unpacked(self, start: Tensor) -> UnpackedMove:
+    def unpacked(self, start: Tensor) -> UnpackedWorkerUpdate:
         """The move of a worker that began at ``start`` [d], which matters only if it has sent its model. Raises
         `Malformed`."""
         report = self.report
         if report.is_back:
-            return UnpackedMove.nothing(start, report)
+            return UnpackedWorkerUpdate.nothing(start, report)
         if report.codec != DENSE:
-            move = decode(report.codec, self.packed, start)
+            update = decode(report.codec, self.packed, start)
         else:
-            move = start - self.whole(start) if report.is_model else self.whole(start)
-        return UnpackedMove(sketch(move), move, report._replace(is_model=False))
+            update = start - self.whole(start) if report.is_model else self.whole(start)
+        return UnpackedWorkerUpdate(sketch(update), update, report._replace(is_model=False))
 
 
-class UnpackedMove(NamedTuple):
-    """A `Move` that is decoded, and has its sketch."""
+class UnpackedWorkerUpdate(NamedTuple):
+    """A `WorkerUpdate` that is decoded, and has its sketch."""
 
     sketch: Tensor  # [1, SKETCH]
     dense: Tensor  # Delta_i [d]
     report: Report
 
     @classmethod
-    def nothing(cls, like: Tensor, report: Report) -> UnpackedMove:
+    def nothing(cls, like: Tensor, report: Report) -> UnpackedWorkerUpdate:
         """A move of 0, for a model ``like`` [d]."""
         return cls(no_sketch(like), torch.zeros_like(like), report._replace(is_model=False))
 
-    def unpacked(self, start: Tensor) -> UnpackedMove:
+    def unpacked(self, start: Tensor) -> UnpackedWorkerUpdate:
         return self
 
 
-class Update(NamedTuple):
+class ServerUpdate(NamedTuple):
     """A reply. It has the model, or the n updates that lead to it from the version that the worker holds."""
 
     x: Tensor  # parameters [d], or nothing [0]
@@ -127,11 +127,13 @@ class Update(NamedTuple):
     header: Header
 
     @classmethod
-    def of_model(cls, x: Tensor, orders: Orders) -> Update:
+    def of_model(cls, x: Tensor, orders: Orders) -> ServerUpdate:
         return cls(x, no_bytes(x), torch.empty(0, dtype=torch.float64, device="cpu"), header_of(orders))
 
     @classmethod
-    def of_updates(cls, like: Tensor, packed: tuple[Tensor, ...], codecs: tuple[int, ...], orders: Orders) -> Update:
+    def of_updates(
+        cls, like: Tensor, packed: tuple[Tensor, ...], codecs: tuple[int, ...], orders: Orders
+    ) -> ServerUpdate:
         """A reply with updates for a model ``like`` [d]."""
         joined = packed[0] if len(packed) == 1 else torch.cat([no_bytes(like), *packed])
         return cls(
@@ -143,8 +145,8 @@ class Update(NamedTuple):
         return _parsed(Orders, self.header)
 
     @property
-    def unpacked(self) -> UnpackedUpdate:
-        return UnpackedUpdate(self, None)
+    def unpacked(self) -> UnpackedServerUpdate:
+        return UnpackedServerUpdate(self, None)
 
     def model(self, held: Tensor) -> Tensor:
         """The server's model [d], for a worker that has the earlier one ``held`` [d]. Raises `Malformed`."""
@@ -159,12 +161,12 @@ class Update(NamedTuple):
         return x
 
 
-class UnpackedUpdate(NamedTuple):
+class UnpackedServerUpdate(NamedTuple):
     """A reply, and what it adds to the parameters of its worker."""
 
-    update: Update
+    update: ServerUpdate
     change: Tensor | None  # [d]; None: not computed in advance
 
     @property
-    def unpacked(self) -> UnpackedUpdate:
+    def unpacked(self) -> UnpackedServerUpdate:
         return self

@@ -15,7 +15,7 @@ from ...core.values import require, require_kind
 from .codecs import DENSE, TERNARY, finest_within, prices, size_of
 from .fleet import most_workers
 from .leaving import last_codec
-from .messages import Move, UnpackedMove, UnpackedUpdate, Update, header_of
+from .messages import ServerUpdate, UnpackedServerUpdate, UnpackedWorkerUpdate, WorkerUpdate, header_of
 from .plan import Pinned
 from .server import ClockedServerState, Member
 from .timetable import RoundPlan, Timetable
@@ -78,7 +78,7 @@ class AddedMoves(ClockedMethod):
 
     # a worker's steps
 
-    def init(self, start: Update) -> ClockedWorkerState:
+    def init(self, start: ServerUpdate) -> ClockedWorkerState:
         return ClockedWorkerState.first(self.rule, start)
 
     def params(self, w: ClockedWorkerState) -> Tensor:
@@ -113,20 +113,22 @@ class AddedMoves(ClockedMethod):
     def is_sent(self, w: ClockedWorkerState) -> bool:
         return w.is_sent
 
-    def push(self, w: ClockedWorkerState) -> Move:
+    def push(self, w: ClockedWorkerState) -> WorkerUpdate:
         return w.message()
 
-    def pull(self, w: ClockedWorkerState, reply: Update | None) -> ClockedWorkerState:
+    def pull(self, w: ClockedWorkerState, reply: ServerUpdate | None) -> ClockedWorkerState:
         return self.pull_after(w, self.push(w), reply)
 
-    def pull_after(self, w: ClockedWorkerState, msg: Move, reply: Update | None) -> ClockedWorkerState:
+    def pull_after(self, w: ClockedWorkerState, msg: WorkerUpdate, reply: ServerUpdate | None) -> ClockedWorkerState:
         w = w.after_sending(msg)
         return w if reply is None else self.arrived(w, reply)
 
-    def reply_unpacker(self, w: ClockedWorkerState, msg: Move) -> Callable[[Update], Update | UnpackedUpdate]:
+    def reply_unpacker(
+        self, w: ClockedWorkerState, msg: WorkerUpdate
+    ) -> Callable[[ServerUpdate], ServerUpdate | UnpackedServerUpdate]:
         return w.reply_unpacker(msg)
 
-    def arrived(self, w: ClockedWorkerState, reply: Update | UnpackedUpdate) -> ClockedWorkerState:
+    def arrived(self, w: ClockedWorkerState, reply: ServerUpdate | UnpackedServerUpdate) -> ClockedWorkerState:
         return w.after_reply(self.rule, reply)
 
     def behind(self, w: ClockedWorkerState) -> list[Tensor]:
@@ -135,8 +137,8 @@ class AddedMoves(ClockedMethod):
     def held(self, w: ClockedWorkerState) -> tuple[int, Tensor] | None:
         return (w.orders.version, w.base) if w.has_base else None
 
-    def completed(self, reply: Update, x: Tensor) -> Update:
-        return Update.of_model(reply.model(x), reply.orders._replace(is_own=False))
+    def completed(self, reply: ServerUpdate, x: Tensor) -> ServerUpdate:
+        return ServerUpdate.of_model(reply.model(x), reply.orders._replace(is_own=False))
 
     # a worker flushes, leaves or stands by
 
@@ -179,7 +181,7 @@ class AddedMoves(ClockedMethod):
     def adopted(self, s: ClockedServerState, x: Tensor, steps: int) -> ClockedServerState:
         return s.adopted(x, steps)
 
-    def following(self, w: ClockedWorkerState | Descending, reply: Update) -> ClockedWorkerState:
+    def following(self, w: ClockedWorkerState | Descending, reply: ServerUpdate) -> ClockedWorkerState:
         return ClockedWorkerState.holding(reply, w.rule)
 
     # the server
@@ -193,16 +195,16 @@ class AddedMoves(ClockedMethod):
     def master(self, s: ClockedServerState) -> Tensor:
         return s.x
 
-    def admit(self, s: ClockedServerState) -> tuple[ClockedServerState, Member, Update]:
+    def admit(self, s: ClockedServerState) -> tuple[ClockedServerState, Member, ServerUpdate]:
         return s.admitted(is_near=False)
 
-    def admit_near(self, s: ClockedServerState) -> tuple[ClockedServerState, Member, Update]:
+    def admit_near(self, s: ClockedServerState) -> tuple[ClockedServerState, Member, ServerUpdate]:
         return s.admitted(is_near=True)
 
-    def admit_inviting(self, s: ClockedServerState) -> tuple[ClockedServerState, Member, Update]:
+    def admit_inviting(self, s: ClockedServerState) -> tuple[ClockedServerState, Member, ServerUpdate]:
         return s.admitted(is_near=True, expects_guests=True)
 
-    def shortened(self, s: ClockedServerState, reply: Update, version: int) -> Update:
+    def shortened(self, s: ClockedServerState, reply: ServerUpdate, version: int) -> ServerUpdate:
         return s.log.reply(s.x, s.timetable.version - version if version >= 0 else None, reply.orders)
 
     def leave(self, s: ClockedServerState, own: Member) -> ClockedServerState:
@@ -214,20 +216,20 @@ class AddedMoves(ClockedMethod):
     def probed(self, s: ClockedServerState, own: Member, step: float) -> ClockedServerState:
         return s._replace(timetable=s.timetable.probed(own.place, step))
 
-    def message_unpacker(self, s: ClockedServerState) -> Callable[[Move], Move | UnpackedMove]:
+    def message_unpacker(self, s: ClockedServerState) -> Callable[[WorkerUpdate], WorkerUpdate | UnpackedWorkerUpdate]:
         like = torch.zeros_like(s.x)
         return lambda msg: msg if msg.report.is_model else msg.unpacked(like)
 
-    def extent(self, own: Member, msg: Move | UnpackedMove) -> Extent:
+    def extent(self, own: Member, msg: WorkerUpdate | UnpackedWorkerUpdate) -> Extent:
         report = msg.report
         if report.is_model and not own.orders.is_alone:  # `serve` refuses it
             return super().extent(own, msg)
-        length = float(msg.unpacked(own.start).sketch.norm())
-        return Extent(length if length < math.inf else math.inf, report.steps, report.edits > 0)
+        norm = float(msg.unpacked(own.start).sketch.norm())
+        return Extent(norm if norm < math.inf else math.inf, report.steps, report.edits > 0)
 
     def serve(
-        self, s: ClockedServerState, own: Member, msg: Move | UnpackedMove
-    ) -> tuple[ClockedServerState, Member, Update]:
+        self, s: ClockedServerState, own: Member, msg: WorkerUpdate | UnpackedWorkerUpdate
+    ) -> tuple[ClockedServerState, Member, ServerUpdate]:
         s, own = s.served(own, msg)
         return s, own, s.log.reply(s.x, 0, own.orders)  # `refresh` makes the reply that is sent
 
@@ -243,7 +245,7 @@ class AddedMoves(ClockedMethod):
     def ready(self, s: ClockedServerState, own: Member, clock: int, slowest: int) -> bool:
         return s.timetable.version >= own.release and not own.is_leaving
 
-    def refresh(self, s: ClockedServerState, own: Member, reply: Update) -> tuple[Member, Update]:
+    def refresh(self, s: ClockedServerState, own: Member, reply: ServerUpdate) -> tuple[Member, ServerUpdate]:
         return s.reply(own)
 
     # what the server tells about itself
@@ -271,7 +273,9 @@ class AddedMoves(ClockedMethod):
     def plan(self, s: ClockedServerState) -> dict[str, Any]:
         return s.timetable.round.figures()
 
-    def measure(self, s: ClockedServerState, own: Member, msg: Move | UnpackedMove) -> dict[str, Tensor]:
+    def measure(
+        self, s: ClockedServerState, own: Member, msg: WorkerUpdate | UnpackedWorkerUpdate
+    ) -> dict[str, Tensor]:
         timetable, report = s.timetable, msg.report
         if own.is_timed and not timetable.rows[own.place].exchange:  # the user need not wait for the next plan
             timetable = timetable.arrived(own.place, s.arrival(own, report))[0].next_round(s.situation)

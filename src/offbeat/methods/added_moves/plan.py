@@ -171,14 +171,14 @@ class Planner(NamedTuple):
             times = self._times(choice)
             return self._evaluate(choice, times, 1.9 * min(times).step)._replace(speedup=0.0)
         times, rough = self._times(choice), self._rough(choice)
-        lengths = {rough.seconds}
+        durations = {rough.seconds}
         if self.fixed.seconds is None:
             for step, exchange, _ in sorted(times)[:: math.ceil(len(times) / 8)]:
                 steps = math.floor((rough.seconds - exchange) / step)
                 if steps < 1 or not choice.overlaps:
-                    lengths |= {exchange + max(1, steps + more) * step for more in (0, 1)}
+                    durations |= {exchange + max(1, steps + more) * step for more in (0, 1)}
         plan = max(
-            (self._evaluate(choice, times, seconds) for seconds in sorted(lengths)), key=lambda each: each.speedup
+            (self._evaluate(choice, times, seconds) for seconds in sorted(durations)), key=lambda each: each.speedup
         )
         if self.fixed.seconds is None and choice.overlaps:
             rounds = (self.total - self.position) / sum(turn.work for turn in plan.turns)
@@ -222,11 +222,11 @@ class Planner(NamedTuple):
         times = self._times(choice)
         fastest, by_link = min(times), sorted(times, key=lambda each: each.exchange)
         awaited = {each._replace(step=fastest.step) for each in (by_link[0], by_link[len(times) // 2], by_link[-1])}
-        lengths = {self.fixed.seconds or self._length(times, each, self._stolen(choice)) for each in awaited}
-        plans = (self._evaluate(choice, times, seconds, whole=False) for seconds in sorted(lengths))
+        durations = {self.fixed.seconds or self._duration(times, each, self._stolen(choice)) for each in awaited}
+        plans = (self._evaluate(choice, times, seconds, whole=False) for seconds in sorted(durations))
         return max(plans, key=lambda plan: plan.speedup)
 
-    def _length(self, times: Sequence[Seconds], awaited: Seconds, stolen: float) -> float:
+    def _duration(self, times: Sequence[Seconds], awaited: Seconds, stolen: float) -> float:
         """The seconds of a round at which a longer one would lose as much by its delay as it saves in exchanges.
 
         With overlap that is usually one exchange and one step. The host's link is then busy most of the time.

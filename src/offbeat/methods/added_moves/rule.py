@@ -39,10 +39,10 @@ class Descent(NamedTuple):
         velocity = momentum * self.velocity
         return self._replace(owed=axpy(momentum, velocity, self.owed), velocity=velocity)
 
-    def added(self, move: Tensor, weight: float, momentum: float = 0.0) -> Descent:
-        """With a worker's ``move`` [d], whose ``weight`` is 1 / m."""
-        velocity = axpy(weight, move, self.velocity) if momentum else self.velocity
-        return self._replace(owed=axpy(weight * (1 + momentum), move, self.owed), velocity=velocity)
+    def added(self, update: Tensor, weight: float, momentum: float = 0.0) -> Descent:
+        """With a worker's ``update`` [d], whose ``weight`` is 1 / m."""
+        velocity = axpy(weight, update, self.velocity) if momentum else self.velocity
+        return self._replace(owed=axpy(weight * (1 + momentum), update, self.owed), velocity=velocity)
 
     def published(self, codec: int) -> tuple[Descent, Tensor]:
         """With as much of `owed` in the model as ``codec`` can represent, and the bytes of that update (none if dense)."""

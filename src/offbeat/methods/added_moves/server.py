@@ -17,7 +17,7 @@ from ...core.units import Steps
 from .codecs import DENSE, no_bytes
 from .gain import Changes, Feedback, Gain
 from .leaving import is_flush_cheap, refinements_after
-from .messages import Move, Orders, Report, UnpackedMove, Update
+from .messages import Orders, Report, ServerUpdate, UnpackedWorkerUpdate, WorkerUpdate
 from .rule import Descent
 from .timetable import Arrival, Row, Situation, Timetable
 
@@ -52,11 +52,11 @@ class UpdateLog(NamedTuple):
             updates[k] = updates[k] if sum(map(len, updates[k:])) < x.nbytes else no_bytes(x)
         return UpdateLog(tuple(updates), (*self.codecs[1:], codec))
 
-    def reply(self, x: Tensor, behind: int | None, orders: Orders) -> Update:
+    def reply(self, x: Tensor, behind: int | None, orders: Orders) -> ServerUpdate:
         """The reply for a worker whose model is this many updates ``behind`` ``x`` [d]; None: it has no model."""
         if behind is None or not 0 <= behind <= LOG or not all(map(len, lacking := self.updates[LOG - behind :])):
-            return Update.of_model(x, orders)
-        return Update.of_updates(x, lacking, self.codecs[LOG - behind :], orders)
+            return ServerUpdate.of_model(x, orders)
+        return ServerUpdate.of_updates(x, lacking, self.codecs[LOG - behind :], orders)
 
 
 class Member(NamedTuple):
@@ -80,12 +80,12 @@ class Member(NamedTuple):
     is_hurried: bool = False  # whether its script waits for the run's model
     is_leaving: bool = False  # then it gets no reply, and its last messages follow the same orders
 
-    def after(self, move: UnpackedMove) -> Member:
-        """With what ``move`` says about the worker."""
-        report = move.report
+    def after(self, update: UnpackedWorkerUpdate) -> Member:
+        """With what ``update`` says about the worker."""
+        report = update.report
         model_follows = report.is_last and report.codec != DENSE and self.orders.is_alone
         return self._replace(
-            start=self.start - move.dense if model_follows else self.start,
+            start=self.start - update.dense if model_follows else self.start,
             has_base=report.codec != DENSE,
             refinements=refinements_after(self.refinements, report),
             has_edited=self.has_edited or report.edits > 0,
@@ -125,11 +125,11 @@ class ClockedServerState(NamedTuple):
 
     # workers
 
-    def admitted(self, is_near: bool, expects_guests: bool = False) -> tuple[ClockedServerState, Member, Update]:
+    def admitted(self, is_near: bool, expects_guests: bool = False) -> tuple[ClockedServerState, Member, ServerUpdate]:
         timetable, place = self.timetable.joined(is_near, expects_guests)
         s = self._replace(timetable=timetable)
         orders = s._orders(timetable.rows[place], needs_flush=False)
-        return s, Member(place, orders, timetable.now, s._start(), no_sketch(s.x)), Update.of_model(s.x, orders)
+        return s, Member(place, orders, timetable.now, s._start(), no_sketch(s.x)), ServerUpdate.of_model(s.x, orders)
 
     def without(self, own: Member) -> ClockedServerState:
         """The server after a worker has left. After the last one, the model gets all that is owed."""
@@ -148,15 +148,15 @@ class ClockedServerState(NamedTuple):
 
     # messages
 
-    def served(self, own: Member, msg: Move | UnpackedMove) -> tuple[ClockedServerState, Member]:
+    def served(self, own: Member, msg: WorkerUpdate | UnpackedWorkerUpdate) -> tuple[ClockedServerState, Member]:
         """The states after a worker's message. Raises `Malformed`."""
         report = msg.report
         version = self.timetable.version
         if report.is_back:
             return self, own._replace(round=version, release=version, is_hurried=True, is_leaving=False)
         arrival = self.arrival(own, report)
-        s, move = self._noted(own, report)._as_move(own, msg)
-        s, own = s._added(own.after(move), move, arrival.is_late)
+        s, update = self._noted(own, report)._as_update(own, msg)
+        s, own = s._added(own.after(update), update, arrival.is_late)
         timetable, waits = s.timetable.arrived(own.place, arrival)
         situation = s.situation._replace(position=Steps(s.situation.position + report.steps))
         return s._replace(timetable=timetable, situation=situation), own._replace(
@@ -185,7 +185,9 @@ class ClockedServerState(NamedTuple):
         is_next = own.orders.version == timetable.version or (self.was_own and own.round == timetable.version - 1)
         return timetable.is_alone and is_next and not timetable.messages and (self.was_own or not self.log.is_lossy)
 
-    def _as_move(self, own: Member, msg: Move | UnpackedMove) -> tuple[ClockedServerState, UnpackedMove]:
+    def _as_update(
+        self, own: Member, msg: WorkerUpdate | UnpackedWorkerUpdate
+    ) -> tuple[ClockedServerState, UnpackedWorkerUpdate]:
         """The move in ``msg``, and the server to add it to."""
         if not msg.report.is_model:
             return self, msg.unpacked(self.x)
@@ -193,25 +195,25 @@ class ClockedServerState(NamedTuple):
             raise Malformed("its model, where an update is due")
         return self._replaced(msg) if self.was_own else (self, msg.unpacked(own.start))
 
-    def _replaced(self, msg: Move | UnpackedMove) -> tuple[ClockedServerState, UnpackedMove]:
+    def _replaced(self, msg: WorkerUpdate | UnpackedWorkerUpdate) -> tuple[ClockedServerState, UnpackedWorkerUpdate]:
         """The server with the model in ``msg``, and a move of 0 in the place of ``msg``."""
-        assert isinstance(msg, Move)
+        assert isinstance(msg, WorkerUpdate)
         descent = self.descent._replace(x=msg.whole(self.x)).without_debt()
-        return self._replace(descent=descent), UnpackedMove.nothing(self.x, msg.report)
+        return self._replace(descent=descent), UnpackedWorkerUpdate.nothing(self.x, msg.report)
 
-    def _added(self, own: Member, move: UnpackedMove, is_late: bool) -> tuple[ClockedServerState, Member]:
+    def _added(self, own: Member, update: UnpackedWorkerUpdate, is_late: bool) -> tuple[ClockedServerState, Member]:
         """The states after adding a worker's move. Edits and first moves are averaged.
 
         A move that ``is_late`` started from other parameters than the rest of this round, so it says nothing about
         oscillation. Nor does one without steps or edits: it has what compression has held back of earlier ones.
         """
-        steps = move.report.steps
-        sketch = move.sketch / own.orders.rate
+        steps = update.report.steps
+        sketch = update.sketch / own.orders.rate
         present = len(self.timetable.rows)
-        length = float(sketch.norm())
+        norm = float(sketch.norm())
         usual = own.length * max(1.0, steps / max(1, own.steps))
-        is_jump = steps > 0 and 0 < JUMP * usual < length
-        is_edit = own.has_edited and is_jump if steps else move.report.edits > 0  # a warm-up makes moves jump too
+        is_jump = steps > 0 and 0 < JUMP * usual < norm
+        is_edit = own.has_edited and is_jump if steps else update.report.edits > 0  # a warm-up makes moves jump too
         if is_edit:  # others that have made it may have left since
             weight = 1 / max(present, own.orders.size)
             momentum = 0.0
@@ -222,7 +224,7 @@ class ClockedServerState(NamedTuple):
             weight = own.weight
             momentum = 0.0 if is_jump and own.momentum > SAFE_MOMENTUM else own.momentum
         s = self.coasting() if steps else self
-        s = s._replace(descent=s.descent.added(move.dense, weight, momentum))
+        s = s._replace(descent=s.descent.added(update.dense, weight, momentum))
         if not steps:
             return s, own
         if is_jump:
@@ -231,8 +233,8 @@ class ClockedServerState(NamedTuple):
             before = no_sketch(s.x) if s.situation.feedback.lacks_onset else steps * own.sketch
             s = s if is_late else s._replace(changes=s.changes.add(sketch, before))
             own = own._replace(sketch=sketch / steps)
-        # the usual length follows slowly, because a codec sends an edit over several rounds
-        return s, own._replace(length=min(length, 2 * usual) or length, steps=steps)
+        # the usual norm follows slowly, because a codec sends an edit over several rounds
+        return s, own._replace(length=min(norm, 2 * usual) or norm, steps=steps)
 
     def coasting(self) -> ClockedServerState:
         """The server with the momentum in its round. That waits for the round's first steps: in rounds that only flush,
@@ -274,7 +276,7 @@ class ClockedServerState(NamedTuple):
 
     # replies
 
-    def reply(self, own: Member) -> tuple[Member, Update]:
+    def reply(self, own: Member) -> tuple[Member, ServerUpdate]:
         """The reply to a worker's last message, with its next orders."""
         timetable = self.timetable
         held = own.orders.version
@@ -337,7 +339,7 @@ class ClockedServerState(NamedTuple):
 
         situation = updated(self.situation)._replace(feedback=updated(self.situation.feedback))
         timetable = self.timetable.restored(saved)
-        hub: ClockedServerState = updated(self)._replace(
+        server: ClockedServerState = updated(self)._replace(
             descent=updated(self.descent), situation=situation, timetable=timetable
         )
-        return hub
+        return server

@@ -111,7 +111,7 @@ class Row(NamedTuple):
         due = now + self.exchange + steps * self.pace.step
         return self._replace(steps=steps, due=due, deadline=due + patience)
 
-    def benched(self, now: float) -> Row:
+    def on_standby(self, now: float) -> Row:
         """The row of a worker that stands by. No round waits for it."""
         return self._replace(since=now if self.since is None else self.since, steps=1, work=1.0, due=0.0, deadline=0.0)
 
@@ -233,7 +233,9 @@ class Timetable:
         row = Row(Pace(is_near=is_near))
         active = [each.pace for each in self._active]
         is_full = len(active) > 1 and not all(pace.is_near for pace in active)
-        new = self._with_row(place, row.benched(self.now) if is_full and not (is_near or self.fixed.use_all) else row)
+        new = self._with_row(
+            place, row.on_standby(self.now) if is_full and not (is_near or self.fixed.use_all) else row
+        )
         # after a dense message it would wait for a dense reply, and hold up the first rounds of the guests
         keeps_codec = self.fixed.keeps_codec or (expects_guests and self.is_large and not self.version)
         if not (new.far or keeps_codec):  # on one machine a codec has to prove its use
@@ -334,10 +336,10 @@ class Timetable:
         now = self.now
         standby = tuple(place for place, row in self.rows.items() if row.stands_by)
         paces = {} if new.standby == standby else self._paces(new, situation)
-        rows, benched = {}, set(new.standby)
+        rows, standing_by = {}, set(new.standby)
         fastest = min((self.rows[place].pace.step for place in new.turns), default=0.0)
         for place, old in self.rows.items():
-            if place in benched and old.stands_by and not (old.is_waiting or old.is_planned or old.deadline):
+            if place in standing_by and old.stands_by and not (old.is_waiting or old.is_planned or old.deadline):
                 rows[place] = old
                 continue
             row = old._replace(is_waiting=False, is_planned=place in new.turns, pace=paces.get(place, old.pace))
@@ -348,7 +350,7 @@ class Timetable:
                 ):  # a round loses less without a slower worker, so it waits less for one
                     row = row.started(turn.steps, now, new.patience * fastest / row.pace.step)
                 row = row if self._is_timed(row) else row._replace(exchange=0.0)
-            rows[place] = row.benched(now) if place in benched else row
+            rows[place] = row.on_standby(now) if place in standing_by else row
         changed = self.changed if len(new.turns) == len(self.round.turns) else now
         return replace(self, round=new, version=self.version + 1, rows=rows, began=now, messages=0, changed=changed)
 

@@ -12,7 +12,7 @@ from ...core.descent import Rule, count
 from ...core.tree import unused
 from .codecs import DENSE, decode, encode, no_bytes
 from .leaving import refinements_after
-from .messages import Move, Orders, Report, UnpackedUpdate, Update, header_of
+from .messages import Orders, Report, ServerUpdate, UnpackedServerUpdate, WorkerUpdate, header_of
 
 OVERRUN = 3
 """A worker waits for its reply after this multiple of the steps that were expected until then."""
@@ -47,13 +47,13 @@ class ClockedWorkerState(NamedTuple):
     refinements: int = 0  # that are due for what compression has held back in `x`: see `leaving.REFINEMENTS`
 
     @classmethod
-    def first(cls, rule: Rule, start: Update) -> ClockedWorkerState:
+    def first(cls, rule: Rule, start: ServerUpdate) -> ClockedWorkerState:
         x = start.x
         w = cls.holding(start, rule.init(x))
         return w if (rounded := w._at(rule, x)).x is x or torch.equal(rounded.x, x) else rounded
 
     @classmethod
-    def holding(cls, start: Update, rule: Any) -> ClockedWorkerState:
+    def holding(cls, start: ServerUpdate, rule: Any) -> ClockedWorkerState:
         """A worker with the model of ``start``, and this state of its ``rule``."""
         x = start.x
         return cls(x, rule, x, x, Packed(no_bytes(x)), x.new_zeros(0), start.orders)
@@ -125,18 +125,18 @@ class ClockedWorkerState(NamedTuple):
 
     # exchanges
 
-    def message(self) -> Move:
+    def message(self) -> WorkerUpdate:
         codec, dense, packed = self.orders.codec, self.x.new_zeros(0), no_bytes(self.x)
         if self.report.is_back:
-            return Move(dense, packed, header_of(self.report))
+            return WorkerUpdate(dense, packed, header_of(self.report))
         is_model = codec == DENSE and self.orders.is_alone
         if codec != DENSE:
             packed = encode(codec, self.start - self.exact)
         else:
             dense = self.x if is_model else self.start - self.exact
-        return Move(dense, packed, header_of(self.report._replace(codec=codec, is_model=is_model)))
+        return WorkerUpdate(dense, packed, header_of(self.report._replace(codec=codec, is_model=is_model)))
 
-    def after_sending(self, msg: Move) -> ClockedWorkerState:
+    def after_sending(self, msg: WorkerUpdate) -> ClockedWorkerState:
         report = msg.report
         w = self.reporting(steps=0, computed=0.0, waited=0.0, edits=0, is_back=False, flushes=False, is_read=False)
         w = w._replace(awaits=True)
@@ -149,12 +149,12 @@ class ClockedWorkerState(NamedTuple):
         mark = w.exact
         return w._replace(base=mark, mark=mark, sent=Packed(no_bytes(w.x)), has_base=False)
 
-    def reply_unpacker(self, msg: Move) -> Callable[[Update], Update | UnpackedUpdate]:
+    def reply_unpacker(self, msg: WorkerUpdate) -> Callable[[ServerUpdate], ServerUpdate | UnpackedServerUpdate]:
         if (codec := msg.report.codec) == DENSE:
             return lambda reply: reply
         return partial(_unpacked, self.base, self.start, Packed(msg.packed, codec))
 
-    def after_reply(self, rule: Rule, reply: Update | UnpackedUpdate) -> ClockedWorkerState:
+    def after_reply(self, rule: Rule, reply: ServerUpdate | UnpackedServerUpdate) -> ClockedWorkerState:
         """The worker with the others' moves. What it has not sent yet stays in its parameters."""
         update, change = reply.unpacked
         w, base, orders = self, update.model(self.base), update.orders
@@ -167,9 +167,9 @@ class ClockedWorkerState(NamedTuple):
         return w.reporting(fresh_steps=0, fresh_seconds=0.0)
 
 
-def _unpacked(base: Tensor, mark: Tensor, sent: Packed, reply: Update) -> Update | UnpackedUpdate:
+def _unpacked(base: Tensor, mark: Tensor, sent: Packed, reply: ServerUpdate) -> ServerUpdate | UnpackedServerUpdate:
     """``reply`` with its change, for a worker with these fields of `ClockedWorkerState`. A whole model is left as it is, since its
     change would be one more copy."""
     if reply.orders.is_own or len(reply.x):
         return reply
-    return UnpackedUpdate(reply, reply.model(base) - sent.taken_from(mark))
+    return UnpackedServerUpdate(reply, reply.model(base) - sent.taken_from(mark))
