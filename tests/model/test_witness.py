@@ -3,7 +3,7 @@
 import pytest
 import torch
 
-from offbeat.model import witness
+from offbeat.model import vitals
 from offbeat.model.witness import Witness
 
 pytestmark = [pytest.mark.quick, pytest.mark.portable]
@@ -29,8 +29,8 @@ def test_one_number_of_a_small_model_is_seen_even_through_data(k):
 
 @pytest.mark.parametrize("is_dense", [True, False])
 def test_a_sample_counts_only_if_it_has_seen_the_last_step(monkeypatch, is_dense):
-    monkeypatch.setattr(witness, "WHOLE", 0)
-    monkeypatch.setattr(witness, "SAMPLE", 20)
+    monkeypatch.setattr(vitals, "WHOLE", 0)
+    monkeypatch.setattr(vitals, "SAMPLE", 20)
     watching = Witness([p := torch.zeros(1000)])
     watching.look()
     assert not watching.vouches()
@@ -45,7 +45,7 @@ def test_a_sample_counts_only_if_it_has_seen_the_last_step(monkeypatch, is_dense
 
 @pytest.mark.parametrize("size", [0, 1, 15, 16, 17, 1000, 300_007])
 def test_a_sample_of_neighbours_reaches_both_halves_of_a_tensor_of_any_size(monkeypatch, size):
-    monkeypatch.setattr(witness, "WHOLE", 0)
+    monkeypatch.setattr(vitals, "WHOLE", 0)
     watching = Witness([torch.zeros(100_000), p := torch.zeros(size)])
     for half in p.tensor_split(2):
         watching.look()
@@ -55,7 +55,7 @@ def test_a_sample_of_neighbours_reaches_both_halves_of_a_tensor_of_any_size(monk
 
 @pytest.mark.parametrize("written", [1, 100])
 def test_a_sample_does_not_vouch_for_a_tensor_that_alone_was_written(monkeypatch, written):
-    monkeypatch.setattr(witness, "WHOLE", 0)
+    monkeypatch.setattr(vitals, "WHOLE", 0)
     watching = Witness(tensors := [torch.zeros(5) for _ in range(100)])
     for _ in range(2):
         torch._foreach_add_(tensors, 1)

@@ -52,12 +52,12 @@ class Accumulated:
         return self.clipped(total), loss
 
     def part(self, x: Tensor, worker: int, step: int, index: int) -> tuple[Tensor, Tensor]:
-        """What the micro-batch with this ``index`` adds to the gradient [d] and to the loss of a step."""
+        """Return what the micro-batch with this ``index`` adds to the gradient [d] and to the loss of a step."""
         g, loss = self.problem.grad(x, worker, step * self.micro_batches + index)
         return g / self.micro_batches, torch.as_tensor(loss) / self.micro_batches
 
     def clipped(self, g: Tensor) -> Tensor:
-        """The gradient of a step whose parts have the sum ``g`` [d]."""
+        """Clip ``g`` [d], the sum of a step's parts, to the norm `clip`."""
         return g if self.clip is None else g / (g.norm() / self.clip).clamp(min=1.0)
 
     def evaluate(self, x: Tensor) -> dict[str, float]:

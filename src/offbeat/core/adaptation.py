@@ -1,20 +1,22 @@
-"""How a recipe for one machine is adapted to N workers of a named method.
+"""Adapts the learning rate and the momentum of a script for one machine to N workers of a named method.
 
 The run takes as many steps as the script would alone, but N of them happen at once.
 
 - **A method that averages or damps** those N steps moves the model about as far as one. N times the learning rate would
   make up for that, but few tuned recipes tolerate more than `MOST_GAIN` times, and none at the start: each worker has
-  only an N-th of the script's warm-up. So the gain rises in a line over the first `RAMP` steps of each worker.
-- **Adam's momentum remembers too long.** A worker's own optimizer steps once while the run takes N steps, and late gradients
-  act like a further momentum. So beta1 becomes beta1^N, as in whole steps.
-- **A method that adds the steps in full** moves the model far enough, and with many workers too far. Beyond `FEW` workers,
-  the rate falls so that their sum stays the same, and the momentum gets no shorter.
+  only an N-th of the script's warm-up. So the factor rises linearly over the first `RAMP` steps of each worker.
+- **Adam's momentum remembers too long.** A worker's own optimizer steps once while the run takes N steps, and late
+  gradients act like a further momentum. So beta1 becomes beta1^N, as in whole steps.
+- **A method that adds the steps in full** moves the model far enough, and with many workers too far. Beyond `FEW`
+  workers, the learning rate falls so that its sum over the workers stays the same, and beta1 falls no further.
 
-SGD is less tolerant, because its steps grow with the gradient. It keeps its momentum, and gets a higher rate only from a
-mean, which lowers its noise by the root of N. Without momentum, a tuned rate is near the limit of stability, and stays.
+SGD is less tolerant, because its steps grow with the gradient. It keeps its momentum. Only a method that averages
+raises its learning rate, since a mean lowers the noise by the root of N. Without momentum, a tuned learning rate is
+near the limit of stability, and stays as it is.
 
-That is the *full* rule, of ``--adapt``. With a server it can harm a script that barely tolerates its rate. So by default, a
-method that damps only squares beta1, and one that adds the steps only lowers the rate. `benchmarks/adapt.py` measures both.
+That is the *full* rule, of ``--adapt``. With a server it can harm a script that barely tolerates its learning rate. So
+by default, a method that damps only squares beta1, and one that adds the steps only lowers the learning rate.
+`benchmarks/adapt.py` measures both.
 """
 
 import math
@@ -27,17 +29,20 @@ from .method import Method
 from .rates import parts_of
 
 OptimizerKind = Literal["adaptive", "momentum", "plain"]
-"""One that is `Rule.adaptive`, or else one with or without momentum."""
+"""An optimizer is adaptive like Adam (see `Rule.adaptive`), or else has momentum, or neither."""
 MOST_GAIN, RAMP, FEW = 3.0, 75, 4
 SAFE_POWER = 2
-"""Of beta1, by default, under a method that damps late steps."""
+"""By default, beta1 is raised to at most this power under a method that damps late steps."""
 
 
 def adapted(
     method: Method, workers: int, optimizer: OptimizerKind, step: float = math.inf, is_full: bool = True
 ) -> Tempo:
-    """The tempo at a ``step`` of the run, for ``workers`` workers of ``method`` with this kind of ``optimizer``. Unless the
-    rule ``is_full``, it is the default one."""
+    """Return the `Tempo` that adapts a script's ``optimizer`` to so many ``workers`` of ``method``, at ``step`` of the
+    run.
+
+    ``is_full`` selects the full rule instead of the default one: see the module's docstring.
+    """
     if (combining := method.combines) is None:
         return Tempo()
     size = workers if optimizer == "adaptive" else 1
@@ -50,15 +55,17 @@ def adapted(
 
 
 def like_ddp(method: Method, ranks: int, optimizer: OptimizerKind) -> Tempo:
-    """The tempo at which N = ``ranks`` gradients move the model as far under ``method`` as in one step of DDP.
+    """Return the `Tempo` at which N = ``ranks`` gradients move the model as far under ``method`` as one step of DDP
+    does.
 
-    The rate of a script for DDP is meant for the mean of N gradients. A method that averages or damps them keeps it, and one
-    that adds them in full gets an N-th.
+    The learning rate of a script for DDP is meant for the mean of N gradients. A method that averages or damps them
+    keeps it, and one that adds them in full gets an N-th.
 
-    Adam divides by the size of a gradient. That is mostly noise, and so the root of N times as large for one rank as for the
-    mean, which makes Adam's steps shorter by as much. A server that adds them makes up for that. So does one that limits the
-    sum of all steps to that of one rank, as GEM does, for up to `FEW` ranks. A penalty by the gap leaves more than that
-    already, and a rank that takes its own steps has nothing to damp them until the next average: these two keep the rate.
+    Adam divides by the size of a gradient. That is mostly noise, and so the root of N times as large for one rank as
+    for the mean, which makes Adam's steps smaller by as much. A server that adds them makes up for that. So does one
+    that limits the sum of all steps to that of one rank, as GEM does, for up to `FEW` ranks. Two kinds of method keep
+    the learning rate: a penalty by the gap leaves more than that already, and a rank that takes its own steps has
+    nothing to damp them until the next average.
     """
     noise = ranks**0.5 if optimizer == "adaptive" else 1.0
     if method.combines == "sum" or isinstance(method, ClockedMethod):

@@ -1,4 +1,7 @@
-"""The kind of server method whose workers decide by their own clock when a round ends."""
+"""`ClockedMethod`: the interface between engines and a server method whose workers end their rounds by the clock.
+
+`AddedMoves`, the method of whole steps, implements it.
+"""
 
 import math
 from abc import abstractmethod
@@ -14,7 +17,8 @@ from .rates import local_rule
 from .units import NO_STEPS, Steps
 
 Action = Literal["step", "overlap", "push", "wait"]
-"""What a worker does next: take a step; take a step and then look for its reply; send its message; wait for the reply."""
+"""What a worker does next: take a step; take a step and then look for its reply; send its message; wait for the
+reply."""
 Applied = Literal["all", "part"]
 """How much of a worker's steps its server has: see `ClockedMethod.applied`."""
 
@@ -22,50 +26,54 @@ Applied = Literal["all", "part"]
 class Ahead(NamedTuple):
     """The numbers of steps that a worker expects to take, so that it can get its minibatches in advance."""
 
-    rest: int  # until its next message
-    exchange: int  # from a message to its reply, with a margin
-    round: int  # from a reply to the next message, and then to its reply
+    rest: int  # the steps until its next message
+    exchange: int  # the steps from a message to its reply, with a margin
+    round: int  # the steps from one reply to the next
     pace: float  # its share of the steps of all workers
 
 
 class Extent(NamedTuple):
-    """How far a message would move the model, if it counted whole."""
+    """The size of a worker's update, by which the host recognises one that faulty hardware has computed."""
 
-    length: float  # Euclidean; nan: unknown
-    steps: float
+    norm: float  # the Euclidean norm of the update, at its full weight; nan: unknown
+    steps: float  # the number of steps in the update
     has_edits: bool = False  # whether its script has changed the parameters itself
 
 
 class Standby(NamedTuple):
-    """Why a run is faster without a worker. Times are seconds, and 0 if they are unknown."""
+    """The figures that explain to the user why a run is faster without a worker. Times are seconds, and 0 if
+    unknown."""
 
-    workers: int  # that take part
-    fastest: float  # for a step of the fastest of them
-    step: float  # of this worker
-    exchange: float  # of this worker or of those, whichever is longer
-    bottleneck: int  # of that exchange, as in a trace
-    steps: int = 0  # of the run, if those are too few for a further worker
+    workers: int  # the number of workers that take part
+    fastest: float  # the time of a step of the fastest of them
+    step: float  # the time of a step of this worker
+    exchange: float  # the time of the longest exchange, among those workers and this one
+    bottleneck: int  # what limits that exchange, by its number in a trace
+    steps: int = 0  # the steps of the whole run, if those are too few for a further worker; else 0
 
 
 class Costs(NamedTuple):
-    """What an engine has measured of a worker's last reply, and of the message that has followed it."""
+    """What an engine has measured of one exchange: a worker's last reply, and the message that has followed it.
 
-    bytes: float  # of both
+    A `ClockedMethod` plans its rounds from these numbers.
+    """
+
+    bytes: float  # the size of the reply and the message together
     wire: float  # seconds for which these were crossing the link, without latency and without waits for a processor
     worker: float  # seconds for which the worker was decoding that reply and encoding the message
     host: float  # seconds for which the server was computing in its last round, for all workers
-    total: Steps = NO_STEPS  # of the whole run; 0: unknown
+    total: Steps = NO_STEPS  # the steps of the whole run; 0: unknown
     crowding: float = 0.0  # the share of its time without a core, when the worker was ready to run; 0: unknown
-    earlier: Steps = NO_STEPS  # in the script's checkpoint from which the run has begun; not in a trace
+    earlier: Steps = NO_STEPS  # the steps in the script's checkpoint from which the run has begun; not in a trace
     was_held: bool = False  # whether the worker has had to wait for minibatches in between; not in a trace
 
     def figures(self) -> dict[str, float]:
-        """The costs as figures for the message's event in a trace."""
+        """Return the costs as named numbers for the message's event in a trace."""
         return {f"cost_{name}": float(value) for name, value in zip(TRACED_COSTS, self.cleaned(), strict=False)}
 
     @classmethod
     def of(cls, figures: Mapping[str, float]) -> Costs | None:
-        """The costs among the ``figures`` of an event; None if it has none."""
+        """Read the costs from the ``figures`` of a trace's event; None if it has none."""
         values: list[Any] = [figures.get(f"cost_{name}", math.nan) for name in TRACED_COSTS]
         return None if any(map(math.isnan, values)) else cls(*values)
 
@@ -96,7 +104,7 @@ class ClockedMethod(ServerMethod):
 
     @property
     def most_bits(self) -> float | None:
-        """A user's limit for the bits of a parameter in a message."""
+        """The most bits per parameter that the user allows in a message; None if there is no limit."""
         return None
 
     def admit_near(self, s: Any) -> tuple[Any, Any, Any]:
@@ -108,18 +116,23 @@ class ClockedMethod(ServerMethod):
         return self.admit_near(s)
 
     def reply_unpacker(self, w: Any, msg: Message) -> Callable[[Message], Message]:
-        """A pure function that prepares the reply to ``msg``, which `push` has made from ``w``. `arrived` takes its
-        result in place of the reply, and then has less to do. An engine may call it while the worker trains, so it
-        must not refer to the worker's parameters."""
+        """Return a pure function that decodes the reply to ``msg``, the message that `push` has made from ``w``.
+
+        An engine may call that function while the worker trains, so it must not refer to the worker's parameters.
+        `arrived` takes its result in place of the reply, and then has less to do.
+        """
         return lambda reply: reply
 
     def message_unpacker(self, s: Any) -> Callable[[Message], Message]:
-        """Like `reply_unpacker`, for the next message to the server. `serve` and `measure` take the result, whatever the
-        state has become. An engine may call it while the message arrives."""
+        """Return a function that decodes the next message to the server. An engine may call it while the message
+        arrives.
+
+        `serve` and `measure` take its result in place of the message, even if the state has changed by then.
+        """
         return lambda msg: msg
 
     def extent(self, own: Any, msg: Message) -> Extent:
-        """The extent of a result of `message_unpacker`, by which an engine refuses what faulty hardware has computed."""
+        """Measure the update in ``msg``, a result of `message_unpacker`, so that an engine can refuse an absurd one."""
         return Extent(math.nan, 0.0)
 
     def behind(self, w: Any) -> list[Tensor]:
@@ -127,23 +140,28 @@ class ClockedMethod(ServerMethod):
         return []
 
     def unshortened(self, w: Any) -> Any:
-        """The state of a worker whose optimizer may have a momentum that does not follow `Tempo.size`."""
+        """Record in ``w`` that the worker's optimizer may keep its full momentum, instead of following `Tempo.size`."""
         return w
 
     def informed(self, s: Any, own: Any, costs: Costs) -> Any:
-        """The shared state with the ``costs`` of the worker whose message is served next."""
+        """Record the ``costs`` of a worker's message in the shared state. It is called before `serve` gets that
+        message."""
         return s
 
     def applied(self, own: Any) -> Applied:
-        """What `serve` has applied of the steps in this worker's last message.
+        """Tell whether `serve` has applied "all" or only a "part" of the steps in this worker's last message.
 
         With "part", compression has held the rest back for later messages, and the run reports it if these never come.
         """
         return "all"
 
     def flushing(self, w: Any, is_read: bool) -> Any:
-        """The state of a worker whose pass has ended, and which has the result of its round. If its `action` is "push",
-        a message without steps follows, to exchange what codecs have held back. ``is_read``: the script asks for that."""
+        """Prepare a worker to exchange what codecs have held back, after its pass has ended and it has its round's
+        result.
+
+        If the `action` of the returned state is "push", a message without steps follows. ``is_read`` says that the
+        script has asked for the run's model.
+        """
         return w
 
     def is_flushed(self, w: Any) -> bool:
@@ -156,18 +174,23 @@ class ClockedMethod(ServerMethod):
         return w
 
     def alone(self, w: Any) -> tuple[Local, Any]:
-        """The rule by which a worker in the `detached` state ``w`` steps, as a method of its own, and the state of that.
-        `following` takes this state too."""
+        """Return a `Local` method that takes the steps of a worker in the `detached` state ``w``, and that method's
+        state.
+
+        `following` accepts that state too.
+        """
         lone = Local(cast(Rule, local_rule(self)).at_tempo(self.tempo(w)))
         return lone, lone.init(self.params(w))
 
     def adopted(self, s: Any, x: Tensor, steps: int) -> Any:
-        """The state of a server without workers in its next `round`, whose model is ``x`` [d] after further ``steps``."""
+        """Give a server without workers the model ``x`` [d], which further ``steps`` have trained, and begin its next
+        `round`."""
         return self.restored(self.saved(s) | {"x": x, "version": self.round(s) + 1})
 
     @abstractmethod
     def following(self, w: Any, reply: Message) -> Any:
-        """A state whose `held` model is that of a `completed` first ``reply``. A detached worker reads the model from it."""
+        """Return a state whose `held` model is that of a `completed` first ``reply``. A detached worker reads the model
+        so."""
 
     @abstractmethod
     def may_stand_by(self, w: Any) -> bool:
@@ -175,7 +198,7 @@ class ClockedMethod(ServerMethod):
 
     @abstractmethod
     def insisting(self, w: Any, insists: bool) -> Any:
-        """The state of a worker that must not stand by if it ``insists``, for example because it has data of its own."""
+        """Record in ``w`` whether the worker ``insists`` on taking part, for example because it has data of its own."""
 
     @abstractmethod
     def returning(self, w: Any) -> Any:
@@ -195,7 +218,7 @@ class ClockedMethod(ServerMethod):
 
     @abstractmethod
     def probed(self, s: Any, own: Any, step: float) -> Any:
-        """The shared state with the seconds of a ``step`` of a worker that has stood by since it joined."""
+        """Record that a worker, which has stood by since it joined, needs ``step`` seconds for a step."""
 
     @abstractmethod
     def round(self, s: Any) -> int:
@@ -203,15 +226,16 @@ class ClockedMethod(ServerMethod):
 
     @abstractmethod
     def plan(self, s: Any) -> dict[str, Any]:
-        """All that the server has decided for that round, as JSON has it. A trace records it for replays."""
+        """Return the server's decisions for the present round, as values for JSON. A trace records them for replays."""
 
     @abstractmethod
     def saved(self, s: Any) -> dict[str, Any]:
-        """What a snapshot has of a shared state without workers: the model ``x``, other vectors, and plain values."""
+        """Return what a snapshot stores of a shared state without workers: the model ``x``, other vectors, plain
+        values."""
 
     @abstractmethod
     def restored(self, saved: Mapping[str, Any]) -> Any:
-        """The reverse of `saved`. A guest's copy has no vector but ``x``."""
+        """Make a shared state from the result of `saved`. In a guest's copy of a run, ``x`` is the only vector."""
 
     @abstractmethod
     def action(self, w: Any) -> Action:

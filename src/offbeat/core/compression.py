@@ -1,4 +1,8 @@
-"""Codecs that compress vectors for messages, and their use on large vectors, one chunk after the other."""
+"""Lossy summaries of vectors: codecs, which compress messages, and sketches, which only keep norms and angles.
+
+Both work through a large vector one chunk after the other. `kernels.encoding` registers other forms of the
+``singledispatch`` functions here, for vectors that are kept in blocks.
+"""
 
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Sequence
@@ -12,23 +16,26 @@ from torch import Tensor
 CHUNK = 1 << 18
 """The number of elements that `encoded` and `decoded` handle at once. Each such chunk is encoded separately."""
 ENCODED_ON_CPU = {"mps"}
-"""Device types whose ordinary tensors are encoded on the CPU. Depending on the versions of torch and macOS, Apple's GPUs
-lack some integer operations, or compute them in 32 bits."""
+"""Device types whose ordinary tensors are encoded on the CPU. Depending on the versions of torch and macOS, Apple's
+GPUs lack some integer operations, or compute them in 32 bits."""
 
 
 class Malformed(ValueError):
-    """Encoded data has a length or a position that no encoder produces. No state has changed."""
+    """Raised if encoded data has a length or a position that no encoder produces. No state has changed."""
 
 
 class Entries(NamedTuple):
-    """m sparse vectors, one in each row. Their other numbers are 0."""
+    """A batch of m sparse vectors, one in each row, as the positions and values of k elements. All others are 0."""
 
     places: Tensor  # no two in a row are equal, int64 [m, k]
     values: Tensor  # [m, k]
 
 
 class Kernel(NamedTuple):
-    """The compiled form of a codec, in `kernels.encoding`. Its decoded numbers are at most twice as large as the largest input."""
+    """Names the compiled form of a codec in `kernels.encoding`, with its options.
+
+    That module relies on the codec's decoded numbers being at most twice as large as its largest input.
+    """
 
     name: str
     options: tuple[int, ...]
@@ -49,8 +56,8 @@ class Codec(ABC):
 
     @abstractmethod
     def encode(self, x: Tensor, serial: Tensor | int = 0) -> Tensor:
-        """Encode ``x`` [n] as ``uint8 Tensor[size(n)]``. A codec that needs random numbers derives them from ``serial``,
-        the number of the sender's earlier messages (0-dim, int64)."""
+        """Encode ``x`` [n] as ``uint8 Tensor[size(n)]``. A codec that needs random numbers derives them from
+        ``serial``, the number of the sender's earlier messages (0-dim, int64)."""
 
     @abstractmethod
     def decode(self, data: Tensor, n: int, dtype: torch.dtype) -> Tensor:
@@ -81,7 +88,8 @@ def chunks(n: int) -> list[tuple[int, int]]:
 def by_chunks(like: Tensor, chunk: Callable[[int, int], Tensor]) -> Tensor:
     """A vector like ``like`` [n] that has the numbers ``chunk(start, stop)`` in each of its `chunks`.
 
-    If an engine keeps ``like`` in blocks, ``chunk`` is called whenever these numbers are needed, and they take no memory.
+    If an engine keeps ``like`` in blocks, ``chunk`` is called whenever these numbers are needed, and they take no
+    memory.
     """
     return torch.cat([like[:0], *(chunk(start, stop) for start, stop in chunks(len(like)))])
 
@@ -99,7 +107,8 @@ def encoded_size(codec: Codec, n: int) -> int:
 
 
 def encoded(codec: Codec, x: Tensor, serial: Tensor | int = 0) -> Tensor:
-    """``x`` [n] as ``uint8 Tensor[encoded_size(codec, n)]``, without a copy of ``x``. For ``serial`` see `Codec.encode`."""
+    """``x`` [n] as ``uint8 Tensor[encoded_size(codec, n)]``, without a copy of ``x``. For ``serial`` see
+    `Codec.encode`."""
     return encode_chunks(x, codec, serial)
 
 

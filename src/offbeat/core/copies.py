@@ -14,8 +14,11 @@ _COPIED_BASES: tuple[Any, ...] = OrderedDict, defaultdict, dict, list, deque, se
 
 
 def copy_of[T](data: T) -> T:
-    """A deep copy of a loader's ``data``, in which a tensor has only its own elements. It calls no code of the script's
-    classes, and never fails: what it cannot copy, such as a file, is shared."""
+    """Deep-copy a minibatch from a loader, for a trial pass of a script that may change its input.
+
+    A copied tensor has only its own elements, not the whole storage. This calls no code of the script's classes, and
+    never fails: what it cannot copy, such as a file, is shared.
+    """
     with torch._C.DisableTorchFunctionSubclass():
         copied: T = _copy(data, {})
     return copied
@@ -32,7 +35,10 @@ def _copy(item: Any, made: dict[int, Any]) -> Any:
 
 
 def _make(item: Any, kind: Any, made: dict[int, Any]) -> None:
-    """Put the copy of an ``item`` among those that are ``made``. The ``__new__`` of a base refuses a compiled class."""
+    """Copy ``item``, and record the copy in ``made`` under the original's id.
+
+    For a compiled class, the ``__new__`` of its base raises, so that the item is shared.
+    """
     numpy, image = sys.modules.get("numpy"), sys.modules.get("PIL.Image")
     base = next(each for each in _COPIED_BASES if issubclass(kind, each))
     if issubclass(kind, Tensor):

@@ -1,8 +1,11 @@
-"""Descent rules: how a worker applies one gradient to its parameters, which are one flat vector.
+"""Descent rules: optimizers as pure functions on one flat vector of parameters.
 
-Each rule equals the ``torch.optim`` class of its name to rounding, with ``maximize=False`` and ``dampening=0``. A rule
-is pure: it returns the new state and the new parameters, and never changes its arguments. A schedule of the learning
-rate counts the steps that this state has taken, from 0.
+`SGD`, `Adam` and `AdamW` equal the ``torch.optim`` classes of their names up to rounding, with ``maximize=False`` and
+``dampening=0``. `Grouped` gives them parameter groups, and `Settings` are one group's hyper-parameters as plain
+numbers.
+
+A rule returns the new state and the new parameters, and never changes its arguments. A schedule of the learning rate
+counts the steps that this state has taken, from 0.
 """
 
 from abc import ABC, abstractmethod
@@ -27,25 +30,33 @@ def axpy(a: float | Tensor, x: Tensor, y: Tensor) -> Tensor:
 
 
 class Tempo(NamedTuple):
-    """How a worker's step in a run with several workers differs from the step that it would take alone."""
+    """How a worker adjusts its learning rate and momentum, because other workers take steps at the same time.
 
-    rate: float = 1.0
+    The default, ``Tempo()``, is the step that the worker would take alone.
+    """
+
+    lr_factor: float = 1.0
     """A factor for the learning rate."""
     size: float = 1.0
     """The number of steps that all workers together take during one step of a fast worker. In one step, momentum decays
     as much as it would in ``size`` steps of a single worker."""
 
     def times(self, other: Tempo) -> Tempo:
-        """This tempo and the ``other`` one together."""
-        return Tempo(self.rate * other.rate, self.size * other.size)
+        """Return the tempo that makes both this adjustment and the ``other`` one."""
+        return Tempo(self.lr_factor * other.lr_factor, self.size * other.size)
 
     def momentum(self, alone: float) -> float:
         """The momentum (or Adam's beta1) to use in place of ``alone``, which is the value for a single worker."""
         return alone if self.size == 1 else float(max(alone**self.size, min(alone, 1e-9)))  # Nesterov's must not be 0
 
     def momentum_rate(self, alone: float) -> float:
-        """`rate` for SGD with the momentum ``alone``. It is raised to make up for the lower `momentum`."""
-        return self.rate if self.size == 1 or alone >= 1 else self.rate * (1 - self.momentum(alone)) / (1 - alone)
+        """Return the factor for the learning rate of SGD whose momentum for a single worker is ``alone``.
+
+        It is higher than that of other optimizers, to make up for the lower `momentum`.
+        """
+        if self.size == 1 or alone >= 1:
+            return self.lr_factor
+        return self.lr_factor * (1 - self.momentum(alone)) / (1 - alone)
 
 
 @dataclass(frozen=True)
@@ -77,8 +88,10 @@ class Rule(ABC):
         return self if tempo.rate == 1 else replace(self, lr=scaled(self.lr, tempo.rate))
 
     def rounded(self, x: Tensor) -> Tensor:
-        """The parameters [d] from which a step at ``x`` [d] really starts: ``x`` itself, unless the rule steps in weights
-        that have fewer bits."""
+        """Return the parameters [d] from which a step at ``x`` [d] really starts.
+
+        That is ``x`` itself, unless the rule updates weights of lower precision, such as bfloat16.
+        """
         return x
 
     def slots(self, state: Any) -> tuple[Tensor, ...]:
@@ -96,6 +109,8 @@ class Rule(ABC):
 
 
 class SGDState(NamedTuple):
+    """The state of `SGD`."""
+
     step: Tensor  # steps taken, 0-dim
     rates: Tensor  # sum of their learning rates, 0-dim
     v: Tensor  # momentum buffer, without the learning rate [d]
@@ -147,6 +162,8 @@ class SGD(Rule):
 
 
 class AdamState(NamedTuple):
+    """The state of `Adam` and `AdamW`."""
+
     step: Tensor  # steps taken, 0-dim
     rates: Tensor  # sum of their learning rates, 0-dim
     age: Tensor  # gradients in the moments, 0-dim; fewer than `step` after a `restart`

@@ -16,11 +16,13 @@ from .periodic import PeriodicMethod
 from .tree import is_unused, rebuild
 
 Named = dict[str, Tensor]
-"""Tensors of a state, by their place in it."""
+"""Tensors of a peer's state by their path in it, such as ``slow.u``. Paths are used instead of positions, because the
+state of a script's optimizer has other fields than that of the method's rule.
+"""
 
 
 def named(tree: Any, place: str = "") -> Named:
-    """The `tree.leaves`, in their order."""
+    """Return the tensors of ``tree`` by their path, in the order of `tree.leaves`."""
     if isinstance(tree, Tensor):
         return {place[1:]: tree}
     if not isinstance(tree, Mapping | tuple | list):
@@ -30,7 +32,7 @@ def named(tree: Any, place: str = "") -> Named:
 
 
 def common_part(method: Method, w: Any, with_slots: bool = True) -> Named:
-    """What a newcomer would get of the state ``w``, except for the model and the slots that begin empty for it.
+    """Return the tensors of the peer's state ``w`` that a newcomer would get, except for the model and empty slots.
 
     Unless ``with_slots``, all that `Averageable.restart` resets is left out.
     """
@@ -49,7 +51,10 @@ def common_part(method: Method, w: Any, with_slots: bool = True) -> Named:
 
 
 def own_part(method: Method, w: Any) -> Named:
-    """What `founded` lacks of the state ``w`` at the end of a round. That is all of it if the peers' models differ."""
+    """Return the tensors of the state ``w``, at the end of a round, that `founded` could not restore.
+
+    These are all of them if the peers' models differ.
+    """
     tensors = {name: t for name, t in named(w).items() if not is_unused(t)}
     if not (isinstance(method, PeriodicMethod) and method.averages_all):
         return tensors
@@ -59,7 +64,7 @@ def own_part(method: Method, w: Any) -> Named:
 
 
 def founded(method: Method, x: Tensor, common: Named) -> Any:
-    """The first state of a peer that begins at ``x`` [d] with the ``common`` tensors. The others begin anew."""
+    """Return the first state of a peer that starts at ``x`` [d] with the ``common`` tensors. All others are as new."""
     if not common:
         return method.init(x)
     assert isinstance(method, Averageable)
@@ -67,7 +72,7 @@ def founded(method: Method, x: Tensor, common: Named) -> Any:
 
 
 def with_tensors(w: Any, tensors: Named) -> Any:
-    """The state ``w`` with those ``tensors`` for which it has a place of the same shape."""
+    """Put into the state ``w`` those of ``tensors`` for which it has a tensor with the same path and shape."""
 
     def chosen(t: Tensor, new: Tensor | None) -> Tensor:
         return new.to(t.dtype) if new is not None and new.shape == t.shape else t

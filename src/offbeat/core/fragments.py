@@ -1,7 +1,8 @@
-"""Fragments: the parts of a model that are exchanged in turn. Each is a vector that consists of pieces of tensors.
+"""Fragments, the parts of a model that are exchanged in turn: how a model is cut into them, and how their updates are
+merged.
 
-If the model is divided among several servers, each holds a *share* of it: a slice of every fragment. A model that is
-not exchanged in fragments counts as one fragment.
+A fragment is a vector that consists of pieces of tensors. A model that is not exchanged in fragments counts as one
+fragment. If the model is divided among several servers, each holds a *share* of it: a slice of every fragment.
 
 A server method declares the number of its ``fragments``, and whether its workers train on until a reply arrives
 (``late``). If its merges are due at certain times, the time is an argument of its handlers, so they stay pure. The

@@ -13,7 +13,7 @@ from .values import require
 
 
 class Span(NamedTuple):
-    """Consecutive parameters that belong to one group."""
+    """A range of consecutive parameters in the vector that belong to one parameter group."""
 
     size: int
     group: int
@@ -71,7 +71,8 @@ class Grouped(Rule):
         return self.with_slots(steps[0][0], joined), torch.cat([point for _, point in steps])
 
     def spread(self, values: Sequence[float], x: Tensor) -> float | Tensor:
-        """The value of each parameter's group, as a vector like ``x`` [d]; one number if all groups have the same."""
+        """Expand one value for each group to a vector like ``x`` [d]. Returns a number if all groups have the same
+        value."""
         if len(set(values)) == 1 or not self.spans:
             return values[0]
         spans = self._spans(len(x))
@@ -79,7 +80,7 @@ class Grouped(Rule):
         return torch.cat([torch.full_like(part, values[span.group]) for span, part in zip(spans, parts, strict=True)])
 
     def part(self, start: int, stop: int) -> Grouped:
-        """The rule for the parameters from ``start`` to before ``stop``."""
+        """Return the rule for the slice ``start:stop`` of the parameters."""
         spans, at = [], 0
         for size, group in self.spans:
             if (overlap := min(at + size, stop) - max(at, start)) > 0:
@@ -95,17 +96,20 @@ class Grouped(Rule):
             )
 
     def _spans(self, d: int) -> list[Span]:
+        """Return the spans for a model of ``d`` parameters; one for all of them if the rule has none."""
         self.require_size(d)
         return [Span(*span) for span in self.spans or ((d, 0),)]
 
 
 def grouped(rule: Rule) -> Grouped:
-    """``rule`` with its groups; one if it has none. Raises ``ValueError`` for other rules than those of `Grouped`."""
+    """Return ``rule`` as a `Grouped`, with one group if it has none. Raises ``ValueError`` unless it is SGD, Adam or
+    AdamW."""
     return rule if isinstance(rule, Grouped) else Grouped(groups=(rule,))  # type: ignore[arg-type]
 
 
 class Settings(NamedTuple):
-    """The hyper-parameters of one group. A scheduler may change each of them."""
+    """The hyper-parameters of one parameter group at one step, as plain numbers. A scheduler may change each of
+    them."""
 
     lr: float
     momentum: float  # beta1 of Adam
@@ -115,14 +119,14 @@ class Settings(NamedTuple):
 
     @classmethod
     def of(cls, rule: SGD | Adam, step: Tensor) -> Settings:
-        """The settings of ``rule`` at ``step``, 0-dim."""
+        """Read the settings of ``rule`` at ``step``, which is 0-dim."""
         lr = float(rate(rule.lr, step))
         if isinstance(rule, Adam):
             return cls(lr, *rule.betas, rule.eps, rule.weight_decay)
         return cls(lr, rule.momentum, 0.0, 0.0, rule.weight_decay)
 
     def at_tempo(self, tempo: Tempo, is_adam: bool) -> Settings:
-        """The settings of `Rule.at_tempo`."""
+        """Adjust the learning rate and the momentum to ``tempo``, as `Rule.at_tempo` does."""
         factor = tempo.rate if is_adam else tempo.momentum_rate(self.momentum)
         return self._replace(lr=self.lr * factor, momentum=tempo.momentum(self.momentum))
 
@@ -135,7 +139,11 @@ class Settings(NamedTuple):
 
 
 def with_settings(rule: Rule, settings: Sequence[Sequence[float]]) -> Rule:
-    """``rule`` with other `Settings` for each group. Raises ``ValueError`` unless they only change hyper-parameters."""
+    """Return ``rule`` with one row of `Settings` for each group.
+
+    Raises ``ValueError`` if they do not fit, or would change the kind of optimizer, for example by switching momentum
+    on.
+    """
     old = grouped(rule)
     if len(settings) != len(old.groups) or any(len(row) != len(Settings._fields) for row in settings):
         raise ValueError(f"settings for {len(settings)} groups: the run's optimizer has {len(old.groups)}")
@@ -152,7 +160,10 @@ def has_momentum(rule: Rule) -> bool:
 
 
 def form_difference(ours: Rule | None, runs: Rule | None) -> str:
-    """A message if a worker's optimizer and that of its run differ in more than their `Settings`; else empty."""
+    """Describe how a worker's optimizer (``ours``) differs from the run's (``runs``) in more than its `Settings`.
+
+    Returns an empty string if it does not.
+    """
 
     def form(rule: Rule | None) -> str:
         if rule is None:

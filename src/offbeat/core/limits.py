@@ -1,5 +1,5 @@
-"""The largest value of each size that a user can give, far above real use. A slip of the finger is then refused at once,
-before it takes memory or time. The manual has the same table, in ``docs/guide/resources.md``."""
+"""The largest value of each size that a user can give, far above real use. A slip of the finger is then refused at
+once, before it takes memory or time. The manual has the same table, in ``docs/guide/resources.md``."""
 
 LIMITS = {
     1_000: ("layers", "heads", "jobs", "seeds", "processes"),
@@ -13,7 +13,9 @@ LIMITS = {
     1_000_000_000: ("d",),
     10**15: ("parameters",),
 }
-"""The names of fields, arguments and flags, by their limit."""
+"""The largest size that a user can give for each name of a field, argument or flag. The limits are far above real use,
+so that only a typing error is refused, before it takes memory or time. ``docs/guide/resources.md`` has the same table.
+"""
 OTHER_LIMIT = 10**12
 """The limit of any other count, such as gradients, steps and periods."""
 
@@ -23,13 +25,14 @@ def limit_of(name: str) -> int:
 
 
 def count_defect(name: str, value: object, least: int = 1) -> str:
-    """What is wrong with ``value`` as the count ``name``, for a message; empty if nothing is."""
+    """Say what is wrong with ``value`` as the count called ``name``, for an error message; empty if nothing is."""
     if not isinstance(value, int) or isinstance(value, bool) or value < least:
         return f"must be a whole number, at least {least}"
     return f"must be at most {limit_of(name):,}" if value > limit_of(name) else ""
 
 
 def check_count(name: str, value: object, least: int = 1) -> None:
-    """Raise ``ValueError`` unless an argument is an integer from ``least`` to its limit. Fields have `require_count`."""
+    """Raise ``ValueError`` unless an argument is an integer from ``least`` to its limit. Fields have
+    `require_count`."""
     if defect := count_defect(name, value, least):
         raise ValueError(f"{name} = {value!r}: {defect}")

@@ -1,9 +1,12 @@
-"""The loop of a worker for each kind of method. It calls the method's handlers, and yields requests to an engine.
+"""The training loop of a worker, for each kind of method. A loop calls the method's handlers, and yields requests.
 
-An engine (the simulator, the replay of a trace, or the processes of a real run) answers the requests and does not
-depend on the method. It never runs two handlers of one node at the same time. Between a request and its answer, other
-nodes may change a node's state. A loop therefore reads the state after the answer. While a loop waits for
-a gradient, none of its variables refers to an earlier gradient or message, whose memory is then free.
+A loop is a generator, and does no work itself. An *engine* (the simulator, the replay of a trace, or the processes of a
+real run) answers each request, such as `Gradient` or `Ask`, and does not depend on the method. `loop` picks the loop
+for a method. For DANA it is `_server_loop`.
+
+An engine never runs two handlers of one node at the same time. Between a request and its answer, other nodes may change
+a node's state. A loop therefore reads the state after the answer. While a loop waits for a gradient, none of its
+variables refers to an earlier gradient or message, whose memory is then free.
 """
 
 from collections.abc import Callable, Generator, Iterable, Iterator, Mapping
@@ -98,7 +101,7 @@ class Reduce(NamedTuple):
 
 
 class StepFits(NamedTuple):
-    """After each step of a timed round. Answer: whether another step fits into the round."""
+    """Ask, after each step of a timed round, whether another step fits into the round. Answer: True or False."""
 
 
 class EndRound(NamedTuple):
@@ -114,7 +117,8 @@ Loop = Generator[Request, Any]
 
 @dataclass
 class Node:
-    """One worker. Its loop and the engine share this object."""
+    """One worker, as far as its loop is concerned: its method, state and step count. The loop and the engine share
+    it."""
 
     id: int
     method: Method
@@ -139,18 +143,20 @@ class Node:
         return self.step + self.surplus
 
     def count(self, tokens: float) -> bool:
-        """Count the ``tokens`` of the gradient that the loop gets next. Returns whether the method uses the number."""
+        """Tell the method the ``tokens`` of the gradient that the loop gets next. Returns whether the method uses
+        them."""
         state = self.method.counted(self.state, tokens) if isinstance(self.method, ServerMethod) else None
         if state is not None:
             self.state = state
         return state is not None
 
-    def clock(self, computed: float, waited: float) -> None:
-        """Record the seconds spent on the gradient that the loop gets next, and on the wait before it."""
+    def record_times(self, computed: float, waited: float) -> None:
+        """Tell a `ClockedMethod` the seconds spent on the gradient that the loop gets next, and on the wait before
+        it."""
         if isinstance(self.method, ClockedMethod):
             self.state = self.method.spent(self.state, computed, waited)
 
-    def count_of(self, problem: Problem, step: int) -> None:
+    def count_tokens_of(self, problem: Problem, step: int) -> None:
         """`count` the tokens of this worker's minibatch number ``step``, if ``problem`` tells them."""
         if hasattr(problem, "tokens"):
             self.count(problem.tokens(self.id, step))
@@ -164,6 +170,7 @@ def loop(method: Method, node: Node) -> Loop:
 
 @loop.register
 def _local_loop(method: Local, node: Node) -> Loop:
+    """Take steps, and send no messages."""
     while True:
         yield from _step(method, node)
         node.step += 1
@@ -171,6 +178,10 @@ def _local_loop(method: Local, node: Node) -> Loop:
 
 @loop.register
 def _server_loop(method: ServerMethod, node: Node) -> Loop:
+    """Compute the gradients of a period, send the server a message, and take its reply.
+
+    A `ServerMethod.late` method does not wait for the reply, but collects it during the next period.
+    """
     under_way = False
     while True:
         steps = method.length(node.state)
@@ -198,6 +209,7 @@ def _collect(method: ServerMethod, node: Node) -> Loop:
 
 @loop.register
 def _clocked_loop(method: ClockedMethod, node: Node) -> Loop:
+    """Do whatever `ClockedMethod.action` says: take a step, send the update, or look or wait for the reply."""
     while True:
         action = method.action(node.state)
         if action == "push":
@@ -215,25 +227,28 @@ def _clocked_loop(method: ClockedMethod, node: Node) -> Loop:
 
 
 def hurried_loop(method: ClockedMethod, node: Node) -> Loop:
-    """Replaces a loop that is waiting for a gradient. It ends the worker's round before the next step."""
+    """Return a loop that ends the worker's round before its next step. It replaces a loop that waits for a gradient."""
     node.state = method.hurried(node.state)
     return loop(method, node)
 
 
 def flushing_loop(method: ClockedMethod, node: Node, is_read: bool) -> Loop:
-    """Replaces a `hurried_loop` that is waiting for a gradient: see `ClockedMethod.flushing`."""
+    """Return a loop that first exchanges what compression has held back, if `ClockedMethod.flushing` says so.
+
+    It replaces a `hurried_loop` that waits for a gradient.
+    """
     node.state = method.flushing(node.state, is_read)
     return loop(method, node)
 
 
 def returning_loop(method: ClockedMethod, node: Node) -> Loop:
-    """Replaces the loop of a worker that has stood by: see `ClockedMethod.returning`."""
+    """Return a new loop for a worker that has stood by and takes part again: see `ClockedMethod.returning`."""
     node.state = method.returning(node.state)
     return loop(method, node)
 
 
 def last_messages(method: ServerMethod, node: Node, free: bool) -> Iterator[Message]:
-    """What a worker sends when it leaves, if the method `hands_in`. ``free``: see `Gradient.free`."""
+    """Yield the messages that a leaving worker sends if its method `hands_in`. For ``free`` see `Gradient.free`."""
     if isinstance(method, ClockedMethod):
         while not method.is_flushed(node.state):
             yield _last_message(method, node)
@@ -243,13 +258,17 @@ def last_messages(method: ServerMethod, node: Node, free: bool) -> Iterator[Mess
 
 
 def unsent_messages(method: ServerMethod, node: Node, free: bool, hands_in: bool) -> Iterable[Message]:
-    """All that a worker sends when it leaves: its `last_messages` if it ``hands_in``, or else its unfinished period."""
+    """Return all that a leaving worker still has to send.
+
+    These are its `last_messages` if it ``hands_in``. Otherwise it is its unfinished period, unless it is ``free``.
+    """
     if hands_in:
         return last_messages(method, node, free)
     return () if free else (method.push(node.state),)
 
 
 def _last_message(method: ServerMethod, node: Node) -> Message:
+    """Make one message that gets no reply, and advance the node's state past it."""
     node.state = method.parting(node.state)
     msg = method.push(node.state)
     node.state = method.pull_after(node.state, msg, None)  # now, so that the old state is freed while it is sent
@@ -258,6 +277,7 @@ def _last_message(method: ServerMethod, node: Node) -> Message:
 
 @loop.register
 def _push_loop(method: PushGossipMethod, node: Node) -> Loop:
+    """In each step, merge the messages that have arrived, apply a gradient, and send to a neighbour if one is due."""
     while True:
         yield from _take_inbox(method, node)
         yield from _step(method, node)
@@ -266,11 +286,13 @@ def _push_loop(method: PushGossipMethod, node: Node) -> Loop:
 
 
 def _take_inbox(method: PushGossipMethod, node: Node) -> Loop:
+    """Merge all messages that have arrived into the node's state."""
     arrived = yield Inbox()
     node.state = method.receive_all(node.state, [msg for _, msg in arrived])
 
 
 def _push(method: PushGossipMethod, node: Node) -> Loop:
+    """Send a message to this step's neighbour, if there is one. The sender takes it back if the neighbour is dead."""
     peer = neighbour(method, node)
     if peer is not None:
         node.state, msg = method.send(node.state)
@@ -280,6 +302,8 @@ def _push(method: PushGossipMethod, node: Node) -> Loop:
 
 @loop.register
 def _pair_loop(method: PairGossipMethod, node: Node) -> Loop:
+    """In each step, apply a gradient and visit a neighbour: during the gradient if the method `overlaps`, else after
+    it."""
     while True:
         if method.overlaps:
             yield from _step_with_visit(method, node)
@@ -290,6 +314,7 @@ def _pair_loop(method: PairGossipMethod, node: Node) -> Loop:
 
 
 def _step_with_visit(method: PairGossipMethod, node: Node) -> Loop:
+    """Start a gradient, visit a neighbour while it is computed, and then apply it."""
     x = method.params(node.state)
     yield Begin(x)
     yield from _visit(method, node)
@@ -298,6 +323,7 @@ def _step_with_visit(method: PairGossipMethod, node: Node) -> Loop:
 
 
 def _visit(method: PairGossipMethod, node: Node) -> Loop:
+    """Exchange a message and its reply with this step's neighbour, if there is one and it is alive."""
     peer = neighbour(method, node)
     if peer is not None:
         reply = yield Ask(peer, method.offer(node.state))
@@ -308,6 +334,7 @@ def _visit(method: PairGossipMethod, node: Node) -> Loop:
 @loop.register(RoundGossipMethod)
 @loop.register(PeriodicMethod)
 def _round_loop(method: RoundGossipMethod | PeriodicMethod, node: Node) -> Loop:
+    """Run one round after the other, for methods whose workers wait for each other."""
     while True:
         yield from _timed_round(method, node) if is_timed(method) else _step_or_period(method, node, node)
 
@@ -403,7 +430,7 @@ def _merge_due(method: RoundGossipMethod, holder: HasState, node: Node) -> Loop:
 
 
 def messages(method: Method) -> str:
-    """The kind of a method's messages: ``server``, ``gossip`` or ``reduce``."""
+    """Tell how the workers of ``method`` communicate between averages: ``server``, ``gossip`` or ``reduce``."""
     while isinstance(method, OuterMethod):
         method = method.inner
     return "server" if isinstance(method, ServerMethod) else "gossip" if isinstance(method, GossipMethod) else "reduce"

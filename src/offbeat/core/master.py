@@ -61,7 +61,7 @@ class Correction(ABC):
     compares: ClassVar[bool] = False
     """Whether `correct` needs ``stale.sent``. The server then keeps a copy of these parameters [d] for each worker."""
     damps: ClassVar[bool] = False
-    """Whether `correct` shortens a late gradient. ``--adapt`` then raises the learning rate."""
+    """Whether `correct` scales a stale gradient down. ``--adapt`` then raises the learning rate."""
 
     def begin(self, x: Tensor) -> Any:
         """The initial ``memory``, for a run that starts from the parameters ``x`` [d]."""
@@ -94,6 +94,8 @@ class Uncorrected(Correction):
 
 
 class MasterState(NamedTuple):
+    """The state that a `Master` shares among all workers."""
+
     x: Tensor  # the server's parameters (theta) [d]
     step: Tensor  # gradients applied so far, 0-dim
     mover: Any  # what the subclass of `Master` keeps for all workers (`Master.begin`)
@@ -101,6 +103,8 @@ class MasterState(NamedTuple):
 
 
 class WorkerState(NamedTuple):
+    """The state that a `Master` keeps at the server for one worker."""
+
     at: Tensor  # `MasterState.step` when the worker was last sent parameters, 0-dim
     sent: Any  # those parameters (w_i) [d]; () unless the correction `compares`
     mover: Any  # what the subclass of `Master` keeps for this worker (`Master.add_worker`)
@@ -246,6 +250,7 @@ class Master(GradientServer):
     def serve(
         self, s: MasterState, own: WorkerState, msg: Tensor, *sums: Tensor
     ) -> tuple[MasterState, WorkerState, Message]:
+        """Correct the gradient ``msg`` [d], update the model with it, and reply with the worker's next parameters."""
         stale = self.stale(s, own, msg)
         if sums := sums or self.correction.sums(s.memory, own.memory, stale):
             stale = stale._replace(sums=sums)
@@ -266,8 +271,11 @@ class Master(GradientServer):
 
 @dataclass(frozen=True, kw_only=True)
 class _WithMomentum(Master):
-    """Lets a method without a field ``momentum`` run with an optimizer that has one. The server keeps one momentum for all
-    workers, and `move` gets that in place of the gradient."""
+    """Adds momentum to a method that has none, so that it can run with the settings of an optimizer that has one.
+
+    The server keeps one momentum buffer for all workers, and passes it to the `move` of ``inner`` in place of the
+    gradient.
+    """
 
     inner: Master
     momentum: float = 0.0

@@ -1,13 +1,17 @@
-"""The members of a run without a server: which peers take part in which round, and where newcomers get a state.
+"""The members of a run without a server: which peers take part in which round, and where a newcomer gets its state.
 
-The simulator and the coordinator of a real run both use this code. It guarantees:
+The simulator and the coordinator of a real run both use this code. `Membership` guarantees:
 
 - All peers that ask for the members of a round get the same answer. A change takes effect in the first round that no
   peer has asked about.
-- A newcomer never waits for a peer that has left. It gets a donor, or waits for a round that the members will reach, or
-  is returned when the last member leaves.
+- A newcomer never waits for a peer that has left. It gets a *donor*, a member whose state it starts from, or waits for
+  a round that the members will reach, or is returned when the last member leaves.
 - After the last member has left, peers can begin the run again (`begin_run`). The earlier lists of
   members then no longer count.
+
+Peers that begin a run again have no donor, so `founded` makes their states from what was saved. A peer's state has
+three parts: the model, the *common* tensors that a newcomer would get with it (`common_part`), and the peer's *own*
+ones (`own_part`). None of these functions copies a tensor.
 """
 
 from abc import ABC, abstractmethod
@@ -32,7 +36,8 @@ class Participant(Protocol):
 
 
 class Membership[P: Participant](ABC):
-    """The members and the newcomers of a run. `membership` returns the right kind for a method."""
+    """Tracks the members of a run and the newcomers that wait to join it. `membership` picks the subclass for a
+    method."""
 
     def __init__(self) -> None:
         self.participants: dict[int, P] = {}
@@ -106,7 +111,8 @@ class Membership[P: Participant](ABC):
 
 
 class FreeMembership[P: Participant](Membership[P]):
-    """For peers that never wait for each other. The present members count as the members of every round."""
+    """The membership of peers that never wait for each other. The present members count as the members of every
+    round."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -147,7 +153,8 @@ class FreeMembership[P: Participant](Membership[P]):
 
 
 class RoundMembership[P: Participant](Membership[P]):
-    """For peers that proceed in rounds. The members of a round are fixed as soon as a peer asks for them."""
+    """The membership of peers that proceed in rounds. The members of a round are fixed as soon as a peer asks for
+    them."""
 
     PAST_VIEWS = 16
     """How many changes are kept from before the slowest peer's round. An average may still be about such a round."""

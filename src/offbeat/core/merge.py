@@ -12,6 +12,8 @@ from .descent import count
 
 
 class Offers(NamedTuple):
+    """What a `Merge` has accumulated of the workers' updates to one fragment since it last merged them."""
+
     sum: Tensor  # sum of the offers since the last merge [d / P]
     weight: Tensor  # sum of their weights, 0-dim
     length: Tensor  # what the merge keeps of their norms: 0-dim, or for each tensor [T]

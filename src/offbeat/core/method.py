@@ -27,7 +27,7 @@ from .values import replaced, require_kind
 Message = Any
 """A tensor, or a tuple of tensors. Its size is the sum of ``numel * element_size``."""
 Combining = Literal["sum", "damped", "mean"]
-"""How the steps of several workers move the model: each in full, each shortened by how late it is, or as their mean."""
+"""How several workers' steps move the model: each in full, each scaled down by how stale it is, or as their mean."""
 
 _DECLARED: dict[str, tuple[tuple[str, ...], bool | None]] = {
     "in_place": (("local", "absorb"), False),
@@ -52,15 +52,18 @@ class Method(ABC):
     script's optimizer may then overwrite both, which saves a copy of a large model. A subclass with its own ``local``
     or ``absorb`` does not inherit this, and may declare it again."""
     passes_gradient: ClassVar[bool | None] = None
-    """Whether ``local`` gives the gradient to its rule's ``step`` unchanged, and does not keep it. A script's optimizer then
-    steps with the gradients that are in the model. None, as in a subclass with its own ``local``: a trial step decides."""
+    """Whether ``local`` gives the gradient to its rule's ``step`` unchanged, and does not keep it. A script's optimizer
+    then steps with the gradients that are in the model. None, as in a subclass with its own ``local``: a trial step
+    decides."""
     has_one_model: ClassVar[bool] = False
     """Whether all workers always have the same parameters, without exchanging them. A real run checks that they do."""
     combines: ClassVar[Combining | None] = None
-    """How the workers' steps move the model, by which `adaptation` changes a script's optimizer. None: it changes nothing,
-    as for a method with an outer optimizer of its own."""
+    """How the workers' steps add up. `adaptation` adjusts a script's learning rate and momentum by it. None: it adjusts
+    nothing, as for a method with an outer optimizer of its own.
+    """
 
     def __init_subclass__(cls, name: str = "", **kwargs: Any) -> None:
+        """Derive the subclass's `name`, and reset the flags in `_DECLARED` whose handlers it overrides."""
         super().__init_subclass__(**kwargs)
         cls.name = name or re.sub(r"(?<=[a-z0-9])(?=[A-Z])|(?<=[A-Z])(?=[A-Z][a-z])", "-", cls.__name__).lower()
         for field, default in list(vars(cls).items()):
@@ -83,11 +86,15 @@ class Method(ABC):
         return self
 
     def ddp_defaults(self, ranks: int) -> dict[str, Any]:
-        """The settings whose defaults are others for a script that is tuned for DDP with so many ``ranks``."""
+        """Return other defaults for some fields, by name, for a script that is tuned for DDP with so many ``ranks``."""
         return {}
 
     def for_rule(self, rule: Rule) -> Method | None:
-        """A method with the same messages whose workers step by ``rule``, for one that has no field for a rule; or None."""
+        """Return a variant of this method whose workers step with ``rule``, and send the same messages; None if there
+        is none.
+
+        It is called only for a method that has no field for a rule.
+        """
         return None
 
     def moved(self, w: Any, x: Tensor, begins: bool) -> Any | None:
@@ -120,6 +127,8 @@ class Method(ABC):
 
 
 class Descending(NamedTuple):
+    """The state of a worker that takes local steps: its parameters, and the state of its optimizer."""
+
     x: Tensor  # parameters [d]
     rule: Any  # the rule's own state
 
@@ -169,11 +178,12 @@ class Averageable(Method):
 
 @dataclass(frozen=True)
 class RuleMethod(Averageable):
-    """Workers that take steps by a descent `Rule`. Their states have the fields of `Descending`, and may have more."""
+    """A method whose workers take local steps with a descent `Rule`. Its states have at least the fields of
+    `Descending`."""
 
     in_place = passes_gradient = True
     combines: ClassVar[Combining | None] = "mean"
-    """Whatever exchanges such workers have, they average."""
+    """Workers that take local steps combine them by averaging, whichever messages they exchange."""
     rule: Rule = SGD(0.05, momentum=0.9, nesterov=True)
     """The descent rule that applies each gradient to the parameters. Its schedules count this worker's steps."""
 
@@ -276,7 +286,8 @@ class ServerMethod(Method):
         return self.with_fragments(self.divide(d, shapes))
 
     def for_probe(self, d: int) -> Self:
-        """The method for a small test vector [d] without named tensors. Its states are structured as for any model."""
+        """Return the method set up for a small test vector [d] without named tensors, to learn the structure of its
+        states."""
         method = replaced(self, Grouped, lambda rule: replace(rule, spans=()))
         return method.with_fragments(Contiguous().divide(tensors_of(UNNAMED, d), self.fragments))
 
@@ -288,8 +299,9 @@ class ServerMethod(Method):
     """Whether a worker's message has exactly one vector, which is a gradient or a change of the parameters. What a
     lossy codec drops from such a message can be added to the next one."""
     takes_model: ClassVar[bool] = False
-    """Whether a reply begins with the worker's next parameters, and `pull` does not read the previous ones. A large reply
-    is then written straight into the script's model. A subclass with its own worker handlers does not inherit this."""
+    """Whether a reply begins with the worker's next parameters, and `pull` does not read the previous ones. A large
+    reply is then written straight into the script's model. A subclass with its own worker handlers does not inherit
+    this."""
 
     def packed(self, size: int) -> int:
         """The length of each vector in a worker's message for ``size`` parameters. Compression changes it."""
@@ -457,6 +469,8 @@ class ServerMethod(Method):
 
 
 class Oracle(NamedTuple):
+    """The state of a worker that only computes gradients at the parameters that it is sent."""
+
     x: Tensor  # parameters last received [d]
     g: Tensor  # gradient computed there [d]
 
@@ -485,7 +499,7 @@ class GradientServer(ServerMethod):
         return Oracle(reply, unused(reply))  # the old gradient is no longer needed, and its memory becomes free
 
     def caveat(self, rule: Rule) -> str:
-        """What the user of an optimizer with the settings of ``rule`` should be warned of; usually nothing."""
+        """Return a warning for a user whose optimizer has the settings of ``rule``; usually an empty string."""
         return ""
 
     def for_optimizer(self, rule: Grouped) -> GradientServer:

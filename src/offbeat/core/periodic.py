@@ -3,8 +3,11 @@
 Synchronous SGD (which averages each gradient), local SGD, SlowMo, BMUF and DiLoCo are of this kind, `PeriodicMethod`.
 A *period* is the training between two averages. An `OuterMethod` consists of an inner method, which each worker runs
 during a period, and a slow state, which changes at each average. The inner method may be a `Local`, a
-`RoundGossipMethod`, or another `PeriodicMethod`. A period has a fixed number of steps, or is a timed round, in which
-each worker takes as many steps as fit.
+`RoundGossipMethod`, or another `PeriodicMethod`.
+
+A period has a fixed number of steps, or is a *timed round*, in which each worker takes as many steps as fit.
+`StepTimes` and `RoundClock` decide which steps fit, when such a round ends, and which peers are late for it. The
+simulator and the coordinator of a real run both use them. They read no clock: callers pass the time in seconds.
 """
 
 import math
@@ -91,6 +94,8 @@ class PeriodicMethod(Averageable):
 
 
 class Nested(NamedTuple):
+    """The state of a worker of an `OuterMethod`."""
+
     inner: Any  # the inner method's state
     slow: Any  # the slow state
 
@@ -169,6 +174,7 @@ class OuterMethod(PeriodicMethod):
             self._check_clock(self.seconds)
 
     def _check_clock(self, seconds: float) -> None:
+        """Raise ``ValueError`` unless this method can run in timed rounds of ``seconds``."""
         valid = _is_number(seconds) and 0 < seconds < math.inf
         require(self, "seconds", valid, "must be a finite number above 0, or None")
         cure = (
@@ -273,7 +279,10 @@ class OuterMethod(PeriodicMethod):
         return w, w._replace(inner=self.inner.restart(w.inner))
 
     def moved(self, w: Nested, x: Tensor, begins: bool) -> Nested | None:
-        """A change at the start of a period makes ``x`` its starting point. A later one counts like a step."""
+        """Take over the script's change of the parameters to ``x`` [d].
+
+        At the start of a period, ``x`` becomes the period's starting point. A later change counts like a step.
+        """
         inner = self.inner.moved(w.inner, x, begins)
         return None if inner is None else Nested(inner, self.rebase(w.slow, x) if begins else w.slow)
 

@@ -1,4 +1,8 @@
-"""The interface of what is trained: first parameters, stochastic gradients and an evaluation, on one flat vector."""
+"""`Problem`: the interface of what is trained, as first parameters, stochastic gradients and an evaluation on one
+vector.
+
+`Widened` and `Accumulated` wrap a problem, for half precision and for gradient accumulation.
+"""
 
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
@@ -25,7 +29,8 @@ class Problem(Protocol):
     minibatches differ in size, it may have a method ``tokens(worker, step)`` that returns the size of one, above 0.
     Methods that weigh workers by their data use it.
 
-    If `x0` is of bfloat16 or float16, so is each ``x`` that the problem gets. The method's state is float32 (`widened`).
+    If `x0` is of bfloat16 or float16, so is each ``x`` that the problem gets. The method's state is float32
+    (`widened`).
     """
 
     def x0(self) -> Tensor:
@@ -52,7 +57,7 @@ def shapes_of(problem: Problem) -> Shapes:
 
 @dataclass(frozen=True, repr=False)
 class Widened:
-    """A ``problem`` whose parameters have a ``dtype`` of half precision, as a problem over float32."""
+    """Presents a ``problem`` whose parameters are in half precision (``dtype``) as a problem over float32."""
 
     problem: Problem
     dtype: torch.dtype
@@ -84,7 +89,7 @@ def widened(problem: Problem) -> Problem:
 
 
 class Point(NamedTuple):
-    """One gradient to compute: a problem with the arguments of its `Problem.grad`."""
+    """The arguments for one call of `Problem.grad`, together with the problem."""
 
     problem: Problem
     x: Tensor  # parameters [d]

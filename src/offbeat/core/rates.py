@@ -1,4 +1,7 @@
-"""Reading and replacing a method's learning rate and rule, and a learning rate that can change during a run."""
+"""Finds and replaces the learning rate and the descent rule of a method, however deeply they are nested in it.
+
+A `Dial` is a learning rate that a script's scheduler can change during a run.
+"""
 
 from dataclasses import fields, replace
 
@@ -53,13 +56,13 @@ def rate_of(method: Method) -> Rate | None:
 
 
 def dial_of(method: Method) -> Dial | None:
-    """A dial with the learning rate of ``method``; None if the learning rate is a schedule, or if there is none."""
+    """Return a new `Dial` with the learning rate of ``method``; None if that is a schedule, or if there is none."""
     lr = rate_of(method)
     return None if lr is None or isinstance(lr, Schedule) else Dial(lr)
 
 
 def with_rate[M: Method](method: M, lr: Rate) -> M:
-    """A copy of ``method`` with ``lr`` in place of its `rate_of`."""
+    """Return a copy of ``method`` with the learning rate ``lr``. A method that has none is returned as it is."""
     if not (name := _lr_field(method)):
         return method
     part = getattr(method, name)
@@ -74,7 +77,7 @@ def local_rule(method: Method) -> Rule | None:
 
 
 def parts_of(method: Method) -> list[Method]:
-    """``method``, the one inside of it, and so on."""
+    """List ``method``, the method that it wraps, and so on, from the outside in."""
     inner = next((part for f in fields(method) if isinstance(part := getattr(method, f.name), Method)), None)
     return [method, *([] if inner is None else parts_of(inner))]
 

@@ -15,7 +15,7 @@ TOLERANCE = 1e-9
 
 
 class StepTimes:
-    """How long the last steps of a worker have taken."""
+    """Keeps the durations of a worker's last three steps, to predict whether another one fits into a timed round."""
 
     def __init__(self) -> None:
         self._seconds: deque[float] = deque(maxlen=3)
@@ -25,8 +25,9 @@ class StepTimes:
 
     @property
     def usual(self) -> float:
-        """Seconds of a usual step; 0 until there are two. So a single long step, which may compile or evaluate a model,
-        does not count."""
+        """The seconds of a typical step; 0 until there are two. A single long step, which may compile or evaluate a
+        model, therefore does not count.
+        """
         return median_low(self._seconds) if len(self._seconds) > 1 else 0.0
 
     def fits(self, seconds: float) -> bool:
@@ -35,7 +36,8 @@ class StepTimes:
 
 
 class RoundClock:
-    """The present round of a run whose rounds last ``seconds``. For ``grace`` see `OuterMethod.grace`.
+    """Decides when a timed round of ``seconds`` ends, and which members are late. For ``grace`` see
+    `OuterMethod.grace`.
 
     A round begins when its first member does. It lasts at least as long as the usual step of its slowest member, so
     that each one can contribute. A member is *due* at the end of the round, but not before it has had the time of two

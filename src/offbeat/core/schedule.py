@@ -246,7 +246,7 @@ class Table(Schedule):
 
 @dataclass(frozen=True)
 class Paced(Schedule):
-    """``schedule``, starting at its step ``start`` and advancing by ``stride`` steps at a time."""
+    """Follows ``schedule`` from its step ``start`` on, and advances by ``stride`` of its steps at each step."""
 
     schedule: Schedule
     start: int

@@ -1,4 +1,4 @@
-"""Seeds that depend only on given numbers, such as the worker and the step."""
+"""Derives random seeds from given numbers, such as the run's seed, the worker and the step, without any state."""
 
 _MASK = (1 << 64) - 1
 

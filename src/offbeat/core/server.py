@@ -1,7 +1,11 @@
-"""The parameter server: the state that workers visit, without transport, threads or clock.
+"""The parameter server of a `ServerMethod`: it keeps the method's states and calls its handlers, without any I/O or
+clock.
 
-The simulator, the host of a real run, a script that runs alone and the replay of a trace all use this code. The caller
-makes sure that no two calls overlap.
+A *visit* is one message of a worker, with its reply. The simulator, the host of a real run, a script that runs alone
+and the replay of a trace all serve visits with `ParameterServer`. The caller makes sure that no two calls overlap.
+
+If a worker has several ranks, the model is divided among as many servers, and each rank talks to the one that holds its
+*share*. `KeepsShare` and `StopsWaiting` are what a method may implement for that case.
 """
 
 import math
@@ -31,19 +35,21 @@ SLICE = 1 << 17
 
 
 class NotFinite(ArithmeticError):
-    """A message is not finite, or the model would not be after it. The text names the case. No state has changed."""
+    """Raised if a message has inf or NaN, or if the model would have after it. The text says which. No state has
+    changed."""
 
     @classmethod
     def of(cls, msg: Message) -> Self:
-        """The error for a visit with ``msg``."""
+        """Make the error for a visit with ``msg``, with a text that blames either the message or the model."""
         return cls("the model would no longer be finite" if finite(msg) else "the message is not finite")
 
 
 def transaction(method: ServerMethod) -> Handler:
-    """The method's ``serve``, except that it raises `NotFinite` instead of returning values that are not finite."""
+    """Wrap the method's ``serve`` so that it raises `NotFinite` instead of returning values that are not finite."""
 
     def serve(s: Any, own: Any, msg: Message, *sums: Tensor) -> tuple[Any, Any, Message]:
         new = method.serve(s, own, msg, *sums)
+        # an optimization: with a small message and a finite reply, the new states are not read again
         known_finite = method.elementwise and far_from_overflow(msg) and finite(new[2])
         if not known_finite and not finite((msg, made(new, (s, own, msg)))):
             raise NotFinite.of(msg)
@@ -53,7 +59,8 @@ def transaction(method: ServerMethod) -> Handler:
 
 
 def made(results: Any, arguments: Any) -> list[Tensor]:
-    """The new tensors that a handler has returned: those of ``results`` that are not ``arguments``, each once."""
+    """Return the tensors that a handler has created: those in its ``results`` but not in its ``arguments``, each
+    once."""
     given = {id(t) for t in leaves(arguments)}
     return list({id(t): t for t in leaves(results) if id(t) not in given}.values())
 
@@ -66,7 +73,9 @@ class ParameterServer:
     """
 
     method: ServerMethod
+    """The method that serves the next visit, with its learning rate for the number of workers that are present."""
     state: Any
+    """The method's shared state, which has the model."""
     version: int = 0
     """The number of visits served."""
     handler: Callable[[ServerMethod], Handler] = transaction
@@ -114,11 +123,18 @@ class ParameterServer:
         return cls(method, method.init_server(x), handler=handler)
 
     def join(self, worker: int, held: int | None = None, is_near: bool = False, invites: bool = False) -> Message:
-        """Add ``worker`` and return its first reply, which is `ServerMethod.shortened` if it has the version ``held``.
-        For ``is_near`` and ``invites`` see `ClockedMethod.admit_near` and `ClockedMethod.admit_inviting`.
+        """Add ``worker``, and return its first reply.
 
-        Raises ``ValueError`` if the first worker's states contain anything else than tensors: snapshots would keep the
-        first value of a Python number.
+        Args:
+            worker: The worker's number.
+            held: The version of the model that the worker has already, if any. The reply then has only the changes
+                since, if the method can do that: see `ServerMethod.shortened`.
+            is_near: Whether the worker shares memory with the server: see `ClockedMethod.admit_near`.
+            invites: Whether the run has invited other machines: see `ClockedMethod.admit_inviting`.
+
+        Raises:
+            ValueError: If the worker has joined already, or if the first worker's states contain anything else than
+                tensors. Snapshots would keep the first value of a Python number.
         """
         if worker in self.own:
             raise ValueError(f"worker {worker} has already joined: it must leave before it joins again")
@@ -136,7 +152,7 @@ class ParameterServer:
         return reply if held is None else self.method.shortened(self.state, reply, held)
 
     def model_since(self, held: int | None) -> Message:
-        """The reply of `join`, for a worker that only reads the model."""
+        """Return the reply that `join` would give, without adding a worker. It is for one that only reads the model."""
         reply = self.method.admit(self.state)[2]
         return reply if held is None else self.method.shortened(self.state, reply, held)
 
@@ -146,20 +162,24 @@ class ParameterServer:
         self._count_workers()
         del self.base_version[worker], self.reply_version[worker], self.clock[worker]
         self.waiting.pop(worker, None)
-        self.waiting = {
-            other: (-1, reply) for other, (_, reply) in self.waiting.items()
-        }  # to be renewed, as the shared state has changed
+        # the shared state has changed without a new version, so all held replies must be renewed
+        self.waiting = {other: (-1, reply) for other, (_, reply) in self.waiting.items()}
         return self.release()
 
     def _count_workers(self) -> None:
+        """Adjust the learning rates that depend on the number of workers, after one has joined or left."""
         if self.method is not self._given:  # else no learning rate depends on their number
             self._use(self._given)
 
     def set_settings(self, settings: Sequence[Sequence[float]], absent: Spans = ()) -> None:
-        """Use the `Settings` of the visiting worker's optimizer, one for each group, from the next visit on.
+        """Use the hyper-parameters of the visiting worker's optimizer from the next visit on.
 
-        The parameters in the spans ``absent`` have no gradient. Raises ``ValueError`` if the method has no `server_rule`,
-        or if they do not fit it.
+        Args:
+            settings: A row of `Settings` for each parameter group.
+            absent: The ranges of the parameters that have no gradient.
+
+        Raises:
+            ValueError: If the method has no `server_rule`, or if the arguments do not fit it.
         """
         if settings != self._settings or [*absent] != [*self._absent]:
             if (rule := server_rule(self._given)) is None:
@@ -195,7 +215,7 @@ class ParameterServer:
 
     @property
     def rate_share(self) -> float:
-        """The factor of the method's own learning rate for the workers that are present: see `ByWorkers`."""
+        """The factor by which the number of present workers lowers the method's own learning rate: see `ByWorkers`."""
         own = rate_of(self._given) if self.dial is None else self.base
         return own.share(len(self.own)) if isinstance(own, ByWorkers) else 1.0
 
@@ -208,7 +228,7 @@ class ParameterServer:
             self.state = self.method.informed(self.state, self.own[worker], costs.cleaned())
 
     def sums(self, worker: int, msg: Message) -> tuple[Tensor, ...]:
-        """The `ServerMethod.sums` over this server's part of the model, for a message of ``worker``."""
+        """Compute `ServerMethod.sums` for a message of ``worker``, over this server's part of the model."""
         return self.method.sums(self.state, self.own[worker], msg)
 
     def serve(self, worker: int, msg: Message, *sums: Tensor) -> Message:
@@ -263,12 +283,17 @@ class ParameterServer:
         return self.release()
 
     def unblock(self, stamps: Mapping[int, int]) -> dict[int, Message]:
-        """For one of several servers: stop waiting for workers that may themselves wait at another server.
+        """Prevent a deadlock between several servers: stop waiting for workers that may themselves wait at another one.
 
-        ``stamps`` has a sequence number for the last message of each worker, the same at all servers; -1 if it has sent
-        none. Once all workers have sent a message, those with the lowest number stop waiting. If all workers wait, all
-        servers agree on who these are, so these workers get all their replies. Returns the replies that may be sent,
-        like `visit`.
+        Once all workers have sent a message, those with the lowest stamp stop waiting. If all workers wait, all servers
+        agree on who these are, so these workers get all their replies.
+
+        Args:
+            stamps: A sequence number for the last message of each worker, the same at all servers; -1 if it has sent
+                none.
+
+        Returns:
+            The replies that may be sent now, like `visit`.
         """
         least = min(stamps.values(), default=-1)
         blocked = [worker for worker in self.waiting if stamps[worker] == least]
@@ -287,7 +312,7 @@ class ParameterServer:
         return state
 
     def _advanced(self, state: Any) -> Any:
-        """``state``, advanced to the time of the last call that passed one."""
+        """Advance the ``state`` of a `ServerMethod.timed` method to the time of the last call of `elapse`."""
         return self.method.elapse(state, self.seconds) if self.method.timed else state
 
     def release(self) -> dict[int, Message]:

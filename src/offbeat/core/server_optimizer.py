@@ -1,4 +1,5 @@
-"""The settings of ``torch.optim.SGD``, ``Adam`` and ``AdamW`` for methods whose server takes the steps.
+"""Runs a method whose server takes the steps, such as DANA, with the settings of ``torch.optim.SGD``, ``Adam`` or
+``AdamW``.
 
 Adam is momentum SGD with a learning rate for each parameter, and so are parameter groups. On gradient g:
 
@@ -34,12 +35,14 @@ Spans = Sequence[tuple[int, int]]
 
 
 class OptimizerState(NamedTuple):
+    """The shared state of a `ServerOptimizer`."""
+
     state: Any  # the method's shared state, with the fields ``x`` and ``step``
     square: Any  # Adam's second moment (n) [d]; () for SGD
 
 
 class _Step(NamedTuple):
-    """The settings of all parameters for one step."""
+    """The optimizer's hyper-parameters for one step. Where parameter groups differ, a value is a vector [d]."""
 
     method: Any  # the method with the learning rate `lr` and the optimizer's momentum, and without weight decay
     lr: float  # the largest learning rate of any group
@@ -117,7 +120,11 @@ class ServerOptimizer(GradientServer):
         return _Step(method, lr, share, momentum, *rest)
 
     def _resting(self, g: Tensor) -> Tensor:
-        """1 for the parameters without a gradient, else 0. A wrapper may have added other workers' gradients to ``g`` [d]."""
+        """Return a mask [d] that is 1 for the parameters without a gradient, and 0 for all others.
+
+        An absent parameter counts only where ``g`` [d] is 0, since a wrapper may have added other workers' gradients to
+        it.
+        """
         edges = [0, *(edge for span in self._absent for edge in span), len(g)]
         parts = g.split([stop - start for start, stop in pairwise(edges)])  # type: ignore[no-untyped-call]
         return torch.cat([1 - part.abs().sign() if k % 2 else torch.zeros_like(part) for k, part in enumerate(parts)])
@@ -134,7 +141,7 @@ class ServerOptimizer(GradientServer):
         x, count = s.state.x, s.state.step
         step, square = self._step(x, count), s.square
         kept = step.beta2
-        if self._absent:  # no rate, no weight decay, and moments that do not decay
+        if self._absent:  # no learning rate, no weight decay, and moments that do not decay
             rests, momentum = self._resting(g), step.momentum
             decay = 0.0 if _is_zero(step.weight_decay) else step.weight_decay * (1 - rests)
             step, kept = step._replace(share=step.share * (1 - rests), weight_decay=decay), kept + rests * (1 - kept)

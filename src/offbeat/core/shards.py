@@ -11,9 +11,10 @@ from .method import ServerMethod
 
 
 class KeepsShare(ServerMethod):
-    """A server method whose worker can keep and send one share of its vectors, although it has all parameters.
+    """A server method whose worker can keep and send only one share of its vectors, although it has all parameters.
 
-    The vectors of `ServerMethod.push` are then those of the share. Replies stay whole.
+    That saves memory if a worker has several ranks, each with its own server. The vectors of `ServerMethod.push` are
+    then those of the share. Replies stay whole.
     """
 
     _share = 0, 1  # its index, and the number of shares
@@ -38,12 +39,12 @@ class KeepsShare(ServerMethod):
         return fragments if self._share[1] == 1 else fragments.of_share(*self._share)
 
     def _kept_slice(self, fragments: Fragments, k: int, part: Tensor) -> Tensor:
-        """The share of ``part``, which is fragment ``k``, or its share already."""
+        """Return this rank's slice of fragment ``k``. ``part`` is that fragment, or the slice already."""
         return part if self._share[1] == 1 else slice_of(fragments, k, part, *self._share)
 
 
 class StopsWaiting(ABC):
-    """A `gated` method whose server can be told to stop waiting. See `ParameterServer.unblock`."""
+    """A method that holds back replies, and whose server can be told to stop waiting. See `ParameterServer.unblock`."""
 
     @abstractmethod
     def stop_waiting(self, s: Any, own: Any) -> Any:
@@ -66,5 +67,8 @@ def stop_waiting(method: ServerMethod, s: Any, own: Any) -> Any:
 
 
 def slice_of(fragments: Fragments, k: int, part: Tensor, index: int, count: int) -> Tensor:
-    """What share ``index`` of ``count`` has of ``part``, which is fragment ``k``, or that slice of it already."""
+    """Return the slice of fragment ``k`` that belongs to share ``index`` of ``count``.
+
+    ``part`` is that fragment, or the slice already.
+    """
     return part[fragments.slices(index, count)[k]] if len(part) == fragments.sizes[k] else part

@@ -7,5 +7,5 @@ from typing import Any
 
 
 def signature_of(function: Callable[..., Any]) -> inspect.Signature:
-    """As ``inspect.signature``, which fails if an annotation has a name that only type checkers import."""
+    """Like ``inspect.signature``, but it does not fail on an annotation with a name that only type checkers import."""
     return inspect.signature(function, annotation_format=Format.FORWARDREF)

@@ -14,7 +14,8 @@ SKETCH = 4093
 
 @singledispatch
 def sketch(x: Tensor) -> Tensor:
-    """The sketch of ``x`` [d]. float64 [1, SKETCH]"""
+    """Summarise ``x`` [d] by sums with pseudo-random signs, which roughly preserve norms and angles. float64 [1,
+    SKETCH]"""
     total = no_sketch(x)
     for start, stop in chunks(len(x)):
         total += folded(x[start:stop], start).to(total)
@@ -27,7 +28,7 @@ def no_sketch(x: Tensor) -> Tensor:
 
 
 def folded(chunk: Tensor, start: int) -> Tensor:
-    """What the ``chunk`` [n] at ``start`` adds to a sketch: the sum of its rows, each with a sign. [SKETCH]"""
+    """Return what the ``chunk`` [n] at ``start`` adds to a sketch: the sum of its rows, each with a sign. [SKETCH]"""
     rows = pad(chunk, (0, -len(chunk) % SKETCH)).view(-1, SKETCH)
     return signs(start, len(rows)).to(rows) @ rows
 

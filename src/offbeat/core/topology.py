@@ -28,7 +28,7 @@ Edges = dict[int, tuple[int, ...]]
 
 @dataclass(frozen=True)
 class Round:
-    """One round of a topology over its members."""
+    """The weights with which the members of a topology mix their models in one round."""
 
     out: Mapping[int, Mapping[int, float]]
     """``out[i][j]`` is the share of node i's mass that goes to node j, or stays if j = i.
@@ -254,7 +254,7 @@ class RandomMatching(Topology):
 
 @dataclass(frozen=True)
 class _Undirected(Topology):
-    """Edges in both directions, with Metropolis-Hastings weights, which are doubly stochastic on any undirected graph.
+    """A topology with edges in both directions and Metropolis-Hastings weights, which are then doubly stochastic.
 
     Xiao, Boyd. Fast linear iterations for distributed averaging. Systems & Control Letters 53 (2004).
     """

@@ -1,4 +1,8 @@
-"""Trees of tensors. A tree is a tensor, or a tuple, NamedTuple or mapping of trees. States and messages are trees."""
+"""Walks, checks and copies nested containers of tensors.
+
+A *tree* is a tensor, or a tuple, NamedTuple or mapping of trees. A method's states and messages are trees. `copy_of`
+takes any object that a data loader may yield.
+"""
 
 import math
 from collections.abc import Iterable, Iterator, Mapping
@@ -9,7 +13,7 @@ import torch
 from torch import Tensor
 
 MAX_DOT = 1 << 30
-"""Elements of the longest vector whose product is taken at once. CUDA refuses those of 2**31 and more."""
+"""The most elements whose dot product is taken in one call. CUDA refuses vectors of 2**31 and more."""
 
 
 def leaves(tree: Any) -> list[Tensor]:

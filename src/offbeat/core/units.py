@@ -1,4 +1,4 @@
-"""The two units in which a run is measured. Its accounts count minibatches, and its method counts steps.
+"""The two units in which a run is measured: the host counts minibatches, and the method counts optimizer steps.
 
 They differ if a script takes one step for several minibatches, or if machines have different batch sizes.
 """
@@ -6,7 +6,7 @@ They differ if a script takes one step for several minibatches, or if machines h
 from typing import NamedTuple, NewType
 
 Minibatches = NewType("Minibatches", int)
-"""Items that a run leases. With ``shard(accumulate=)``, each is a list of micro-batches."""
+"""A number of the items that the host leases. With ``shard(accumulate=)``, each item is a list of micro-batches."""
 Steps = NewType("Steps", float)
 """Steps of the workers' optimizers."""
 NO_STEPS = Steps(0.0)
@@ -19,7 +19,8 @@ class Usage(NamedTuple):
     steps: Steps
 
     def steps_for(self, minibatches: Minibatches | None) -> Steps:
-        """The steps that these ``minibatches`` will lead to: one each, until the run has shown otherwise. 0 for None."""
+        """Convert ``minibatches`` to steps at the run's ratio so far, or one to one before there is any. None gives
+        0."""
         if minibatches is None:
             return NO_STEPS
         if self.minibatches <= 0 or self.steps <= 0:

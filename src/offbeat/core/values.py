@@ -1,7 +1,8 @@
-"""Values: frozen dataclasses that check their fields, and that can be read back from their ``repr``.
+"""Tools for *values*: frozen dataclasses that check their fields, and that can be read back from their ``repr``.
 
-Methods, schedules, problems and clusters are values. Their ``repr`` is a Python expression that creates them again.
-`parse` reads it without running any other code, so that traces from unknown sources can be opened safely.
+Methods, schedules, problems and clusters are values. They check their fields with `require` and its variants, and their
+sizes against `LIMITS`. Their ``repr`` is a Python expression that creates them again. `parse` reads it without running
+any other code, so that traces from unknown sources can be opened safely.
 """
 
 import ast
@@ -62,7 +63,10 @@ class ByWorkers(float):
 
 
 def replaced[T](value: T, kind: type, change: Callable[[Any], Any]) -> T:
-    """``value`` with ``change(part)`` for each field of class ``kind``, at any depth; itself if it has none."""
+    """Return ``value`` with each field of the class ``kind``, at any depth, replaced by ``change(field)``.
+
+    If it has no such field, ``value`` itself is returned.
+    """
     if isinstance(value, kind):
         return change(value)  # type: ignore[no-any-return]
     if not is_dataclass(value) or isinstance(value, type):
@@ -88,7 +92,9 @@ def refuse(owner: object, field: str, value: object, cure: str) -> NoReturn:
 
 
 def require(owner: object, field: str, ok: bool, cure: str) -> None:
-    """Convert the field's numbers with `builtin`, and `refuse` its value unless ``ok`` (must be False for nan)."""
+    """Raise ``ValueError`` for a field of ``owner`` unless ``ok``, with ``cure`` as the advice. Write ``ok`` so that it
+    is False for nan. This also converts the field's numbers with `builtin`.
+    """
     builtin(owner, field)
     if not ok:
         refuse(owner, field, getattr(owner, field), cure)
@@ -121,7 +127,8 @@ def require_nonnegative(owner: object, field: str) -> None:
 
 
 def require_count(owner: object, field: str, least: int = 1) -> None:
-    """Raise ``ValueError`` unless the field is an integer from ``least`` to the limit that `LIMITS` has for its name."""
+    """Raise ``ValueError`` unless the field is an integer from ``least`` to the limit that `LIMITS` has for its
+    name."""
     defect = count_defect(field, builtin(owner, field), least)
     require(owner, field, not defect, defect)
 
@@ -208,9 +215,8 @@ def _build(node: ast.expr, text: str, names: Mapping[str, Callable[..., Any]]) -
             raise
     if isinstance(node, ast.BinOp) and isinstance(node.op, ast.Mult):  # 0.1 * Warmup(500)
         factors = _build(node.left, text, names), _build(node.right, text, names)
-        if not all(
-            isinstance(f, int | float) or is_dataclass(f) for f in factors
-        ):  # a list times a number could take any amount of memory
+        # a list times a number could take any amount of memory
+        if not all(isinstance(f, int | float) or is_dataclass(f) for f in factors):
             raise ValueError(f"cannot read {_excerpt(node)!r}: only numbers and schedules can be multiplied")
         return factors[0] * factors[1]
     if isinstance(node, ast.Tuple):

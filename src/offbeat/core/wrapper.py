@@ -13,7 +13,8 @@ from .values import require, require_kind
 
 @dataclass(frozen=True)
 class MethodWrapper(KeepsShare, StopsWaiting):
-    """A server method that replaces some handlers of ``method``."""
+    """A server method that delegates every handler and flag to ``method``. A subclass overrides those that it
+    changes."""
 
     method: ServerMethod
     """The wrapped method."""

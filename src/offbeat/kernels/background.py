@@ -1,7 +1,7 @@
-"""The thread that computes while a script trains, or while connections are served.
+"""The background thread that computes lazy vectors while a script trains, or while a host serves its connections.
 
-It does one `BackgroundJob` after the other, each in short steps. Between two steps it can be `paused`: a script's tensors must not
-change while a step reads them.
+It does one `BackgroundJob` after the other, each in short steps. Between two steps it can be `paused`, because a
+script's tensors must not change while a step reads them.
 """
 
 import atexit
@@ -24,8 +24,14 @@ LINGER = 0.02
 
 
 class BackgroundJob:
-    """Work that is done by taking all of ``steps``. ``notify`` is called from another thread when the job has ended, and
-    while it is queued after each step of any job. It must not block. A job that ``can_wait`` lets all others go first."""
+    """A piece of work for the background thread. `is_done` and `error` tell how it has ended.
+
+    Args:
+        steps: An iterator that does a short part of the work each time it is advanced.
+        notify: Called from the background thread when the job has ended, and while it is queued after each step of any
+            job. It must not block.
+        can_wait: Whether all other jobs go first.
+    """
 
     def __init__(
         self, steps: Iterator[object], notify: Callable[[], None] = lambda: None, can_wait: bool = False
@@ -34,7 +40,7 @@ class BackgroundJob:
         self.is_done = False
         self.error: BaseException | None = None
         self.seconds = 0.0
-        """Of its steps so far."""
+        """The time that its steps have taken so far."""
 
     def step(self) -> None:
         began = time.perf_counter()
@@ -54,7 +60,8 @@ class BackgroundJob:
 
 
 class _Queue:
-    """The jobs of this process, and their thread."""
+    """The background jobs of this process. Its thread starts with the first job, and ends when it has been idle for a
+    while."""
 
     def __init__(self) -> None:
         self.changed = threading.Condition()
@@ -90,7 +97,7 @@ _wants_warmth = threading.Event()
 
 
 def submit(job: BackgroundJob) -> BackgroundJob:
-    """Have ``job`` done after all earlier ones. Returns it."""
+    """Queue ``job`` behind all earlier ones, and return it."""
     with _queue.changed:
         if not _queue.has_thread:
             try:
@@ -105,18 +112,23 @@ def submit(job: BackgroundJob) -> BackgroundJob:
 
 
 def evaluate(tree: Any, notify: Callable[[], None] = lambda: None) -> BackgroundJob:
-    """`vector.evaluate` as a job. Until it ends, other threads leave these vectors to it, unless they need their numbers."""
-    steps = islice(
-        evaluating(tree), batch.ROWS - 1, None, batch.ROWS
-    )  # a batch in each, since each wakes another thread
+    """Compute the vectors of ``tree`` in the background, and return the job.
+
+    Until it ends, `vector.evaluate` in another thread skips these vectors. A thread that needs their numbers computes
+    them.
+    """
+    # each step of the job computes a whole batch, since each step wakes another thread
+    steps = islice(evaluating(tree), batch.ROWS - 1, None, batch.ROWS)
     for vector in vectors(tree):
         vector.is_deferred = bool(vector.depth)
     return submit(BackgroundJob(steps, notify))
 
 
 def warm(size: int, dtype: torch.dtype) -> BackgroundJob:
-    """While no other job waits, have the system supply the pages for blocks with ``size`` numbers, those in use included.
-    On a virtual machine, that can take ten times as long as computing them."""
+    """Pre-fault the memory for blocks with ``size`` numbers in all, those in use included, while no other job waits.
+
+    On a virtual machine, the first write to a page can take ten times as long as computing its numbers.
+    """
     _wants_warmth.set()
     steps = pages.warming(blocks.BLOCK * dtype.itemsize, size // blocks.BLOCK)
     return submit(BackgroundJob(takewhile(lambda _: _wants_warmth.is_set(), steps), can_wait=True))

@@ -24,16 +24,19 @@ ROWS = 8
 
 
 class BlockRow(NamedTuple):
-    """Blocks that are computed together, usually block k of several vectors."""
+    """Blocks that are computed together, usually block k of several vectors, so that they share intermediate
+    results."""
 
     stored: Sequence[Block] = ()
-    """They keep their numbers, and drop their formulas."""
+    """The blocks that keep their numbers afterwards, and drop their formulas."""
     wanted: Sequence[Block] = ()
-    """Their numbers are returned, and must not be kept or changed. They may be views of a script's tensors."""
+    """The blocks whose numbers are returned. These may be views of a script's tensors, and must not be kept or
+    changed."""
 
 
 def computed(rows: Sequence[BlockRow]) -> list[list[Tensor]]:
-    """Compute ``rows`` as one batch. Returns the `BlockRow.wanted` numbers of each. Raises `Malformed` for an invalid codec."""
+    """Compute ``rows`` as one batch. Returns the `BlockRow.wanted` numbers of each. Raises `Malformed` for an invalid
+    codec."""
     batch = _Batch()
     results = [batch.add(row) for row in rows]
     batch.run()
@@ -82,8 +85,11 @@ def _fits_loop(formula: Formula) -> bool:
 
 
 def _in_stages(order: list[tuple[Block, Formula]]) -> list[tuple[Block, Formula]]:
-    """The formulas of ``order``, still inputs first, with each operation in the first loop that can compute it. A later
-    one would read the same inputs again. Odd stages are loops, and even ones have all else."""
+    """Sort the formulas of ``order`` so that each operation is in the first fused loop that can compute it.
+
+    Inputs still come first. A later loop would read the same inputs again. Odd stages are loops, and even ones have all
+    else.
+    """
     stages: dict[Block, int] = {}
     for block, formula in order:
         stage = max([stages.get(source, 0) for source in formula.inputs], default=0)
@@ -92,7 +98,8 @@ def _in_stages(order: list[tuple[Block, Formula]]) -> list[tuple[Block, Formula]
 
 
 class _Batch:
-    """The calls for some rows. The tensors that `add` returns have their numbers after `run`."""
+    """Collects the kernel calls for some rows, and makes them all at once. The tensors from `add` are filled by
+    `run`."""
 
     def __init__(self) -> None:
         self._calls: list[int] = []

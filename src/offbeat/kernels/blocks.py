@@ -27,14 +27,18 @@ CPU = torch.device("cpu")
 
 
 class Formula(NamedTuple):
-    """How the numbers of a block follow from those of ``inputs``."""
+    """A deferred computation: ``compute`` makes the numbers of a block from those of the blocks ``inputs``."""
 
     compute: Compute
     inputs: tuple[Block, ...]
 
 
 class Block:
-    """``size`` consecutive numbers of a vector. Threads may use a block at the same time."""
+    """A range of ``size`` consecutive numbers of a vector. Its ``content`` is a tensor, or until then a `Formula` for
+    it.
+
+    Several threads may use a block at the same time.
+    """
 
     __slots__ = ("__weakref__", "content", "size")
     borrows = False
@@ -58,7 +62,8 @@ class Block:
 
 
 class KeptBlock(Block):
-    """A block that is small and hard to compute. It is stored whenever its numbers are needed."""
+    """A block that is small and expensive to compute, such as an encoded chunk. It is stored whenever it is
+    computed."""
 
     __slots__ = ()
 
@@ -93,7 +98,7 @@ def joined(spans: list[Span], size: int, dtype: torch.dtype) -> Block:
 
 @dataclass(frozen=True, slots=True)
 class Gather:
-    """Joins the numbers in one of ``ranges`` of each input, as the ``compute`` of a formula."""
+    """The ``compute`` of a formula that concatenates one slice of each input, as given in ``ranges``."""
 
     ranges: tuple[tuple[int, int], ...]
     dtype: torch.dtype
@@ -131,17 +136,24 @@ def is_constant(values: Tensor) -> bool:
 
 
 class Operation:
-    """An elementwise operation of torch, with its scalar arguments. It is called with one block of each vector.
+    """The ``compute`` of a formula that applies an elementwise torch operation to one block of each input vector.
 
-    ``args`` have `fusion.VECTOR` in the place of each vector. ``function`` accepts ``out`` if ``has_out``. ``dtype`` is
-    that of the result. With a `step`, the operation is compiled instead of called.
+    If it has a `step`, the operation is compiled into a fused loop instead of being called.
+
+    Args:
+        function: The torch function.
+        args: Its arguments, with `fusion.VECTOR` in the place of each vector.
+        kwargs: Its keyword arguments.
+        dtype: The dtype of the result.
+        has_out: Whether ``function`` accepts ``out``.
     """
 
     step: Step | None = None
     scalars: tuple[int, ...] = ()
-    """The words that the step needs."""
+    """The scalar arguments of `step`, as the 64-bit words that its loop takes."""
     result: Callable[[], object] = staticmethod(lambda: None)
-    """A weak reference to the vector that it computes. While that exists, its blocks are stored with any that need them."""
+    """A weak reference to the vector that it computes. While that exists, its blocks are stored with any that need
+    them."""
 
     def __init__(
         self, function: Any, args: Sequence[Any], kwargs: dict[str, Any], dtype: torch.dtype, has_out: bool
@@ -174,17 +186,18 @@ class Operation:
 
 
 class KernelCall(NamedTuple):
-    """A kernel of `codecs`, as the ``compute`` of a formula with one input."""
+    """The ``compute`` of a formula that calls a compiled kernel of `codecs` on its one input."""
 
     address: int
-    offset: int  # of the first number that it reads
-    words: tuple[int, ...]  # after the addresses of its input and its output
-    dtype: torch.dtype  # of its output
-    needs: tuple[Tensor, ...] = ()  # whose addresses are among the words
+    offset: int  # the index of the first number that it reads
+    words: tuple[int, ...]  # its arguments after the addresses of its input and its output
+    dtype: torch.dtype  # the dtype of its output
+    needs: tuple[Tensor, ...] = ()  # tensors that must stay alive, because their addresses are among the words
 
 
 class Decoding(NamedTuple):
-    """Decodes its input within a loop, as the ``compute`` of a formula. Its fields are as those of an `Operation`."""
+    """The ``compute`` of a formula that dequantizes its input within a fused loop. Its fields are as in an
+    `Operation`."""
 
     step: Packing
     scalars: tuple[int]

@@ -1,4 +1,4 @@
-"""`Bounds`: an interval that contains all numbers of a vector, derived from the operations that define the vector.
+"""Interval arithmetic on lazy vectors: derives bounds for a vector's numbers from the operations that define it.
 
 A vector that has bounds is finite, so a server can check a new state without computing it. None means "unknown". It is
 the result of an operation that has no rule here, and of any operation that may overflow or give NaN.
@@ -20,7 +20,11 @@ DTYPES = torch.float32, torch.float64, torch.bool
 
 
 class Bounds(NamedTuple):
-    """No number is below ``low`` or above ``high``. Two vectors with the same ``signs`` are never opposite in sign."""
+    """An interval from ``low`` to ``high`` that contains all numbers of a vector.
+
+    Two vectors with the same object as ``signs`` never have opposite signs in an element, so their product is not
+    negative.
+    """
 
     low: float
     high: float
@@ -28,7 +32,7 @@ class Bounds(NamedTuple):
 
 
 class Unbounded(ArithmeticError):
-    """A result may not be finite."""
+    """Raised within this module if the result of an operation may not be finite."""
 
 
 def around(numbers: Iterable[float], dtype: torch.dtype) -> Bounds | None:

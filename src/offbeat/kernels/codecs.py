@@ -1,4 +1,5 @@
-"""Kernels for the codecs, and for summaries of a block, on float32. Each is tested against the pure function that defines it.
+"""numba kernels on float32 for the codecs, and for summaries of a block. Each is tested against its definition in
+torch.
 
 Decoding gives the same bits as `Codec.decode`. Encoding may round its sums differently, which does no harm, since all
 receivers get the bytes of one sender. Quantized numbers are decoded by the loops that use them (`fusion.Packing`). Only
@@ -31,7 +32,8 @@ _kernels: dict[str, Any] = {}
 
 
 def kernel(function: Kernel) -> Kernel:
-    """Compile ``function(pointers, numbers)``. Its words are the input, the output, the count of numbers, and options."""
+    """Compile ``function(pointers, numbers)``. Its words are the input, the output, the count of numbers, and
+    options."""
     _kernels[function.__name__] = compiled_kernel(function)
     return function
 
@@ -123,7 +125,8 @@ def sparse_size(n: int, width: int, keep: int) -> int:
 
 @inlined
 def find_largest(bits: Array, keep: int, positions: Array) -> None:
-    """Put the ascending positions of the ``keep`` largest magnitudes into ``positions``. Of equal ones, the first win."""
+    """Put the ascending positions of the ``keep`` largest magnitudes into ``positions``. Of equal ones, the first
+    win."""
     low, high, above = 0, largest_bits(bits) + 1, 0  # at least `keep` reach `low`, and only `above` reach `high`
     while high - low > 1 and above < keep:
         middle, count = I((low + high) // 2), I(0)

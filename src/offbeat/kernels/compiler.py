@@ -1,11 +1,11 @@
 """Compiles kernels, and runs a list of calls to them without the GIL.
 
-A kernel is a function of the processor that takes an array of words of 64 bits, and returns 0 unless its data are
+A kernel is a native function. Its arguments are an array of 64-bit *words*, and it returns 0 unless its data are
 malformed. It gets the array's address twice, so that numba can read it as pointers and as numbers.
 
-The kernels of `codecs` and `tiles` are Python, which numba compiles once and keeps on disk. A `fusion.Loop` goes straight to numba's
-own back end, llvmlite. That takes milliseconds where numba takes seconds with the GIL, so a graph that first appears in
-the middle of a run does not stall it. Neither library is imported before a model needs it.
+The kernels of `codecs` and `tiles` are Python, which numba compiles once and keeps on disk. A `fusion.Loop` goes
+straight to numba's own back end, llvmlite. That takes milliseconds where numba takes seconds with the GIL, so a graph
+that first appears in the middle of a run does not stall it. Neither library is imported before a model needs it.
 """
 
 import ctypes
@@ -96,7 +96,11 @@ _log = logging.getLogger("offbeat")
 
 
 class Compiler:
-    """LLVM for this processor. Raises whatever its import does."""
+    """Compiles fused loops for this processor with LLVM, and runs lists of kernel calls. `compiler` returns the only
+    one.
+
+    The constructor raises if llvmlite cannot be loaded, or if the process may not have executable memory.
+    """
 
     def __init__(self) -> None:
         llvm = self._llvm = importlib.import_module("llvmlite.binding")
@@ -114,7 +118,8 @@ class Compiler:
         self.copy = self._compiled(_COPY, "copy")
         """A kernel whose words are a source, a target and a number of bytes."""
         self.stream = self._compiled(_STREAM, "stream")
-        """Like `copy`, for more than fits into the cache. It writes past that, and so need not read the target first."""
+        """Like `copy`, for more than fits into the cache. It writes past that, and so need not read the target
+        first."""
 
     def _compiled(self, text: str, name: str) -> int:
         module = self._llvm.parse_assembly(text)
@@ -151,7 +156,7 @@ def codec_kernels() -> dict[str, int] | None:
 
 
 def tile_kernels() -> dict[str, int] | None:
-    """Likewise for `tiles`."""
+    """The addresses of the kernels of `tiles` by name; None if they cannot be loaded."""
     if compiler() is None:
         return None
     return _loaded("tiles", lambda: importlib.import_module(f"{__package__}.tiles").addresses())

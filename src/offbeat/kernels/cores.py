@@ -1,4 +1,4 @@
-"""Several blocks at once, on cores that are idle.
+"""Computes several blocks at once, in a pool of threads, on the cores that are idle.
 
 Each block is computed by the same operations as on one core, and results are used in their order, so no bit changes.
 torch releases the GIL during an operation. Threads work in batches. Between two batches, and while the caller is using
@@ -34,6 +34,8 @@ _pool = ThreadPoolExecutor(MAX_THREADS - 1, "offbeat-blocks")  # it starts a thr
 
 
 class _Thread(threading.local):
+    """Tells for each thread whether it is working on a batch. If so, a nested `together` uses no further threads."""
+
     is_in_batch = False
 
 

@@ -1,4 +1,4 @@
-"""Copies between an accelerator and main memory.
+"""Copies vectors between an accelerator and main memory, and reads tensors even if their device is out of memory.
 
 Launching a kernel or waiting for a GPU takes longer than copying one block, so vectors are copied in *pieces* of
 `PIECE` blocks. A piece goes through pinned memory without blocking: it is copied while the CPU sends or computes the
@@ -59,7 +59,10 @@ def _streams(device: torch.device) -> Any:
 
 
 class _Pinning:
-    """Whether this process pins memory. Raises ``ValueError`` unless ``OFFBEAT_PIN_MEMORY`` is 0, 1 or not set."""
+    """Holds the switch for pinned memory in this process, which `pinned` turns off after a failure.
+
+    Raises ``ValueError`` unless ``OFFBEAT_PIN_MEMORY`` is 0, 1 or not set.
+    """
 
     def __init__(self) -> None:
         # WSL pins only a few hundred MB, which the script's loader may need
@@ -104,7 +107,8 @@ def _joined(parts: Sequence[Tensor], beside: Tensor, dtype: torch.dtype, fetch: 
 
 
 class _OwnStreams(threading.local):
-    """Those of `beside_script`. A thread keeps its streams, because torch pools the memory of each stream separately."""
+    """Each thread's streams for `beside_script`, by device. They are kept, because torch pools memory for each
+    stream."""
 
     def __init__(self) -> None:
         self.of: dict[torch.device, Any] = {}
@@ -137,7 +141,8 @@ def beside_script(devices: Iterable[torch.device]) -> Iterator[None]:
 
 
 def await_all_streams(devices: Iterable[torch.device]) -> None:
-    """Wait for all work on ``devices``. This is for a thread that takes over from a script, which has set no `Fence`."""
+    """Wait for all work on ``devices``. This is for a thread that takes over from a script, which has set no
+    `Fence`."""
     for device in devices:
         if (module := _streams(device)) is not None:
             module.synchronize(device)
@@ -169,8 +174,14 @@ class Fence:
 
 
 class DeviceCopy:
-    """Starts an asynchronous copy from the `pinned` ``buffer`` [n] to ``parts``, or the reverse if ``down``.
-    With ``adds``, the device adds the numbers to the parts. The buffer must not be used before `wait` has returned."""
+    """An asynchronous copy between pinned memory and tensors on a device. It starts when the object is made.
+
+    Args:
+        buffer: A `pinned` vector [n]. It must not be used before `wait` has returned.
+        parts: The tensors, with n elements in all.
+        down: Whether to copy from ``parts`` to ``buffer``, instead of the other way.
+        adds: Whether the device adds the buffer's numbers to ``parts``, instead of overwriting them.
+    """
 
     def __init__(self, buffer: Tensor, parts: Iterable[Tensor], down: bool, adds: bool = False) -> None:
         self.buffer, devices = buffer, set()
@@ -202,8 +213,10 @@ def upload(t: Tensor, device: torch.device) -> Tensor:
 
 
 class Reading:
-    """The present numbers of a few small tensors, in ``dtype``. Their copy from a device begins now, so that it has
-    ended when anything else has waited for the device."""
+    """Reads the present numbers of a few small tensors, as ``dtype``, without waiting for their device.
+
+    The copy begins at once, so it has ended by the time that anything else has waited for the device.
+    """
 
     def __init__(self, parts: Sequence[Tensor], dtype: torch.dtype = torch.float32) -> None:
         device = next((part.device for part in parts if not part.is_cpu), b.CPU)
@@ -219,11 +232,11 @@ class Reading:
 
 
 class Downloads:
-    """Reads the blocks of a vector [size] whose ``parts`` are on ``device``, and have numbers that fit into ``dtype``.
+    """Reads a vector on ``device`` block by block, and prefetches whole pieces so that few reads wait for the device.
 
-    The first request for a block of a piece copies only that block, since the caller may just be sampling. The second
-    request copies the whole piece. At the middle of a piece, the next piece is prefetched and the previous one is
-    dropped.
+    The vector has ``size`` numbers, which fit into ``dtype``, and ``parts`` returns its tensors. The first request for
+    a block of a piece copies only that block, since the caller may just be sampling. The second request copies the
+    whole piece. At the middle of a piece, the next piece is prefetched and the previous one is dropped.
     """
 
     def __init__(self, parts: Parts, size: int, dtype: torch.dtype, device: torch.device) -> None:
@@ -261,10 +274,10 @@ class Downloads:
 
 
 class Uploads:
-    """Writes into a vector [size] whose ``parts`` are on ``device``, and have numbers that fit into ``dtype``.
+    """Writes a vector on ``device`` block by block, and collects the blocks into pieces so that there are few copies.
 
-    Numbers are collected in one buffer while the previous buffer is being copied. `flush` waits for all copies.
-    For ``adds`` see `DeviceCopy`.
+    The arguments are as for `Downloads`, and ``adds`` as for `DeviceCopy`. Numbers are collected in one buffer while
+    the previous buffer is being copied. `flush` waits for all copies.
     """
 
     def __init__(self, parts: Parts, size: int, dtype: torch.dtype, device: torch.device, adds: bool = False) -> None:
@@ -303,7 +316,8 @@ class Uploads:
 
 
 class Lender(ABC):
-    """The source of a vector that borrows the memory of ordinary tensors, which a device can read directly."""
+    """The source of a `Vector` that borrows the memory of ordinary tensors. A device can read those without any
+    blocks."""
 
     @abstractmethod
     def __call__(self) -> list[Block]:
@@ -320,7 +334,7 @@ class Lender(ABC):
 
 
 class DeviceTensor(Lender):
-    """A tensor [d] on an accelerator that does not change."""
+    """Lends a tensor [d] on an accelerator to a `Vector`. The tensor must not change."""
 
     def __init__(self, t: Tensor) -> None:
         self.t = t

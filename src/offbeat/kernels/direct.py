@@ -19,7 +19,11 @@ from .fusion import TYPES, Loop, Step
 
 
 class Direct:
-    """The vector of ``dtype`` whose memory is that of ``tensors``, which begin at its elements ``starts``."""
+    """A fast path of `Home` for contiguous tensors in main memory: it copies and adds by compiled calls, on idle cores.
+
+    The script waits for both in each round. With torch, the Python around each block would take as long as the copy.
+    The ``tensors`` have the given ``dtype``, and begin at the elements ``starts`` of the vector.
+    """
 
     def __init__(self, tensors: Sequence[Tensor], starts: Sequence[int], dtype: torch.dtype, loaded: Compiler) -> None:
         self._tensors, self._addresses = tensors, [t.data_ptr() for t in tensors]
@@ -53,8 +57,11 @@ class Direct:
     def _run(
         self, indices: Sequence[int], others: Sequence[Tensor], call: Callable[[int, int, int], tuple[int, ...]]
     ) -> None:
-        """Make the ``call`` for each run of numbers in these blocks: with its address, that in its tensor of ``others``,
-        and its length."""
+        """Make one kernel call for each contiguous run of numbers in the blocks with these ``indices``.
+
+        ``call`` returns the call's words, given the run's address, the matching address in ``others``, and the run's
+        length.
+        """
 
         def of_batch(number: int) -> None:
             rows = zip(indices[number * ROWS :][:ROWS], others[number * ROWS :], strict=False)

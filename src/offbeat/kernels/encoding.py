@@ -1,4 +1,8 @@
-"""Codecs and sketches of a `Vector`. Like its other operations, encoding and decoding are recorded and computed later."""
+"""The lossy operations on a `Vector`: codecs, sketches, and rounding to the dtypes of the weights.
+
+Like its other operations, encoding, decoding and rounding are recorded and computed later. Importing this module
+registers the functions of `core.compression` for vectors.
+"""
 
 import math
 from bisect import bisect_right
@@ -108,7 +112,8 @@ def _of_chunks(parts: list[Block], like: Vector, depth: int = 1, known: bounds.B
 
 
 class _Cutter:
-    """Finds the numbers of a vector between two places, as one span. They are copied only if no block has them all."""
+    """Cuts ranges out of a vector, each as one `Span`. The numbers are copied only if a range crosses the end of a
+    block."""
 
     def __init__(self, x: Vector) -> None:
         self._spans, self._dtype = x.spans, x.dtype

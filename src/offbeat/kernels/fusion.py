@@ -25,7 +25,8 @@ VECTOR: Any = object()
 
 
 class Step(NamedTuple):
-    """An operation without the values of its scalars, so that one loop serves all learning rates."""
+    """One elementwise operation of a `Loop`. It omits the values of its scalars, so that one loop serves all learning
+    rates."""
 
     name: str  # a key of `RULES`
     kinds: tuple[str, ...]  # of each argument: "vector", "scalar" or "none"
@@ -35,7 +36,8 @@ class Step(NamedTuple):
 
 
 class Packing(NamedTuple):
-    """The step that decodes a quantized block. Its vector has the bytes, and its scalar is the offset of the first.
+    """The step of a `Loop` that decodes a quantized block. Its vector has the bytes, and its scalar is the offset of
+    the first.
 
     Each byte has ``per_byte`` digits in ``base``, the lowest first. A scale in bfloat16 for each ``group`` of digits
     follows the last one. A number is its scale times the distance of its digit from the middle one.
@@ -47,10 +49,11 @@ class Packing(NamedTuple):
 
 
 class Loop(NamedTuple):
-    """Steps on blocks of one size. A value is named by its place among the ``inputs`` and then the results of ``steps``.
+    """Describes a fused loop over blocks of one size. It is also the key under which the compiled loop is cached.
 
-    The compiled function takes words of 64 bits: the size, the address of each input and each output, and the scalars
-    of all steps. Those of a `Step` are doubles.
+    A value is named by its index among the ``inputs``, followed by the results of the ``steps``. The compiled function
+    takes words of 64 bits: the size, the address of each input and each output, and the scalars of all steps. The
+    scalars of a `Step` are doubles.
     """
 
     inputs: tuple[tuple[torch.dtype, bool], ...]  # each with whether it is a single number that stands for all
@@ -77,7 +80,8 @@ def step_of(
 
 
 class _Lanes:
-    """A value of the loop's body. An operator on it appends an instruction to the ``body``, and returns its value."""
+    """A SIMD value in the code of a loop. An operator on it appends an instruction to the ``body``, and returns the
+    result."""
 
     def __init__(self, body: _Body, name: str, element: str) -> None:
         self.body, self.name, self.element = body, name, element
@@ -198,7 +202,7 @@ COMPARISONS = frozenset({"eq", "ge", "gt", "le", "lt", "ne"})
 
 
 class _Body:
-    """The instructions that compute ``width`` elements of a `Loop`, from the element ``%{label}.i`` on."""
+    """Generates the instructions that compute ``width`` elements of a `Loop`, from the element ``%{label}.i`` on."""
 
     def __init__(self, loop: Loop, label: str, width: int, declarations: set[str], has_fma: bool) -> None:
         self.label, self.width, self.declarations, self.has_fma = label, width, declarations, has_fma
@@ -280,8 +284,8 @@ class _Body:
         return self.emit(f"sitofp {levels} to {self.vector('float')}", "float") * self._spread(scale, "float")
 
     def _digits(self, codec: Packing, start: str) -> _Lanes:
-        """The digits of these elements. Vector instructions cannot divide integers. So digit k of a byte is found as the
-        first digit after the point of byte / base^(k + 1), in 16 bits."""
+        """The digits of these elements. Vector instructions cannot divide integers. So digit k of a byte is found as
+        the first digit after the point of byte / base^(k + 1), in 16 bits."""
         base, per_byte, _ = codec
         place = self._place(start, "i8", self._name(f"udiv i64 %{self.label}.i, {per_byte}"))
         first, lanes = self._name(f"urem i64 %{self.label}.i, {per_byte}"), range(WIDTH + per_byte)

@@ -24,7 +24,8 @@ from .vector import Vector, evaluate, evaluating, lender, pieces
 
 
 class LentBlock(Block):
-    """Block ``index`` of a `Home`. It reads the home's tensors on every access, until it is stored."""
+    """A block that borrows its numbers from a `Home`. It reads the home's tensors on every access, until it is
+    stored."""
 
     __slots__ = ("home", "index")
     borrows = True
@@ -86,7 +87,7 @@ class Loan(Lender):
 
 
 class _Ways(NamedTuple):
-    """The copies from and to the device of a `Home`."""
+    """The transfers that are under way between main memory and the device of a `Home`."""
 
     downloads: Downloads
     uploads: Uploads
@@ -94,9 +95,15 @@ class _Ways(NamedTuple):
 
 
 class Home:
-    """A vector of ``dtype`` whose memory is a sequence of tensors with ``sizes`` elements, each in row-major order.
+    """Treats a sequence of tensors, such as a model's parameters, as the memory of one vector.
 
-    ``tensor(k)`` returns tensor number k. The tensors may have any floating-point dtype, strides and device.
+    `lend` returns that vector without a copy, and `write` stores a vector in the tensors. Before anything else changes
+    the tensors, call `recall` or `abandon`.
+
+    Args:
+        tensor: Returns tensor number k. It may have any floating-point dtype, strides and device.
+        sizes: The number of elements of each tensor. They lie in the vector in row-major order.
+        dtype: The dtype of the vector.
     """
 
     def __init__(self, tensor: Callable[[int], Tensor], sizes: Sequence[int], dtype: torch.dtype) -> None:
@@ -239,7 +246,10 @@ class Home:
         return changes if all(t.dtype is self.dtype for t in changes) else []
 
     def _change_of(self, block: Block, index: int) -> Block | None:
-        """What ``block`` adds to block ``index`` of the tensors, if that is its formula. A device can add that itself."""
+        """If the formula of ``block`` is block ``index`` of the tensors plus another block, return that other one.
+
+        A device can then add it in place.
+        """
         content = block.content
         if isinstance(content, Formula) and isinstance(content.compute, Operation) and content.compute.is_sum:
             own, change = content.inputs
@@ -267,7 +277,8 @@ class Home:
         return b.concatenated(parts, self.dtype)
 
     def put(self, index: int, values: Tensor, adds: bool = False) -> None:
-        """Overwrite one block, or add to it, without regard to loans. A device has it after the next `sync`, at the latest."""
+        """Overwrite one block, or add to it, without regard to loans. A device has it after the next `sync`, at the
+        latest."""
         if self.device == CPU:
             self.scatter(index * b.BLOCK, values, adds)
         else:

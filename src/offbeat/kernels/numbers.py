@@ -1,4 +1,4 @@
-"""What the kernels of `codecs` and `tiles` have in common."""
+"""Types, compiler options and bfloat16 conversions that the numba kernels in `codecs` and `tiles` share."""
 
 import logging
 from collections.abc import Callable

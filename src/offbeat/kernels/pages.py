@@ -1,10 +1,11 @@
 """A pool of main memory for blocks. When the last tensor of a block is dropped, its memory is reused for the next one.
 
 The system's allocator would return it to the kernel, or leave holes that no later block fits into. Each visit would
-then fault in its whole state, and the process would grow.
+then fault in its whole state, and the process would grow. `trim` gives the pool's free memory back to the system, and
+`trim_heap` that of ordinary tensors.
 
-On Linux a forked child, such as a worker of a ``DataLoader``, finds zeros in this memory. Otherwise it would keep the old
-pages of each block that is rewritten, and so a second copy of the state. A script must get only copies of it.
+On Linux a forked child, such as a worker of a ``DataLoader``, finds zeros in this memory. Otherwise it would keep the
+old pages of each block that is rewritten, and so a second copy of the state. A script must get only copies of it.
 """
 
 import contextlib
@@ -30,7 +31,8 @@ _places: Counter[int] = Counter()  # by size: how many there are, free or not
 
 
 class _Lease(weakref.ref[memoryview]):
-    """Returns a ``place`` to its ``free`` list when its memory is dropped. It is a lighter ``weakref.finalize``."""
+    """A weak reference that returns a ``place`` to its ``free`` list when its memory is dropped; a lighter
+    ``finalize``."""
 
     __slots__ = ("free", "place")
     free: list[tuple[mmap.mmap, int]]
@@ -64,8 +66,11 @@ def empty(size: int, dtype: torch.dtype) -> Tensor:
 
 
 def warming(length: int, count: int) -> Iterator[None]:
-    """Have the system supply the pages for ``count`` tensors of ``length`` bytes, those in use included, one in each step.
-    The first write to a page takes several times as long as a later one."""
+    """Pre-fault the pages for ``count`` tensors of ``length`` bytes, those in use included, one tensor in each
+    iteration.
+
+    The first write to a page takes several times as long as a later one.
+    """
     if not _is_pooled(length):
         return
     free = _free[room := _room(length)]

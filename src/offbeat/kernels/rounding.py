@@ -1,9 +1,9 @@
 """Rounds a vector to the dtypes of the weights that it stands for, without a bias.
 
-Rounding to the nearest number erases each move of less than half a unit in the last place. In bfloat16, that is all that
-many weights ever move. So each element has a threshold of its own, and the thresholds are spread evenly: a move by a
-quarter of a unit takes a quarter of the elements to the next number. A threshold depends only on the element's place in
-the vector, so all processes round alike, and rounding again changes nothing.
+Rounding to the nearest number erases each move of less than half a unit in the last place. In bfloat16, that is all
+that many weights ever move. So each element has a threshold of its own, and the thresholds are spread evenly: a move by
+a quarter of a unit takes a quarter of the elements to the next number. A threshold depends only on the element's place
+in the vector, so all processes round alike, and rounding again changes nothing.
 
 With whole steps and several workers, a worker in half precision rounds its model once in each round. It keeps the
 rounding error, which takes half a copy of the model, and adds it to the next reply. That error is no part of its own
@@ -23,7 +23,8 @@ from .blocks import Block, Formula
 from .vector import Vector, dense
 
 PERIOD, STRIDE = 1 << 16, 40503
-"""Element i has the threshold i `STRIDE` / `PERIOD` modulo 1. That is the golden ratio, which spreads any neighbours."""
+"""Element i has the threshold i `STRIDE` / `PERIOD` modulo 1. That is the golden ratio, which spreads any
+neighbours."""
 INTEGERS = {torch.float32: torch.int32, torch.float64: torch.int64}
 
 Stretch = tuple[int, int, torch.dtype]
@@ -31,7 +32,19 @@ Stretch = tuple[int, int, torch.dtype]
 
 
 def rounded(x: Tensor, sizes: Sequence[int], dtypes: Sequence[torch.dtype]) -> Tensor:
-    """``x`` [d] with numbers that tensors of these ``sizes`` and ``dtypes`` hold exactly; ``x`` itself if they hold all."""
+    """Round ``x`` [d], without a bias, to numbers that weights of these ``sizes`` and ``dtypes`` hold exactly.
+
+    If no weight has fewer bits than ``x``, it is returned itself.
+
+    Rounding to the nearest number erases each update of less than half a unit in the last place. In bfloat16, many
+    weights never change by more. So each element has a threshold of its own, and the thresholds are spread evenly: an
+    update of a quarter of a unit takes a quarter of the elements to the next number. A threshold depends only on the
+    element's place in the vector, so all processes round alike, and rounding again changes nothing.
+
+    With whole steps and several workers, a worker in half precision rounds its model once in each round. It keeps the
+    rounding error, which takes half a copy of the model, and adds it to the next reply. That error is no part of its
+    own update. The thresholds double the variance of the rounding error in ``model.pt``. Snapshots are not rounded.
+    """
     narrow = [stretch for stretch in _stretches(sizes, dtypes) if _bits(stretch[2]) < _bits(x.dtype)]
     if not narrow:
         return x
@@ -72,5 +85,5 @@ def _rounded_block(first: int, stretches: list[Stretch], values: Tensor) -> Tens
 
 @cache
 def _thresholds(bits: int, dtype: torch.dtype, count: int) -> Tensor:
-    """Those of the first `PERIOD` + ``count`` elements, as integers below 2^``bits``."""
+    """Return the rounding thresholds of the first `PERIOD` + ``count`` elements, as integers below 2^``bits``."""
     return ((torch.arange(PERIOD + count, device=b.CPU) * STRIDE % PERIOD << bits) // PERIOD).to(dtype)

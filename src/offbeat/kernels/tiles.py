@@ -1,7 +1,7 @@
-"""Kernels for the messages of shared steps, on float32. `shared_steps.codecs` defines the format, and tests compare the two.
+"""numba kernels on float32 that quantize and decode the gradients and weight deltas of shared steps.
 
-Each call works on one tile, which stays in the processor's cache between its passes. Only `compiler.tile_kernels`
-imports this module.
+`shared_steps.codecs` defines the format, and tests compare the two. Each call works on one tile, which stays in the
+processor's cache between its passes. Only `compiler.tile_kernels` imports this module.
 """
 
 from typing import Any
@@ -31,8 +31,8 @@ SCALES = (2.0 ** (-np.arange(256) / OCTAVE)).astype(F)
 LANES = 32
 """Sums in a fingerprint."""
 SPAN, WIDE = 8, 128
-"""Rows of fewer than `WIDE` numbers, as in an adapter, are too short for the compiler's own vector loops. They are worked
-through in vectors of `SPAN`."""
+"""Rows of fewer than `WIDE` numbers, as in an adapter, are too short for the compiler's own vector loops. They are
+worked through in vectors of `SPAN`."""
 DIGITS = (np.arange(256)[:, None] // 3 ** np.arange(SPAN) % 3).astype(F).flatten()
 """The five ternary digits of each byte, padded to one vector."""
 
@@ -184,7 +184,11 @@ def group_scales(rows: Array, columns: Array, start: int, n: int, scales: Array)
 
 
 def pack_move(pointers: Any, numbers: Any) -> int:
-    """Words: the weights, their mirror, the bytes, the count of numbers, and the bits. It fails unless all are finite."""
+    """Quantize the difference between the weights and their mirror, and add the rounded difference to the mirror.
+
+    The words are the weights, the mirror, the output bytes, the count of numbers, and the bits. It fails unless all are
+    finite.
+    """
     size, bits = numbers[3], numbers[4]
     length, groups, stride = code_bytes(size, bits), -(-size // GROUP), code_bytes(GROUP, bits)
     weights, mirror = carray(pointers[0], size, F), carray(pointers[1], size, F)
@@ -203,8 +207,11 @@ def pack_move(pointers: Any, numbers: Any) -> int:
 
 
 def pack_gradient(pointers: Any, numbers: Any) -> int:
-    """Words: the gradient, its remainder, the bytes, the count of numbers, the bits, the columns, and the counts of the
-    rows' and of the columns' scales."""
+    """Quantize a gradient with error feedback: its residual is added first, and then gets the new rounding error.
+
+    The words are the gradient, the residual, the output bytes, the count of numbers, the bits, the columns, and the
+    counts of the rows' and of the columns' scales.
+    """
     size, bits, width, row_codes, column_codes = numbers[3], numbers[4], numbers[5], numbers[6], numbers[7]
     length, groups, stride = code_bytes(size, bits), -(-size // GROUP), code_bytes(GROUP, bits)
     gradient, rest, at = carray(pointers[0], size, F), carray(pointers[1], size, F), length + 2 * groups
@@ -239,8 +246,11 @@ def pack_gradient(pointers: Any, numbers: Any) -> int:
 
 
 def unpack(pointers: Any, numbers: Any) -> int:
-    """Words: the target, what to add to or 0, and six as in `pack_gradient`. Then the first number and the end of those
-    that the target stands for, and a float64 to which their squares are added."""
+    """Decode a range of a tile into a target, or add it to a source and store the sum there.
+
+    The words are the target, the source or 0, and six as in `pack_gradient`. Then follow the start and the end of the
+    range, and a float64 to which the squares of the decoded numbers are added.
+    """
     size, bits, width, row_codes, column_codes = numbers[3], numbers[4], numbers[5], numbers[6], numbers[7]
     length, groups, stride = code_bytes(size, bits), -(-size // GROUP), code_bytes(GROUP, bits)
     start, stop, at = numbers[8], numbers[9], length + 2 * groups
@@ -276,7 +286,7 @@ def unpack(pointers: Any, numbers: Any) -> int:
 
 
 def fingerprint(pointers: Any, numbers: Any) -> int:
-    """Words: the numbers, their count, and an int64 that becomes a checksum of itself and of them."""
+    """Update a checksum with some numbers. The words are the numbers, their count, and the checksum, an int64."""
     words, result = carray(pointers[0], numbers[1], np.uint32), carray(pointers[2], 1, np.uint64)
     sums, weighted = np.zeros(LANES, np.uint32), np.zeros(LANES, np.uint32)
     for start in range(0, len(words), LANES):

@@ -1,8 +1,9 @@
-"""`Vector`: a tensor [d] that consists of blocks, and is computed only when it is needed, one block at a time.
+"""`Vector`: a lazy tensor [d] that consists of blocks, and is computed only when it is needed, one block at a time.
 
 A handler cannot tell a vector from an ordinary tensor. Its elementwise operations, slices and concatenations are only
-recorded, and take no memory. The engine then computes all results together, block by block (`evaluate`). It runs the same
-operations that the handler called, compiled if the vector is large. Sums are taken block by block. For any other operation, a vector is first copied into an ordinary tensor.
+recorded, and take no memory. The engine then computes all results together, block by block (`evaluate`). It runs the
+same operations that the handler called, compiled if the vector is large. Sums are taken block by block. For any other
+operation, a vector is first copied into an ordinary tensor.
 """
 
 import math
@@ -45,9 +46,10 @@ class Vector(Tensor):
     is_deferred: bool
     """Whether `background` is computing it, so that `evaluate` need not."""
     chunks: list[Block]
-    """Of an encoded vector that is not computed yet: the bytes of each chunk, from which its blocks are gathered."""
+    """If this is an encoded vector that is not computed yet: the bytes of each chunk, from which its blocks are
+    gathered."""
     decoded_limit = math.inf
-    """Of an encoded vector: a limit of the magnitudes that it stands for."""
+    """If this is an encoded vector: an upper bound on the magnitudes that decoding it gives."""
     _bounds: Bounds | None
     _spans: list[Span] | None  # of a slice or a concatenation, until its blocks are needed
     _whole: tuple[weakref.ref[Vector], int] | None  # of a slice: the vector that it is a view of, and its start there
@@ -128,7 +130,7 @@ class Vector(Tensor):
         return self._bounds if self._viewed() is None else None
 
     def set_bounds(self, bounds: Bounds | None) -> None:
-        """Set its `bounds`."""
+        """Record the `bounds` that the caller has found by computing the vector."""
         self._bounds = bounds
 
     def rebind(
@@ -271,8 +273,11 @@ def evaluate(tree: Any) -> None:
 def evaluating(
     tree: Any, also: Callable[[int], BlockRow] = lambda k: BlockRow(), count: int = 0
 ) -> Iterator[Tensor | None]:
-    """`evaluate` in steps: step k stores block k of all vectors. Each of the first ``count`` steps computes the row
-    ``also(k)`` in the same pass, and yields the numbers of its wanted block if it has one."""
+    """Like `evaluate`, as an iterator whose step k stores block k of all vectors.
+
+    Each of the first ``count`` steps computes the row ``also(k)`` in the same pass, and yields the numbers of its
+    wanted block if it has one.
+    """
     due = [vector for vector in vectors(tree) if vector.depth and not vector.is_deferred]
     for vector in due:
         if (memory := vector._viewed()) is not None:

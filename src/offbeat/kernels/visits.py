@@ -1,4 +1,4 @@
-"""Visits to a server whose vectors are in blocks."""
+"""Serves a worker's message at a parameter server whose vectors are in blocks, without a second copy of the state."""
 
 from collections.abc import Callable
 from typing import Any
@@ -15,9 +15,9 @@ from .vector import Vector, evaluate, measure, vectors
 def transaction(method: ServerMethod) -> Handler:
     """Like `core.server.transaction`, for states and messages that may be in blocks.
 
-    The new states are not stored here, so a refused message has changed nothing. Their `Vector.bounds` usually show that
-    they are finite; otherwise each block is computed, checked and dropped. The caller then evaluates them in the memory
-    of the old ones.
+    The new states are not stored here, so a refused message has changed nothing. Their `Vector.bounds` usually show
+    that they are finite; otherwise each block is computed, checked and dropped. The caller then evaluates them in the
+    memory of the old ones.
     """
 
     whole = core.transaction(method)
@@ -39,8 +39,10 @@ def transaction(method: ServerMethod) -> Handler:
 
 
 def unpacker(unpack: Callable[[Message], Message]) -> Callable[[Message], Message]:
-    """A function that does the part of a visit which needs only the message, and returns the result of ``unpack``, to be
-    served in its place. It changes no state, so it may run in any thread while the message arrives."""
+    """Wrap ``unpack`` so that it also measures the bounds of its result, which is then served in place of the message.
+
+    The function changes no state of the server, so it may run in any thread while the message arrives.
+    """
 
     def unpacked(msg: Message) -> Message:
         result = unpack(msg)

@@ -1,4 +1,5 @@
-"""The methods, one file or package for each paper. ``__init__.pyi`` lists them, and each is imported at its first use."""
+"""The methods, one file for each paper or family. ``__init__.pyi`` lists them, and each is imported at its first
+use."""
 
 import lazy_loader
 

@@ -1,9 +1,16 @@
-"""ASGD: the server applies each gradient when it arrives.
+"""ASGD and its baselines: the server applies each message when it arrives, and sends the worker new parameters.
 
 on gradient g from worker i:
-    v     <- momentum v + g
-    theta <- theta - eta v
-    send theta to i
+    ASGD:        v   <- momentum v + g;   theta <- theta - eta v;     send theta
+    NAG-ASGD:    v   <- gamma v + g;      theta <- theta - eta v;     send theta - eta gamma v
+    Multi-ASGD:  v_i <- gamma v_i + g;    theta <- theta - eta v_i;   send theta
+    LWP:         v   <- gamma v + g;      theta <- theta - eta v;     send theta - T eta v,   T = expected lag
+    Adam:        m <- beta1 m + (1 - beta1) g;   n <- beta2 n + (1 - beta2) g^2
+                 theta <- theta - eta m_hat / (sqrt(n_hat) + eps);    send theta
+
+Downpour:
+    worker:  period times  a <- a - eta (g + wd x),  x <- x - eta (g + wd x);   send a;   a <- 0
+    server:  theta <- theta + a;   send theta
 """
 
 from dataclasses import dataclass

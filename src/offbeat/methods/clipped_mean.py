@@ -1,7 +1,8 @@
-"""Clipped mean: unusually large updates are scaled down, so that a minority of workers cannot corrupt the model.
+"""Robust merges of the workers' updates, so that a minority of workers cannot corrupt the model.
 
-at each offer:  sum <- sum + w min(1, m / |Delta|) Delta;   m <- 1.1 m if |Delta| > m, else m / 1.1
-merge:          Delta = sum / sum of w
+clipped mean:  at each offer:  sum <- sum + w min(1, m / |Delta|) Delta;   m <- 1.1 m if |Delta| > m, else m / 1.1
+               merge:          Delta = sum / sum of w
+trimmed mean:  merge:          Delta[i] = mean of Delta_1[i], ..., Delta_M[i], without a share t of them at each end
 """
 
 from dataclasses import dataclass

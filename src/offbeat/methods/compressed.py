@@ -1,4 +1,5 @@
-"""Compressed messages: workers send 8 or 4 bits per number, or only the largest numbers, with error feedback.
+"""Compressed messages: workers send 8 or 4 bits per number, three levels, or only the largest numbers, with error
+feedback.
 
 v <- message + e;   send C(v);   e <- v - C(v)
 with compressed replies:   the server sends R(theta - y);   both set y <- y + R(theta - y);   the worker continues from y

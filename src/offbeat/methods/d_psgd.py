@@ -1,6 +1,10 @@
-"""D-PSGD: in each round every worker takes a local step, and then averages its model with its neighbours'.
+"""Decentralised parallel SGD: workers average their models with their neighbours', in rounds or asynchronously.
 
-x_i <- sum_j W_ij (x_j - eta g_j)        W doubly stochastic, g_j taken at x_j
+D-PSGD, in each round:  x_i <- sum_j W_ij (x_j - eta g_j)        W doubly stochastic, g_j taken at x_j
+
+AD-PSGD, at worker i:   g = gradient at x_i
+                        meanwhile, at a neighbour j:  d = (x_j - x_i) / 2;   x_j <- x_j - d;   x_i <- x_i + d
+                        x_i <- x_i - eta g
 """
 
 from dataclasses import KW_ONLY, dataclass

@@ -22,8 +22,9 @@ from ..core.values import ByWorkers
 from .dc_asgd import DelayCompensation
 
 DEFAULT_LR = ByWorkers(0.05, 8)
-"""The look-ahead cancels the momenta of the other workers, and not their gradients. So the stable learning rate is that
-of ASGD, which falls as 1 / lag."""
+"""The default learning rate falls beyond 8 workers. The look-ahead cancels the momenta of the other workers, and not
+their gradients. So the stable learning rate is that of ASGD, which falls as 1 / lag.
+"""
 
 
 @dataclass(frozen=True)
@@ -83,6 +84,8 @@ class DanaDC(DanaZero):
 
 
 class SlimWorker(NamedTuple):
+    """The state of a worker of `DanaSlim`, which keeps its own momentum."""
+
     x: Tensor  # parameters last received (Theta then) [d]
     step: Tensor  # the server's step when they were sent, 0-dim
     v: Tensor  # momentum (v_i) [d]

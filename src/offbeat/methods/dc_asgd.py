@@ -1,8 +1,9 @@
-"""DC-ASGD: a stale gradient is extrapolated to the current point, with lambda g^2 as an approximate diagonal Hessian.
+"""Two corrections of a stale gradient: Staleness-Aware divides it by its lag, and DC-ASGD extrapolates it.
 
-DC-ASGD-c:  g <- g + lambda g^2 (theta - w_i)
-DC-ASGD-a:  MS_i <- m MS_i + (1 - m) g^2
-            g <- g + lambda0 / sqrt(MS_i + eps) g^2 (theta - w_i)
+Staleness-Aware:  g <- g / max(1, tau)                          for a gradient that is tau updates late
+DC-ASGD-c:        g <- g + lambda g^2 (theta - w_i)             lambda g^2 approximates the Hessian's diagonal
+DC-ASGD-a:        MS_i <- m MS_i + (1 - m) g^2
+                  g <- g + lambda0 / sqrt(MS_i + eps) g^2 (theta - w_i)
 """
 
 from dataclasses import dataclass

@@ -22,6 +22,8 @@ from .dana import DanaZero
 
 
 class StepStatistics(NamedTuple):
+    """What `GapPenalty` keeps for all workers, to know how far each parameter typically moves in a step."""
+
     square: Tensor  # running mean of squared steps, without their learning rate (R) [d]
     updates: Tensor  # steps in this mean (k), 0-dim
     largest: Tensor  # largest learning rate seen so far (eta_max), 0-dim
@@ -100,6 +102,8 @@ class AppliedGapPenalty(GapPenalty):
 
 
 class LengthStatistics(NamedTuple):
+    """What `GlobalGapPenalty` keeps for all workers, to know the typical norm of a step."""
+
     length: Tensor  # running mean of the norms of steps, without their learning rate, 0-dim
     updates: Tensor  # steps in this mean (k), 0-dim
     largest: Tensor  # largest learning rate seen so far (eta_max), 0-dim

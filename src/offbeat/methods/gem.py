@@ -23,17 +23,23 @@ from ..core.values import require, require_nonnegative
 
 
 class GEMState(NamedTuple):
+    """The state that the server of `GEM` shares among all workers."""
+
     x: Tensor  # central variable (theta) [d]
     step: Tensor  # gradients applied so far, 0-dim
 
 
 class GEMWorkerState(NamedTuple):
+    """The state that the server of `GEM` keeps for one worker."""
+
     m: Tensor  # first moment of this worker's updates, including the learning rate (m_i) [d]
     s: Tensor  # central variable just before this worker's last visit (s_i) [d]
     lr: Tensor  # learning rate of the last visit, 0-dim
 
 
 class GemTerms(NamedTuple):
+    """The terms of GEM's equations for one gradient."""
+
     m: Tensor  # the proxy's step (m_i) [d]
     moved: Tensor  # distance of the central variable since the worker's last visit, |theta - s_i| [d]
     pi: Tensor  # the scale before it is clamped [d]

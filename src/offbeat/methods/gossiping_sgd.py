@@ -27,6 +27,8 @@ def _repr_without(method: Method, name: str, default: bool) -> str:
 
 
 class Pulling(NamedTuple):
+    """The state of a worker of `PullGossip`."""
+
     x: Tensor  # parameters (x_i) [d]
     rule: Any  # the rule's own state
     shown: Tensor  # parameters right after the last step, which other workers fetch (s_i) [d]

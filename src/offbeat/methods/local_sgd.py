@@ -1,6 +1,10 @@
 """Local SGD: every worker takes H steps on its own, and then all continue from the mean of their parameters.
 
 x_i <- x_i - eta g_i;        after each H-th step:  x_i <- mean_j x_j
+
+hierarchical:
+    after each ``GroupSGD.period`` steps:                        x_i <- mean of x_j over the group of i
+    after each ``HierarchicalSGD.period`` of these periods:      x_i <- mean of x_j over all workers
 """
 
 from dataclasses import dataclass

@@ -2,16 +2,24 @@
 
     theta_hat = theta + gamma (theta - theta_before)
 
-`dana` sends a worker theta - eta gamma v. With one momentum v, the last weight delta is -eta v, so a worker that has seen
-it needs no state of the optimizer. That also holds for Adam, whose weight deltas are its momentum in other units.
+`dana` sends a worker theta - eta gamma v. With one momentum v, the last weight delta is -eta v, so a worker that has
+seen it needs no state of the optimizer. That also holds for Adam, whose weight deltas are its momentum in other units.
 """
 
 from torch import Tensor
 
 LOOK_AHEAD_MOMENTUM = 0.9
-"""The usual momentum of SGD, and Adam's usual beta_1. The gradient error shows if this does not suit an optimizer."""
+"""SGD's usual momentum and Adam's usual beta1. If it does not suit an optimizer, the measured gradient error shows
+that."""
 
 
 def look_ahead(weights: Tensor, weight_delta: Tensor, momentum: float = LOOK_AHEAD_MOMENTUM) -> Tensor:
-    """The estimate [d] of the next weights, from the present ``weights`` [d] and the ``weight_delta`` [d] that has led to them."""
+    """Predict the weights [d] after the step that is under way, from the present ones and their last change [d].
+
+        theta_hat = theta + gamma (theta - theta_before)
+
+    This is DANA's look-ahead for a run with one optimizer. DANA sends a worker theta - eta gamma v. With one momentum
+    v, the last weight delta is -eta v, so a worker that has seen it needs no state of the optimizer. That also holds
+    for Adam, whose weight deltas are its momentum in other units.
+    """
     return weights.add(weight_delta, alpha=momentum)

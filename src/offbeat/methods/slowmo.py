@@ -23,6 +23,8 @@ from ..core.values import require
 
 
 class SlowState(NamedTuple):
+    """The slow state of `SlowMo`, which changes only at the end of a period."""
+
     x: Tensor  # where the period began (x_0) [d]
     u: Tensor  # slow momentum, in units of a gradient [d]
     steps: Tensor  # inner steps taken by then, 0-dim
@@ -53,7 +55,8 @@ class SlowMo(OuterMethod, name="slowmo"):
     alpha: float = 1.0
     """Slow learning rate, above 0."""
     beta: float = 0.6
-    """Slow momentum, in [0, 1). The paper's best values are mostly 0.4 to 0.8. FairScale advises more for more nodes."""
+    """Slow momentum, in [0, 1). The paper's best values are mostly 0.4 to 0.8. FairScale advises more for more
+    nodes."""
     buffering: Literal["maintain", "reset", "average"] | None = None
     """What an average does to the inner optimizer's state (momentum): keep it, reset it, or average it too. None: as in
     the paper, reset that of SGD, and keep that of an adaptive optimizer such as Adam."""
@@ -71,8 +74,11 @@ class SlowMo(OuterMethod, name="slowmo"):
         return rule is None or not rule.adaptive
 
     def ddp_defaults(self, ranks: int) -> dict[str, Any]:
-        """Those of the authors' code in FairScale. Slow momentum lengthens the step by 1 / (1 - beta), and a rate that is tuned
-        for the mean of few ranks has no room for that."""
+        """Return the defaults of the authors' code in FairScale, which has less slow momentum for fewer ranks.
+
+        Slow momentum scales the step by 1 / (1 - beta). A learning rate that is tuned for the mean of few ranks has no
+        room for that.
+        """
         beta = 0.0 if ranks < 4 else 0.2 if ranks < 8 else 0.5 if ranks < 16 else 0.6
         return {"beta": beta, "buffering": "maintain"}
 

@@ -1,6 +1,9 @@
-"""SSP: stale synchronous parallel training, in which a worker may be at most s clocks ahead of the slowest one.
+"""Wrappers that change when or how the messages of any server method travel, and leave its mathematics alone.
 
-worker i continues from clock c_i as soon as c_i - min_j c_j <= s
+SSP:         worker i continues from clock c_i as soon as c_i - min_j c_j <= s
+Ringmaster:  on a message from worker i with the lag tau:   if tau < R: serve it;   else: drop it, and send theta to i
+Overlap:     with x_k the reply to the gradient g_k:   g_{k+1} is taken at x_{k-1}, while g_k is sent and x_k received
+Rounded:     messages in both directions have half precision, and so half the bytes; states keep their precision
 """
 
 import math

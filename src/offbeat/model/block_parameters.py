@@ -19,7 +19,8 @@ COLUMNS = 509
 
 
 def parameters_of(module: nn.Module, borrows: bool = False, keeps_gradients: bool = False) -> Parameters:
-    """The trainable parameters of ``module``, in the form that suits them. ``borrows``: never as a copy."""
+    """Wrap the trainable parameters of ``module`` in the class that suits them. With ``borrows`` they are never
+    copied."""
     tensors = [p for p in module.parameters() if p.requires_grad and not nn.parameter.is_lazy(p)]
     is_uniform = {(p.dtype, p.is_cpu) for p in tensors} in ({(torch.float32, True)}, {(torch.float64, True)})
     is_small = not is_large(sum(local(p).numel() for p in tensors))

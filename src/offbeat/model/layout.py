@@ -1,4 +1,7 @@
-"""The layout of a model: which parameters make up its vector, in which order, and under which names."""
+"""The layout of a model: which parameters make up its vector, in which order, and under which names.
+
+`Flat` rearranges a module so that its parameters are views of such a vector.
+"""
 
 from typing import NamedTuple
 
@@ -18,7 +21,7 @@ Fabric's."""
 
 
 class ParameterEntry(NamedTuple):
-    """One trainable parameter."""
+    """The name and the shape of one trainable parameter."""
 
     name: str
     shape: tuple[int, ...]
@@ -32,7 +35,7 @@ Layout = list[ParameterEntry]
 
 
 def local(t: Tensor) -> Tensor:
-    """The part of ``t`` that this process has."""
+    """Return this process's shard of a DTensor. Any other tensor is returned as it is."""
     return t.to_local() if hasattr(t, "to_local") else t  # a DTensor, whose module is not imported here
 
 

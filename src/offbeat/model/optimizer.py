@@ -1,4 +1,8 @@
-"""Converts an optimizer of ``torch.optim`` to the descent rule with the same settings, for a model as one vector."""
+"""Converts between torch's optimizers and descent rules, which work on a model as one vector.
+
+`rule_of` makes the rule with the settings of a ``torch.optim`` optimizer, and `scheduled` adds those of its scheduler.
+In the other direction, `FusedRule` takes the steps of a rule with torch's fused kernels, for a model on an accelerator.
+"""
 
 import warnings
 from collections import defaultdict
@@ -23,8 +27,10 @@ ANY = "a method whose workers step with any optimizer, such as LocalSGD or DiLoC
 
 
 def settings_of(optimizer: Any, lr_key: str = "lr") -> list[Settings]:
-    """The current hyper-parameters of each group of a ``torch.optim.SGD``, ``Adam`` or ``AdamW``. ``lr_key``: the key of
-    the learning rate, if the group has it."""
+    """Read the current hyper-parameters of each group of a ``torch.optim.SGD``, ``Adam`` or ``AdamW``.
+
+    The learning rate is taken from ``lr_key`` if the group has that key, and else from "lr".
+    """
     rows = []
     for group in optimizer.param_groups:
         moments = (*group["betas"], group["eps"]) if "betas" in group else (group["momentum"], 0.0, 0.0)

@@ -1,4 +1,8 @@
-"""Reads a module's trainable parameters into one vector [d], and writes such vectors back into them."""
+"""Reads a module's trainable parameters and their gradients as one vector [d], and writes such vectors back into them.
+
+`Parameters` copies them, which suits a small model on the CPU. `BlockParameters` borrows their memory, which suits a
+model that is large, on an accelerator, or in half precision. `parameters_of` chooses between the two.
+"""
 
 import ctypes
 import math
@@ -19,7 +23,8 @@ from ..kernels.rounding import rounded
 from .layout import local, trainable
 
 SHORT = 1 << 14
-"""Elements of a gradient on the CPU below which making a tensor for its norm takes longer than reading it twice."""
+"""If gradients on the CPU have fewer elements on average, making a tensor for each norm is slower than reading them
+twice."""
 _KIND = attrgetter("__class__", "layout", "requires_grad", "dtype", "device")
 
 if os.name == "posix":
@@ -29,13 +34,15 @@ if os.name == "posix":
 
 
 class Parameters:
-    """The trainable parameters of ``module`` in the order of ``module.parameters()``, each row-major, once each.
+    """A module's trainable parameters as one vector, in the order of ``module.parameters()``, each row-major and only
+    once.
 
     The tensors stay the module's own. Which ones are trainable is decided here, once. For `DTensor`s, such as
     ``fully_shard`` makes, the vector consists of this rank's shards. Raises ``ValueError`` for parameters that cannot
     be one vector.
 
-    This class copies them, which is fastest for a small model of one dtype on the CPU. `BlockParameters` takes any.
+    This class copies them, which is fastest for a small model of one dtype on the CPU. `BlockParameters` takes any
+    model.
     """
 
     held: Tensor
@@ -91,7 +98,7 @@ class Parameters:
         return [part.clone() for part in self.views(x)]
 
     def rounded(self, x: Tensor) -> Tensor:
-        """``x`` [d] with numbers that the parameters hold exactly: see `kernels.rounding`."""
+        """Round ``x`` [d], without a bias, to numbers that the dtypes of the parameters hold exactly."""
         return rounded(x, self.sizes, [dtype for dtype, _ in self._places])
 
     def views(self, x: Tensor) -> list[Tensor]:
@@ -104,7 +111,10 @@ class Parameters:
             self.write(x)
 
     def release(self, x: Tensor, overwrite: bool) -> None:
-        """Prepare a step of an optimizer from ``x`` [d]. ``overwrite``: ``x`` and the last `gradient` may change."""
+        """Put ``x`` [d] into the parameters, for an optimizer that is about to change them in place.
+
+        With ``overwrite``, the step may also change ``x`` and the last result of `gradient`.
+        """
         self.hold(x)
 
     def touched(self) -> list[str]:
@@ -153,7 +163,8 @@ class Parameters:
         return has_finite_gradients(self.tensors)
 
     def _dense_gradients(self, indices: range | None = None) -> list[Tensor | None]:
-        """This process's part of each gradient, or of those with these ``indices``; None for a parameter without one."""
+        """This process's part of each gradient, or of those with these ``indices``; None for a parameter without
+        one."""
         parts = []
         for p in self.tensors if indices is None else self.tensors[indices.start : indices.stop]:
             if (g := p.grad) is not None:
@@ -192,7 +203,8 @@ class Parameters:
 
     @contextmanager
     def adding_gradients(self, absent: Container[int]) -> Iterator[list[Tensor | None]]:
-        """Yields a dense gradient for each parameter, to add to. None for a frozen one, and for the ``absent`` indices."""
+        """Yields a dense gradient for each parameter, to add to. None for a frozen one, and for the ``absent``
+        indices."""
         rows = enumerate(zip(self.tensors, self._dense_gradients(), strict=True))
         sums = [
             None
@@ -209,8 +221,8 @@ class Parameters:
             elif total is not None and p.grad is not None and p.grad.is_sparse:
                 p.grad = total.to_sparse(p.grad.sparse_dim())
 
-    def gradient_length(self) -> float:
-        """The Euclidean length of `gradient`."""
+    def grad_norm(self) -> float:
+        """Return the Euclidean norm of all gradients together."""
         gradients = [g for g in self._dense_gradients() if g is not None]
         return float(nn.utils.get_total_norm(gradients))
 
@@ -282,7 +294,7 @@ def has_finite_gradients(parameters: Iterable[Tensor]) -> bool:
 
 
 def _overflow_sign(gradients: list[Tensor]) -> Tensor:
-    """A number that is not finite if one of ``gradients``, which have one device and dtype, is not. 0-dim"""
+    """Return a 0-dim tensor that is not finite if any of the ``gradients``, of one device and dtype, has inf or NaN."""
     first = gradients[0]
     is_brisk = first.is_cuda or (first.is_cpu and sum(map(Tensor.numel, gradients)) < SHORT * len(gradients))
     if is_brisk and first.dtype in (torch.float32, torch.float16) and all(map(Tensor.is_contiguous, gradients)):

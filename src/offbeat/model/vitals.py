@@ -1,4 +1,8 @@
-"""Measures the magnitude of a model's weights and gradients for the watchdog, in a few microseconds at any size."""
+"""Checks of a model's parameters that are cheap enough for the training loop, because they read only a sample.
+
+`VitalsGauge` measures the magnitude of weights and gradients for the watchdog, in a few microseconds at any size.
+`Witness` tells whether a script has changed its parameters.
+"""
 
 import math
 from collections.abc import Sequence
@@ -25,7 +29,7 @@ class VitalsGauge:
         self.sample = matrices[:: math.ceil(len(matrices) / TENSORS) or 1]
         self._steps = -1
 
-    def is_due(self) -> bool:
+    def count_step(self) -> bool:
         """Count a step, and return whether it is to be measured."""
         self._steps += 1
         return not self._steps % EVERY
@@ -40,7 +44,10 @@ class VitalsGauge:
 
 
 class Size:
-    """The root mean square of the first elements of ``tensors``, divided by ``scale``. Only ``float`` waits for it."""
+    """The root mean square of the first elements of ``tensors``, divided by ``scale``, as a number that is read later.
+
+    The copy from the device begins at once, and only ``float(size)`` waits for it.
+    """
 
     def __init__(self, tensors: Sequence[Tensor], scale: float = 1.0) -> None:
         parts = []

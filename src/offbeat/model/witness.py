@@ -19,12 +19,14 @@ PLACES = 1 << 10
 
 
 class Witness:
-    """Watches ``tensors`` by their versions, and by a copy of evenly spread elements. Nothing waits for a device until it
-    is asked.
+    """Detects whether a script has changed ``tensors`` since the last `look`, cheaply enough to do so in each step.
 
-    Versions alone would not do: ``p.data.copy_(...)``, by which diffusers loads its moving average, changes none. Reading
-    a large model whole would slow down each step. A sample is enough if it has changed with the last step, because any
-    other weights that a script may load lack that step.
+    It compares their versions, and a copy of evenly spread elements. Nothing waits for a device until a result is asked
+    for.
+
+    Versions alone would not do: ``p.data.copy_(...)``, by which diffusers loads its moving average, changes none.
+    Reading a large model whole would slow down each step. A sample is enough if it has changed with the last step,
+    because any other weights that a script may load lack that step.
     """
 
     def __init__(self, tensors: Sequence[Tensor]) -> None:
@@ -39,8 +41,8 @@ class Witness:
 
     @torch.no_grad()
     def look(self, has_stepped: bool = True) -> None:
-        """Remember the parameters as they are now. Unless the script ``has_stepped`` since the last look, the sample from
-        before its last step is kept too."""
+        """Remember the parameters as they are now. Unless the script ``has_stepped`` since the last look, the sample
+        from before its last step is kept too."""
         self._versions = [p._version for p in self._tensors]
         if not self._is_whole:
             if has_stepped:

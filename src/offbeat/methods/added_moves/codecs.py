@@ -1,4 +1,4 @@
-"""The codecs that a run can choose from, by number. A higher number has fewer bytes and larger errors."""
+"""The codecs that a run with whole steps chooses from, by number. A higher number has fewer bytes and larger errors."""
 
 from functools import lru_cache
 from typing import NamedTuple
@@ -26,9 +26,10 @@ SMALLEST = 256
 
 
 class Price(NamedTuple):
-    """What a codec costs for one model."""
+    """What a codec costs for one model: in bytes, in training progress and in processor time. The planner weighs
+    these."""
 
-    bytes: int  # of a message
+    bytes: int  # the size of a message
     error: float  # the fraction of extra minibatches that its errors cost, per additional worker
     effort: float  # nanoseconds to encode, copy and encrypt a parameter on a typical core; only the ratios matter
 
@@ -45,7 +46,7 @@ def prices(d: int, dtype: torch.dtype) -> tuple[Price, ...]:
 
 
 def finest_within(bits: float) -> int:
-    """The first codec that takes at most this many ``bits`` per parameter."""
+    """Return the number of the most exact codec that takes at most ``bits`` per parameter."""
     return sum(8 * price.bytes > bits * CHUNK for price in prices(CHUNK, torch.float32))
 
 

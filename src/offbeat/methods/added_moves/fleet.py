@@ -1,10 +1,10 @@
-"""Which workers take part in a round. The others *stand by*, because the run is faster without them.
+"""Chooses the workers that take part in a round. The others *stand by*, because the run is faster without them.
 
-Each worker adds steps, but it also lengthens the queue at the host's link, and with it the delay of all. So the expected
-speed-up has a peak. The peak moves to more workers as a run gets older: see `plan.delay_cost`.
+Each worker adds steps, but it also lengthens the queue at the host's link, and with it the delay of all. So the
+expected speed-up has a peak. The peak moves to more workers as a run gets older: see `plan.delay_cost`.
 
-That estimate is too hopeful for a short run, which cannot make up for the late updates of its start. So a run's length also
-limits its workers.
+That estimate is too hopeful for a short run, which cannot make up for the late updates of its start. So a run's length
+also limits its workers.
 """
 
 from collections.abc import Mapping, Sequence
@@ -18,48 +18,54 @@ from .plan import DOUBT, QUEUE, YOUTH, Planner
 from .times import ExchangeTimes, Pace
 
 CALLING, STANDING_BY = 1.02, 1.05
-"""The factors by which the speed-up must rise for more workers to be called, and for some to stand by."""
+"""The run must become faster by `CALLING` for more workers to take part, and by `STANDING_BY` for some to stand by."""
 EVIDENCE, EVIDENT = 2, 20
 """A worker stands by only after `EVIDENCE` of its exchanges have been timed, because the first includes compiling. Its
 first message is enough if an exchange would be on the wire for `EVIDENT` steps."""
 ENDING = 3.5
-"""The exchanges of the slowest worker for which the end of a run waits: its last round, and its flush."""
+"""The end of a run waits for this many exchanges of the slowest worker: for its last round, and for its flush."""
 LAST_ROUNDS = 8
 """The fleet does not change within this many rounds before the end of the run."""
 INCUMBENT = 1.2
 """A worker takes the place of another one only if its steps are faster by this factor."""
 FORGETTING = 1800.0
-"""The seconds in which the known exchange of a worker that stands by halves, so that a link that was slow gets another
-chance. In an older run that takes as long as the run had lasted when the worker began to stand by."""
+"""While a worker stands by, its assumed exchange time halves every so many seconds, so that a link that was slow gets
+another chance. In an older run, it halves in the time that the run had lasted when the worker began to stand by.
+"""
 STEPS_EACH = 100
 """A run has at most one worker for this many of its steps. With more, it ends with a worse model than one machine."""
 CONSIDERED = 16
-"""Larger fleets are only compared if the run is long enough for them."""
+"""More workers than this are considered only if the run is long enough for them."""
 YOUNG_RUN, LONG_EXCHANGE = 5000, 3.0
-"""A run of fewer than `YOUNG_RUN` steps has only two workers if an exchange among more would take `LONG_EXCHANGE` steps.
-From scratch, it could otherwise be slower than one machine."""
+"""A run of fewer than `YOUNG_RUN` steps has only two workers if an exchange among more would take `LONG_EXCHANGE`
+steps. From scratch, it could otherwise be slower than one machine."""
 
 
 def most_workers(total: float, position: float) -> int:
-    """For a run of ``total`` steps that has taken those up to a ``position``. One of unknown length, 0, has to grow into
-    its workers."""
+    """Return the most workers that a run of ``total`` steps can use, when it has taken ``position`` of them.
+
+    If the length is unknown (``total`` is 0), the limit grows with the steps taken.
+    """
     return max(1, int(max(total, position) / STEPS_EACH) + (0 if total else 1))
 
 
 class Candidate(NamedTuple):
-    """A worker whose steps have been timed."""
+    """A worker that may take part in the next round. Its steps have been timed."""
 
-    pace: Pace
+    pace: Pace  # its measured times
     is_needed: bool = False  # whether it takes part however long its exchanges take
     since: float | None = None  # when it began to stand by, in seconds of the run; None: it takes part
-    behind: int = 0  # the updates that it lacks
+    behind: int = 0  # the number of the server's updates that it has missed
     insists: bool = False  # whether it takes part even in a run that is too short for it
 
 
 def sharing(present: Sequence[Pace], planned: Sequence[Pace]) -> tuple[float, float]:
-    """The arguments of `ExchangeTimes.shared` when the ``planned`` workers take the place of the ``present`` ones.
+    """Predict how the load on the host changes when the ``planned`` workers take the place of the ``present`` ones.
 
     The last worker in the queue waits for the replies to all, and then sends its own message.
+
+    Returns:
+        The factors for the host's link and for its processor, which `ExchangeTimes.shared` takes.
     """
     before, after = (1 + sum(not pace.is_near for pace in paces) for paces in (present, planned))
     return after / before, len(planned) / max(1, len(present))
@@ -67,20 +73,24 @@ def sharing(present: Sequence[Pace], planned: Sequence[Pace]) -> tuple[float, fl
 
 @dataclass(frozen=True)
 class Fleet:
-    """Chooses among ``candidates``, by place, at the time ``now``. The ``planner`` has all but its paces."""
+    """Chooses the workers for one round, by comparing how soon the run would end with different sets of them.
 
-    candidates: Mapping[int, Candidate]
-    planner: Planner
-    codec: int
-    work: float  # the steps of the present round
-    now: float
+    Workers are known by their *place*, the key of their row in the `Timetable`.
+    """
+
+    candidates: Mapping[int, Candidate]  # by place
+    planner: Planner  # complete except for its paces, which are filled in for each set of workers
+    codec: int  # the codec of the present round
+    work: float  # the steps of all workers in the present round
+    now: float  # seconds since the start of the run
 
     @cached_property
     def active(self) -> list[int]:
+        """The places of the candidates that take part in the present round."""
         return [place for place, each in self.candidates.items() if each.since is None]
 
     def chosen(self) -> list[int]:
-        """The places of the workers for the next round, ascending."""
+        """Return the places of the workers for the next round, in ascending order."""
         each = self.candidates
         places = sorted(
             self._fastest(), key=lambda k: (not each[k].insists, each[k].since is not None, each[k].pace.step)
@@ -90,7 +100,7 @@ class Fleet:
         return sorted(places)
 
     def _is_too_short_for(self, places: Sequence[int]) -> bool:
-        """Whether the run is too short for these workers."""
+        """Whether the run has too few steps for the workers in ``places``: see `STEPS_EACH` and `YOUNG_RUN`."""
         total, position = self.planner.total, self.planner.position
         if len(places) > most_workers(total, position):
             return True
@@ -102,7 +112,7 @@ class Fleet:
         return margin * exchange >= LONG_EXCHANGE * min(pace.step for pace in paces)
 
     def _fastest(self) -> list[int]:
-        """The places of the workers with which the run is expected to end soonest."""
+        """Return the places of the workers with which the run should end soonest. The present ones stay if in doubt."""
         candidates, active = self.candidates, self.active
         if candidates and not active:  # all others have stalled
             active = [min(candidates, key=lambda place: candidates[place].pace.step)]
@@ -127,7 +137,7 @@ class Fleet:
         return sorted(best if is_better else present)
 
     def paces(self, places: Sequence[int]) -> list[Pace]:
-        """The expected paces of the workers in ``places``, if only they take part."""
+        """Predict the paces of the workers in ``places``, if only they take part."""
         usual, present = self._usual, [self.candidates[place].pace for place in self.active]
         paces = [self._pace(self.candidates[place], usual) for place in places]
         link, host = sharing(present, paces)
@@ -136,6 +146,8 @@ class Fleet:
         return [pace._replace(exchange=pace.exchange.shared(link, host)) for pace in paces]
 
     def _is_kept(self, place: int) -> bool:
+        """Whether a worker must take part: it is needed, or it takes part now and too little is known of its
+        exchanges."""
         each = self.candidates[place]
         exchange = each.pace.exchange
         is_known = exchange.timed >= EVIDENCE or exchange.wire > EVIDENT * each.pace.step
@@ -143,13 +155,16 @@ class Fleet:
 
     @cached_property
     def _usual(self) -> ExchangeTimes:
-        """The usual exchange of the workers on other machines that take part, or else of any that was timed."""
+        """The median exchange of the workers on other machines that take part, or else of those that stand by."""
         far = [each for each in self.candidates.values() if not each.pace.is_near and each.pace.exchange.seconds]
         known = [each.pace.exchange for each in far if each.since is None] or [each.pace.exchange for each in far]
         return median_low([each.at(self.planner.prices, self.codec) for each in known] or [ExchangeTimes()])
 
     def _pace(self, candidate: Candidate, usual: ExchangeTimes) -> Pace:
-        """The pace that is expected of a ``candidate`` if it takes part."""
+        """Predict the pace of a ``candidate`` if it takes part.
+
+        One that stands by is assumed to have the ``usual`` exchange, unless its own was much slower: see `FORGETTING`.
+        """
         pace, since = candidate.pace, candidate.since
         if since is None:
             return pace
@@ -160,7 +175,7 @@ class Fleet:
         return pace._replace(exchange=own.slowed(2 ** ((since - self.now) / max(since, FORGETTING))))
 
     def _ranked(self) -> list[int]:
-        """The places, with the most useful workers first."""
+        """Return the places of all candidates, with the most useful workers first."""
         usual = self._usual
 
         def rank(place: int) -> tuple[bool, float]:
@@ -172,7 +187,11 @@ class Fleet:
         return sorted(self.candidates, key=rank)
 
     def _seconds(self, places: Sequence[int], slowdown: float = 1.0) -> float:
-        """How long these workers need for as much progress as the rest of the run makes on one machine."""
+        """Predict how long the workers in ``places`` need for the progress that the rest of the run makes on one
+        machine.
+
+        Their exchanges are assumed to take ``slowdown`` times as long as measured.
+        """
         paces = [pace._replace(exchange=pace.exchange.slowed(slowdown)) for pace in self.paces(places)]
         planner = self.planner._replace(paces=paces)
         speedup = planner.best_speedup(self.codec) if len(paces) > 1 else 1.0
@@ -187,7 +206,7 @@ class Fleet:
         return total - position if 0 < position <= total else YOUTH + position
 
     def _catching_up(self, place: int) -> float:
-        """The seconds for which the host's link is busy with the updates that a worker has missed."""
+        """Predict the seconds for which the host's link is busy with the updates that a worker has missed."""
         prices, far = self.planner.prices, sum(not self.candidates[each].pace.is_near for each in self.active)
         updates = min(self.candidates[place].behind, prices[DENSE].bytes / prices[self.codec].bytes)
         return updates * self._usual.wire / (1 + max(1, far)) if updates else 0.0

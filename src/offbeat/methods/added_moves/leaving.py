@@ -16,7 +16,8 @@ that was itself in 4 bits counts as one."""
 
 
 def is_flush_cheap(delay: float, since: float) -> bool:
-    """Whether a dense exchange is worth its ``delay``, given the seconds ``since`` the last one."""
+    """Whether a dense exchange, which takes ``delay`` seconds longer, is worth it ``since`` seconds after the last
+    one."""
     return delay <= max(CHEAP_SECONDS, CHEAP_SHARE * since)
 
 

@@ -1,6 +1,11 @@
-"""What workers and server send each other: a `WorkerUpdate` with a `Report`, and an `ServerUpdate` with `Orders`.
+"""What the workers and the server of `AddedMoves` send each other, and how a worker flushes its residual.
 
-Engines carry only tensors. So a report and orders travel as a `Header`, and are plain numbers again when they arrive.
+A worker sends a `WorkerUpdate` with a `Report`, and the server replies with a `ServerUpdate` with `Orders`. Engines
+carry only tensors. So a report and orders travel as a `Header`, and are plain numbers again when they arrive.
+
+A codec sends only most of an update, and the residual stays in the worker's model for a later round. If there is no
+later round, because a pass has ended or the worker leaves or stands by, the worker *flushes*: it sends the residual in
+one dense message, or where that would take long, in two *refinements* of 4 bits.
 """
 
 import math
@@ -16,44 +21,43 @@ from .codecs import DENSE, decode, no_bytes, size_of
 
 
 class Orders(NamedTuple):
-    """What the server tells a worker for a round."""
+    """The server's instructions for a worker's next round: how to step, for how long, and how to send the update."""
 
-    version: int = 0  # rounds that are merged
-    position: float = 0.0  # steps in them
+    version: int = 0  # the number of rounds that the server has merged
+    position: float = 0.0  # the steps of all workers in those rounds
     stride: float = 1.0  # steps of the run for each step of this worker
-    rate: float = 1.0  # `Tempo.rate`
-    size: float = 1.0  # `Tempo.size`
-    seconds: float = 0.0  # for steps, from the reply to the message
-    steps: int = 1  # that are expected in them
+    rate: float = 1.0  # the factor for the learning rate
+    size: float = 1.0  # how many steps' worth the momentum decays in one step: see `Tempo.size`
+    seconds: float = 0.0  # the time for local steps, from the reply to the next message
+    steps: int = 1  # the steps that are expected in that time
     overlap: int = 0  # steps that are expected from the message to its reply; 0: the worker waits
-    codec: int = DENSE  # of the message
+    codec: int = DENSE  # the codec for the next message
     is_alone: bool = False  # whether a dense message should contain the model itself, which avoids rounding
     is_own: bool = False  # whether all that is new in the reply is the worker's own message
-    needs_flush: bool = (
-        False  # whether compression keeps updates out of this worker's model, or its own out of the run's
-    )
+    needs_flush: bool = False  # whether compression has held back a part of its updates, or of the server's
     is_flush_cheap: bool = False  # whether it may then send a dense message, after a pass or when it leaves
     stands_by: bool = False  # whether the run would be faster without this worker
 
 
 class Report(NamedTuple):
-    """What a worker has done since its last message, and what its next one contains."""
+    """What a worker has done since its last message, and what its next message contains. It is that message's
+    header."""
 
-    steps: int = 0
-    computed: float = 0.0  # seconds in these steps
-    waited: float = 0.0  # seconds before them
-    fresh_steps: int = 0  # since its last reply
-    fresh_seconds: float = 0.0
-    edits: int = 0  # by the script
+    steps: int = 0  # local steps since the last message
+    computed: float = 0.0  # seconds spent on these steps
+    waited: float = 0.0  # seconds spent waiting before them
+    fresh_steps: int = 0  # steps since the last reply
+    fresh_seconds: float = 0.0  # seconds spent on those
+    edits: int = 0  # how often the script has changed the parameters itself
     codec: int = DENSE
-    is_model: bool = False  # whether the message has the worker's model instead of its move
-    is_hurried: bool = False  # see `ClockedMethod.hurried`
+    is_model: bool = False  # whether the message has the worker's model instead of its update
+    is_hurried: bool = False  # whether the worker ends its round early, and waits for the result
     is_last: bool = False  # whether the message gets no reply, because the worker leaves or stands by
     is_back: bool = False  # whether the worker has stood by. The message is then empty, and only asks for a reply.
     flushes: bool = False  # whether all workers are to get the whole update of this round
     is_read: bool = False  # whether its script has asked for that
-    keeps_momentum: bool = False  # see `ClockedMethod.unshortened`
-    insists: bool = False  # see `ClockedMethod.insisting`
+    keeps_momentum: bool = False  # whether its optimizer may ignore `Orders.size`, and keep its full momentum
+    insists: bool = False  # whether the worker must not stand by
 
 
 Header = tuple[Tensor, ...]
@@ -61,6 +65,7 @@ Header = tuple[Tensor, ...]
 
 
 def header_of(numbers: Sequence[float]) -> Header:
+    """Convert the fields of a `Report` or of `Orders` to tensors."""
     return torch.tensor(numbers, dtype=torch.float64, device="cpu").unbind()
 
 
@@ -73,7 +78,7 @@ def _parsed[Record: (Orders, Report)](kind: type[Record], header: Header) -> Rec
 
 
 class WorkerUpdate(NamedTuple):
-    """A worker's message. At most one of its vectors is not empty."""
+    """A worker's message: its update of a round, dense or compressed. At most one of the two vectors is not empty."""
 
     dense: Tensor  # Delta_i, or theta_i if `Report.is_model` [d]
     packed: Tensor  # Delta_i in `Report.codec`, uint8
@@ -84,14 +89,16 @@ class WorkerUpdate(NamedTuple):
         return _parsed(Report, self.header)
 
     def whole(self, like: Tensor) -> Tensor:
-        """`dense`, for a model ``like`` [d]. Raises `Malformed`."""
+        """Return `dense`. Raises `Malformed` unless it is as long as the model ``like`` [d]."""
         if len(self.dense) != len(like):
             raise Malformed(f"an update of {len(self.dense):,} parameters, where {len(like):,} are due")
         return self.dense
 
     def unpacked(self, start: Tensor) -> UnpackedWorkerUpdate:
-        """The move of a worker that began at ``start`` [d], which matters only if it has sent its model. Raises
-        `Malformed`."""
+        """Decode the update, and compute its sketch. Raises `Malformed`.
+
+        ``start`` [d] is where the worker began its round. Its numbers matter only if the worker has sent its model.
+        """
         report = self.report
         if report.is_back:
             return UnpackedWorkerUpdate.nothing(start, report)
@@ -103,7 +110,7 @@ class WorkerUpdate(NamedTuple):
 
 
 class UnpackedWorkerUpdate(NamedTuple):
-    """A `WorkerUpdate` that is decoded, and has its sketch."""
+    """A `WorkerUpdate` after decoding, together with its sketch."""
 
     sketch: Tensor  # [1, SKETCH]
     dense: Tensor  # Delta_i [d]
@@ -111,7 +118,7 @@ class UnpackedWorkerUpdate(NamedTuple):
 
     @classmethod
     def nothing(cls, like: Tensor, report: Report) -> UnpackedWorkerUpdate:
-        """A move of 0, for a model ``like`` [d]."""
+        """Return an update of 0 for a model ``like`` [d]."""
         return cls(no_sketch(like), torch.zeros_like(like), report._replace(is_model=False))
 
     def unpacked(self, start: Tensor) -> UnpackedWorkerUpdate:
@@ -119,11 +126,11 @@ class UnpackedWorkerUpdate(NamedTuple):
 
 
 class ServerUpdate(NamedTuple):
-    """A reply. It has the model, or the n updates that lead to it from the version that the worker holds."""
+    """The server's reply: either the whole model, or the n compressed updates that the worker has not received yet."""
 
     x: Tensor  # parameters [d], or nothing [0]
     packed: Tensor  # the updates, one after the other, uint8
-    codecs: Tensor  # of each; float64 [n]
+    codecs: Tensor  # the codec of each update; float64 [n]
     header: Header
 
     @classmethod
@@ -162,7 +169,8 @@ class ServerUpdate(NamedTuple):
 
 
 class UnpackedServerUpdate(NamedTuple):
-    """A reply, and what it adds to the parameters of its worker."""
+    """A `ServerUpdate` together with the change that it makes to the worker's parameters, if that was computed
+    early."""
 
     update: ServerUpdate
     change: Tensor | None  # [d]; None: not computed in advance

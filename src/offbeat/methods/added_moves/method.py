@@ -1,4 +1,8 @@
-"""`AddedMoves`: the settings of the default method, and the hooks through which engines run it."""
+"""`AddedMoves`: the settings of the method of whole steps, and the handlers through which engines run it.
+
+The handlers delegate to the states in `worker` and `server`. `with_plans` makes the variant for the replay of a real
+run, which follows the plans in the trace instead of making its own.
+"""
 
 import math
 from collections.abc import Callable, Mapping
@@ -22,7 +26,8 @@ from .timetable import RoundPlan, Timetable
 from .worker import ClockedWorkerState
 
 LARGE = 5_000_000
-"""The parameters from which on even a compressed exchange may take long, so that workers train during their first one."""
+"""From this number of parameters on, even a compressed exchange may take long, so workers train during their first
+one."""
 
 
 @dataclass(frozen=True)

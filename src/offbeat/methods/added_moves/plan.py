@@ -1,8 +1,11 @@
-"""Plans a round from measured times: its length, its codec, and whether steps overlap exchanges.
+"""Plans a round from measured times: its duration, its codec, and whether workers train during their exchanges.
+
+`Pace` and `ExchangeTimes` hold what the server has measured of each worker, and `Planner` compares possible plans.
 
 Each plan has an expected *speed-up*: the steps that it gets done, relative to the fastest worker alone, divided by how
 many more steps training then needs. It needs more because workers learn late what the others have learned
-(`delay_cost`), and because of the errors of compression. `docs/decisions/automatic.md` has the reasons for the constants.
+(`delay_cost`), and because of the errors of compression. `docs/decisions/automatic.md` has the reasons for the
+constants.
 """
 
 import math
@@ -15,9 +18,9 @@ from .codecs import DENSE, TERNARY, Price
 from .times import Pace
 
 DELAY_COST, YOUTH_COST, YOUTH, MEMORY_POWER = 0.001, 3.0, 200, 0.75
-"""See `delay_cost`."""
+"""The constants of the formula in `delay_cost`."""
 GROWN = Steps(500)
-"""A `Choice` lasts, so it is made as if the run had taken at least this number of steps."""
+"""A `Choice` holds for many rounds, so it is made as if the run had taken at least this number of steps."""
 FEW_OTHERS = 0.25
 """Rounds are planned as if the other workers did at least this fraction of the fastest worker's work. That keeps rounds
 short enough for a worker that joins."""
@@ -37,102 +40,117 @@ exchanges were `DOUBT` times slower or faster than measured."""
 EARLY, FIRST_DOUBT = 2, 1.15
 """`DOUBT` is smaller for the first `EARLY` timed exchanges, so that what has to change does so early."""
 REFINING = 1.03
-"""A further factor for a finer codec or an end of the overlap, except for dense messages that do not lengthen the
-round. A small gain is not worth longer exchanges and waits, which are only predicted."""
+"""A change to a finer codec, or away from overlap, must be better by this further factor, unless it is to dense
+messages that do not lengthen the round. A small gain is not worth longer exchanges and waits, which are only predicted.
+"""
 HEAVY = 20_000_000
-"""The bytes of a dense message from which a codec may pay even on one machine, since copies take longer than encoding."""
+"""If a dense message has this many bytes, a codec may pay even on one machine, since copies take longer than
+encoding."""
 CROWDED = 0.4
 """Workers share too few cores if `Costs.crowding` is above this. With two workers for each core it is about 0.5."""
 
 
 class Pinned(NamedTuple):
-    """The parts of a plan that a user has chosen."""
+    """The settings of `AddedMoves` that the user has fixed, and that the planner must keep."""
 
-    seconds: float | None = None
-    overlap: bool | None = None
-    keeps_codec: bool = False
-    use_all: bool = False
+    seconds: float | None = None  # the duration of a round; None: the planner chooses
+    overlap: bool | None = None  # whether workers train during exchanges; None: the planner chooses
+    keeps_codec: bool = False  # whether the user has given the bits, so that the codec never changes
+    use_all: bool = False  # whether no worker may stand by
 
 
 class Choice(NamedTuple):
-    """The parts of a plan that last for many rounds. A lesser choice has a finer codec, or else no overlap."""
+    """The decisions that hold for many rounds: the codec, and whether workers train during their exchanges.
+
+    Choices are ordered. The lesser one has the finer codec, or with the same codec, no overlap.
+    """
 
     codec: int
     overlaps: bool
 
 
 class Plan(NamedTuple):
-    """A round."""
+    """One possible round, with its expected speed-up."""
 
     choice: Choice
-    seconds: float
+    seconds: float  # the duration of the round
     size: float  # the steps of all workers, divided by those of the worker that takes the most
-    speedup: float  # that is expected over the fastest worker alone; 0: not known yet
-    turns: Sequence[Turn]  # of each worker
+    speedup: float  # the expected speed-up over the fastest worker alone; 0: not known yet
+    turns: Sequence[Turn]  # one for each worker, in the order of `Planner.paces`
 
     @property
     def late(self) -> float:
-        """The steps that all workers take during their exchanges."""
+        """The number of steps that all workers together take during their exchanges."""
         return sum(max(0.0, turn.work - turn.steps) for turn in self.turns) if self.choice.overlaps else 0.0
 
 
 class Turn(NamedTuple):
-    """A worker's part of a round. It ends in a later round if these seconds and steps do not fit into this one."""
+    """One worker's part of a planned round. If its exchange and steps do not fit, its update arrives in a later
+    round."""
 
-    exchange: float  # seconds
-    steps: int  # after its reply
-    work: float  # steps in a round on average, also those during the exchange
+    exchange: float  # the seconds of its exchange
+    steps: int  # its steps between its reply and its next message
+    work: float  # its mean steps per round, including those during the exchange
 
 
 class Seconds(NamedTuple):
-    """A worker's seconds with one codec, with or without overlap."""
+    """The times that the planner expects of one worker under one `Choice`."""
 
-    step: float
-    exchange: float
-    blocked: float
+    step: float  # one step
+    exchange: float  # an exchange, until the worker has seen the reply
+    blocked: float  # the part of the exchange in which it cannot compute
 
 
 def delay_cost(position: Steps, size: float) -> float:
     """The fraction of extra steps that a run needs, per step that others take during a worker's delay.
 
     The run has taken ``position`` steps, and its workers take ``size`` times the steps of the fastest one. A young
-    model changes fast, so a delay costs most at first. It costs more with many workers, whose gain comes from a server's
-    momentum with a long memory.
+    model changes fast, so a delay costs most at first. It costs more with many workers, whose gain comes from a
+    server's momentum with a long memory.
     """
     return float(DELAY_COST + YOUTH_COST / (YOUTH + position) * size**MEMORY_POWER)
 
 
 class Planner(NamedTuple):
-    """Plans rounds for workers with these ``paces``."""
+    """Finds the round with the highest expected speed-up for workers with the given ``paces``.
 
-    paces: Sequence[Pace]
-    prices: Sequence[Price]
-    stable_seconds: float  # since the set of workers last changed
-    fixed: Pinned = Pinned()
-    total: Steps = NO_STEPS  # of the whole run; 0: unknown
-    position: Steps = NO_STEPS  # that have reached the server
-    has_untimed: bool = False  # whether a worker has joined, maybe one without a pace, whose steps and link are unknown
-    crowding: float = 0.0  # see `Costs`
+    It is a pure function of its fields. Call `choice` for the codec and the overlap, and then `plan` for the duration.
+    """
+
+    paces: Sequence[Pace]  # the measured times of each worker
+    prices: Sequence[Price]  # the costs of each codec, by its number
+    stable_seconds: float  # the time since the set of workers last changed
+    fixed: Pinned = Pinned()  # what the user has fixed
+    total: Steps = NO_STEPS  # the steps of the whole run; 0: unknown
+    position: Steps = NO_STEPS  # the steps that have reached the server
+    has_untimed: bool = False  # whether a worker's steps and link are still unknown; it may be missing from `paces`
+    crowding: float = 0.0  # the share of time in which a worker was ready to run but had no core
 
     @property
     def is_crowded(self) -> bool:
-        """Whether all workers share too few cores with the host. While one waits, others use its core. So most of an
-        exchange's time is not lost, and steps during it would only take the cores from others."""
+        """Whether the workers and the host are on one machine with too few cores.
+
+        While one worker waits, others then use its core. So most of an exchange's time is not lost, and steps during it
+        would only take the cores from others.
+        """
         return self.crowding > CROWDED and len(self.paces) > 1 and all(pace.is_near for pace in self.paces)
 
     @property
     def is_measured(self) -> bool:
-        """Whether an exchange has been timed."""
+        """Whether an exchange of any worker has been timed."""
         return any(pace.exchange.timed for pace in self.paces)
 
     @property
     def may_compress_nearby(self) -> bool:
-        """Whether messages may be compressed although no link carries them."""
+        """Whether compression is worth considering even if all workers are on the host's machine: see `HEAVY`."""
         return len(self.paces) > 1 and self.prices[0].bytes >= HEAVY
 
     def choice(self, present: Choice, is_exact: bool = False) -> Choice:
-        """The next choice of a run that has made the ``present`` one. ``is_exact`` means that the run has had only one
-        worker, so that with uncompressed messages it ends with exactly that worker's model."""
+        """Choose the codec and the overlap. The ``present`` choice stays unless another one is clearly better.
+
+        ``is_exact`` means that the run has had only one worker so far, so that with uncompressed messages it ends with
+        exactly that worker's model.
+        """
         if self.position < GROWN:
             return self._replace(position=GROWN).choice(present, is_exact)
         plans = [self._rough(choice) for choice in self._choices(present.codec, is_exact)]
@@ -161,10 +179,10 @@ class Planner(NamedTuple):
         return max(rivals, key=scores.__getitem__, default=present)
 
     def plan(self, choice: Choice) -> Plan:
-        """The best round with ``choice``. Its length suits the workers' steps, so that they end together.
+        """Return the best round with ``choice``. Its duration fits whole steps, so that the workers end together.
 
-        If the run's minibatches would run out during the next exchange, the workers would wait for that one and for
-        their last one. The round then lasts to the end.
+        If the run's minibatches would run out during the next exchange, the workers would wait for that exchange and
+        again for their last one. The round is then stretched to the end of the run.
         """
         if not self.is_measured and self.fixed.seconds is None:
             choice = choice._replace(overlaps=False)
@@ -189,12 +207,17 @@ class Planner(NamedTuple):
         return plan
 
     def best_speedup(self, codec: int) -> float:
-        """The speed-up of the best plan with ``codec`` or a ternary one."""
+        """Return the speed-up of the best plan with ``codec`` or with the ternary one. `Fleet` compares workers by
+        it."""
         choices = [choice for choice in self._choices(codec, False) if choice.codec in (codec, TERNARY)]
         return max(self._score(self._rough(choice)) for choice in choices or [Choice(codec, False)])
 
     def _choices(self, codec: int, is_exact: bool) -> list[Choice]:
-        """What a run that now uses ``codec`` may choose from. A near worker's times say nothing about the links."""
+        """List the choices of a run that now uses ``codec``.
+
+        The times of a worker on the host's machine say nothing about the links, so they alone do not change the codec
+        of a run that has other workers.
+        """
         codecs, is_alone = [codec], len(self.paces) == 1
         knows_links = any(pace.exchange.timed for pace in self.paces if not pace.is_near)
         has_no_links = all(pace.is_near for pace in self.paces) and not self.has_untimed
@@ -209,7 +232,8 @@ class Planner(NamedTuple):
         return [Choice(codec, False) for codec in codecs] + overlapping
 
     def _score(self, plan: Plan) -> float:
-        """The speed-up of ``plan`` over the whole run, whose last exchange overlaps with nothing."""
+        """Return the speed-up of ``plan`` over the whole run, whose last exchange overlaps with nothing, less
+        `COARSER`."""
         run = self.total * plan.seconds / sum(turn.work for turn in plan.turns) or math.inf
         return (
             plan.speedup
@@ -218,7 +242,7 @@ class Planner(NamedTuple):
         )
 
     def _rough(self, choice: Choice) -> Plan:
-        """The best plan if workers could take parts of steps. It may or may not wait for those with slower links."""
+        """Return the best plan if workers could take fractions of steps. It may or may not wait for slower links."""
         times = self._times(choice)
         fastest, by_link = min(times), sorted(times, key=lambda each: each.exchange)
         awaited = {each._replace(step=fastest.step) for each in (by_link[0], by_link[len(times) // 2], by_link[-1])}
@@ -227,9 +251,15 @@ class Planner(NamedTuple):
         return max(plans, key=lambda plan: plan.speedup)
 
     def _duration(self, times: Sequence[Seconds], awaited: Seconds, stolen: float) -> float:
-        """The seconds of a round at which a longer one would lose as much by its delay as it saves in exchanges.
+        """Return the seconds of a round beyond which a longer one would lose more by its delay than it saves in
+        exchanges.
 
         With overlap that is usually one exchange and one step. The host's link is then busy most of the time.
+
+        Args:
+            times: The times of all workers.
+            awaited: The fastest step, with the exchange that the round waits for.
+            stolen: The result of `_stolen`.
         """
         step, exchange, blocked = awaited
         others = sum(step / each.step for each in times) - 1
@@ -241,7 +271,10 @@ class Planner(NamedTuple):
         return seconds
 
     def _evaluate(self, choice: Choice, times: Sequence[Seconds], seconds: float, whole: bool = True) -> Plan:
-        """The plan for a round that lasts ``seconds``. Unless ``whole``, fractions of steps count as work."""
+        """Work out each worker's turn and the speed-up for a round that lasts ``seconds``.
+
+        Unless ``whole``, fractions of steps count as work.
+        """
         fitting = [max(0, math.floor((seconds - each.exchange) / each.step + SLACK)) for each in times]
         if whole and any(fitting):  # the round ends with its last message
             last = max(each.exchange + n * each.step for each, n in zip(times, fitting, strict=True) if n)
@@ -265,11 +298,12 @@ class Planner(NamedTuple):
         return Plan(choice, seconds, size, useful * fastest / seconds / needed, turns)
 
     def _stolen(self, choice: Choice) -> float:
-        """The seconds that an exchange takes from a worker's steps on average, because they need the same cores."""
+        """Return the mean seconds by which an exchange slows down the steps during it, because both need the same
+        cores."""
         return fmean(pace.stolen(self.prices, choice.codec) for pace in self.paces) if choice.overlaps else 0.0
 
     def _exchanges(self, codec: int) -> list[float]:
-        """The seconds of each worker's exchange.
+        """Predict the seconds of each worker's exchange with ``codec``.
 
         Workers queue at the host's link in a changing order. So every worker is given the longest time that is not far
         above the median. Only a worker whose own link is slow is given more.
@@ -281,7 +315,8 @@ class Planner(NamedTuple):
         return [max(each, common) for each in seconds]
 
     def _times(self, choice: Choice) -> list[Seconds]:
-        """The times of each worker. One that overlaps sees its reply only at the end of a step."""
+        """Predict each worker's times under ``choice``. With overlap, a worker sees its reply only at the end of a
+        step."""
         pairs = zip(self.paces, self._exchanges(choice.codec), strict=True)
         if not choice.overlaps:
             return [Seconds(pace.step, exchange, exchange) for pace, exchange in pairs]

@@ -13,16 +13,20 @@ from .timetable import RoundPlan, Situation, Timetable
 
 @dataclass(frozen=True)
 class _ReplayedTimetable(Timetable):
+    """A `Timetable` that takes each round's plan from a trace."""
+
     recorded: Mapping[int, RoundPlan] = field(default_factory=dict)  # by version
 
     def decide(self, situation: Situation) -> RoundPlan:
-        """A round that no reply has announced, such as the one after the last worker has left, is in no trace."""
+        """Return the recorded plan, or else make one. A round that no reply has announced, such as the one after the
+        last worker has left, is in no trace.
+        """
         return self.recorded.get(self.version + 1) or super().decide(situation)
 
 
 @dataclass(frozen=True)
 class _Replayed(AddedMoves):
-    """Follows these `RoundPlan.figures`, by version."""
+    """`AddedMoves` with recorded ``plans``: the `RoundPlan.figures` of each round, by the round's number."""
 
     plans: Mapping[int, Mapping[str, Any]] = field(default_factory=dict, repr=False)
 
@@ -34,5 +38,6 @@ class _Replayed(AddedMoves):
 
 
 def with_plans(method: AddedMoves, plans: Mapping[int, Mapping[str, Any]]) -> AddedMoves:
-    """``method`` for a trace with these ``plans``."""
+    """Return a copy of ``method`` that follows the ``plans`` of a trace, which are given by the number of their
+    round."""
     return _Replayed(**{each.name: getattr(method, each.name) for each in fields(AddedMoves)}, plans=plans)

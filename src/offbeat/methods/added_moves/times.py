@@ -1,7 +1,7 @@
 """The measured times of a worker: of its steps, and of its exchanges with the server.
 
-`ExchangeTimes` knows how much of an exchange is due to bytes, to processors and to latency. That predicts its time with any
-other codec or number of workers, so no round is spent on a trial.
+`ExchangeTimes` knows how much of an exchange is due to bytes, to processors and to latency. That predicts its time with
+any other codec or number of workers, so no round is spent on a trial.
 """
 
 import math
@@ -22,7 +22,7 @@ HOST_EFFORT = 2.0
 
 
 class Bottleneck(IntEnum):
-    """What takes the largest part of an exchange. Traces store these numbers."""
+    """What takes the largest part of an exchange's time. Traces store these numbers."""
 
     UNKNOWN = 0
     BANDWIDTH = 1
@@ -32,14 +32,18 @@ class Bottleneck(IntEnum):
 
 
 class ExchangeTimes(NamedTuple):
-    """The seconds that a worker needs to receive a reply and to deliver a message, and what they are spent on."""
+    """How long a worker needs to receive a reply and to deliver its next message, and what that time is spent on.
 
-    seconds: float = 0.0
-    wire: float = 0.0  # `Costs.wire`
-    worker: float = 0.0  # `Costs.worker`
+    Since the shares of bytes, processors and latency are known, the time can be predicted for any other codec or number
+    of workers. So no round is spent on trying one out.
+    """
+
+    seconds: float = 0.0  # the whole exchange
+    wire: float = 0.0  # the time on the link: see `Costs.wire`
+    worker: float = 0.0  # the worker's decoding and encoding: see `Costs.worker`
     host: float = 0.0  # `Costs.host`; 0: no engine has measured the costs, and `wire` is a guess
-    blocked: float = 0.0  # in which the worker cannot compute, although it overlaps
-    codec: int = DENSE  # of the reply and the message
+    blocked: float = 0.0  # the time in which the worker cannot compute, even with overlap
+    codec: int = DENSE  # the codec of the reply and the message
     timed: int = 0  # the number of measurements behind these times; 0: at most `wire` is known
 
     @property
@@ -71,7 +75,8 @@ class ExchangeTimes(NamedTuple):
         return max(parts, key=parts.__getitem__)
 
     def at(self, prices: Sequence[Price], codec: int) -> ExchangeTimes:
-        """The prediction for ``codec``. The time on the wire follows its bytes, that of the processors its effort."""
+        """Predict the times with ``codec``. The time on the wire follows its bytes, and that of the processors its
+        effort."""
         if codec == self.codec:
             return self
         old, new = prices[self.codec], prices[codec]
@@ -82,21 +87,21 @@ class ExchangeTimes(NamedTuple):
         return other._replace(seconds=self.latency + growth * (self.seconds - self.latency))
 
     def slowed(self, factor: float) -> ExchangeTimes:
-        """The exchange with a link and processors that are slower by this ``factor``."""
+        """Predict the times with a link and processors that are slower by ``factor``."""
         return ExchangeTimes._make((*(factor * seconds for seconds in self[:4]), *self[4:]))
 
     def shared(self, link: float, host: float) -> ExchangeTimes:
-        """The prediction for a run that puts ``link`` times the load on the host's link, and ``host`` times that on its
+        """Predict the times with ``link`` times the load on the host's link, and ``host`` times that on its
         processor."""
         other = self._replace(wire=link * self.wire, host=host * self.host)
         growth = other.busy / self.busy if self.busy else 1.0
         return other._replace(seconds=self.latency + growth * (self.seconds - self.latency))
 
     def updated(self, new: ExchangeTimes, prices: Sequence[Price], step: float) -> ExchangeTimes:
-        """These usual times after the measurement ``new``, for a worker whose steps take ``step`` seconds.
+        """Blend the measurement ``new`` into these usual times, for a worker whose steps take ``step`` seconds.
 
-        In ``new``, `blocked` is 0 unless the worker has overlapped. Then it has seen the reply only at the end of a
-        step, so the exchange was up to a step shorter than it seemed.
+        In ``new``, `blocked` is 0 unless the worker has trained during the exchange. Then it has seen the reply only at
+        the end of a step, so the exchange was up to a step shorter than it seemed.
         """
         codec = new.codec
         usual = self.at(prices, codec)
@@ -123,7 +128,8 @@ class ExchangeTimes(NamedTuple):
         return ExchangeTimes._make((*times, codec, new.timed))
 
     def _without_start_up(self, step: float) -> ExchangeTimes:
-        """A worker's first exchange. Long processor times may be due to compiling, so they wait for the second one."""
+        """Cap the processor times of a worker's first exchange, which may include compiling. The second one will
+        tell."""
         worker, host = (min(seconds, max(self.wire, step)) for seconds in (self.worker, self.host))
         seconds = self.seconds - (self.worker - worker) - (self.host - host)
         first = self._replace(worker=worker, host=host, timed=1)
@@ -131,21 +137,23 @@ class ExchangeTimes(NamedTuple):
         return first._replace(blocked=first._guess_of_blocked())
 
     def _guess_of_blocked(self) -> float:
-        """Copying a model takes about as long as coding it."""
+        """Estimate `blocked` before it is measured: copying a model takes about as long as encoding and decoding it."""
         return min(self.seconds / 4, self.worker if self.host else math.inf)
 
 
 class Pace(NamedTuple):
-    """The measured times of a worker."""
+    """The measured speed of one worker: how long its steps and its exchanges take."""
 
-    step: float = 0.0  # seconds; 0: not known yet
+    step: float = 0.0  # seconds of a step; 0: not known yet
     exchange: ExchangeTimes = ExchangeTimes()
     is_near: bool = False  # whether it shares memory with the server
     undisturbed: float = 0.0  # seconds of a step that overlaps no exchange; 0: not known yet
     contention: float = 0.0  # the share of an exchange's processor time that its steps lose; 0 where cores are idle
 
     def processing(self, worker: float, host: float) -> float:
-        """Of the processor times of a ``worker`` and a ``host``, those on this worker's machine."""
+        """Return the processor time that an exchange takes on this worker's machine: the ``worker``'s, plus the
+        ``host``'s if both share the machine.
+        """
         return worker + host if self.is_near else worker
 
     def stolen(self, prices: Sequence[Price], codec: int) -> float:

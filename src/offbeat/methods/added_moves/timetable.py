@@ -1,6 +1,7 @@
-"""`Timetable`: the rounds of a server. It knows the workers' times, ends each round, and has the next one planned.
+"""The server's rounds: it tracks each worker's times, decides when a round ends, and has the next one planned.
 
-It never changes: each method returns a new one. Points in time are seconds since the start of the run.
+A `Timetable` is immutable: each method returns a new one. Points in time are seconds since the start of the run. A
+worker is known by its *place*, the lowest number that was free when it joined.
 """
 
 import math
@@ -22,111 +23,119 @@ from .times import ExchangeTimes, Pace, smoothed
 ABSENT = 4
 """An overdue worker that has missed this number of rounds is left out of plans until its next message."""
 STALLED = 10.0
-"""No worker stands by while all others are overdue by these seconds, and by `ABSENT` rounds."""
+"""Workers stop standing by when all others are overdue by these seconds, and by `ABSENT` rounds."""
 INSTANT = 1e-12
-"""The seconds that stand for a measured 0, because 0 means that nothing was measured."""
+"""The seconds that stand for a measured 0, because 0 itself means that nothing was measured."""
 ENVELOPES = 1024
-"""A bound on the bytes of a reply and a message besides their vectors."""
+"""An upper bound on the bytes of a reply and a message besides their vectors."""
 FIRST_OVERLAP = 8
-"""The steps that are expected during an exchange that may take long, until one has been timed."""
+"""The steps that a worker expects to take during an exchange that may take long, until one has been timed."""
 FIRST_QUEUE = 10.0
 """The most seconds for which the first round waits for a message that is next in the queue at the host's link."""
 SAVED = {name: name for name in ("version", "now", "began", "changed", "total", "crowding")} | {"total": "minibatches"}
-"""The numbers of a timetable that a snapshot has, and their names there."""
+"""The fields of a `Timetable` that a snapshot stores, with their keys there."""
 NO_COSTS = Costs(0.0, 0.0, 0.0, 0.0)
 
 
 class Situation(NamedTuple):
-    """What the plan of a round depends on besides times."""
+    """The state of training, on which the plan of a round depends besides the measured times."""
 
-    feedback: Feedback = Feedback()
-    position: Steps = NO_STEPS  # that have arrived
+    feedback: Feedback = Feedback()  # the measured stability, from which the gain follows
+    position: Steps = NO_STEPS  # the steps that have reached the server
     keeps_momentum: bool = False  # `Report.keeps_momentum` of the last message with steps
 
 
 class RoundPlan(NamedTuple):
-    """All that is decided for a round. A trace records it, so that a replay needs no planner."""
+    """Everything that the server has decided for one round. A trace records it, so that a replay needs no planner."""
 
-    codec: int
-    overlaps: bool = False
-    seconds: float = 0.0
-    size: float = 1.0  # `Plan.size`
-    speedup: float = 0.0  # `Plan.speedup`
+    codec: int  # the codec of updates in both directions
+    overlaps: bool = False  # whether workers train during their exchanges
+    seconds: float = 0.0  # the planned duration
+    size: float = 1.0  # the steps of all workers, divided by those of the worker that takes the most
+    speedup: float = 0.0  # the expected speed-up over the fastest worker alone; 0: not known yet
     patience: float = 0.0  # the seconds by which the fastest worker's message may be late
     dense_delay: float = 0.0  # the seconds by which a dense exchange would take longer
     gain: Gain = Gain()
-    turns: Mapping[int, Turn] = {}  # of the workers that it is planned with, by place
-    standby: tuple[int, ...] = ()  # the places of those that stand by
+    turns: Mapping[int, Turn] = {}  # the part of each worker that takes part, by place
+    standby: tuple[int, ...] = ()  # the places of the workers that stand by
 
     @property
     def work(self) -> float:
-        """The steps that all workers are expected to take."""
+        """The number of steps that all workers together are expected to take."""
         return sum(turn.work for turn in self.turns.values()) or 1.0
 
     @property
     def steps(self) -> float:
-        """The steps that the fastest worker is expected to take."""
+        """The number of steps that the fastest worker is expected to take."""
         return self.work / self.size
 
     def figures(self) -> dict[str, Any]:
-        """The round as JSON has it."""
+        """Convert the plan to values that JSON can store."""
         turns = [[place, *turn] for place, turn in self.turns.items()]
         return self._asdict() | {"gain": list(self.gain), "turns": turns, "standby": list(self.standby)}
 
     @classmethod
     def of(cls, figures: Mapping[str, Any]) -> RoundPlan:
-        """The reverse of `figures`."""
+        """Make a plan from the result of `figures`."""
         turns = {place: Turn(*turn) for place, *turn in figures["turns"]}
         return cls(**figures)._replace(gain=Gain(*figures["gain"]), turns=turns, standby=tuple(figures["standby"]))
 
 
 class Row(NamedTuple):
-    """What a timetable knows of a worker."""
+    """A timetable's record of one worker: its measured times, its part in the plan, and when its message is due."""
 
-    pace: Pace = Pace()
-    costs: Costs = NO_COSTS  # of the message that arrives next
-    timed: int = 0  # steps that it has reported
-    round: int = 0  # in which its last steps have arrived
-    is_planned: bool = False
-    is_waiting: bool = False  # for the end of the round
-    insists: bool = False  # `Report.insists`
+    pace: Pace = Pace()  # its measured times
+    costs: Costs = NO_COSTS  # what the engine has measured for its next message
+    timed: int = 0  # the number of steps that it has reported
+    round: int = 0  # the round in which its last steps have arrived
+    is_planned: bool = False  # whether it has a turn in the present round
+    is_waiting: bool = False  # whether it has sent its message, and waits for the end of the round
+    insists: bool = False  # whether it must not stand by
     since: float | None = None  # when it began to stand by; None: it takes part
-    exchange: float = 0.0  # `Turn.exchange`; 0: not timed yet
-    steps: int = 1  # `Turn.steps`
-    work: float = 1.0  # `Turn.work`
+    exchange: float = 0.0  # the planned seconds of its exchange; 0: not timed yet
+    steps: int = 1  # its planned steps between a reply and its next message
+    work: float = 1.0  # its planned steps per round, including those during the exchange
     due: float = 0.0  # when its next message is expected
-    deadline: float = 0.0  # until when a round waits for that
+    deadline: float = 0.0  # until when a round waits for that message
 
     @property
     def stands_by(self) -> bool:
+        """Whether the worker stands by, instead of taking part in rounds."""
         return self.since is not None
 
     @property
     def is_misjudged(self) -> bool:
-        """Whether it stands by after its first step, which has compiled and allocated. It may be as fast as any."""
+        """Whether the worker stands by after only its first step, which compiles and allocates. It may be as fast as
+        any."""
         return self.stands_by and self.timed == 1
 
     def started(self, steps: int, now: float, patience: float) -> Row:
-        """The row of a worker that gets its reply now. Its next message may be ``patience`` seconds late."""
+        """Return the row of a worker that gets its reply ``now`` and then takes ``steps``.
+
+        A round will wait for its next message until that is ``patience`` seconds late.
+        """
         due = now + self.exchange + steps * self.pace.step
         return self._replace(steps=steps, due=due, deadline=due + patience)
 
     def on_standby(self, now: float) -> Row:
-        """The row of a worker that stands by. No round waits for it."""
+        """Return the row of a worker that stands by from ``now`` on, unless it does already. No round waits for it."""
         return self._replace(since=now if self.since is None else self.since, steps=1, work=1.0, due=0.0, deadline=0.0)
 
 
 class Arrival(NamedTuple):
-    """A message, as a timetable sees it."""
+    """What a timetable needs to know of a worker's message."""
 
-    report: Report
+    report: Report  # the header of the message
     replied: float  # when its worker got the last reply
-    codec: int | None  # of both that reply and this message; None: they differ, or the reply was the first
-    is_late: bool  # whether the round has ended in which the worker got that reply
+    codec: int | None  # the codec of both that reply and this message; None: they differ, or the reply was the first
+    is_late: bool  # whether the round in which the worker got that reply has ended
 
 
 def _with_contention(row: Row, report: Report) -> Pace:
-    """The pace in a ``row`` that counts the steps of ``report``. Those since the last reply were undisturbed."""
+    """Return the pace of ``row``, updated with how much the last exchange has slowed down the steps in ``report``.
+
+    The steps since the last reply overlapped no exchange, so they give the undisturbed time of a step.
+    """
     pace = row.pace
     fresh = min(report.fresh_steps, report.steps)
     if fresh and row.timed > report.steps:  # the first message has the first step
@@ -137,22 +146,26 @@ def _with_contention(row: Row, report: Report) -> Pace:
 
 @dataclass(frozen=True)
 class Timetable:
-    """The rounds of a run whose codecs have these ``prices``."""
+    """The timing of a run's rounds. It holds no tensors.
 
-    prices: tuple[Price, ...]
-    fixed: Pinned
-    first_codec: int  # until a link is timed
+    The server calls `joined` and `left` for workers, `informed` and `arrived` for each message, and `next_round` at the
+    time `due`. A round ends when every worker that is expected in it has sent its message or is too late.
+    """
+
+    prices: tuple[Price, ...]  # the costs of each codec, by its number
+    fixed: Pinned  # what the user has fixed
+    first_codec: int  # the codec to use until a link has been timed
     is_large: bool  # whether even a compressed exchange may take long
-    round: RoundPlan  # the present one
+    round: RoundPlan  # the plan of the present round
     version: int = 0  # rounds that have ended, and so the number of the present one
-    rows: Mapping[int, Row] = field(default_factory=dict)  # by place, ascending
-    now: float = 0.0
-    began: float = 0.0  # the present round
-    messages: int = 0  # that have arrived in it
-    closes: float = 0.0  # when it ends, if it has a message
+    rows: Mapping[int, Row] = field(default_factory=dict)  # one for each worker, by place, in ascending order
+    now: float = 0.0  # the time of the last call
+    began: float = 0.0  # when the present round began
+    messages: int = 0  # the number of messages that have arrived in it
+    closes: float = 0.0  # when it ends, provided that it has a message
     changed: float = 0.0  # when the number of workers in the plan last changed
-    total: Steps = NO_STEPS  # `Costs.total`
-    earlier: Steps = NO_STEPS  # `Costs.earlier`
+    total: Steps = NO_STEPS  # the steps of the whole run; 0: unknown
+    earlier: Steps = NO_STEPS  # the steps in the script's checkpoint from which the run has begun
     crowding: float = 0.0  # the last `Costs.crowding` that was known
 
     # What goes through all rows is computed once, so that a worker that stands by costs next to nothing.
@@ -179,35 +192,39 @@ class Timetable:
 
     @property
     def due(self) -> float:
-        """When the round ends, unless a message arrives or a worker leaves before."""
+        """The time at which the round ends, unless a message arrives or a worker leaves before; inf while it has no
+        message."""
         return self.closes if self.messages else math.inf
 
     @property
     def throughput(self) -> float:
-        """The steps of all workers in the round, over those of the fastest one without exchanges; 0: not known yet."""
+        """The planned steps per second of all workers, over those of the fastest one without exchanges; 0: not known
+        yet."""
         paces = (row.pace for row in self.planned)
         steps = [min(pace.step, pace.undisturbed or math.inf) for pace in paces]
         return self.round.work / self.round.seconds * min(steps) if steps and self.round.speedup else 0.0
 
     def longest(self, codec: int) -> ExchangeTimes:
-        """The exchange with ``codec`` of the worker that takes longest for it, of those that take part."""
+        """Predict the longest exchange with ``codec`` among the workers that take part."""
         known = (row.pace.exchange for row in self._active if row.pace.exchange.seconds)
         return max((exchange.at(self.prices, codec) for exchange in known), default=ExchangeTimes())
 
     def dense_delay(self, codec: int) -> float:
-        """The seconds by which a dense exchange takes longer than one with ``codec``."""
+        """Predict the seconds by which a dense exchange takes longer than one with ``codec``."""
         longest = self.longest(codec)
         return longest.at(self.prices, DENSE).seconds - longest.seconds
 
     def overlap(self, row: Row) -> int:
-        """`Orders.overlap` for the worker with this ``row``."""
+        """Return the steps that the worker with this ``row`` should expect during its exchange; 0 if it is to wait."""
         if self.fixed.overlap is False or row.stands_by or (self.is_alone and self.round.codec == DENSE):
             return 0
         return self._overlap(row, FIRST_OVERLAP if self.fixed.overlap or self.is_large else 0)
 
     def _overlap(self, row: Row, guess: int) -> int:
-        """``guess`` holds until the worker's exchange is known. One with a fast link gets enough steps to go on while
-        the round waits for one that is late."""
+        """Return `overlap` for a worker that may overlap. ``guess`` applies until its exchange has been timed.
+
+        A worker with a fast link gets enough steps to go on while the round waits for one that is late.
+        """
         if not (row.is_planned and self.round.speedup):
             return guess
         step = row.pace.step
@@ -215,7 +232,8 @@ class Timetable:
         return steps if row.exchange else max(steps, guess)
 
     def stands_by(self, place: int) -> bool:
-        """Whether a worker is to stand by now. It is not while all others have stalled."""
+        """Whether the worker in ``place`` is to stand by now. It is not if all the others have stalled: see
+        `STALLED`."""
         if not self.rows[place].stands_by:
             return False
         expected = max([self.began + self.round.seconds, *(row.deadline for row in self._active)])
@@ -224,10 +242,15 @@ class Timetable:
     # workers
 
     def joined(self, is_near: bool, expects_guests: bool) -> tuple[Timetable, int]:
-        """The timetable with a new worker, and its place. ``expects_guests``: see `ClockedMethod.admit_inviting`.
+        """Add a worker. Returns the new timetable and the worker's place.
 
         Two workers take part at once, and so does the first one on another machine, whose messages time the link. Any
         further one on another machine stands by until a plan calls it.
+
+        Args:
+            is_near: Whether the worker shares memory with the server.
+            expects_guests: Whether the run has invited other machines, which may join before this worker's first
+                message.
         """
         place = next(k for k in count() if k not in self.rows)
         row = Row(Pace(is_near=is_near))
@@ -245,7 +268,7 @@ class Timetable:
         return new, place
 
     def left(self, place: int) -> Timetable:
-        """The timetable without a worker. If that was the last one to take part, the fastest of the others takes over."""
+        """Remove a worker. If it was the last one to take part, the fastest of those that stand by takes over."""
         new = replace(self, rows={k: row for k, row in self.rows.items() if k != place})
         if new.rows and all(row.stands_by for row in new.rows.values()):
             heir = min(new.rows, key=lambda k: new.rows[k].pace.step or math.inf)
@@ -253,11 +276,12 @@ class Timetable:
         return new._with_closing() if self.messages else new
 
     def probed(self, place: int, step: float) -> Timetable:
-        """The timetable with the seconds of a ``step`` of a worker that has taken none yet."""
+        """Record that a worker's ``step`` takes so many seconds, unless its steps have been timed already."""
         row = self.rows[place]
         return self._with_row(place, row._replace(pace=row.pace._replace(step=row.pace.step or step)))
 
     def _with_row(self, place: int, row: Row) -> Timetable:
+        """Set the row in ``place``, and keep the rows in ascending order."""
         rows = {**self.rows, place: row}
         is_ascending = place in self.rows or place > max(self.rows, default=-1)
         return replace(self, rows=rows if is_ascending else dict(sorted(rows.items())))
@@ -265,15 +289,17 @@ class Timetable:
     # messages
 
     def informed(self, place: int, costs: Costs) -> Timetable:
-        """The timetable with the ``costs`` of the message that arrives next."""
+        """Record the ``costs`` that the engine has measured for the worker's message, which `arrived` gets next."""
         new = self._with_row(place, self.rows[place]._replace(costs=costs._replace(host=max(costs.host, INSTANT))))
         crowding = min(1.0, costs.crowding) or self.crowding
         return replace(new, total=costs.total, earlier=costs.earlier, crowding=crowding)
 
     def arrived(self, place: int, message: Arrival) -> tuple[Timetable, bool]:
-        """The timetable with a message that arrives now, and whether its sender waits for the end of the round.
+        """Record a worker's message that arrives now, and update the worker's times.
 
-        A sender that has missed the end of its own round continues at once, if a step fits into the rest of this one.
+        Returns:
+            The new timetable, and whether the worker waits for the end of the round. One that has missed the end of its
+            own round continues at once, if a step fits into the rest of this one.
         """
         now = self.now
         row = self.rows[place]
@@ -296,12 +322,12 @@ class Timetable:
         return new._with_closing(), waits
 
     def _first_patience(self, elapsed: float) -> float:
-        """The seconds for which the first round waits after its first message, which has taken ``elapsed``."""
+        """Return the seconds for which the first round waits after its first message, which has taken ``elapsed``."""
         queue = min(elapsed, FIRST_QUEUE) if self.far > 1 else 0.0
         return max(elapsed / 3, queue)
 
     def _exchange_after(self, row: Row, message: Arrival) -> ExchangeTimes:
-        """The usual exchange of the worker with this ``row``, after a ``message`` with steps."""
+        """Return the usual exchange times of the worker with this ``row``, updated by a ``message`` with steps."""
         usual = row.pace.exchange
         costs = row.costs
         report = message.report
@@ -323,7 +349,7 @@ class Timetable:
         return ExchangeTimes(wire, wire, host=min(costs.host, INSTANT), codec=codec)
 
     def _with_closing(self) -> Timetable:
-        """The timetable with the end of its round: when each worker that is due in it has arrived or is too late."""
+        """Set `closes` to the latest deadline of the workers that are due in this round and have not arrived yet."""
         end = self.began + self.round.seconds * (1 + 1e-6) + 1e-9
         deadlines = (row.deadline for row in self.rows.values() if not row.is_waiting and row.due <= end)
         return replace(self, closes=max([self.now, *deadlines]))
@@ -331,7 +357,8 @@ class Timetable:
     # rounds
 
     def next_round(self, situation: Situation) -> Timetable:
-        """The timetable with its next round, which begins now."""
+        """Plan the next round and begin it now. The workers that have waited or stood by, and take part, get new
+        deadlines."""
         new = self.decide(situation)
         now = self.now
         standby = tuple(place for place, row in self.rows.items() if row.stands_by)
@@ -345,9 +372,8 @@ class Timetable:
             row = old._replace(is_waiting=False, is_planned=place in new.turns, pace=paces.get(place, old.pace))
             if (turn := new.turns.get(place)) is not None:
                 row = row._replace(exchange=turn.exchange, work=turn.work, since=None)
-                if (
-                    old.is_waiting or old.stands_by
-                ):  # a round loses less without a slower worker, so it waits less for one
+                if old.is_waiting or old.stands_by:
+                    # a round loses less without a slower worker, so it waits less for one
                     row = row.started(turn.steps, now, new.patience * fastest / row.pace.step)
                 row = row if self._is_timed(row) else row._replace(exchange=0.0)
             rows[place] = row.on_standby(now) if place in standing_by else row
@@ -355,16 +381,17 @@ class Timetable:
         return replace(self, round=new, version=self.version + 1, rows=rows, began=now, messages=0, changed=changed)
 
     def _is_timed(self, row: Row) -> bool:
+        """Whether an exchange of the worker with this ``row`` has been timed."""
         return row.pace.exchange.timed > 0
 
     def _paces(self, new: RoundPlan, situation: Situation) -> dict[int, Pace]:
-        """The expected paces in a ``new`` round for which other workers stand by than in this one."""
+        """Predict the paces, by place, for a ``new`` round in which other workers stand by than in this one."""
         fleet = self._fleet(situation)
         places = [place for place in new.turns if place in fleet.candidates]
         return dict(zip(places, fleet.paces(places), strict=True))
 
     def decide(self, situation: Situation) -> RoundPlan:
-        """The next round."""
+        """Plan the next round: first its workers, then its codec, overlap and duration, and last its gain."""
         fleet = self._fleet(situation)
         places = fleet.chosen()
         standby = tuple(
@@ -383,6 +410,7 @@ class Timetable:
         return RoundPlan(*plan.choice, plan.seconds, plan.size, plan.speedup, *times, gain, turns, standby)
 
     def _gain(self, plan: Plan, situation: Situation) -> Gain:
+        """Choose the gain for ``plan``. The warm-up is taken at the middle of the round."""
         feedback = situation.feedback
         works = [turn.work for turn in plan.turns]
         gain = feedback.gain(plan.size, whole_workers(works), situation.keeps_momentum, plan.late)
@@ -393,7 +421,7 @@ class Timetable:
         return gain if situation.keeps_momentum else feedback.steadied(gain, max(works), rounds)
 
     def expected(self) -> list[int]:
-        """The places of the workers whose steps are timed, without those that are absent."""
+        """Return the places of the workers to plan with: those whose steps are timed, and that are not `ABSENT`."""
         recent = self.version + 1 - ABSENT
         return [
             place
@@ -402,14 +430,18 @@ class Timetable:
         ]
 
     def stable_seconds(self, workers: int) -> float:
-        """For how long plans have had this many ``workers``."""
+        """Return the seconds for which plans have had this number of ``workers``; 0 if the present one has another."""
         return self.now - self.changed if workers == len(self.round.turns) else 0.0
 
     def patience(self, plan: Plan, is_measured: bool) -> float:
-        """`RoundPlan.patience` for a ``plan``, which may not rest on a timed exchange yet."""
+        """Return the seconds by which the fastest worker's message may be late under ``plan``.
+
+        That is half a round. Until an exchange ``is_measured``, it is as long as the present round has lasted.
+        """
         return plan.seconds / 2 if is_measured else self.now - self.began
 
     def _fleet(self, situation: Situation) -> Fleet:
+        """Make the `Fleet` that chooses among the `expected` workers."""
         rows = {place: self.rows[place] for place in self.expected()}
         candidates = {}
         fastest = min((row.pace.step for row in rows.values()), default=0.0)
@@ -426,9 +458,10 @@ class Timetable:
     # snapshots
 
     def saved(self) -> dict[str, Any]:
-        """What a snapshot has of a timetable without workers."""
+        """Return what a snapshot stores of a timetable without workers, by name."""
         return {stored: getattr(self, name) for name, stored in SAVED.items()} | {"round": self.round.figures()}
 
     def restored(self, saved: Mapping[str, Any]) -> Timetable:
+        """Return this timetable with the values of `saved`."""
         numbers = {name: saved[stored] for name, stored in SAVED.items()}
         return replace(self, round=RoundPlan.of(saved["round"]), **numbers)

@@ -1,4 +1,4 @@
-"""`ClockedWorkerState`: the state of a worker, and what a step, a message and a reply do to it."""
+"""The worker's side of `AddedMoves`: its state, and how a local step, a message and a reply change that state."""
 
 from collections.abc import Callable
 from functools import partial
@@ -15,69 +15,78 @@ from .leaving import refinements_after
 from .messages import Orders, Report, ServerUpdate, UnpackedServerUpdate, WorkerUpdate, header_of
 
 OVERRUN = 3
-"""A worker waits for its reply after this multiple of the steps that were expected until then."""
+"""A worker that trains during an exchange stops and waits after this multiple of the steps that were expected in it."""
 RESERVE = 32
-"""The steps that count as a round of a worker without a server. It leases the minibatches for a part of them at once."""
+"""The steps that count as a round for a detached worker, which has no rounds. It leases minibatches for a part of
+them."""
 
 
 class Packed(NamedTuple):
-    """A compressed vector, or nothing."""
+    """A compressed vector with the number of its codec. With the codec `DENSE` it is empty, and stands for 0."""
 
     data: Tensor  # uint8
-    codec: int = DENSE  # DENSE: nothing
+    codec: int = DENSE  # the number of the codec; DENSE if there is no vector
 
     def taken_from(self, x: Tensor) -> Tensor:
-        """``x`` [d] minus this vector."""
+        """Return ``x`` [d] minus the decoded vector."""
         return x if self.codec == DENSE else x - decode(self.codec, self.data, x)
 
 
 class ClockedWorkerState(NamedTuple):
-    """A worker. Its move is whatever separates its parameters from `start`, so what a codec drops stays in them."""
+    """The state of one worker. It is immutable: each method returns a new state.
+
+    The worker's next update is the difference between `start` and its parameters. So whatever a codec drops from one
+    update is a part of the next one, which is error feedback without a vector of its own.
+    """
 
     x: Tensor  # local parameters (theta_i) [d]
     rule: Any  # the state of the descent rule
-    base: Tensor  # the server's model as last received (theta); after a dense message `mark` [d]
-    mark: Tensor  # the parameters up to which its moves have been sent, but for `sent` [d]
-    sent: Packed  # its last message while the reply is due, which is far smaller than another `mark`
-    residual: Tensor  # what `Rule.rounded` has taken from `x`; bfloat16 [d], or nothing [0]
-    orders: Orders
-    report: Report = Report()
-    has_base: bool = True  # whether `base` is the server's model
-    awaits: bool = False  # whether a reply is due
-    refinements: int = 0  # that are due for what compression has held back in `x`: see `leaving.REFINEMENTS`
+    base: Tensor  # the server's model as last received (theta); equal to `mark` after a dense message [d]
+    mark: Tensor  # the parameters up to which updates have been sent, not counting `sent` [d]
+    sent: Packed  # the last compressed update, until its reply arrives; far smaller than a second `mark`
+    residual: Tensor  # the error of rounding `x` to the dtype of the weights; bfloat16 [d], or empty [0]
+    orders: Orders  # the server's instructions for this round
+    report: Report = Report()  # what the next message will tell the server
+    has_base: bool = True  # whether `base` is the server's model, so that a reply need only have updates
+    awaits: bool = False  # whether the worker has sent a message and has no reply yet
+    refinements: int = 0  # messages still needed to flush what compression has held back: see `REFINEMENTS`
 
     @classmethod
     def first(cls, rule: Rule, start: ServerUpdate) -> ClockedWorkerState:
+        """Return the state of a worker that has just joined, and has got the model in the reply ``start``."""
         x = start.x
         w = cls.holding(start, rule.init(x))
         return w if (rounded := w._at(rule, x)).x is x or torch.equal(rounded.x, x) else rounded
 
     @classmethod
     def holding(cls, start: ServerUpdate, rule: Any) -> ClockedWorkerState:
-        """A worker with the model of ``start``, and this state of its ``rule``."""
+        """Return a state with the model of the reply ``start``, and with ``rule`` as the state of its descent rule."""
         x = start.x
         return cls(x, rule, x, x, Packed(no_bytes(x)), x.new_zeros(0), start.orders)
 
     @property
     def exact(self) -> Tensor:
-        """`x` [d] as if it had not been rounded. Moves are measured to here, so that no rounding error is sent as one."""
+        """The parameters [d] plus their rounding error. Updates are measured to here, so that they contain no such
+        error."""
         return self.x + self.residual.to(self.x.dtype) if len(self.residual) else self.x
 
     @property
     def start(self) -> Tensor:
-        """The point [d] from which its next move is measured."""
+        """The parameters [d] from which the next update is measured: all that leads up to them has been sent."""
         return self.sent.taken_from(self.mark)
 
     @property
     def is_sent(self) -> bool:
+        """Whether the worker has neither taken a step nor edited its parameters since its last message."""
         return not (self.report.steps or self.report.edits)
 
     def reporting(self, **changes: Any) -> ClockedWorkerState:
-        """The worker with these ``changes`` in its report."""
+        """Return the state with these ``changes`` to the fields of its report."""
         return self._replace(report=self.report._replace(**changes))
 
     def detached(self) -> ClockedWorkerState:
-        """See `ClockedMethod.detached`."""
+        """Return the state for a run with shared steps, in which the worker sends no updates and keeps no vectors for
+        them."""
         orders, nothing = Orders(position=self.orders.position, steps=RESERVE), unused(self.x)
         report = Report(fresh_steps=self.report.fresh_steps)
         return ClockedWorkerState(
@@ -85,13 +94,15 @@ class ClockedWorkerState(NamedTuple):
         )
 
     def _at(self, rule: Rule, exact: Tensor) -> ClockedWorkerState:
-        """The worker with the parameters ``exact`` [d], as far as its weights can hold them."""
+        """Set the parameters to ``exact`` [d], rounded to the dtype of the weights. The error goes into `residual`."""
         x = rule.rounded(exact)
         return self._replace(x=x, residual=x.new_zeros(0) if x is exact else (exact - x).bfloat16())
 
     # steps
 
     def action(self) -> Action:
+        """Decide what the worker does next. A round ends when another step would not fit, or at twice the expected
+        steps."""
         orders, report = self.orders, self.report
         if self.awaits:
             return "wait" if report.is_hurried or report.steps >= OVERRUN * orders.overlap else "overlap"
@@ -102,12 +113,14 @@ class ClockedWorkerState(NamedTuple):
         return "push" if is_over else "step"
 
     def ahead(self) -> Ahead:
+        """Return the steps that the worker expects to take, so that it can lease their minibatches in advance."""
         steps, overlap = self.orders.steps, self.orders.overlap
         return Ahead(
             max(0, steps - self.report.fresh_steps), OVERRUN * overlap, steps + overlap, 1 / self.orders.stride
         )
 
     def spent(self, computed: float, waited: float) -> ClockedWorkerState:
+        """Add the seconds for which the worker has ``computed`` a gradient, and ``waited`` before it, to its report."""
         report = self.report
         return self.reporting(
             computed=report.computed + computed,
@@ -116,7 +129,11 @@ class ClockedWorkerState(NamedTuple):
         )
 
     def stepped(self, rule: Rule, g: Tensor) -> ClockedWorkerState:
-        """The worker after a step with the gradient ``g`` [d]. The rule's schedule counts the steps of all."""
+        """Return the state after a step of ``rule`` with the gradient ``g`` [d].
+
+        The learning rate schedule counts the steps of all workers, so the worker estimates how far the whole run has
+        come.
+        """
         orders, report = self.orders, self.report
         position = orders.position + (orders.stride * (report.fresh_steps + 0.5) - 0.5)
         state, x = rule.step(self.rule._replace(step=count(self.x) + position), self.x, g)
@@ -126,6 +143,7 @@ class ClockedWorkerState(NamedTuple):
     # exchanges
 
     def message(self) -> WorkerUpdate:
+        """Encode the update in the codec of the orders. The dense message of a lone worker has its model instead."""
         codec, dense, packed = self.orders.codec, self.x.new_zeros(0), no_bytes(self.x)
         if self.report.is_back:
             return WorkerUpdate(dense, packed, header_of(self.report))
@@ -137,6 +155,7 @@ class ClockedWorkerState(NamedTuple):
         return WorkerUpdate(dense, packed, header_of(self.report._replace(codec=codec, is_model=is_model)))
 
     def after_sending(self, msg: WorkerUpdate) -> ClockedWorkerState:
+        """Return the state after ``msg`` has been sent: the report starts again, and the worker awaits a reply."""
         report = msg.report
         w = self.reporting(steps=0, computed=0.0, waited=0.0, edits=0, is_back=False, flushes=False, is_read=False)
         w = w._replace(awaits=True)
@@ -150,12 +169,17 @@ class ClockedWorkerState(NamedTuple):
         return w._replace(base=mark, mark=mark, sent=Packed(no_bytes(w.x)), has_base=False)
 
     def reply_unpacker(self, msg: WorkerUpdate) -> Callable[[ServerUpdate], ServerUpdate | UnpackedServerUpdate]:
+        """Return a function that decodes the reply to ``msg`` while the worker trains: see
+        `ClockedMethod.reply_unpacker`."""
         if (codec := msg.report.codec) == DENSE:
             return lambda reply: reply
         return partial(_unpacked, self.base, self.start, Packed(msg.packed, codec))
 
     def after_reply(self, rule: Rule, reply: ServerUpdate | UnpackedServerUpdate) -> ClockedWorkerState:
-        """The worker with the others' moves. What it has not sent yet stays in its parameters."""
+        """Add the other workers' updates from ``reply`` to the parameters, and take its orders.
+
+        What the worker has not sent yet, such as its steps during the exchange, stays in its parameters.
+        """
         update, change = reply.unpacked
         w, base, orders = self, update.model(self.base), update.orders
         if not orders.is_own and w.is_sent and not w.has_base:
@@ -168,8 +192,11 @@ class ClockedWorkerState(NamedTuple):
 
 
 def _unpacked(base: Tensor, mark: Tensor, sent: Packed, reply: ServerUpdate) -> ServerUpdate | UnpackedServerUpdate:
-    """``reply`` with its change, for a worker with these fields of `ClockedWorkerState`. A whole model is left as it is, since its
-    change would be one more copy."""
+    """Compute the change that ``reply`` makes to the parameters of a worker with the given ``base``, ``mark`` and
+    ``sent``.
+
+    A reply with a whole model is returned as it is, since its change would be one more copy of the model.
+    """
     if reply.orders.is_own or len(reply.x):
         return reply
     return UnpackedServerUpdate(reply, reply.model(base) - sent.taken_from(mark))
