@@ -38,8 +38,7 @@ SAFE_POWER = 2
 def adapted(
     method: Method, workers: int, optimizer: OptimizerKind, step: float = math.inf, is_full: bool = True
 ) -> Tempo:
-    """Return the `Tempo` that adapts a script's ``optimizer`` to so many ``workers`` of ``method``, at ``step`` of the
-    run.
+    """Return the `Tempo` that adapts a script's ``optimizer`` to the ``workers`` of ``method``, at a run's ``step``.
 
     ``is_full`` selects the full rule instead of the default one: see the module's docstring.
     """
@@ -55,8 +54,7 @@ def adapted(
 
 
 def like_ddp(method: Method, ranks: int, optimizer: OptimizerKind) -> Tempo:
-    """Return the `Tempo` at which N = ``ranks`` gradients move the model as far under ``method`` as one step of DDP
-    does.
+    """Return the `Tempo` at which N = ``ranks`` gradients move the model as far under ``method`` as a DDP step.
 
     The learning rate of a script for DDP is meant for the mean of N gradients. A method that averages or damps them
     keeps it, and one that adds them in full gets an N-th.

@@ -156,8 +156,7 @@ class ClockedMethod(ServerMethod):
         return "all"
 
     def flushing(self, w: Any, is_read: bool) -> Any:
-        """Prepare a worker to exchange what codecs have held back, after its pass has ended and it has its round's
-        result.
+        """Prepare a worker to exchange what codecs have held back, once it has the last result of its pass.
 
         If the `action` of the returned state is "push", a message without steps follows. ``is_read`` says that the
         script has asked for the run's model.
@@ -174,8 +173,7 @@ class ClockedMethod(ServerMethod):
         return w
 
     def alone(self, w: Any) -> tuple[Local, Any]:
-        """Return a `Local` method that takes the steps of a worker in the `detached` state ``w``, and that method's
-        state.
+        """Return a `Local` method that takes the steps of a worker in the `detached` state ``w``, and its state.
 
         `following` accepts that state too.
         """

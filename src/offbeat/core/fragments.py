@@ -1,5 +1,4 @@
-"""Fragments, the parts of a model that are exchanged in turn: how a model is cut into them, and how their updates are
-merged.
+"""Fragments, the parts of a model that are exchanged in turn: how they are cut, and how their updates are merged.
 
 A fragment is a vector that consists of pieces of tensors. A model that is not exchanged in fragments counts as one
 fragment. If the model is divided among several servers, each holds a *share* of it: a slice of every fragment.

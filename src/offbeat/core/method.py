@@ -90,8 +90,7 @@ class Method(ABC):
         return {}
 
     def for_rule(self, rule: Rule) -> Method | None:
-        """Return a variant of this method whose workers step with ``rule``, and send the same messages; None if there
-        is none.
+        """Return a variant with the same messages whose workers step with ``rule``; None if there is none.
 
         It is called only for a method that has no field for a rule.
         """

@@ -1,5 +1,4 @@
-"""`Problem`: the interface of what is trained, as first parameters, stochastic gradients and an evaluation on one
-vector.
+"""The interface of what is trained: first parameters, stochastic gradients and an evaluation on one vector.
 
 `Widened` and `Accumulated` wrap a problem, for half precision and for gradient accumulation.
 """

@@ -1,5 +1,4 @@
-"""The parameter server of a `ServerMethod`: it keeps the method's states and calls its handlers, without any I/O or
-clock.
+"""The parameter server of a `ServerMethod`: it keeps the states and calls the handlers, without I/O or a clock.
 
 A *visit* is one message of a worker, with its reply. The simulator, the host of a real run, a script that runs alone
 and the replay of a trace all serve visits with `ParameterServer`. The caller makes sure that no two calls overlap.

@@ -1,5 +1,4 @@
-"""Runs a method whose server takes the steps, such as DANA, with the settings of ``torch.optim.SGD``, ``Adam`` or
-``AdamW``.
+"""Runs a method whose server takes the steps, such as DANA, with the settings of torch's SGD, Adam or AdamW.
 
 Adam is momentum SGD with a learning rate for each parameter, and so are parameter groups. On gradient g:
 

@@ -24,8 +24,7 @@ ROWS = 8
 
 
 class BlockRow(NamedTuple):
-    """Blocks that are computed together, usually block k of several vectors, so that they share intermediate
-    results."""
+    """Blocks that are computed together, usually block k of several vectors, to share intermediate results."""
 
     stored: Sequence[Block] = ()
     """The blocks that keep their numbers afterwards, and drop their formulas."""

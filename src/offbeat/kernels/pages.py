@@ -31,8 +31,7 @@ _places: Counter[int] = Counter()  # by size: how many there are, free or not
 
 
 class _Lease(weakref.ref[memoryview]):
-    """A weak reference that returns a ``place`` to its ``free`` list when its memory is dropped; a lighter
-    ``finalize``."""
+    """Returns a ``place`` to its ``free`` list when its memory is dropped. It is a lighter ``weakref.finalize``."""
 
     __slots__ = ("free", "place")
     free: list[tuple[mmap.mmap, int]]
@@ -66,8 +65,7 @@ def empty(size: int, dtype: torch.dtype) -> Tensor:
 
 
 def warming(length: int, count: int) -> Iterator[None]:
-    """Pre-fault the pages for ``count`` tensors of ``length`` bytes, those in use included, one tensor in each
-    iteration.
+    """Pre-fault the pages for ``count`` tensors of ``length`` bytes, those in use included, one in each iteration.
 
     The first write to a page takes several times as long as a later one.
     """

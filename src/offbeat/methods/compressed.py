@@ -1,8 +1,7 @@
-"""Compressed messages: workers send 8 or 4 bits per number, three levels, or only the largest numbers, with error
-feedback.
+"""Compressed messages with error feedback: workers send 8 bits, 4 bits or three levels, or only the largest numbers.
 
 v <- message + e;   send C(v);   e <- v - C(v)
-with compressed replies:   the server sends R(theta - y);   both set y <- y + R(theta - y);   the worker continues from y
+compressed replies:  the server sends R(theta - y);   both set y <- y + R(theta - y);   the worker continues from y
 """
 
 import math

@@ -34,8 +34,7 @@ if os.name == "posix":
 
 
 class Parameters:
-    """A module's trainable parameters as one vector, in the order of ``module.parameters()``, each row-major and only
-    once.
+    """A module's trainable parameters as one vector, in the order of ``module.parameters()``, row-major, each once.
 
     The tensors stay the module's own. Which ones are trainable is decided here, once. For `DTensor`s, such as
     ``fully_shard`` makes, the vector consists of this rank's shards. Raises ``ValueError`` for parameters that cannot

@@ -187,8 +187,7 @@ class Fleet:
         return sorted(self.candidates, key=rank)
 
     def _seconds(self, places: Sequence[int], slowdown: float = 1.0) -> float:
-        """Predict how long the workers in ``places`` need for the progress that the rest of the run makes on one
-        machine.
+        """Predict the time that these workers need for the progress that the rest of the run makes on one machine.
 
         Their exchanges are assumed to take ``slowdown`` times as long as measured.
         """

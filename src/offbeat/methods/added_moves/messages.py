@@ -169,8 +169,7 @@ class ServerUpdate(NamedTuple):
 
 
 class UnpackedServerUpdate(NamedTuple):
-    """A `ServerUpdate` together with the change that it makes to the worker's parameters, if that was computed
-    early."""
+    """A `ServerUpdate` with the change that it makes to the worker's parameters, if that was computed early."""
 
     update: ServerUpdate
     change: Tensor | None  # [d]; None: not computed in advance

@@ -251,8 +251,7 @@ class Planner(NamedTuple):
         return max(plans, key=lambda plan: plan.speedup)
 
     def _duration(self, times: Sequence[Seconds], awaited: Seconds, stolen: float) -> float:
-        """Return the seconds of a round beyond which a longer one would lose more by its delay than it saves in
-        exchanges.
+        """Return the seconds of a round beyond which it would lose more by its delay than it saves in exchanges.
 
         With overlap that is usually one exchange and one step. The host's link is then busy most of the time.
 

@@ -192,8 +192,7 @@ class ClockedWorkerState(NamedTuple):
 
 
 def _unpacked(base: Tensor, mark: Tensor, sent: Packed, reply: ServerUpdate) -> ServerUpdate | UnpackedServerUpdate:
-    """Compute the change that ``reply`` makes to the parameters of a worker with the given ``base``, ``mark`` and
-    ``sent``.
+    """Compute the change that ``reply`` makes to the parameters of a worker with this ``base``, ``mark`` and ``sent``.
 
     A reply with a whole model is returned as it is, since its change would be one more copy of the model.
     """
