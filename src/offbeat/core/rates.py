@@ -1,4 +1,7 @@
-"""Reading and replacing a method's learning rate and rule, and a learning rate that can change during a run."""
+"""Finds and replaces the learning rate and the descent rule of a method, however deeply they are nested in it.
+
+A `Dial` is a learning rate that a script's scheduler can change during a run.
+"""
 
 from dataclasses import fields, replace
 
@@ -39,7 +42,7 @@ class Dial(Schedule):
         return id(self)
 
 
-def _rate_field(method: Method) -> str:
+def _lr_field(method: Method) -> str:
     """The field that has the learning rate: ``lr`` or a rule, else an inner method; empty if there is none."""
     parts = {f.name: getattr(method, f.name) for f in fields(method)}
     own = (name for name, part in parts.items() if name == "lr" or isinstance(part, Rule))
@@ -48,19 +51,19 @@ def _rate_field(method: Method) -> str:
 
 def rate_of(method: Method) -> Rate | None:
     """The learning rate for gradients: the ``lr`` of the method, its rule or inner method; None if there is none."""
-    part = getattr(method, _rate_field(method), None)
+    part = getattr(method, _lr_field(method), None)
     return part.lr if isinstance(part, Rule) else rate_of(part) if isinstance(part, Method) else part
 
 
 def dial_of(method: Method) -> Dial | None:
-    """A dial with the learning rate of ``method``; None if the learning rate is a schedule, or if there is none."""
+    """Return a new `Dial` with the learning rate of ``method``; None if that is a schedule, or if there is none."""
     lr = rate_of(method)
     return None if lr is None or isinstance(lr, Schedule) else Dial(lr)
 
 
 def with_rate[M: Method](method: M, lr: Rate) -> M:
-    """A copy of ``method`` with ``lr`` in place of its `rate_of`."""
-    if not (name := _rate_field(method)):
+    """Return a copy of ``method`` with the learning rate ``lr``. A method that has none is returned as it is."""
+    if not (name := _lr_field(method)):
         return method
     part = getattr(method, name)
     new = replace(part, lr=lr) if isinstance(part, Rule) else with_rate(part, lr) if isinstance(part, Method) else lr
@@ -69,12 +72,12 @@ def with_rate[M: Method](method: M, lr: Rate) -> M:
 
 def local_rule(method: Method) -> Rule | None:
     """The rule of the local steps of ``method``; None if its workers take none."""
-    part = None if isinstance(method, GradientServer) else getattr(method, _rate_field(method), None)
+    part = None if isinstance(method, GradientServer) else getattr(method, _lr_field(method), None)
     return part if isinstance(part, Rule) else local_rule(part) if isinstance(part, Method) else None
 
 
 def parts_of(method: Method) -> list[Method]:
-    """``method``, the one inside of it, and so on."""
+    """List ``method``, the method that it wraps, and so on, from the outside in."""
     inner = next((part for f in fields(method) if isinstance(part := getattr(method, f.name), Method)), None)
     return [method, *([] if inner is None else parts_of(inner))]
 

@@ -1,4 +1,4 @@
-"""The settings of ``torch.optim.SGD``, ``Adam`` and ``AdamW`` for methods whose server takes the steps.
+"""Runs a method whose server takes the steps, such as DANA, with the settings of torch's SGD, Adam or AdamW.
 
 Adam is momentum SGD with a learning rate for each parameter, and so are parameter groups. On gradient g:
 
@@ -34,12 +34,14 @@ Spans = Sequence[tuple[int, int]]
 
 
 class OptimizerState(NamedTuple):
+    """The shared state of a `ServerOptimizer`."""
+
     state: Any  # the method's shared state, with the fields ``x`` and ``step``
     square: Any  # Adam's second moment (n) [d]; () for SGD
 
 
 class _Step(NamedTuple):
-    """The settings of all parameters for one step."""
+    """The optimizer's hyper-parameters for one step. Where parameter groups differ, a value is a vector [d]."""
 
     method: Any  # the method with the learning rate `lr` and the optimizer's momentum, and without weight decay
     lr: float  # the largest learning rate of any group
@@ -117,7 +119,11 @@ class ServerOptimizer(GradientServer):
         return _Step(method, lr, share, momentum, *rest)
 
     def _resting(self, g: Tensor) -> Tensor:
-        """1 for the parameters without a gradient, else 0. A wrapper may have added other workers' gradients to ``g`` [d]."""
+        """Return a mask [d] that is 1 for the parameters without a gradient, and 0 for all others.
+
+        An absent parameter counts only where ``g`` [d] is 0, since a wrapper may have added other workers' gradients to
+        it.
+        """
         edges = [0, *(edge for span in self._absent for edge in span), len(g)]
         parts = g.split([stop - start for start, stop in pairwise(edges)])  # type: ignore[no-untyped-call]
         return torch.cat([1 - part.abs().sign() if k % 2 else torch.zeros_like(part) for k, part in enumerate(parts)])
@@ -134,7 +140,7 @@ class ServerOptimizer(GradientServer):
         x, count = s.state.x, s.state.step
         step, square = self._step(x, count), s.square
         kept = step.beta2
-        if self._absent:  # no rate, no weight decay, and moments that do not decay
+        if self._absent:  # no learning rate, no weight decay, and moments that do not decay
             rests, momentum = self._resting(g), step.momentum
             decay = 0.0 if _is_zero(step.weight_decay) else step.weight_decay * (1 - rests)
             step, kept = step._replace(share=step.share * (1 - rests), weight_decay=decay), kept + rests * (1 - kept)
@@ -197,7 +203,7 @@ class ServerOptimizer(GradientServer):
         return OptimizerState(state, square), own, reply
 
     def _move(
-        self, step: _Step, s: MasterState, own: WorkerState, stale: Stale, rates: Numbers
+        self, step: _Step, s: MasterState, own: WorkerState, stale: Stale, lrs: Numbers
     ) -> tuple[MasterState, WorkerState, Message]:
         """`Master.serve` with a separate learning rate for each parameter."""
         master, x = step.method, s.x
@@ -206,19 +212,19 @@ class ServerOptimizer(GradientServer):
         if self._decays(step):
             alone = stale._replace(g=torch.zeros_like(x), decay=step.weight_decay * x)
             x = axpy(-step.lr * step.share, master.correction.correct(s.memory, own.memory, alone)[0], x)
-        x, shared, mine = master.move(x, s.mover, own.mover, self._inflow(step, d), rates)
+        x, shared, mine = master.move(x, s.mover, own.mover, self._inflow(step, d), lrs)
         if getattr(self._first, "nesterov", False) and not master.looks_ahead:
             change = master.velocity(shared, mine, d) - master.velocity(s.mover, own.mover, d)
-            x = axpy(-rates * step.momentum, change, x)
+            x = axpy(-lrs * step.momentum, change, x)
         s = MasterState(x, s.step + 1, shared, memory)
-        return s, *self._reply(step, s, own._replace(mover=mine, memory=own_memory), rates)
+        return s, *self._reply(step, s, own._replace(mover=mine, memory=own_memory), lrs)
 
-    def _reply(self, step: _Step, s: MasterState, own: WorkerState, rates: Numbers) -> tuple[WorkerState, Message]:
+    def _reply(self, step: _Step, s: MasterState, own: WorkerState, lrs: Numbers) -> tuple[WorkerState, Message]:
         master = step.method
         if master.looks_ahead and not getattr(self._first, "nesterov", False):
-            sent = master.sends(s.x, master.remove_worker(s.mover, own.mover), rates)
+            sent = master.sends(s.x, master.remove_worker(s.mover, own.mover), lrs)
         else:
-            sent = master.sends(s.x, s.mover, rates)
+            sent = master.sends(s.x, s.mover, lrs)
         return own._replace(at=s.step, sent=sent if master.correction.compares else ()), master.reply(s, sent)
 
 

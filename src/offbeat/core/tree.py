@@ -1,4 +1,8 @@
-"""Trees of tensors. A tree is a tensor, or a tuple, NamedTuple or mapping of trees. States and messages are trees."""
+"""Walks, checks and copies nested containers of tensors.
+
+A *tree* is a tensor, or a tuple, NamedTuple or mapping of trees. A method's states and messages are trees. `copy_of`
+takes any object that a data loader may yield.
+"""
 
 import math
 from collections.abc import Iterable, Iterator, Mapping
@@ -9,7 +13,7 @@ import torch
 from torch import Tensor
 
 MAX_DOT = 1 << 30
-"""Elements of the longest vector whose product is taken at once. CUDA refuses those of 2**31 and more."""
+"""The most elements whose dot product is taken in one call. CUDA refuses vectors of 2**31 and more."""
 
 
 def leaves(tree: Any) -> list[Tensor]:
@@ -24,18 +28,18 @@ def leaves(tree: Any) -> list[Tensor]:
 
 def rebuild(like: Any, tensors: Iterable[Any]) -> Any:
     """A tree with the structure of ``like`` and with ``tensors``, or other objects, in place of its tensors."""
-    return _build(like, iter(tensors))
+    return _rebuild(like, iter(tensors))
 
 
-def _build(like: Any, rest: Iterator[Any]) -> Any:
+def _rebuild(like: Any, rest: Iterator[Any]) -> Any:
     """`rebuild` with an iterator. (A recursive closure would keep the tensors alive until garbage is collected.)"""
     if isinstance(like, Tensor):
         return next(rest)
     if isinstance(like, Mapping):
-        return {key: _build(part, rest) for key, part in like.items()}
+        return {key: _rebuild(part, rest) for key, part in like.items()}
     if not isinstance(like, tuple | list):
         return like
-    parts = [_build(part, rest) for part in like]
+    parts = [_rebuild(part, rest) for part in like]
     return like._make(parts) if hasattr(like, "_make") else tuple(parts)
 
 

@@ -21,9 +21,10 @@ from ..core.tree import unused
 from ..core.values import ByWorkers
 from .dc_asgd import DelayCompensation
 
-DEFAULT_RATE = ByWorkers(0.05, 8)
-"""The look-ahead cancels the momenta of the other workers, and not their gradients. So the stable learning rate is that
-of ASGD, which falls as 1 / lag."""
+DEFAULT_LR = ByWorkers(0.05, 8)
+"""The default learning rate falls beyond 8 workers. The look-ahead cancels the momenta of the other workers, and not
+their gradients. So the stable learning rate is that of ASGD, which falls as 1 / lag.
+"""
 
 
 @dataclass(frozen=True)
@@ -40,7 +41,7 @@ class DanaZero(Master):
     """
 
     velocity_per_worker = looks_ahead = True
-    lr: Rate = DEFAULT_RATE
+    lr: Rate = DEFAULT_LR
     """Learning rate (eta), above 0, or a schedule of the gradients applied by all workers together."""
     momentum: float = 0.9
     """Nesterov momentum (gamma) of each worker, in [0, 1)."""
@@ -83,6 +84,8 @@ class DanaDC(DanaZero):
 
 
 class SlimWorker(NamedTuple):
+    """The state of a worker of `DanaSlim`, which keeps its own momentum."""
+
     x: Tensor  # parameters last received (Theta then) [d]
     step: Tensor  # the server's step when they were sent, 0-dim
     v: Tensor  # momentum (v_i) [d]
@@ -109,7 +112,7 @@ class DanaSlim(Master):
     """
 
     takes_model = True
-    lr: Rate = DEFAULT_RATE
+    lr: Rate = DEFAULT_LR
     """Learning rate (eta), above 0, or a schedule of the gradients applied by all workers together."""
     momentum: float = 0.9
     """Nesterov momentum (gamma) of each worker, in [0, 1)."""
