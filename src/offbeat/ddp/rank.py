@@ -18,6 +18,7 @@ from ..core.periodic import PeriodicMethod
 from ..core.values import brief
 from ..launcher.hosting import fail_at_exit, wait_for_end
 from ..replica.buffers import Policy
+from ..replica.data.passes import Passes
 from ..replica.evaluations import EvaluationWatch
 from ..replica.exit import was_done
 from ..replica.joining import membership
@@ -75,6 +76,8 @@ class RankBinding(OptimizerBinding):
 class RankReplica(ScriptReplica):
     """The worker of a rank of a ``job``. ``own_step`` is the context in which offbeat itself steps an optimizer."""
 
+    _binding_type = RankBinding
+
     def __init__(
         self,
         model: nn.Module,
@@ -92,17 +95,14 @@ class RankReplica(ScriptReplica):
         if signal.getsignal(signal.SIGTERM) != on_sigterm:  # a restart begins at the script's own checkpoint
             signal.signal(signal.SIGTERM, on_sigterm)
         self._requests = ModelRequests(job, progress, self._mean_of_peers, lambda: self.worker.left)
-        self._sync.run_model = self._run_model
+        self._manager.sync.run_model = self._run_model
         if not self._is_synchronous:
             listen_to_collectives(self._rounds)
         if self.main:
             announce(self._summary(method))
 
-    def _bind(self, *arguments: Any) -> OptimizerBinding:
-        return RankBinding(*arguments)
-
-    def _watch_evaluations(self) -> EvaluationWatch | None:
-        return None if self._is_synchronous else RankEvaluations(self.passes, self._job, self._progress, self._ask)
+    def _watch_evaluations(self, passes: Passes) -> EvaluationWatch | None:
+        return None if self._is_synchronous else RankEvaluations(passes, self._job, self._progress, self._ask)
 
     def _policy_for(self, model: nn.Module) -> Policy:
         """Only batch norm is made to fit the run's model. Other buffers are DDP's concern."""
@@ -110,19 +110,19 @@ class RankReplica(ScriptReplica):
         return "fresh" if has_norm and not self._is_synchronous else "own"
 
     def _summary(self, method: Method) -> str:
-        optimizer, tempo = name_of(self._binding.given), self._binding.tempo
+        optimizer, tempo = name_of(self._manager.binding.given), self._manager.binding.tempo
         if self._is_synchronous:
             return f"all-reduce: DDP averages the gradients of the {self._job.size} ranks, for the script's {optimizer}"
         rate = "the script's learning rate" if tempo.rate == 1 else f"{tempo.rate:.3g} times the script's learning rate"
         why = WHY["sum" if self.worker.is_clocked else method.combines].format(self._job.size)
-        gain = "" if self._binding.gain == 1 else f", times the gain of {self._binding.gain:g}"
+        gain = "" if self._manager.binding.gain == 1 else f", times the gain of {self._manager.binding.gain:g}"
         return f"{brief(method)} {why}. To keep DDP's step{gain}, {optimizer} gets {rate}"
 
     def end(self) -> None:
         """At exit, after leaving: stay for the ranks that may still ask for the run's model, and end the host."""
         host = self._job.host
-        if was_done(membership(self._rendezvous)):
-            wait_for_end(self._rendezvous)
+        if was_done(membership(self._job.rendezvous)):
+            wait_for_end(self._job.rendezvous)
             self._requests.close()
             if host is not None and not host.finish():
                 fail_at_exit()
@@ -162,8 +162,8 @@ class RankReplica(ScriptReplica):
 
     def show_run_model(self) -> None:
         """Load the run's model, because the script may go on to read its parameters."""
-        if self._evaluations is not None and self._evaluations.is_concerned(None):
-            self._evaluations.before_save()
+        if self._manager.evaluations is not None and self._manager.evaluations.is_concerned(None):
+            self._manager.evaluations.before_save()
 
     def _ask(self) -> Tensor | None:
         return self._requests.ask(self._rounds.help_slower_ranks)

@@ -1,21 +1,35 @@
-"""What the integrations of all Trainers share: how their worker joins, and its steps of an epoch."""
+"""What the integrations with Hugging Face, accelerate and Lightning have in common.
 
+Each of these libraries owns the training loop, so the script never creates a `Replica`. The integration does that with
+`join_as_library`, and then calls the parts of the replica's `ReplicaManager`. This module also has the jobs that all of them
+need: iterating over a worker's steps of an epoch, clipping, skipped steps, and reports to the run.
+"""
+
+import contextlib
 import math
 import re
 import secrets
-from collections.abc import Generator, Sequence
+from collections.abc import Callable, Generator, Mapping, Sequence
 from functools import partial
+from numbers import Real
 from typing import Any, cast
 
+import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
-from ..replica.data.passes import PassPlan
+from ..core.rates import parts_of
+from ..replica.data.passes import Passes, PassPlan
+from ..replica.data.shard import Shard
 from ..replica.data.sources import inner_loader
-from ..replica.harness import Harness
+from ..replica.manager import ReplicaManager
 from ..replica.optim.optimizer import OptionalOptimizer
-from ..replica.replica import Replica
+from ..replica.replica import Replica, manager_of, step_without_update
+from ..runtime.protocol.accounts.done import Done
+from ..runtime.protocol.accounts.minibatches import EPOCHS
 from ..runtime.protocol.accounts.note_table import IDENTITY
+from ..runtime.protocol.accounts.requests import ContinueFrom
+from ..runtime.worker.driver import Driver
 from ..shared_steps.script.micro_batches import MicroBatches
 
 DATA_STATE = "offbeat_data_state.json"
@@ -23,43 +37,43 @@ DATA_STATE = "offbeat_data_state.json"
 
 
 class LibraryWorker:
-    """The worker of another library's loop. It exists before it joins its run, and then sets ``_harness``."""
+    """Base class for an integration's state, which exists before its worker joins the run."""
 
-    _harness: Harness | None = None
-
-    @property
-    def replica(self) -> Replica | None:
-        """None until the worker has joined."""
-        return None if self._harness is None else self._harness.replica
+    replica: Replica | None = None
+    """None until the worker has joined."""
 
     @property
-    def harness(self) -> Harness:
-        assert self._harness is not None, "the worker has not joined"
-        return self._harness
+    def manager(self) -> ReplicaManager:
+        """The internal object of the replica. The worker must have joined."""
+        assert self.replica is not None, "the worker has not joined"
+        return manager_of(self.replica)
 
     @property
     def clips_mean(self) -> bool:
-        """See `Harness.clips_mean`."""
-        return self._harness is not None and self._harness.clips_mean
+        """Whether the worker has joined a run that `steps_on_mean`, so that clipping has to wait for that mean."""
+        return self.replica is not None and steps_on_mean(self.manager)
+
+    def showing_global_model(self) -> contextlib.AbstractContextManager[None]:
+        """Return a context in which the model holds the global model, if the worker has joined."""
+        return contextlib.nullcontext() if self.replica is None else self.replica.shipped()
 
 
-def join(
+# joining
+
+
+def join_as_library(
     model: nn.Module, optimizers: Sequence[Optimizer], options: dict[str, Any], later: Sequence[nn.Parameter] = ()
-) -> Harness:
-    """The harness of the replica that takes the place of a Trainer's optimizer: see `harness_of`."""
-    harness = harness_of(model, optimizers, options, later)
-    harness.act_as_plain_optimizer()
-    return harness
-
-
-def harness_of(
-    model: nn.Module, optimizers: Sequence[Optimizer], options: dict[str, Any], later: Sequence[nn.Parameter] = ()
-) -> Harness:
-    """The harness of the replica for a library's model and optimizers. ``options`` are arguments of `Replica`.
+) -> Replica:
+    """Create the replica for a library's model and optimizers.
 
     Parameters that only the optimizers have, such as those of a loss, are trained with the model's. The run then
-    names them ``outside.0``, ``outside.1``, ..., and those of the model ``model.NAME``. The run's model also has the
-    frozen parameters that may be trained ``later``.
+    names them ``outside.0``, ``outside.1``, ..., and those of the model ``model.NAME``.
+
+    Args:
+        model: The library's model.
+        optimizers: The optimizers that train it.
+        options: Further arguments of `Replica`.
+        later: Frozen parameters that may be unfrozen during the training. The run's model includes them from the start.
     """
     stepped = dict.fromkeys(p for one in optimizers for group in one.param_groups for p in group["params"])
     inside = set(model.parameters())
@@ -72,55 +86,69 @@ def harness_of(
     try:
         for p in later:
             p.requires_grad_(True)
-        harness = Harness(Replica(whole, **options, optimizer=OptionalOptimizer(*optimizers, later=later)))
+        replica = Replica(whole, **options, optimizer=OptionalOptimizer(*optimizers, later=later))
+        manager = expect_library_loop(replica)
     finally:
         for p in later:
             p.requires_grad_(False)
-    harness.expect_waits()
+    manager.sharing.expect_waits(in_any_step=False)
     if left_out := [name for name, p in model.named_parameters() if p.requires_grad and p not in stepped]:
-        harness.warn_once(
+        manager.passes.warn_once(
             "left out",
-            f"{harness.method_name} also trains {len(left_out)} parameters that are in no optimizer, such "
+            f"{manager.worker.terms.method.name} also trains {len(left_out)} parameters that are in no optimizer, such "
             f"as {left_out[0]}: to keep them as they are, call their requires_grad_(False)",
         )
-    return harness
+    return replica
 
 
-def clip_mean_by_norm(harness: Harness, parameters: Any, max_norm: float, norm_type: float = 2.0) -> Tensor:
-    """``clip_grad_norm_`` for a run that `Harness.clips_mean`. Returns the norm of this worker's gradients, for logs."""
-    listed = [parameters] if isinstance(parameters, Tensor) else list(parameters)
-    if max_norm < math.inf:  # else the program only measures
-        harness.clip_later(listed, partial(nn.utils.clip_grad_norm_, max_norm=max_norm, norm_type=norm_type), "norm")
-    return nn.utils.get_total_norm([p.grad for p in listed if p.grad is not None], norm_type)
+def join_as_trainer(
+    model: nn.Module, optimizers: Sequence[Optimizer], options: dict[str, Any], later: Sequence[nn.Parameter] = ()
+) -> Replica:
+    """`join_as_library` for a Trainer, which then unscales, clips, skips and clears gradients as for any optimizer."""
+    replica = join_as_library(model, optimizers, options, later)
+    replica._step_supports_amp_scaling = False
+    stepper = manager_of(replica).stepper
+    stepper.trusts_gradients = stepper.leaves_gradients = True
+    return replica
 
 
-def clip_mean_by_value(harness: Harness, parameters: Any, clip_value: float) -> None:
-    """The same for ``clip_grad_value_``."""
-    listed = [parameters] if isinstance(parameters, Tensor) else list(parameters)
-    harness.clip_later(listed, partial(nn.utils.clip_grad_value_, clip_value=clip_value), "value")
+def expect_library_loop(replica: Replica) -> ReplicaManager:
+    """Prepare a replica for a loop that takes its steps as `MicroBatches` and counts epochs itself. Returns its manager."""
+    manager = manager_of(replica)
+    manager.sharing.enable(None)
+    manager.passes.expect_plain_epochs()
+    return manager
 
 
-def run_identity(harness: Harness) -> str:
-    """A random text that marks the checkpoints of a launched run. Worker 0 draws it, and resumes and takeovers keep it."""
-    if harness.replica.id:
-        harness.run_epoch()  # waits until worker 0 has begun, and so has written its notes
-    text = harness.notes.agree(IDENTITY, secrets.token_hex(16)) or ""
+def run_identity(passes: Passes) -> str:
+    """Return the random text that marks a launched run's checkpoints. Worker 0 draws it; resumes and takeovers keep it."""
+    if not passes.is_main:
+        passes.run_epoch()  # waits until worker 0 has begun, and so has written its notes
+    text = passes.notes.agree(IDENTITY, secrets.token_hex(16)) or ""
     if not re.fullmatch(r"[0-9a-f]{0,32}", text):  # it becomes a part of file names
         raise ValueError(f"the run's identity is {text[:50]!r}, which offbeat has not drawn: start another run")
     return text or secrets.token_hex(16)  # worker 0 is no trainer, so no checkpoint is the run's
 
 
+def begin_after_epochs(passes: Passes, epochs: int, steps_per_epoch: int) -> None:
+    """Let a new run begin after the ``epochs`` that a checkpoint has completed. The run's total leaves them out."""
+    passes.request(ContinueFrom(Done(EPOCHS, epochs, steps_per_epoch, (), epochs)))
+
+
+# steps
+
+
 class Steps:
     """This worker's steps of one epoch."""
 
-    def __init__(self, harness: Harness, loader: Any, epoch: int, accumulate: int, plan: PassPlan) -> None:
+    def __init__(self, manager: ReplicaManager, loader: Any, epoch: int, accumulate: int, plan: PassPlan) -> None:
         if name := inner_loader(loader):
             raise ValueError(
                 f"the program trains on a {type(loader).__name__}, whose minibatches cannot be shared because it wraps a "
                 f"DataLoader (its {name}): train on the DataLoader itself, or without offbeat"
             )
         self.epoch = epoch
-        self._shard = harness.shard(loader, epoch, accumulate, plan)
+        self._shard = Shard[MicroBatches[Any]](manager.passes, manager.replica, loader, epoch, accumulate, plan=plan, sharing=manager.sharing)
         self._steps = cast(Generator[MicroBatches[Any]], iter(self._shard))
         self.exhausted = False
         """Whether it is known that no step is left for this worker."""
@@ -162,3 +190,84 @@ class Steps:
     def close(self) -> None:
         """End the pass. Other workers get the minibatches that this one has not used."""
         self._steps.close()
+
+
+def report_skipped_step(replica: Replica, loss: Tensor | None = None) -> None:
+    """Tell a launched run of a step that the library's ``GradScaler`` has skipped: see `step_without_update`."""
+    if not replica.passes.alone:
+        step_without_update(replica, loss)
+
+
+def exchange_own_steps(replica: Replica, scaled_losses: Sequence[Tensor]) -> None:
+    """Pass on the steps that the library has taken itself, with several optimizers.
+
+    Args:
+        replica: The worker's replica.
+        scaled_losses: Their losses if a ``GradScaler`` may have skipped the steps, and else nothing. They may be the
+            losses of rivals, as in a GAN, so they are reported only if no optimizer has stepped.
+    """
+    if scaled_losses and manager_of(replica).binding.monitor.seen is None and not replica.passes.alone:
+        step_without_update(replica, torch.stack(list(scaled_losses)).sum())
+    else:
+        replica.exchange()
+
+
+# clipping
+
+
+def steps_on_mean(manager: ReplicaManager) -> bool:
+    """Whether the optimizer steps on the mean of all workers' gradients, as with all-reduce.
+
+    One machine would clip that mean. So the library must then not clip this worker's gradients, and calls
+    `clip_mean_by_norm` or `clip_mean_by_value` instead.
+    """
+    method = manager.worker.terms.method
+    return manager.binding.rule is not None and any(part.has_one_model for part in parts_of(method))
+
+
+def clip_mean_by_norm(manager: ReplicaManager, parameters: Any, max_norm: float, norm_type: float = 2.0) -> Tensor:
+    """Apply ``clip_grad_norm_`` to the mean gradient of the next step. Returns this worker's gradient norm, for logs."""
+    listed = [parameters] if isinstance(parameters, Tensor) else list(parameters)
+    if max_norm < math.inf:  # else the program only measures
+        _clip_later(manager, listed, partial(nn.utils.clip_grad_norm_, max_norm=max_norm, norm_type=norm_type), "norm")
+    return nn.utils.get_total_norm([p.grad for p in listed if p.grad is not None], norm_type)
+
+
+def clip_mean_by_value(manager: ReplicaManager, parameters: Any, clip_value: float) -> None:
+    """Apply ``clip_grad_value_`` to the mean gradient of the next step."""
+    listed = [parameters] if isinstance(parameters, Tensor) else list(parameters)
+    _clip_later(manager, listed, partial(nn.utils.clip_grad_value_, clip_value=clip_value), "value")
+
+
+def _clip_later(
+    manager: ReplicaManager, parameters: Sequence[Tensor], clip: Callable[[Sequence[Tensor]], object], kind: str
+) -> None:
+    """Call ``clip`` before the next step, once ``parameters`` have the mean. It replaces an earlier one of its ``kind``."""
+    rule = manager.binding.rule
+    assert rule is not None
+    rule.cache.clips[kind, *map(id, parameters)] = partial(clip, parameters)
+
+
+# reports
+
+
+def report_lack(passes: Passes, text: str) -> None:
+    """Say on the terminals what the run's result lacks. ``text`` calls this worker "it".
+
+    If this is the main worker, the run ends as incomplete.
+    """
+    passes.tell(text, is_lacking=passes.is_main)
+
+
+def report_evaluation(worker: Driver, metrics: Mapping[str, Any], judged_by: str, is_higher_better: bool) -> None:
+    """Tell a simulated run the ``metrics`` of its current model. Real runs do not keep them.
+
+    The run's score is the metric that the program is ``judged_by``, if that is among them, and else a loss.
+    """
+    if not worker.is_simulated:
+        return
+    numbers = (item for item in metrics.items() if isinstance(item[1], Real) or getattr(item[1], "ndim", 1) == 0)
+    if figures := {name: float(value) for name, value in numbers}:
+        if judged_by not in figures:
+            judged_by, is_higher_better = next((name for name in figures if "loss" in name.lower()), ""), False
+        worker.note_evaluation(figures, judged_by, is_higher_better)

@@ -151,12 +151,10 @@ class EvaluationWatch:
         average, gets only the parameters. Otherwise it would take far longer than the step, and change the method."""
         sync = self._sync
         is_thorough = kind is not None and not self._is_habit(kind)
-        if not sync.stepped or (sync.shipped and not (self._is_showing and is_thorough > self._is_thorough)):
+        if not sync.writer.has_stepped or (sync.shipped and not (self._is_showing and is_thorough > self._is_thorough)):
             return
-        if self._is_edited() and (
-            sync.shipped or not sync.expects_edit
-        ):  # the script means the weights that it has set
-            return
+        if self._is_edited() and (sync.shipped or not sync.last_values.expects_edit):
+            return  # the script means the weights that it has set
         with self._busy(), torch.inference_mode(False):
             has_buffers = is_thorough and not self._has_graph
             self._load(has_buffers and not self._has_passes, has_buffers)

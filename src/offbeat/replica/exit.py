@@ -222,6 +222,13 @@ class ExitGuard:
         self._script = threading.get_ident()
         self._seen, _process.status = _last_error(), None
 
+    def note_loop_left(self, has_steps_left: bool) -> None:
+        """Record that a library's script has left its training loop, perhaps by ``break``, so that no pass is unfinished.
+
+        If it ``has_steps_left``, the run stays open for a restart in case the script ends here.
+        """
+        self.unfinished, self.epochs_left = False, int(has_steps_left)
+
     def leave(
         self, done: bool, is_interrupted: bool = False, may_return: bool = False, error: BaseException | None = None
     ) -> None:

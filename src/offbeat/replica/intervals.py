@@ -33,7 +33,7 @@ class Intervals:
         self._listed = max(last, self.passes.global_step)
         return range(last + 1, self._listed + 1)
 
-    def due(self, interval: int) -> list[int]:
+    def take_due(self, interval: int) -> list[int]:
         """See `Replica.every`."""
         if type(interval) is not int or interval < 1:
             raise ValueError(f"every: steps = {interval!r}: it must be an integer of at least 1")

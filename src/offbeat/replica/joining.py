@@ -4,8 +4,9 @@ import multiprocessing
 import os
 import sys
 import weakref
-from dataclasses import replace
-from typing import NamedTuple
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from torch import nn
 
@@ -32,6 +33,21 @@ from .optim.naming import name_of
 from .optim.optimizer import OptimizerBinding
 from .per_worker import is_meant
 from .seeds import seed_streams
+from ..errors import LinkLost
+from ..model.block_parameters import parameters_of
+from ..model.parameters import Parameters
+from ..runtime.protocol.accounts.note_values import LoadMarks
+from .buffers import BufferPolicy, Policy
+from .data.schedulers import checked
+from .edits import ParameterGuard, StepMonitor
+from .guesses.own_checkpoint import loaded_into
+from .model_sync import ModelSync
+from .models import Model, cast_quantized_biases, one_module
+from .optim.combined import CombinedOptimizer
+from .process_group import has_process_group, refuse_ranks
+
+if TYPE_CHECKING:
+    from torch.distributed import ProcessGroup  # missing in a torch built without torch.distributed
 
 _workers: weakref.WeakValueDictionary[object, Driver] = weakref.WeakValueDictionary()
 """The drivers of the replicas of this process, by their `membership`."""
@@ -52,7 +68,112 @@ class MethodWish(NamedTuple):
         return isinstance(self.method or self.default or Automatic(), Automatic | ClockedMethod)
 
 
-def introduce(module: nn.Module, binding: OptimizerBinding, wish: MethodWish, rendezvous: Rendezvous) -> Introduction:
+@dataclass(frozen=True)
+class ScriptSetup:
+    """The arguments of `Replica`, checked and wrapped by `prepare_script`. No connection exists yet."""
+
+    model: nn.Module
+    """The script's model as one module, without a DDP wrapper."""
+    flat: Parameters
+    """The model's trainable parameters, seen as one vector."""
+    ranks: RankGroup
+    binding: OptimizerBinding
+    schedulers: Sequence[Any]
+    buffers: BufferPolicy
+    parameter_guard: ParameterGuard | None
+    """None for a sharded model."""
+    rendezvous: Rendezvous
+    wish: MethodWish
+    loaded: LoadMarks
+    """Signs that the script has loaded a checkpoint of its own before it created the replica."""
+    is_tied: bool
+    """Whether the script still has a process group whose ranks are separate workers, as is left over from DDP."""
+
+
+def prepare_script(
+    model: Model,
+    optimizer: Any,
+    scheduler: Any,
+    *,
+    method: Method | None,
+    default: Method | None,
+    group: ProcessGroup | None,
+    rendezvous: Rendezvous | None,
+    buffers: Policy,
+    keep_gradients: bool,
+    adapt: bool | None,
+    replica_id: int,
+    binding_type: type[OptimizerBinding],
+) -> ScriptSetup:
+    """Check what a script has passed to `Replica`, and wrap its model and optimizer. This is the first stage.
+
+    Args:
+        replica_id: The ``id`` of the replica, so that its own steps are not mistaken for those of another optimizer.
+        binding_type: The class that puts the script's optimizer into the run's method.
+
+    `Replica` documents the other arguments, and the errors.
+    """
+    module = one_module(model, ranks=group is not None)
+    rendezvous = rendezvous or Rendezvous.read(launchers=group is None)
+    _refuse_import(rendezvous)
+    is_tied = group is None and has_process_group() and not rendezvous.is_rank
+    if is_tied:
+        refuse_ranks(rendezvous)
+        rendezvous = replace(rendezvous, use_all=True)  # a worker that stands by would come to no collective
+    wish = choose_method(method, default, optimizer is not None, rendezvous, 1 if group is None else group.size())
+
+    loaded = loaded_into(module.parameters(), optimizer)
+    cast_quantized_biases(module)
+    flat: Parameters
+    if rendezvous.simulation:
+        from .simulated.parameters import copied_parameters  # a real worker has no use for it
+
+        flat = copied_parameters(module, keep_gradients)
+    else:
+        flat = parameters_of(module, wish.may_be_clocked, keep_gradients)
+    ranks = RankGroup(group, flat.whole, flat.tensors[0].device)
+    if group is None and not ranks.whole:
+        raise ValueError("the model is sharded: pass the process group of its ranks, as in group=dist.group.WORLD")
+    _refuse_second(rendezvous)
+
+    own = CombinedOptimizer(optimizer) if isinstance(optimizer, Sequence) else optimizer
+    binding = binding_type(own, flat, StepMonitor(flat.tensors, replica_id), wish.is_automatic, adapt)
+    schedulers = checked(scheduler, binding.given)
+    parameter_guard = ParameterGuard(module, flat.tensors) if flat.whole else None
+    frozen = FrozenState(module, buffers != "own", ranks.whole) if rendezvous.servers else None
+    policy = BufferPolicy(buffers, module, frozen, rendezvous, ranks)
+    return ScriptSetup(
+        module, flat, ranks, binding, schedulers, policy, parameter_guard, rendezvous, wish, loaded, is_tied
+    )
+
+
+def join_run(setup: ScriptSetup, owner: object) -> ModelSync:
+    """Join the run, and load its parameters into the model. This is the second stage.
+
+    Args:
+        setup: The result of `prepare_script`.
+        owner: The replica. The worker leaves the run when this object is garbage-collected.
+
+    Returns:
+        The object that keeps the model in sync with the new worker. It has the worker and its `ExitGuard`.
+    """
+    rendezvous, ranks, frozen = setup.rendezvous, setup.ranks, setup.buffers.frozen
+    hello = _introduce(setup.model, setup.binding, setup.wish, rendezvous)
+    guard = ExitGuard(WORKER, ranks.size > 1, rendezvous.system)
+    try:
+        worker = _start_worker(setup, hello, guard, owner)
+        sync = ModelSync(setup.flat, worker, guard, setup.binding, setup.buffers, ranks, not rendezvous.servers)
+    except BaseException as error:
+        guard.leave(done=False)
+        if isinstance(error, LinkLost):
+            guard.exit_if_stopped(error)
+        raise
+    if frozen is not None and not (worker.terms.worker or ranks.rank) and hello["description"].library == "peft":
+        frozen.exported = {key for _, key in hello["description"].names}
+    return sync
+
+
+def _introduce(module: nn.Module, binding: OptimizerBinding, wish: MethodWish, rendezvous: Rendezvous) -> Introduction:
     """What a replica tells its host. If there is none, a warning about its machine is logged here."""
     hello = module_hello(module)
     hello["optimizer"], hello["optimizer_name"] = binding.as_text(), name_of(binding.given)
@@ -67,18 +188,10 @@ def introduce(module: nn.Module, binding: OptimizerBinding, wish: MethodWish, re
     return hello
 
 
-def join_run(
-    owner: object,
-    module: nn.Module,
-    rendezvous: Rendezvous,
-    wish: MethodWish,
-    hello: Introduction,
-    binding: OptimizerBinding,
-    ranks: RankGroup,
-    frozen: FrozenState | None,
-    guard: ExitGuard,
-) -> Driver:
-    """Join the run, after starting its host if that is this process's job. The worker leaves when ``owner`` is dropped."""
+def _start_worker(setup: ScriptSetup, hello: Introduction, guard: ExitGuard, owner: object) -> Driver:
+    """Connect to the run, after starting its host if that is this process's job, and seed the random generators."""
+    rendezvous, wish, binding, ranks = setup.rendezvous, setup.wish, setup.binding, setup.ranks
+    module, frozen = setup.model, setup.buffers.frozen
     conduct = Conduct(
         MAX_NONFINITE,
         hands_in=True,
@@ -149,12 +262,12 @@ def membership(rendezvous: Rendezvous) -> tuple[object, ...] | None:
 
 
 def register(worker: Driver, rendezvous: Rendezvous) -> None:
-    """Record that a replica's ``worker`` has joined, for `refuse_second`."""
+    """Record that a replica's ``worker`` has joined, for `_refuse_second`."""
     if rendezvous.servers and rendezvous.worker is not None:
         _workers[membership(rendezvous)] = worker
 
 
-def refuse_import(rendezvous: Rendezvous) -> None:
+def _refuse_import(rendezvous: Rendezvous) -> None:
     """Raise ``RuntimeError`` if ``multiprocessing`` is running the script again to start a process, as for a loader.
 
     That process has inherited the worker's variables, and would try to take its place in the run.
@@ -167,7 +280,7 @@ def refuse_import(rendezvous: Rendezvous) -> None:
         )
 
 
-def refuse_second(rendezvous: Rendezvous) -> None:
+def _refuse_second(rendezvous: Rendezvous) -> None:
     """Raise ``RuntimeError`` if this process has a replica for the worker of ``rendezvous``, or had one that is done.
 
     All passes of the run would be over for a second training, so its loops would be empty.

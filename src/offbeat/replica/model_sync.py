@@ -37,8 +37,158 @@ from .optim.optimizer import OptimizerBinding
 from .weights_state import Contents, WeightsState
 
 
+class ModelWriter:
+    """X"""
+
+    def __init__(
+        self, flat: Parameters, worker: Driver, guard: ExitGuard, binding: OptimizerBinding, weights_state: WeightsState
+    ) -> None:
+        self.flat, self.worker, self.guard = flat, worker, guard
+        self.binding, self.weights_state = binding, weights_state
+        self.last_values = LastValues(flat, weights_state)
+        self.has_stepped = False
+        """Whether the worker has taken a step in this process."""
+        self.steps_itself = binding.custom
+        """Whether the script may step the model while it holds the global model, and not only through the replica."""
+        self._joins = 0  # the worker's `joins` when its parameters were last written into the model
+        self._stepped_at: int | None = None  # the worker's `exchanges` when the present step began
+
+    @property
+    def has_rejoined(self) -> bool:
+        return self._joins != self.worker.joins
+
+    def load(self, keep_gradients: bool = False) -> None:
+        """Write the worker's parameters into the model, and drop the gradients unless told to keep them."""
+        with self.weights_state.exchanging():
+            self._load(keep_gradients)
+
+    def _load(self, keep_gradients: bool) -> None:
+        worker, flat = self.worker, self.flat
+        is_new = worker.x is not flat.held or self.weights_state.written is Contents.RUN_MODEL or not self.has_stepped
+        if isinstance(flat, BlockParameters) and self._has_only_stepped(flat) and not self._needs_copy:
+            flat.move_in(worker.x, watch=self._watches)
+        elif isinstance(flat, BlockParameters):
+            with worker.exclusive():
+                self._load_blocks(flat)
+                if not keep_gradients:
+                    flat.spend_gradients()
+        else:
+            flat.hold(worker.x)
+            if not keep_gradients:
+                flat.spend_gradients()
+        if self.binding.rule is not None:
+            self.binding.rule.follow(worker.node.state)
+            if is_new:
+                self.update_master_weights()
+        if self.has_rejoined:  # the state that had them is gone
+            self.weights_state.record_edits(are_training=True)
+        self._joins, self._stepped_at = worker.joins, None
+        self.weights_state.record(Contents.TRAINING)
+        self.last_values.mark()
+
+    @property
+    def _watches(self) -> bool:
+        """Whether all weights are read to find edits after this step: after the first one, while the script makes them,
+        and where the run's result could depend on them."""
+        is_last = self.worker.is_clocked and self.worker.terms.has_several and self.worker.may_be_last
+        return self.guard.steps == 1 or self.last_values.expects_edit or is_last
+
+    @property
+    def _needs_copy(self) -> bool:
+        """Whether a constraint may follow for the last time, so that the run must learn which weights it sets."""
+        return self.last_values.is_constrained and self.worker.may_be_last
+
+    def _has_only_stepped(self, flat: BlockParameters) -> bool:
+        """Whether the script's optimizer has just taken a step of a timed round, and no exchange has followed. Then
+        nothing is to be computed, and no other thread reads the model."""
+        worker, rule = self.worker, self.binding.direct
+        is_timed = worker.is_clocked and rule is not None and rule.in_place
+        return is_timed and self._stepped_at == worker.exchanges and flat.home.is_free(worker.x)
+
+    def _load_blocks(self, flat: BlockParameters) -> None:
+        """Write the parameters and compute the rest of the state, both block by block."""
+        worker = self.worker
+        is_moved = self._may_move_in(flat) and not self._needs_copy and worker.replace_point(flat.alias(worker.x))
+        later = [t for t in vectors(worker.deferred()) if t.depth and not t.is_deferred and t is not worker.x]
+        rest = [t for t in vectors(worker.node.state) if not any(t is other for other in later)]
+        if is_moved:
+            # an edit is a part of the optimizer's next step, but that step may never come
+            watch = self.binding.direct is None or worker.needs_step_for_edit or self._watches
+            flat.move_in(worker.x, [t for t in rest if t is not worker.x], watch)
+        else:
+            flat.write(worker.x, rest)
+        if later:
+            background.evaluate(later)
+
+    def _may_move_in(self, flat: BlockParameters) -> bool:
+        """Whether the worker needs no parameters but those in the model, until its next step."""
+        method, rule = self.worker.terms.method, self.binding.rule
+        if only_sends_gradients(method):
+            return True
+        if not self.worker.adds_to_model:
+            return False  # the next move is added to the exact model, whatever the script does to its own
+        if not self.has_stepped or isinstance(method, PushGossipMethod | PairGossipMethod):
+            return False  # the script may still load other weights; other peers change the state at any time
+        if rule is None:
+            return flat.is_exact
+        # a round begins at the last average, which a newcomer gets after the optimizer has stepped
+        return rule.in_place and not (rule.direct and isinstance(method, PeriodicMethod) and self.worker.free)
+
+    def update_master_weights(self) -> None:
+        """Give the model's weights to the optimizers that keep master weights."""
+        for masters in self.binding.masters:
+            masters.follow()
+
+    def begin_step(self, leaves_gradients: bool = False) -> None:
+        """Record that the worker takes a step. The script's edits have been passed on. ``leaves_gradients``: a library
+        clears them."""
+        self.last_values.forget()
+        self.weights_state.record_edits(are_training=True)
+        for masters in self.binding.masters if self.binding.direct is not None or self.has_stepped else ():
+            masters.after_step()
+        if isinstance(self.flat, BlockParameters) and self.binding.direct is not None:
+            if not (leaves_gradients and (self.worker.owns_run or not self.worker.terms.has_several)):
+                self.flat.spend_gradients()  # an exchange of whole steps needs their memory
+            self._stepped_at = self.worker.exchanges
+        if not self.has_stepped:
+            self.has_stepped = True
+            if isinstance(self.flat, BlockParameters) and self.binding.direct is None:
+                self.load(keep_gradients=True)
+
+    def watch_for_edits(self) -> None:
+        """Make sure that `weights_state` has no doubt about the model as it is now, at the end of a step."""
+        if isinstance(self.flat, BlockParameters) and not self.flat.is_watched:
+            self.flat.watch()
+
+    def show(self, x: Tensor) -> None:
+        """Write the run's parameters ``x`` [d] into the model."""
+        if isinstance(self.flat, BlockParameters):
+            self._show_blocks(self.flat, x)
+        else:
+            self.flat.write(x)
+        if self.steps_itself:
+            self.update_master_weights()
+        self.weights_state.record(Contents.RUN_MODEL)
+        self.last_values.mark()
+
+    def _show_blocks(self, flat: BlockParameters, x: Tensor) -> None:
+        """The model takes the place of ``x``, unless a copy is needed against which the script's changes are measured."""
+        is_state = x is self.worker.x and self.worker.is_clocked  # its next message is the difference from it
+        if is_state or x is not flat.held:
+            with self.worker.exclusive():
+                write = flat.write if is_state or self.steps_itself else flat.move_in
+                write(x if is_state else flat.alias(x))
+
+    def lend_to_job(self) -> None:
+        """At a helper, let the engine write the global model into the script's tensors while a job is computed."""
+        assert isinstance(self.flat, BlockParameters)
+        self.flat.move_in(self.flat.read(), watch=False)
+        self.flat.spend_gradients()
+        self._joins, self.weights_state.written = self.worker.joins, Contents.TRAINING
+
+
 class ModelSync:
-    """Moves parameters between a model and its worker."""
+    """X"""
 
     def __init__(
         self,
@@ -55,20 +205,15 @@ class ModelSync:
         self.binding, self.buffers, self.ranks = binding, buffers, ranks
         self.weights_state, self._is_alone = WeightsState(flat, worker, worker.is_clocked or not is_alone), is_alone
         self._was_with_script = False  # whether the last `show_own` has left the model alone
-        self.stepped = False
-        """Whether the worker has taken a step."""
+        self.writer = ModelWriter(flat, worker, guard, binding, self.weights_state)
+        self.last_values = self.writer.last_values
         self.showings = 0
         """How often the script has been given the shipped parameters, as for an evaluation."""
-        self.steps_itself = binding.custom
-        """Whether the script may step the model while that holds the shipped parameters."""
         self.values: Values | None = None
         """The weights that the script has set after its last step, once the worker leaves as done."""
         self.run_model: Callable[[], Tensor] = worker.master
         """Returns the parameters [d] that the script is given to evaluate."""
-        self._last = LastValues(flat, self.weights_state)
-        self._joins = 0  # the worker's `joins` when its parameters were last written into the model
-        self._stepped_at: int | None = None  # its `exchanges` when the present step began
-        self.load()
+        self.writer.load()
         pages.trim()
         if worker.is_clocked and worker.terms.has_several and is_large(len(worker.x)):
             # the first round needs memory for the server's model and for a snapshot, while the script waits
@@ -100,145 +245,33 @@ class ModelSync:
         with self.exchanging():
             if unfinished is Contents.REPLY or not self._is_alone:  # alone, half a step stays, as in a plain loop
                 self.worker.start_again(reason)
-                self.load(keep_gradients=joins == self.worker.joins)
+                self.writer.load(keep_gradients=joins == self.worker.joins)
         self.weights_state.unfinished = None
         return joins != self.worker.joins
 
-    def is_step_void(self, is_taken: bool = False) -> bool:
+    def discard_stale_step(self, is_taken: bool = False) -> bool:
         """Before a step, `recover`. Returns True if the worker has joined again since the model was written, or if a
         latecomer's script has changed it. The run then repeats the step's minibatches, and the model gets the worker's
         parameters. If the step ``is_taken`` already, only a change before its minibatch can be told from it."""
         if self.recover():
             return True
         is_edited = self._is_latecomer and (self._was_with_script if is_taken else bool(self.flat.touched()))
-        if not (self._has_rejoined or is_edited):
+        if not (self.writer.has_rejoined or is_edited):
             return False
         with self.exchanging():
             self.worker.book.void()
-            self.load()
+            self.writer.load()
         return True
-
-    @property
-    def _has_rejoined(self) -> bool:
-        return self._joins != self.worker.joins
 
     @property
     def _is_latecomer(self) -> bool:
         """Whether the worker has had a pass without a step, in a run that has begun. Its edits cannot count."""
-        return self.shipped and not self.stepped and bool(self.worker.others.steps or self.worker.terms.step)
-
-    def load(self, keep_gradients: bool = False) -> None:
-        """Write the worker's parameters into the model, and drop the gradients unless told to keep them."""
-        with self.weights_state.exchanging():
-            self._load(keep_gradients)
-
-    def _load(self, keep_gradients: bool) -> None:
-        worker, flat = self.worker, self.flat
-        is_new = worker.x is not flat.held or self.shipped or not self.stepped
-        if isinstance(flat, BlockParameters) and self._has_only_stepped(flat) and not self._needs_copy:
-            flat.move_in(worker.x, watch=self._watches)
-        elif isinstance(flat, BlockParameters):
-            with worker.exclusive():
-                self._load_blocks(flat)
-                if not keep_gradients:
-                    flat.spend_gradients()
-        else:
-            flat.hold(worker.x)
-            if not keep_gradients:
-                flat.spend_gradients()
-        if self.binding.rule is not None:
-            self.binding.rule.follow(worker.node.state)
-            if is_new:
-                self.move_masters()
-        if self._has_rejoined:  # the state that had them is gone
-            self.weights_state.record_edits(are_training=True)
-        self._joins, self._stepped_at = worker.joins, None
-        self.weights_state.record(Contents.TRAINING)
-        self._last.mark()
-
-    @property
-    def _watches(self) -> bool:
-        """Whether all weights are read to find edits after this step: after the first one, while the script makes them,
-        and where the run's result could depend on them."""
-        is_last = self.worker.is_clocked and self.worker.terms.has_several and self.worker.may_be_last
-        return self.guard.steps == 1 or self._last.expects_edit or is_last
-
-    @property
-    def expects_edit(self) -> bool:
-        """Whether the script has lately changed its weights between two steps."""
-        return self._last.expects_edit
-
-    def note_edit(self) -> None:
-        """Record an edit between two steps that only shared steps have found, by the move that they publish."""
-        self._last.note_edit()
-
-    @property
-    def _needs_copy(self) -> bool:
-        """Whether a constraint may follow for the last time, so that the run must learn which weights it sets."""
-        return self._last.is_constrained and self.worker.may_be_last
-
-    def move_masters(self) -> None:
-        """Give the model's weights to the optimizers that keep master weights."""
-        for masters in self.binding.masters:
-            masters.follow()
-
-    def _has_only_stepped(self, flat: BlockParameters) -> bool:
-        """Whether the script's optimizer has just taken a step of a timed round, and no exchange has followed. Then
-        nothing is to be computed, and no other thread reads the model."""
-        worker, rule = self.worker, self.binding.direct
-        is_timed = worker.is_clocked and rule is not None and rule.in_place
-        return is_timed and self._stepped_at == worker.exchanges and flat.home.is_free(worker.x)
-
-    def _load_blocks(self, flat: BlockParameters) -> None:
-        """Write the parameters and compute the rest of the state, both block by block."""
-        worker = self.worker
-        is_moved = self._may_move_in(flat) and not self._needs_copy and worker.replace_point(flat.alias(worker.x))
-        later = [t for t in vectors(worker.deferred()) if t.depth and not t.is_deferred and t is not worker.x]
-        rest = [t for t in vectors(worker.node.state) if not any(t is other for other in later)]
-        if is_moved:
-            # an edit is a part of the optimizer's next step, but that step may never come
-            watch = self.binding.direct is None or worker.needs_step_for_edit or self._watches
-            flat.move_in(worker.x, [t for t in rest if t is not worker.x], watch)
-        else:
-            flat.write(worker.x, rest)
-        if later:
-            background.evaluate(later)
-
-    def _may_move_in(self, flat: BlockParameters) -> bool:
-        """Whether the worker needs no parameters but those in the model, until its next step."""
-        method, rule = self.worker.terms.method, self.binding.rule
-        if only_sends_gradients(method):
-            return True
-        if not self.worker.adds_to_model:
-            return False  # the next move is added to the exact model, whatever the script does to its own
-        if not self.stepped or isinstance(method, PushGossipMethod | PairGossipMethod):
-            return False  # the script may still load other weights; other peers change the state at any time
-        if rule is None:
-            return flat.is_exact
-        # a round begins at the last average, which a newcomer gets after the optimizer has stepped
-        return rule.in_place and not (rule.direct and isinstance(method, PeriodicMethod) and self.worker.free)
+        return self.shipped and not self.writer.has_stepped and bool(self.worker.others.steps or self.worker.terms.step)
 
     def before_step(self) -> None:
         """Look for edits since the last step, before an optimizer changes the parameters."""
-        if self.stepped and not (self.shipped or self.steps_itself):
-            self._last.before_step(compares=self.guard.steps == 1 or self._last.expects_edit)
-
-    def begin_step(self, leaves_gradients: bool = False) -> None:
-        """Record that the worker takes a step. The script's edits have been passed on. ``leaves_gradients``: a library
-        clears them."""
-        self._last.forget()
-        self.buffers.note_step()
-        self.weights_state.record_edits(are_training=True)
-        for masters in self.binding.masters if self.binding.direct is not None or self.stepped else ():
-            masters.after_step()
-        if isinstance(self.flat, BlockParameters) and self.binding.direct is not None:
-            if not (leaves_gradients and (self.worker.owns_run or not self.worker.terms.has_several)):
-                self.flat.spend_gradients()  # an exchange of whole steps needs their memory
-            self._stepped_at = self.worker.exchanges
-        if not self.stepped:
-            self.stepped = True
-            if isinstance(self.flat, BlockParameters) and self.binding.direct is None:
-                self.load(keep_gradients=True)
+        if self.writer.has_stepped and not (self.shipped or self.writer.steps_itself):
+            self.last_values.before_step(compares=self.guard.steps == 1 or self.last_values.expects_edit)
 
     def _is_with_script(self) -> bool:
         """Whether the model must be left alone, because the script may only have borrowed it, as for an evaluation.
@@ -246,13 +279,8 @@ class ModelSync:
         A worker with timed rounds would send it at once. Its own parameters are also the shipped ones, so it has nothing
         to write until a step follows. Nor is it urgent to write those of a worker that has joined again.
         """
-        may_wait = self._is_latecomer or (self.stepped and (self.worker.is_clocked or self._has_rejoined))
+        may_wait = self._is_latecomer or (self.writer.has_stepped and (self.worker.is_clocked or self.writer.has_rejoined))
         return may_wait and self.weights_state.contents is Contents.SCRIPT
-
-    def vouch(self) -> None:
-        """Make sure that `weights_state` has no doubt about the model as it is now, at the end of a step."""
-        if isinstance(self.flat, BlockParameters) and not self.flat.is_watched:
-            self.flat.watch()
 
     def show_own(self, steps: bool = False) -> None:
         """Make sure that the model holds the worker's current parameters. ``steps``: a step begins.
@@ -260,13 +288,13 @@ class ModelSync:
         Gradients that no step has used yet stay, as with any optimizer, unless the worker has joined again since.
         """
         self.recover()
-        is_due = self.shipped or self._has_rejoined
+        is_due = self.shipped or self.writer.has_rejoined
         self._was_with_script = is_due and not steps and self._is_with_script()
         if not is_due or self._was_with_script:
             return
-        if not self._has_rejoined:
+        if not self.writer.has_rejoined:
             self.keep_edits()
-        self.load(keep_gradients=not self._has_rejoined)
+        self.writer.load(keep_gradients=not self.writer.has_rejoined)
         pages.trim()
 
     def master(self) -> Tensor:
@@ -276,7 +304,7 @@ class ModelSync:
             is_new = self.worker.request is not request
             del request
             if is_new and not self.shipped:
-                self.load(keep_gradients=True)
+                self.writer.load(keep_gradients=True)
                 return self.worker.x
         return x
 
@@ -286,7 +314,7 @@ class ModelSync:
         with self.exchanging():
             change()
             if joins == self.worker.joins:
-                self.load(keep_gradients=True)
+                self.writer.load(keep_gradients=True)
 
     def settle(self) -> None:
         """Make the model as it is the start of a shared step, so that helpers get the script's edits too."""
@@ -305,21 +333,18 @@ class ModelSync:
         rehearsal, its engine does that while the script computes, until `end_job`."""
         with self.guard.driving():
             job = ask()
-            self._last.forget()
+            self.last_values.forget()
             self.weights_state.record_edits(are_training=True)
             if job is None or not job.number:
-                self.load()
+                self.writer.load()
             else:
-                assert isinstance(self.flat, BlockParameters)
-                self.flat.move_in(self.flat.read(), watch=False)
-                self.flat.spend_gradients()
-                self._joins, self.weights_state.written = self.worker.joins, Contents.TRAINING
+                self.writer.lend_to_job()
         return job
 
     def end_job(self) -> None:
         """Record that the weights are the run's, and none of them an edit of the script."""
         self.weights_state.record(Contents.TRAINING)
-        self._last.mark()
+        self.last_values.mark()
 
     def read_shipped(self, has_pass_ended: bool) -> Tensor:
         """`master` with the script's edits. If a pass has ended, `show_flushed` comes first."""
@@ -362,14 +387,14 @@ class ModelSync:
             del x
             moved |= self._flush(is_read=False)
             x = self.worker.x
-        self._show(x)
+        self.writer.show(x)
         return moved
 
     def _flush(self, is_read: bool) -> bool:
         """`Driver.flush`, from parameters that take no memory besides the model's."""
         if not self.worker.would_flush(is_read):
             return False
-        self.load(keep_gradients=True)
+        self.writer.load(keep_gradients=True)
         self.worker.flush(is_read)
         return True
 
@@ -379,34 +404,15 @@ class ModelSync:
             if self.worker.would_flush(is_read=True) and self.weights_state.contents is Contents.RUN_MODEL:
                 with self.exchanging():
                     self._flush(is_read=True)
-                    self._show(self.worker.x)
+                    self.writer.show(self.worker.x)
                 self.buffers.apply(self.worker.terms.worker, True)
-
-    def _show(self, x: Tensor) -> None:
-        """Write the run's parameters ``x`` [d] into the model."""
-        if isinstance(self.flat, BlockParameters):
-            self._show_blocks(self.flat, x)
-        else:
-            self.flat.write(x)
-        if self.steps_itself:
-            self.move_masters()
-        self.weights_state.record(Contents.RUN_MODEL)
-        self._last.mark()
-
-    def _show_blocks(self, flat: BlockParameters, x: Tensor) -> None:
-        """The model takes the place of ``x``, unless a copy is needed against which the script's changes are measured."""
-        is_state = x is self.worker.x and self.worker.is_clocked  # its next message is the difference from it
-        if is_state or x is not flat.held:
-            with self.worker.exclusive():
-                write = flat.write if is_state or self.steps_itself else flat.move_in
-                write(x if is_state else flat.alias(x))
 
     def keep_edits(self) -> None:
         """`pass_edits` where no step may follow. If none does, the run's result gets the edited weights as they are."""
-        if self.stepped or self.shipped:
-            self._last.collect(self.shipped)
+        if self.writer.has_stepped or self.shipped:
+            self.last_values.collect(self.shipped)
         self.pass_edits()
-        self._last.mark()
+        self.last_values.mark()
 
     def may_hand_in(self, done: bool) -> bool:
         """Prepare the worker for leaving. Returns whether it may send its state: see `WeightsState.obstacle`."""
@@ -416,7 +422,7 @@ class ModelSync:
             return True
         await_all_streams({p.device for p in self.flat.tensors})  # this may not be the script's thread
         if done and self.weights_state.unfinished is None:
-            self.values = self._last_values()
+            self.values = self._take_last_values()
         if (obstacle := self.weights_state.obstacle(done)) is not None and not self._is_alone:
             WORKER.warning(
                 f"worker {self.worker.terms.worker} sends nothing more, because its model holds {obstacle.value}: the "
@@ -430,18 +436,18 @@ class ModelSync:
     def omissions(self) -> list[str]:
         """What the run's result lacks of the model that the script has at its end."""
         texts = [statistics.misfit for statistics in self.buffers.statistics]
-        if self._last.resized:
-            texts.append(f"model.pt has the old size of {self._last.resized}: resize it before the training")
+        if self.last_values.resized:
+            texts.append(f"model.pt has the old size of {self.last_values.resized}: resize it before the training")
         if self.buffers.frozen is not None:
             texts.append(self.buffers.frozen.omission)
         return [text for text in texts if text]
 
-    def _last_values(self) -> Values | None:
+    def _take_last_values(self) -> Values | None:
         """The weights that the script has set since its last step. The method gets only those of a constraint, which
         correct that step."""
-        if self.stepped or self.shipped:
-            self._last.collect(self.shipped)
-        if (values := self._last.take()) is not None and self._last.is_constrained:
+        if self.writer.has_stepped or self.shipped:
+            self.last_values.collect(self.shipped)
+        if (values := self.last_values.take()) is not None and self.last_values.is_constrained:
             with contextlib.suppress(RuntimeError):  # the method takes no edits, or the model was moved
                 self.pass_edits()
         return values
@@ -458,18 +464,18 @@ class ModelSync:
                 raise RuntimeError(cannot_follow(names, self.worker.terms.method))
             self.weights_state.record_edits(are_training=False)
             if isinstance(self.flat, BlockParameters):  # the state has only borrowed the new parameters
-                self.load(keep_gradients=True)
+                self.writer.load(keep_gradients=True)
 
     def _await_start(self) -> None:
         """Wait until the main worker has begun, unless that is this one, or this one has."""
-        if self.worker.terms.worker and not self.stepped:
+        if self.worker.terms.worker and not self.writer.has_stepped:
             with self.guard.driving():
                 self.worker.patiently(lambda: self.worker.ask(AskEpoch()))
 
     def offer_initial(self) -> None:
         """Let the run begin at weights that the script has loaded before the worker's first step, if no gradient was
         taken in it."""
-        if self.stepped or self._is_latecomer or not self.flat.touched():
+        if self.writer.has_stepped or self._is_latecomer or not self.flat.touched():
             return
         self._await_start()
         with self.guard.driving():
@@ -483,4 +489,4 @@ class ModelSync:
                     f"the weights that the script of worker {self.worker.terms.worker} has loaded are not used: the "
                     "run has already started from other weights"
                 )
-            self.load()
+            self.writer.load()

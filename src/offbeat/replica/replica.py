@@ -1,77 +1,37 @@
-"""`Replica`, which makes a script's own training loop a worker of a run. It takes the place of the optimizer."""
+"""`Replica`, the public class that makes a script's own training loop a worker of a run.
+
+A replica takes the place of the script's optimizer. It is a facade: this module has the interface and its documentation,
+and `manager.ReplicaManager` does the work.
+"""
 
 from __future__ import annotations  # `inspect.signature` would fail on names that only type checkers import
 
 import contextlib
-import math
 import operator
-import weakref
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from dataclasses import replace
-from functools import partial
-from typing import TYPE_CHECKING, Any, Self, SupportsFloat, overload
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from typing import TYPE_CHECKING, Any, ClassVar, Self, overload
 
 import torch
-from torch import Tensor, nn
+from torch import Tensor
 from torch.optim import Optimizer
 from torch.optim.swa_utils import AveragedModel
 
 from .._base import porting
-from .._base.log import WORKER
-from ..core.method import Method, ServerMethod
-from ..errors import LinkLost, MustRestart
-from ..launcher.hosting import worker_folder
-from ..model.block_parameters import parameters_of
-from ..model.layout import unwrapped_name
-from ..model.parameters import Parameters
-from ..runtime.protocol.accounts.requests import StopRun
+from ..core.method import Method
 from ..runtime.rendezvous import Rendezvous
-from ..runtime.worker.describe import adapts_pretrained
-from ..runtime.worker.driver import Driver
-from ..runtime.worker.frozen import FrozenState
-from ..runtime.worker.ranks import RankGroup
-from ..shared_steps.script.steps import SharedSteps
-from .average import RunDecay
-from .buffers import RULES, BufferPolicy, Policy
-from .checkpoints import CheckpointManager
+from .buffers import RULES, Policy
 from .data.data_state import data_state, load_data_state
 from .data.drawn import require_same
 from .data.passes import Passes
-from .data.rates import RunRates
 from .data.reduction import Reduction, reduce
-from .data.schedulers import Schedulers, checked
-from .data.settings import RunSettings
 from .data.shard import Shard
-from .departure import Departure
-from .edits import ParameterGuard, StepMonitor
 from .evaluations import EvaluationWatch
-from .exit import ExitGuard
-from .guesses.bystanders import MetricWatch, refuse_plain_fabric
-from .guesses.own_checkpoint import loaded_into
-from .guesses.skips import Skips
-from .intervals import Intervals
-from .joining import (
-    choose_method,
-    introduce,
-    join_run,
-    refuse_import,
-    refuse_second,
-    register,
-)
-from .kept import KeptObjects
-from .model_sync import ModelSync
-from .models import Model, callable_modules, cast_quantized_biases, one_module
-from .optim.combined import CombinedOptimizer
-from .optim.optimizer import OptimizerBinding, OptionalOptimizer, needs_gradients, stepped_beside
-from .optim.scaling import ScalerReader
-from .prepared import EACH_IS_MAIN, is_prepared, require_step
-from .process import process_of
-from .process_group import GroupGuard, has_process_group, refuse_ranks
+from .joining import join_run, prepare_script
+from .manager import ReplicaManager
+from .models import Model
+from .optim.optimizer import OptimizerBinding, OptionalOptimizer
 from .result import Result
-from .script_state import ScheduleState
-from .shared_script import SharedScript
-from .stepper import Closure, Loss, Stepper
-from .worker_files import WorkerFiles
+from .stepper import Closure, Loss
 
 if TYPE_CHECKING:
     from torch.distributed import ProcessGroup  # missing in a torch built without torch.distributed
@@ -90,7 +50,8 @@ class Replica(Optimizer):
     **Optimizer.** A replica is a ``torch.optim.Optimizer``, and is used in place of yours. Gradients stay in
     ``model.parameters()`` until `step`, so you can clip, accumulate and scale them as usual, and call
     ``scaler.step(replica)``. A step that ``GradScaler`` would skip is taken with a zero gradient, so that no other
-    worker waits for it. If all workers of all-reduce skip it, none steps. If its loss is not finite either, it counts as a gradient that is not finite: see `step`.
+    worker waits for it. If all workers of all-reduce skip it, none steps. If its loss is not finite either, it counts
+    as a gradient that is not finite: see `step`.
 
     **Learning rate.** ``param_groups[0]["lr"]`` is the learning rate for this worker's gradients, whether the worker or
     the server applies them. PyTorch's schedulers can set it, unless the method was given a schedule. If you pass
@@ -153,7 +114,7 @@ class Replica(Optimizer):
         True
     """
 
-    worker: Driver
+    _binding_type: ClassVar[type[OptimizerBinding]] = OptimizerBinding
     _step_supports_amp_scaling = True  # GradScaler then always calls `step`. Other scalers set these two before:
     grad_scale: Tensor | None
     found_inf: Tensor
@@ -177,138 +138,51 @@ class Replica(Optimizer):
         for call in list(porting.before_replica):
             call()
         _check_options(buffers, max_steps)
-        self.model = module = one_module(model, ranks=group is not None)
-        self._rendezvous = rendezvous = rendezvous or Rendezvous.read(launchers=group is None)
-        refuse_import(rendezvous)
-        is_tied = group is None and has_process_group() and not rendezvous.is_rank
-        if is_tied:
-            refuse_ranks(rendezvous)
-            rendezvous = replace(rendezvous, use_all=True)  # a worker that stands by would come to no collective
-        wish = choose_method(method, default, optimizer is not None, rendezvous, 1 if group is None else group.size())
-
-        # the script's model and optimizer
-        loaded = loaded_into(module.parameters(), optimizer)
-        cast_quantized_biases(module)
-        if rendezvous.simulation:
-            from .simulated.parameters import copied_parameters  # a real worker has no use for it
-
-            self.flat = flat = copied_parameters(module, keep_gradients)
-        else:
-            self.flat = flat = parameters_of(module, wish.may_be_clocked, keep_gradients)
-        self.ranks = ranks = _ranks_of(group, flat)
-        refuse_second(rendezvous)
-        own = CombinedOptimizer(optimizer) if isinstance(optimizer, Sequence) else optimizer
-        monitor = StepMonitor(flat.tensors, id(self))
-        self._binding = binding = self._bind(own, flat, monitor, wish.is_automatic, adapt)
-        schedulers = checked(scheduler, binding.given)
-        self._parameter_guard = ParameterGuard(module, flat.tensors) if flat.whole else None
-        self._frozen = FrozenState(module, buffers != "own", ranks.whole) if rendezvous.servers else None
-        self._buffers = BufferPolicy(buffers, module, self._frozen, rendezvous, ranks)
-        self._scaler_reader = ScalerReader()
-        self._evaluating = False  # whether `eval` has switched an optimizer
-        self._shippings = 0  # the open contexts of `shipped`
-
-        # the run
-        hello, is_alone = introduce(module, binding, wish, rendezvous), not rendezvous.servers
-        self._guard = guard = ExitGuard(WORKER, ranks.size > 1, rendezvous.system)
-        try:
-            self.worker = worker = join_run(self, module, rendezvous, wish, hello, binding, ranks, self._frozen, guard)
-            self._sync = ModelSync(flat, worker, guard, binding, self._buffers, ranks, is_alone)
-        except BaseException as error:
-            guard.leave(done=False)
-            if isinstance(error, LinkLost):
-                guard.exit_if_stopped(error)
-            raise
-        super().__init__(flat.tensors, {"lr": binding.lr})
-        self._share_groups()
-
-        # the parts that follow the run
-        skips = Skips(worker, callable_modules(module), flat.tensors, binding.monitor)
-        self.passes = passes = Passes(worker, ranks, guard, self._sync, skips, is_alone, max_steps, rendezvous, loaded)
-        folder = worker_folder(rendezvous)
-        self._files = WorkerFiles(folder, worker, binding) if folder and ranks.size == 1 else None
-        holder = weakref.ref(self)  # a replica leaves its run when the script drops it
-        self._rates = RunRates(partial(_groups, binding.given, holder), passes)
-        self._schedulers = Schedulers(passes, self._rates, adopts=not binding.optional)
-        self._settings = RunSettings(binding.given, passes, self._rates, self._schedulers)
-        self._kept = KeptObjects(passes)
-        self._intervals = Intervals(passes, self._kept)
-        schedule = ScheduleState(self._rates, self._schedulers)
-        self._checkpoints = checkpoints = CheckpointManager(passes, module, self._files, self._kept, schedule)
-        passes.keep_totals(checkpoints.keep_counters)
-        self._restored = restored = None if checkpoints.restores else self._restore_optimizers()
-        if restored is not None:
-            worker.log.info(f"worker {worker.terms.worker} continues with its optimizer's state")
-        self._sharing = sharing = SharedSteps(worker, SharedScript(module, passes, checkpoints), rendezvous)
-        if self._files is not None and self._files.has_had_full_device:
-            sharing.spare_device("its last process has run out of memory")
-        self._stepper = stepper = Stepper(passes, self._sync, self._rates, watchdog, restored, sharing.figures)
-        self._evaluations = self._watch_evaluations()
-        parts = self._kept, self._intervals, self._files, checkpoints, sharing, self._evaluations
-        guard.take_on(Departure(self._sync, passes, stepper, *parts))
-
-        register(worker, rendezvous)
-        if self._frozen is not None and self.main and hello["description"].library == "peft":
-            self._frozen.exported = {key for _, key in hello["description"].names}
-
-        # what the script asks of other libraries
-        self._process = process_of(rendezvous, has_barriers=False)
-        self._process.join(passes)
-        self._group_guard = GroupGuard(passes, rendezvous.patience) if is_tied else None
-        self._metrics = MetricWatch(self._process)
-        if self.main and worker.terms.has_several:
-            passes.before_minibatch.append(self._metrics.before_minibatch)
-            refuse_plain_fabric(self._process)
-        knows_others = binding.optional or rendezvous.is_rank  # an integration passes an optional one
-        if is_prepared(module) and not knows_others:
-            passes.refuse_partial("process", EACH_IS_MAIN)
-        for one in schedulers:
+        setup = prepare_script(
+            model,
+            optimizer,
+            scheduler,
+            method=method,
+            default=default,
+            group=group,
+            rendezvous=rendezvous,
+            buffers=buffers,
+            keep_gradients=keep_gradients,
+            adapt=adapt,
+            replica_id=id(self),
+            binding_type=self._binding_type,
+        )
+        sync = join_run(setup, owner=self)
+        super().__init__(setup.flat.tensors, {"lr": setup.binding.lr})  # the run's method may have set the learning rate
+        self._manager = manager = ReplicaManager(self, setup, sync, max_steps, watchdog, self._watch_evaluations)
+        self.model, self.flat, self.ranks = manager.model, manager.flat, manager.ranks
+        self.worker, self.passes = manager.worker, manager.passes
+        for one in setup.schedulers:
             self.schedule(one)
-
-    def _bind(self, *arguments: Any) -> OptimizerBinding:
-        return OptimizerBinding(*arguments)
-
-    def _watch_evaluations(self) -> EvaluationWatch | None:
-        """A real worker gets the run's model after each pass, and needs no watch."""
-        return EvaluationWatch(self.passes) if self.worker.is_simulated else None
-
-    def _restore_optimizers(self) -> int | None:
-        """See `WorkerFiles.restore_optimizers`."""
-        if self._files is None:
-            return None
-        step = self._files.restore_optimizers()
-        self._share_groups()
-        return step
 
     def add_param_group(self, param_group: dict[str, Any]) -> None:
         """Not supported: raises ``ValueError``. A replica's parameters are fixed when it is created."""
-        if self.param_groups and self._binding.later:  # a library unfreezes parameters that the run has from its start
-            self._binding.given.add_param_group(param_group)
-            return
-        if self.param_groups:
+        if not self.param_groups:  # the call in Optimizer.__init__; torch's own method imports its compiler, for seconds
+            self.param_groups.append(self.defaults | param_group)
+        elif self._manager.binding.later:  # a library unfreezes parameters that the run has had from its start
+            self._manager.binding.given.add_param_group(param_group)
+        else:
             raise ValueError(
                 "a replica's parameters are fixed when it is created: for parameter groups, create an optimizer that "
                 "has them, and pass it as Replica(model, optimizer=...)"
             )
-        self.param_groups.append(self.defaults | param_group)  # torch's own method imports its compiler, for seconds
 
     def state_dict(self) -> dict[str, Any]:
         """Return the state of the script's optimizer, or without one just the learning rate. The run saves the rest."""
-        own = self._binding.given
+        own = self._manager.binding.given
         return super().state_dict() if own is None else own.state_dict()
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
         """Restore what `state_dict` returned."""
-        own = self._binding.given
-        if own is None:
+        if self._manager.binding.given is None:
             super().load_state_dict(state_dict)
         else:
-            if self._binding.later and isinstance(
-                own, Optimizer
-            ):  # the library has restored the groups of a checkpoint
-                own.param_groups = self.param_groups
-            own.load_state_dict(state_dict)
-            self._share_groups()
+            self._manager.load_optimizer_state(state_dict)
 
     @property
     def id(self) -> int:
@@ -348,9 +222,7 @@ class Replica(Optimizer):
         ``max_steps``, `epochs` or `steps`. A multiple that the run has left far behind, as while the main worker was away,
         is left out, and the terminal names it: a file with its number would have a later model.
         """
-        if (due := self._intervals.due(steps)) and self._evaluations is not None:
-            self._evaluations.expect()
-        return due
+        return self._manager.take_due_steps(steps)
 
     def new_steps(self) -> range:
         """The steps of the run since the last call, or since its beginning: this worker's last one, and the others'.
@@ -358,7 +230,7 @@ class Replica(Optimizer):
         Use it for what a script does once per step, and that must keep up with the run, such as a library's moving
         average: ``for step in replica.new_steps(): ema.update(model)``. Alone, it has one step after each `step`.
         """
-        return self._intervals.new_steps()
+        return self._manager.intervals.new_steps()
 
     @overload
     def reduce(
@@ -414,7 +286,7 @@ class Replica(Optimizer):
         tensors, and lists and dictionaries of them.
         """
         for kept in objects:
-            self._kept.register(kept)
+            self._manager.kept.register(kept)
 
     def moving_average(self, decay: float, average: AveragedModel | None = None) -> AveragedModel:
         """An exponential moving average (EMA) of the model whose ``decay`` applies to each step of the whole run.
@@ -424,24 +296,7 @@ class Replica(Optimizer):
         so that it continues after a restart. The run writes that of a worker with many updates to ``average.pt``.
         Raises ``ValueError`` for a sharded model.
         """
-        passes = self.passes
-        update = RunDecay(decay, lambda: passes.global_step)
-        if not self.flat.whole:
-            raise ValueError(
-                "moving_average() does not support a sharded model: use decay ** replica.workers in your own"
-            )
-        if average is None:
-            average = AveragedModel(self.model).requires_grad_(False)
-        elif not isinstance(average, AveragedModel):
-            raise ValueError(
-                f"average = {type(average).__name__}: must be a torch.optim.swa_utils.AveragedModel, or None"
-            )
-        average.avg_fn, average.multi_avg_fn = None, update
-        if self._frozen is not None:
-            self._frozen.average = average
-        if self._files is not None:
-            self._files.keep_average(average, update)
-        return average
+        return self._manager.add_moving_average(decay, average)
 
     def model_state(self) -> dict[str, Any]:
         """Return a copy of the ``state_dict`` of the run's current model.
@@ -455,27 +310,7 @@ class Replica(Optimizer):
         the script has changed weights since its last step, the result is the model as it is. Raises ``ValueError`` for
         a sharded model.
         """
-        if not self.flat.whole:
-            raise ValueError("model_state() does not support a sharded model: load model.pt after the run instead")
-        if self._lacks_steps_of_peers() and not self.worker.free:
-            self.passes.warn_once(
-                "model_state",
-                "model_state() lacks the steps that other workers have taken since the last average: for the final "
-                "model, call replica.finish() first",
-            )
-        x = self._sync.read_shipped(self._is_after_pass)
-        parts = {id(p): part for p, part in zip(self.flat.tensors, self.flat.parts(x), strict=True)}
-        state = {}
-        is_base_fixed = adapts_pretrained(self.model)
-        for key, value in self.model.state_dict(keep_vars=True).items():
-            name = key if key.endswith("_extra_state") else unwrapped_name(self.model, key)
-            if id(value) in parts:
-                state[name] = parts[id(value)]
-            elif isinstance(value, nn.Parameter):
-                state[name] = value.detach() if is_base_fixed else value.detach().to("cpu", copy=True)
-            else:
-                state[name] = value.detach().clone() if isinstance(value, Tensor) else value
-        return state
+        return self._manager.copy_global_model()
 
     def step(  # type: ignore[override]
         self, loss: Loss | Closure | None = None, *, closure: Closure | None = None, grad_scaler: Any = None
@@ -503,62 +338,7 @@ class Replica(Optimizer):
         if callable(loss):
             loss, closure = None, loss
         with self._stepping():
-            return self._step(loss, closure, grad_scaler)
-
-    def _stepping(self) -> contextlib.AbstractContextManager[None]:
-        return contextlib.nullcontext() if self._evaluations is None else self._evaluations.stepping()
-
-    def _step(self, loss: Loss | None, closure: Closure | None, grad_scaler: Any) -> Loss | None:
-        require_step(self._binding.all_given)
-        self._checkpoints.before_step()
-        is_void = self._sync.recover()
-        if self.passes.fillers.replaces_step() or not self._sharing.takes_step(grad_scaler, closure is not None):
-            self._scaler_reader.read(self, self._binding.all_given, grad_scaler)  # the scaler expects its checks
-            loss = self._stepper.leave_out(closure)
-            self._end_step()
-            return loss
-        self._prepare_step()
-        scaling = self._scaler_reader.read(self, self._binding.all_given, grad_scaler)
-        if scaling.has_overflowed:
-            self._schedulers.note_overflow()
-        if is_void or self._sync.is_step_void():  # its minibatch is repeated, with the rest of its round
-            return None if closure is None else torch.enable_grad()(closure)()
-        loss = self._stepper.step(loss, closure and partial(self._evaluate, closure), scaling)
-        self._end_step()
-        return None if closure is None else loss
-
-    def _evaluate(self, closure: Closure) -> Loss:
-        """Call the ``closure`` of a step. A rate that it sets counts for that step, as in Lightning's ``training_step``."""
-        before = self._present_rates()
-        loss = closure()
-        if self._present_rates() != before:
-            self._rates.before_step()
-            self._read_settings()
-        return loss
-
-    def _present_rates(self) -> list[float]:
-        return [float(group["lr"]) for group in self.param_groups if group.get("lr") is not None]
-
-    def _prepare_step(self) -> None:
-        """Agree with the run on the settings of this step, and look at what the script has done since the last one."""
-        binding, method = self._binding, self.worker.terms.method
-        with self.worker.waiting():  # nothing in here waits for the device, whose work belongs to the gradient
-            if self._guard.unfinished is None and not self.worker.left:  # the script has no passes
-                self._settings.before_minibatch(0)
-            self._rates.before_step()
-            self._read_settings()
-            stepped = self._check()
-            self._sync.before_step()
-        if stepped is not None and not binding.custom:
-            raise RuntimeError(stepped_beside(stepped, binding.optimizer, method))
-        if not self._sync.stepped:  # the script may have loaded the optimizer from a checkpoint
-            self._sync.move_masters()
-            if binding.served is not None and not self.worker.terms.step and any(binding.given.state.values()):
-                WORKER.warning(
-                    f"the state of {type(binding.given).__name__}, such as its momentum, is not used: the server of "
-                    f"{method.name} takes the steps, and has its own. To continue from it, use a method such as "
-                    "LocalSGD"
-                )
+            return self._manager.step(loss, closure, grad_scaler)
 
     def count(self, tokens: float | Tensor) -> None:
         """Report the size of the next step's minibatch, in tokens or examples. Several calls before a step add up.
@@ -567,14 +347,7 @@ class Replica(Optimizer):
         matters if minibatches differ in size. Other methods ignore the count, and log a warning once. Raises
         ``ValueError`` unless ``tokens`` is a single number of at least 0.
         """
-        number = tokens.item() if isinstance(tokens, Tensor) and tokens.numel() == 1 else tokens
-        if not isinstance(number, SupportsFloat) or getattr(number, "ndim", 0) > 0 or not 0 <= float(number) < math.inf:
-            raise ValueError(f"tokens = {str(tokens)[:40]}: must be one number of at least 0, such as targets.numel()")
-        with self._guard.driving():
-            used = self.worker.node.count(float(number))
-        if not used:
-            name = self.worker.terms.method.name
-            self.passes.warn_once("tokens", f"replica.count() has no effect: {name} does not weight workers by tokens")
+        self._manager.count_tokens(tokens)
 
     def exchange(self, loss: Loss | None = None) -> None:
         """Like `step`, but for a script that has already updated the model itself: the optimizer is not stepped.
@@ -587,61 +360,15 @@ class Replica(Optimizer):
         Raises ``RuntimeError`` in the same cases as `step`, and if the method needs gradients.
         """
         with self._stepping():
-            self._exchange(loss)
-
-    def _exchange(self, loss: Loss | None) -> None:
-        self._checkpoints.before_step()
-        self._check()
-        if self._sync.recover():
-            return
-        if not self._sharing.takes_step():
-            self._stepper.leave_out(None)
-            self._end_step()
-            return
-        if self._binding.direct is None:
-            raise RuntimeError(needs_gradients(self.worker.terms.method, self._binding.rule is not None))
-        self._rates.before_step()
-        if self._sync.is_step_void(is_taken=True):
-            return
-        self._stepper.follow_own_step(loss)
-        self._end_step()
-
-    def _end_step(self) -> None:
-        """Do what is due after a step, and leave the run if the process was asked to stop."""
-        passes = self.passes
-        with self._guard.driving():
-            ended = passes.take_ended()
-            with self.worker.waiting():
-                if ended and not passes.running:  # the pass ended before this step: its data were read ahead
-                    self._sync.show_shipped(has_trained=True)
-                self._checkpoints.after_step()
-                self._sharing.after_step()
-                self._kept.after_step()
-                if self._files is not None:
-                    self._files.after_step()
-            if (
-                self.ranks.any(self._guard.terminating())
-                and self.worker.may_leave
-                and not self._checkpoints.stops_later
-            ):
-                WORKER.info(f"worker {self.id} leaves because it was asked to stop")
-                self._sync.vouch()
-                self.leave(done=False)
-                raise SystemExit(self._guard.stop_status)
+            self._manager.exchange(loss)
 
     def train(self) -> None:
         """Call ``train()`` on the wrapped optimizer if it has that method, as schedule-free optimizers do."""
-        self._set_mode("train")
+        self._manager.set_optimizer_mode("train")
 
     def eval(self) -> None:
         """Call ``eval()`` on the wrapped optimizer if it has that method."""
-        self._set_mode("eval")
-
-    def _set_mode(self, mode: str) -> None:
-        for optimizer in self._binding.optimizers:
-            if callable(switch := getattr(optimizer, mode, None)):
-                switch()
-                self._evaluating = mode == "eval"
+        self._manager.set_optimizer_mode("eval")
 
     def zero_grad(self, set_to_none: bool = True) -> None:
         """Clear the gradients, as any optimizer does. `step` also clears them, unless ``keep_gradients`` is set."""
@@ -696,7 +423,7 @@ class Replica(Optimizer):
 
         Raises ``ValueError`` if the data cannot be split. The message says what to use instead.
         """
-        return Shard(self.passes, self, loader, epoch, accumulate, skip, sharing=self._sharing)
+        return Shard(self.passes, self, loader, epoch, accumulate, skip, sharing=self._manager.sharing)
 
     def share_steps(self, scaler: Any = None) -> None:
         """Let the workers share the micro-batches of each step. Call it before the loop, with its ``GradScaler`` if any.
@@ -707,8 +434,7 @@ class Replica(Optimizer):
 
         The same loop works alone, with a named method, and with ``--share-steps never``.
         """
-        self._sharing.enable(scaler)
-        self._checkpoints.scaler = scaler if scaler is not None and scaler.is_enabled() else None
+        self._manager.share_steps(scaler)
 
     def epochs(self, *bounds: int, scheduler: Any = None) -> Iterator[int]:
         """Iterate over epochs, starting at the run's current one: ``for epoch in replica.epochs(20)``.
@@ -718,16 +444,7 @@ class Replica(Optimizer):
         ``scheduler`` that is stepped once per epoch, it is advanced to that epoch too. Raises ``ValueError`` for
         ``ReduceLROnPlateau``, whose steps depend on a metric.
         """
-        advance = None if scheduler is None else self._schedulers.by_epochs(scheduler)
-        self._schedulers.adopt()
-        kept = self._kept
-
-        def begin(epoch: int) -> None:
-            if advance is not None:
-                advance(epoch)
-            kept.begin_epoch()
-
-        return self.passes.epochs(range(*bounds), begin)
+        return self._manager.epochs(bounds, scheduler)
 
     def steps(self, count: int, stop: int | None = None, *, data: Any = None) -> Shard[int]:
         """Split the numbers 0, ..., ``count`` - 1 among all workers, so that they take ``count`` steps in total. As
@@ -746,8 +463,7 @@ class Replica(Optimizer):
 
     def stop(self) -> None:
         """End the run for all workers, for example for early stopping. All loops over `shard` and `epochs` end."""
-        self.passes.request(StopRun())
-        self._guard.epochs_left = 0
+        self._manager.stop_run()
 
     @contextlib.contextmanager
     def shipped(self) -> Iterator[None]:
@@ -756,35 +472,8 @@ class Replica(Optimizer):
 
         On exit, it restores this worker's own parameters and gradients, and the optimizer's train or eval mode.
         """
-        if self._evaluations is not None:
-            self._evaluations.withdraw()
-        sync, was_evaluating = self._sync, self._evaluating or self._shippings > 0  # only the outermost one restores it
-        gradients, shows = [p.grad for p in self.flat.tensors], not (self.worker.left or sync.shipped)
-        if shows:
-            with self._guard.driving():
-                sync.show_shipped()
-        elif self._is_after_pass:
-            sync.show_flushed()
-        self._shippings += 1
-        try:
+        with self._manager.showing_global_model():
             yield
-        except MustRestart:
-            shows = False  # the worker has dropped its own parameters
-            raise
-        finally:
-            self._shippings -= 1
-            if self._evaluating and not (was_evaluating or self.worker.left):
-                self.train()
-                sync.load(keep_gradients=True)  # switching modes changes the weights, but is not an edit
-            if shows:
-                sync.show_own()
-                for p, gradient in zip(self.flat.tensors, gradients, strict=True):
-                    p.grad = gradient
-
-    @property
-    def _is_after_pass(self) -> bool:
-        """Whether the model is the one that a pass has left."""
-        return self._sync.shipped and self.passes.ended and not (self.passes.running or self.worker.left)
 
     def schedule[S](self, scheduler: S) -> S:
         """Make a ``torch.optim.lr_scheduler`` scheduler follow the progress of the whole run, and return it.
@@ -795,7 +484,7 @@ class Replica(Optimizer):
         right point from its first step. In a script that runs alone, each call is one step, as usual. Raises
         ``ValueError`` if the argument is not a scheduler.
         """
-        self._schedulers.add(scheduler)
+        self._manager.schedulers.add(scheduler)
         return scheduler
 
     def finish(self) -> None:
@@ -811,21 +500,8 @@ class Replica(Optimizer):
     @contextlib.contextmanager
     def finishing(self) -> Iterator[Result]:
         """`finish` as a context manager, which keeps the run open until it exits: see `Result.share`."""
-        if self.ranks.size > 1:
-            raise ValueError(
-                f"finish() does not support a worker of {self.ranks.size} ranks: call leave(), and load the run's "
-                "model.pt"
-            )
-        with contextlib.closing(Result(self._sync, self.model, self._rendezvous)) as result:
-            try:
-                if not self.worker.left:
-                    result.fetch(partial(self._guard.leave, True))
-            finally:
-                self._buffers.close()
-            with self.passes.asking_at_end(None if result.ending is None else result.ask):
-                yield result
-            result.share_last_writes()
-            self.worker.note_result()
+        with self._manager.finishing() as result:
+            yield result
 
     def leave(self, done: bool = True) -> None:
         """Leave the run. With ``done=False``, the run waits for a replacement of this worker.
@@ -842,23 +518,7 @@ class Replica(Optimizer):
         did not interrupt its last pass over `shard`. If it has no passes, it must have taken a step. If it ends before
         the last of its `epochs`, the run stays open for a restart, unless the launcher sees exit status 0.
         """
-        if done and self._evaluations is not None and self._evaluations.is_concerned(None):
-            self._evaluations.before_access()  # it cannot see the evaluations that follow
-        if done and self._lacks_steps_of_peers() and self.ranks.size == 1 and not self.flat.touched():
-            self.finish()
-        else:
-            self._guard.leave(done)
-            self._buffers.close()
-
-    def _lacks_steps_of_peers(self) -> bool:
-        """True after a pass if the model lacks the other peers' last steps."""
-        is_peer = not isinstance(self.worker.terms.method, ServerMethod)
-        return (
-            is_peer
-            and self.worker.terms.has_several
-            and self._sync.shipped
-            and not (self.worker.left or self.passes.running)
-        )
+        self._manager.leave(done)
 
     def __enter__(self) -> Self:
         return self
@@ -867,27 +527,39 @@ class Replica(Optimizer):
         if error is None:
             self.leave()
         else:
-            self._guard.end(error)
+            self._manager.guard.end(error)
 
-    def _read_settings(self) -> None:
-        """Take over the settings for the next step."""
-        self._binding.read_tempo(self.worker.terms, self.worker.size, self.passes.global_step)
-        self._share_groups()
+    # what offbeat's own subclasses override, besides `_binding_type`
 
-    def _share_groups(self) -> None:
-        """Share the groups and state of the script's own optimizer, and pass its numbers on to the method."""
-        own = self._binding.given
-        if own is not None:
-            self.param_groups, self.state = own.param_groups, own.state
-            self.defaults = getattr(own, "defaults", {})
-        self._binding.read_numbers(self.param_groups, self.worker.terms.method)
+    def _watch_evaluations(self, passes: Passes) -> EvaluationWatch | None:
+        """Create the object that detects the script's evaluations, if one is needed.
 
-    def _check(self) -> Optimizer | None:
-        """Raise if no step can be taken. Returns another optimizer that has stepped the parameters, if any."""
-        self._guard.check()
-        if self._parameter_guard is not None:
-            self._parameter_guard.check()
-        return self._binding.monitor.take()
+        A real worker needs none, because it gets the global model after each pass.
+        """
+        return EvaluationWatch(passes) if passes.worker.is_simulated else None
+
+    def _stepping(self) -> contextlib.AbstractContextManager[None]:
+        """Return the context in which `step` and `exchange` run."""
+        watch = self._manager.evaluations
+        return contextlib.nullcontext() if watch is None else watch.stepping()
+
+
+def manager_of(replica: Replica) -> ReplicaManager:
+    """Return the internal object behind a replica. The caller must also keep the replica, or its worker leaves the run."""
+    return replica._manager
+
+
+def step_without_update(replica: Replica, loss: Loss | None) -> None:
+    """Take a step that a ``GradScaler`` has skipped, so that no other worker waits for it.
+
+    The replica decides from ``loss`` whether this was an ordinary overflow, or whether another worker must train on the
+    minibatch.
+    """
+    replica.found_inf = torch.ones(())
+    try:
+        replica.step(loss)
+    finally:
+        del replica.found_inf
 
 
 def _check_options(buffers: str, max_steps: int | None) -> None:
@@ -895,15 +567,3 @@ def _check_options(buffers: str, max_steps: int | None) -> None:
         raise ValueError(f"max_steps = {max_steps!r}: it must be an integer of at least 1, or None")
     if buffers not in ("fresh", *RULES, "own"):
         raise ValueError(f'buffers = {buffers!r}: must be "fresh", "average", "first" or "own"')
-
-
-def _ranks_of(group: ProcessGroup | None, flat: Parameters) -> RankGroup:
-    ranks = RankGroup(group, flat.whole, flat.tensors[0].device)
-    if group is None and not ranks.whole:
-        raise ValueError("the model is sharded: pass the process group of its ranks, as in group=dist.group.WORLD")
-    return ranks
-
-
-def _groups(optimizer: Any, replica: Callable[[], Replica | None]) -> list[dict[str, Any]]:
-    """The groups whose learning rates the script sets: those of its ``optimizer``, or else those of the replica."""
-    return getattr(replica() if optimizer is None else optimizer, "param_groups", [])

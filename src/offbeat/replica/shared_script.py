@@ -25,7 +25,7 @@ class SharedScript:
         self.keep_counters = checkpoints.keep_counters
         self.go_back = checkpoints.go_back
         self.settle = sync.settle
-        self.note_edit = sync.note_edit
+        self.note_edit = sync.last_values.note_edit
         self.exchanging = sync.exchanging
         self.change_engine = sync.change_engine
         self.follow = sync.follow
@@ -49,7 +49,7 @@ class SharedScript:
 
     @property
     def expects_edit(self) -> bool:
-        return self._passes.model.expects_edit
+        return self._passes.model.last_values.expects_edit
 
     def report_wrong_value(self, text: str) -> None:
         if not is_meant("metric"):

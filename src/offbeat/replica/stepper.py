@@ -18,7 +18,6 @@ from ..runtime.worker.driver import Remarks
 from ..runtime.worker.lease_book import Stage
 from .adjustment import Adjustment
 from .data.passes import Passes
-from .data.rates import RunRates
 from .model_sync import ModelSync
 from .optim.scaling import GradientScaling, unscaling
 from .optim.user_rule import IN_MODEL, UserRule
@@ -53,14 +52,13 @@ class Stepper:
         self,
         passes: Passes,
         sync: ModelSync,
-        rates: RunRates,
         watchdog: bool,
         restored: int | None,
         shared: Callable[[], dict[str, float]],
     ) -> None:
         """``watchdog``: see `Replica`. ``restored``: see `Adjustment`. ``shared``: see `Remarks`."""
         self._shared = shared
-        self.passes, self.sync, self.rates = passes, sync, rates
+        self.passes, self.sync = passes, sync
         self.worker, self.flat, self.binding = sync.worker, sync.flat, sync.binding
         self.leaves_gradients = False
         """Whether the model keeps its gradients after a step, for a library to clear. In whole steps, only a small one does."""
@@ -109,7 +107,7 @@ class Stepper:
     def follow_own_step(self, loss: Loss | None) -> None:
         """Continue from a step that the script has taken itself."""
         self.passes.skips.before_step(is_own=True)
-        self.sync.steps_itself = True
+        self.sync.writer.steps_itself = True
         worker, count = self.worker, len(self.binding.optimizers)
         adds_updates = worker.terms.is_automatic and worker.terms.has_several and not worker.owns_run
         if count > 1 and adds_updates and self.passes.is_main and not worker.terms.step:  # a stored run goes on
@@ -257,11 +255,12 @@ class Stepper:
         sync = self.sync
         with sync.exchanging():
             with self.worker.waiting():
-                sync.begin_step(self.leaves_gradients and gradient is None)
+                sync.buffers.note_step()
+                sync.writer.begin_step(self.leaves_gradients and gradient is None)
             self.worker.step(IN_MODEL if gradient is None else gradient(), loss, remarks)
             self.passes.note_step()
             with self.worker.waiting():  # a script alone would not load parameters
-                sync.load(keep_gradients=self.leaves_gradients and gradient is None)
+                sync.writer.load(keep_gradients=self.leaves_gradients and gradient is None)
 
 
 def _number(loss: Loss | None) -> SupportsFloat:

@@ -9,7 +9,7 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from ..replica.models import ONE_MODEL
-from ..replica.replica import Replica
+from ..replica.replica import Replica, step_without_update
 from .models import model_of
 
 if TYPE_CHECKING:
@@ -35,18 +35,18 @@ class ScriptReplica(Replica):
     def __init__(self, model: nn.Module, optimizers: Sequence[Optimizer], **options: Any) -> None:
         given = optimizers[0] if len(optimizers) == 1 else optimizers
         super().__init__(model, optimizer=given, keep_gradients=True, **options)
-        self._stepper.trusts_gradients, self._parameter_guard = True, None
+        self._manager.stepper.trusts_gradients, self._manager.parameter_guard = True, None
         if self.worker.is_simulated and cast("SimulatedWorkers", self.worker).has_limit:
             raise ValueError(ENDLESS)
 
     @property
     def takes_own_steps(self) -> bool:
         """Whether the method can go on from steps that the optimizers have taken themselves."""
-        return self._binding.direct is not None
+        return self._manager.binding.direct is not None
 
     def before_own_step(self) -> None:
-        if self._evaluations is not None:
-            self._evaluations.withdraw()
+        if self._manager.evaluations is not None:
+            self._manager.evaluations.withdraw()
 
     def renew(self, optimizer: Optimizer) -> None:
         """Record that the script has replaced the state of an ``optimizer``. Each simulated worker gets the new one."""
@@ -147,11 +147,7 @@ class UnchangedTraining:
         if replica.takes_own_steps and (not has_overflowed or replica.flat.touched()):
             replica.exchange(loss)
         elif has_overflowed:
-            replica.found_inf = torch.ones(())
-            try:
-                replica.step(loss)
-            finally:
-                del replica.found_inf
+            step_without_update(replica, loss)
         else:
             with contextlib.ExitStack() as stack:
                 for optimizer, each in stepped.items():

@@ -259,14 +259,14 @@ class _Worker(AcceleratorBase):
             self._offbeat.norm = super().clip_grad_norm_(parameters, max_norm, norm_type)
             return self._offbeat.norm
         self.unscale_gradients()
-        return clip_mean_by_norm(self._offbeat.harness, parameters, max_norm, norm_type)
+        return clip_mean_by_norm(self._offbeat.manager, parameters, max_norm, norm_type)
 
     def clip_grad_value_(self, parameters: Any, clip_value: float) -> None:
         if not self._offbeat.clips_mean:
             super().clip_grad_value_(parameters, clip_value)
             return
         self.unscale_gradients()
-        clip_mean_by_value(self._offbeat.harness, parameters, clip_value)
+        clip_mean_by_value(self._offbeat.manager, parameters, clip_value)
 
     def prepare_scheduler(self, scheduler: Any) -> Any:
         prepared = super().prepare_scheduler(scheduler)

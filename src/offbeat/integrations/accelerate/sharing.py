@@ -16,7 +16,7 @@ from typing import Any
 
 from torch import Tensor
 
-from ...replica.harness import Harness
+from ...replica.manager import ReplicaManager
 from ...shared_steps.script.micro_batches import MicroBatches
 
 IRREGULAR = "the script does not call accelerator.backward once for each micro-batch, inside of accelerator.accumulate"
@@ -33,12 +33,12 @@ STATE_CURE = (
 class StepFeed:
     """Hands the micro-batches of a ``step`` to the script of an ``accelerator``."""
 
-    def __init__(self, accelerator: Any, harness: Harness, step: MicroBatches[Any]) -> None:
+    def __init__(self, accelerator: Any, manager: ReplicaManager, step: MicroBatches[Any]) -> None:
         self.step = step
         self.is_last = False
         """Whether the present micro-batch ends the step."""
         self._accelerator = accelerator
-        self._harness = harness
+        self._manager = manager
         self._backwards: list[int] = []  # calls for each micro-batch so far
         self._returned: int | None = None  # a micro-batch that has come back from a helper
         self._is_regular = True
@@ -55,13 +55,13 @@ class StepFeed:
             if part.is_shared:
                 accelerator.step = size - len(self.step) + index
             self._backwards.append(0)
-            self._rates = self._harness.rates()
+            self._rates = self._manager.lrs()
             yield part.input_of(self.step.all[index])
             for parameter, gradient in self._hidden:
                 parameter.grad = gradient
             self._hidden = []
             if self._is_regular and self._backwards == [1]:
-                self._harness.give_out_jobs(True)
+                self._manager.sharing.settings.may_deal = True
 
     def give_up(self, error: Exception) -> bool:
         """See `StepPart.give_up`."""
@@ -72,13 +72,13 @@ class StepFeed:
     def after_backward(self, is_accumulating: bool, has_read_length: bool) -> None:
         """``has_read_length``: whether the script has asked for that of its loader, as for the fraction of an epoch."""
         is_by_index = has_read_length or self.step.part.taken > 1  # else the rate may follow the step
-        if is_by_index and self._rates != self._harness.rates():
-            self._harness.note_advancing("the learning rate")
+        if is_by_index and self._rates != self._manager.lrs():
+            self._manager.sharing.state.note("the learning rate")
         self._backwards[-1] += 1
         accumulates = self._accelerator.gradient_accumulation_steps > 1
         if self._backwards[-1] > 1 or (accumulates and not is_accumulating):
             self._is_regular = False
-            self._harness.keep_whole_steps(IRREGULAR)
+            self._manager.sharing.rule_out(IRREGULAR)
         if self.is_last and (returned := self.step.part.next()) is not None:
             self._returned = returned
             self.is_last = False
@@ -94,12 +94,12 @@ class StepFeed:
     def _hide_gradients(self) -> None:
         if self._returned is None:
             self.step.part.peek()  # which ends the present pass
-        self._hidden = [(parameter, parameter.grad) for parameter in self._harness.replica.model.parameters()]
+        self._hidden = [(parameter, parameter.grad) for parameter in self._manager.replica.model.parameters()]
         for parameter, _ in self._hidden:
             parameter.grad = None
 
     def before_step(self) -> None:
         """Keep whole steps if the script has called ``backward`` by itself."""
         if not any(self._backwards) and self.step.part.takes_step:
-            self._harness.keep_whole_steps(IRREGULAR)
+            self._manager.sharing.rule_out(IRREGULAR)
             self.step.part.next()

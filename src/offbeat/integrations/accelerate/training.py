@@ -22,14 +22,14 @@ from torch.utils.data import RandomSampler, SequentialSampler, SubsetRandomSampl
 from ..._base.log import WORKER
 from ...replica.data.passes import PassPlan
 from ...replica.exit import failed
-from ...replica.harness import Harness
+from ...replica.manager import ReplicaManager
 from ...replica.process import process_of
 from ...replica.replica import Replica
 from ...replica.stepper import FOR_RIVALS
 from ...runtime.protocol.accounts.epoch_sums import MAX_NUMBERS
 from ...runtime.protocol.accounts.note_table import PLACE, RHYTHM
 from ...runtime.protocol.accounts.note_values import Rhythm
-from ..trainers import DATA_STATE, LibraryWorker, Steps, harness_of, run_identity
+from ..trainers import DATA_STATE, LibraryWorker, Steps, manager_of, run_identity
 from .count import FOR_LOSS, StepCount
 from .sharing import OWN_LOSS, STATE_CURE, StepFeed
 
@@ -189,7 +189,7 @@ class AccelerateTraining(StepCount, LibraryWorker):
     @property
     def has_resumed(self) -> bool:
         """Whether the run has had steps of this worker before this process."""
-        return self.replica is not None and bool(self.harness.earlier_steps)
+        return self.replica is not None and bool(self.manager.worker.terms.step)
 
     # the beginning
 
@@ -220,29 +220,29 @@ class AccelerateTraining(StepCount, LibraryWorker):
         if may_join and (place := self._join().notes.read(PLACE)):
             self.continue_at(place)
 
-    def _join(self) -> Harness:
-        if self._harness is not None:
-            return self._harness
+    def _join(self) -> ReplicaManager:
+        if self._manager is not None:
+            return self._manager
         accelerator, models = self.accelerator, self._models()
         optimizers = [one.optimizer for one in accelerator._optimizers]
         model = models[0] if len(models) == 1 else nn.ModuleList(models)
-        self._harness = harness_of(model, optimizers, self.options | {"max_steps": accelerator.max_steps})
-        accelerator.replica = replica = self.harness.replica
-        self._identity = run_identity(self.harness)
-        self.harness.leave_gradients()
-        self.harness.advise_on_metrics(IN_PASS)
-        self.harness.advise_on_state(STATE_CURE)
+        self._manager = manager_of(model, optimizers, self.options | {"max_steps": accelerator.max_steps})
+        accelerator.replica = replica = self.manager.replica
+        self._identity = run_identity(self.manager.passes)
+        self.manager.leave_gradients()
+        self.manager.metrics.cure = IN_PASS
+        self.manager.sharing.state.cure = STATE_CURE
         replica.share_steps(accelerator.scaler)
-        self.harness.give_out_jobs(False)
-        self.harness.announce_last()
+        self.manager.sharing.settings.may_deal = False
+        self.manager.sharing.settings.needs_notice = True
         if len(optimizers) > 1:
-            self.harness.keep_whole_steps("the script has several optimizers", FOR_RIVALS)
+            self.manager.sharing.rule_out("the script has several optimizers", FOR_RIVALS)
         for prepared in accelerator._schedulers:
             replica.schedule(prepared.scheduler)
-        self.harness.adopt_schedulers()
+        self.manager.adopt_schedulers()
         for number, kept in enumerate(accelerator._custom_objects):
-            self.harness.keep_object(f"{type(kept).__name__} {number}", kept)
-        return self.harness
+            self.manager.checkpoints.keep_object(f"{type(kept).__name__} {number}", kept)
+        return self.manager
 
     def _models(self) -> list[nn.Module]:
         """The prepared models that an optimizer trains."""
@@ -257,10 +257,10 @@ class AccelerateTraining(StepCount, LibraryWorker):
 
         Only that of worker 0 starts a new run. No other one takes the worker beyond the run, or changes its schedule.
         """
-        place, self._loaded, harness = self._loaded, None, self.harness
+        place, self._loaded, manager = self._loaded, None, self.manager
         assert place is not None
         step, self._may_skip = super().global_step, True
-        harness.note_loaded(step)
+        manager.checkpoints.loaded_step = step
         self._number, self._first = place.get("pass", 0), place.get("first", 0)
         while length and self._first + length <= step:
             self._number, self._first = self._number + 1, self._first + length
@@ -272,23 +272,23 @@ class AccelerateTraining(StepCount, LibraryWorker):
         }  # without a run, steps are taken in order
         own = {"step": step, "pass": self._number, "first": self._first}
         state = (place if "series" in place else whole) | own
-        is_start = harness.notes.agree(PLACE, state) == state
+        is_start = manager.passes.notes.agree(PLACE, state) == state
         if is_own := is_start or place.get("run") == self._identity:
             replica.load_data_state(state)
-            if not harness.is_checkpoint_ahead:
-                harness.notes.write(PLACE, state)
+            if not manager.is_checkpoint_ahead:
+                manager.passes.notes.write(PLACE, state)
                 return
         else:
-            harness.warn_host("checkpoint", f"its checkpoint of step {step} is not of this run, whose place it takes")
-        if self._number > (epoch := harness.run_epoch()):
+            manager.passes.warn_host("checkpoint", f"its checkpoint of step {step} is not of this run, whose place it takes")
+        if self._number > (epoch := manager.passes.run_epoch()):
             self._number, self._first = epoch, epoch * (length or 0)
         self.steps = self._listed = self._first
-        harness.count_from(self._first)
+        manager.passes.cursor.count_from(self._first)
         for part, before in self._unloaded:
             if is_own and isinstance(part, torch.optim.Optimizer):  # its state is as good as any, unlike its rates
                 before = before | {"state": part.state_dict()["state"]}
             part.load_state_dict(before)
-        harness.share_groups()
+        manager.share_groups()
 
     # loops
 
@@ -310,7 +310,7 @@ class AccelerateTraining(StepCount, LibraryWorker):
                 return
             if not is_noted and self._number > number and self.replica is not None:
                 rhythm, is_noted = Rhythm(epoch, number, steps, self._number - number, self._first - steps), True
-                self.harness.notes.agree(RHYTHM, rhythm)
+                self.manager.passes.notes.agree(RHYTHM, rhythm)
 
     def _go_to_run(self, epochs: range) -> int:
         """Go to the epoch in which the run is, or to the last one of the training. Returns that epoch."""
@@ -318,8 +318,8 @@ class AccelerateTraining(StepCount, LibraryWorker):
         if self._loaded is not None:
             self._resume(replica, self._steps_in(self._usual_loader()))
         elif replica.main:
-            self.harness.notes.agree(PLACE, {})
-        number, rhythm = self.harness.run_epoch(), self.harness.notes.read(RHYTHM) or Rhythm()
+            self.manager.passes.notes.agree(PLACE, {})
+        number, rhythm = self.manager.passes.run_epoch(), self.manager.passes.notes.read(RHYTHM) or Rhythm()
         if rhythm.passes < 1:
             return epochs.start
         later = min((number - rhythm.number) // rhythm.passes, epochs.stop - 1 - rhythm.epoch)
@@ -380,25 +380,25 @@ class AccelerateTraining(StepCount, LibraryWorker):
             return
         self._is_filled = False
         accelerator, prepared, replica = self.accelerator, loader.prepared, self._join().replica
-        size, harness, length = accelerator.gradient_accumulation_steps, self.harness, self._steps_in(prepared)
+        size, manager, length = accelerator.gradient_accumulation_steps, self.manager, self._steps_in(prepared)
         if self._loaded is not None:
             self._resume(replica, length)
         elif self._joined_in is None and replica.main:
-            harness.notes.agree(PLACE, {})
+            manager.passes.notes.agree(PLACE, {})
         start, skipped = (0, _length(prepared) or 0) if self._may_skip else (self._first + loader.skip // size, 0)
         self._may_skip = False
         self._unloaded = []
-        accelerator.max_steps = harness.length.stop(accelerator.max_steps)
+        accelerator.max_steps = manager.passes.length.stop(accelerator.max_steps)
         stop = accelerator.max_steps
-        harness.stop_at(stop)
-        if stop is None and replica.main and not harness.commits_steps:
-            harness.refuse_partial("counter", NO_END.format(harness.method_name))
+        manager.passes.cursor.stop_at(stop)
+        if stop is None and replica.main and not manager.commits_steps:
+            manager.passes.refuse_partial("counter", NO_END.format(manager.worker.terms.method.name))
         if self._joined_in is None:
-            self._joined_in = harness.run_epoch(math.ceil(stop / length) if stop and length else 0)
+            self._joined_in = manager.passes.run_epoch(math.ceil(stop / length) if stop and length else 0)
         if not self._has_epochs and self._number < self._joined_in:
-            harness.warn_host("repeats", REPEATS.format(self._joined_in))
+            manager.passes.warn_host("repeats", REPEATS.format(self._joined_in))
         elif not self._has_epochs and self._has_effects and replica.main:
-            harness.warn_host("repeats", WILL_REPEAT)
+            manager.passes.warn_host("repeats", WILL_REPEAT)
         plan = PassPlan(
             None if length is None else self._first,
             start,
@@ -407,13 +407,13 @@ class AccelerateTraining(StepCount, LibraryWorker):
             needs_step=True,
             may_be_last=stop is None,
         )
-        steps = self._steps = Steps(harness, prepared.base_dataloader, self._number, size, plan)
+        steps = self._steps = Steps(manager, prepared.base_dataloader, self._number, size, plan)
         self._loader, self.is_behind, self._is_broken = prepared, self._number < self._joined_in, True
         gradients, count = self._gradients, 0
         self._own, self._whole, self._is_summed, self._has_evaluated = 0, 0, False, False
         try:
             for step in steps:
-                self._feed = StepFeed(accelerator, self.harness, step)
+                self._feed = StepFeed(accelerator, self.manager, step)
                 for minibatch in self._feed:
                     if prepared.device is not None:
                         minibatch = send_to_device(minibatch, prepared.device, accelerator.non_blocking)  # type: ignore[no-untyped-call]
@@ -433,10 +433,10 @@ class AccelerateTraining(StepCount, LibraryWorker):
             raise ValueError(NO_STEP)
         if not self._is_over:
             self._reach_end(steps)
-            if self.is_behind and not count and harness.run_epoch() <= self._number:  # the model is still that epoch's
+            if self.is_behind and not count and manager.passes.run_epoch() <= self._number:  # the model is still that epoch's
                 self.is_behind = False
             # after a long absence
-            self.is_behind |= not harness.is_near(steps.end, steps.end - steps.first, harness.replica.global_step)
+            self.is_behind |= not manager.passes.attendance.is_near(steps.end, steps.end - steps.first, manager.replica.global_step)
             self.end_if_due()
         if not count and not self._has_epochs:
             yield from self._filler(loader)
@@ -445,12 +445,12 @@ class AccelerateTraining(StepCount, LibraryWorker):
         """End a pass. The garbage collector may call this, also after an error, so nothing is sent."""
         self._steps = None
         steps.close()
-        self.harness.leave_loop(self._is_over or self._is_last)
+        self.manager.leave_loop(self._is_over or self._is_last)
         if is_used:
             self._number, self._first = self._number + 1, self._first + (length or 0)
         else:  # the script has only looked at a minibatch
             self._is_broken = False
-            self.harness.repeat_epoch()
+            self.manager.passes.repeat_epoch()
 
     def _filler(self, loader: SharedLoader) -> Iterator[Any]:
         """One minibatch for a loop that the run has none for. It changes no weight.
@@ -518,7 +518,7 @@ class AccelerateTraining(StepCount, LibraryWorker):
     def total(self, name: str) -> float:
         self.end_if_due(moves_on=True)
         self._is_summed = True
-        return 0.0 if self.replica is None else float(self.harness.reduce(name, "accelerator"))
+        return 0.0 if self.replica is None else float(self.manager.reduce(name, "accelerator"))
 
     def after_backward(self) -> None:
         if self._steps is not None and self._feed is not None:
@@ -581,13 +581,13 @@ class AccelerateTraining(StepCount, LibraryWorker):
         if self._irregular >= HABIT or not self._feed.is_last:
             raise ValueError(ACCUMULATES.format(count, size))
         self._feed.before_step()
-        self._rates = self.harness.rates()
+        self._rates = self.manager.lrs()
         if self.replica is not None and not all(map(_shuffles, beside)):
-            self.harness.refuse_partial("loader", BESIDE)
+            self.manager.passes.refuse_partial("loader", BESIDE)
 
     def _exchange(self) -> None:
         self._stepped.clear()
-        self.harness.exchange(self._losses if self.accelerator.scaler is not None else ())
+        self.manager.exchange(self._losses if self.accelerator.scaler is not None else ())
         self._after_step()
 
     def _after_step(self) -> None:
@@ -605,11 +605,11 @@ class AccelerateTraining(StepCount, LibraryWorker):
 
     def _reach_end(self, steps: Steps) -> None:
         """Count the last steps of the others in a pass that has none left for this worker."""
-        harness = self.harness
-        if not (is_stopped := harness.stopped()):
-            harness.reach_end(steps.end)
+        manager = self.manager
+        if not (is_stopped := manager.passes.stopped()):
+            manager.reach_end(steps.end)
         self._whole = steps.end - steps.first
-        self.steps, self._is_last = harness.replica.global_step, is_stopped or steps.end == harness.max_steps
+        self.steps, self._is_last = manager.replica.global_step, is_stopped or steps.end == manager.passes.cursor.max_steps
 
     def every(self, interval: int) -> list[int]:
         self.is_counted = self._has_intervals = True
@@ -629,9 +629,9 @@ class AccelerateTraining(StepCount, LibraryWorker):
             return
         if replica.main and self._taken < replica.global_step - self._origin:
             if not self.is_counted:
-                self.harness.refuse_partial("counter", OWN_COUNT)
-            elif at_interval and not self._has_intervals and self._steps.has_more() and self.harness.others.steps:
-                self.harness.refuse_partial("counter", OWN_INTERVAL)
+                self.manager.passes.refuse_partial("counter", OWN_COUNT)
+            elif at_interval and not self._has_intervals and self._steps.has_more() and self.manager.worker.others.steps:
+                self.manager.passes.refuse_partial("counter", OWN_INTERVAL)
 
     # between two passes
 
@@ -649,7 +649,7 @@ class AccelerateTraining(StepCount, LibraryWorker):
         if self._is_helped and not (self._knows_step_loss or self._is_between_passes or self._has_evaluated):
             for name in values if isinstance(values, Mapping) else ():
                 if not self._is_no_sum(values[name]):
-                    self.harness.refuse_partial("sum", OWN_LOSS.format(name))
+                    self.manager.passes.refuse_partial("sum", OWN_LOSS.format(name))
         self.note_effect()
         if self.has_read_length and not self._is_summed:
             self._refuse_own_share("reads len(loader) and logs")
@@ -661,9 +661,9 @@ class AccelerateTraining(StepCount, LibraryWorker):
         number, size = float(value), self.accelerator.gradient_accumulation_steps
         known = [float(each) for each in (self._last_loss, self.norm) if each is not None]
         known += [known[0] * size, known[0] / size] if known else []
-        is_count = number.is_integer() and 0 <= number <= self.harness.position
+        is_count = number.is_integer() and 0 <= number <= self.manager.passes.cursor.position
         return is_count or any(
-            math.isclose(number, each, rel_tol=1e-4) for each in (*known, *self._rates, *self.harness.rates())
+            math.isclose(number, each, rel_tol=1e-4) for each in (*known, *self._rates, *self.manager.lrs())
         )
 
     def note_gather(self, call: str) -> None:
@@ -686,19 +686,19 @@ class AccelerateTraining(StepCount, LibraryWorker):
 
     def reduced(self, value: Tensor, reduction: str) -> Tensor:
         """The sum of all workers' ``value``, if that is asked for right after a pass. Otherwise ``value`` itself."""
-        if self.replica is None or not self._is_between_passes or self._has_evaluated or not self.harness.has_several:
+        if self.replica is None or not self._is_between_passes or self._has_evaluated or not self.manager.worker.terms.has_several:
             return value
         if reduction != "sum" or value.numel() > MAX_NUMBERS:
             self._refuse_own_share(f"reduces {value.numel():,} numbers by {reduction!r}")
             return value
         self._is_summed = True
         self.end_if_due(moves_on=True)
-        total: Tensor = self.harness.reduce(torch.zeros_like(value) if self._is_filled else value, "accelerator")
+        total: Tensor = self.manager.reduce(torch.zeros_like(value) if self._is_filled else value, "accelerator")
         return total
 
     def _refuse_own_share(self, what: str) -> None:
         if self.replica is not None and self.is_main_process and self._is_between_passes and self._own < self._whole:
-            self.harness.refuse_partial("sum", OWN_SHARE.format(what))
+            self.manager.passes.refuse_partial("sum", OWN_SHARE.format(what))
 
     # the run's model, and the end
 
@@ -717,7 +717,7 @@ class AccelerateTraining(StepCount, LibraryWorker):
         if self._missed <= MAX_NAMED:
             text = f"it does not save {folder}, because the run's model has moved on from that epoch"
             last = ", nor any further such checkpoint" if self._missed == MAX_NAMED else ""
-            self.harness.report_lack(text + last)
+            report_lack(self.manager.passes, text + last)
 
     def place(self) -> dict[str, Any] | None:
         return self._saved_place or super().place()
@@ -737,7 +737,7 @@ class AccelerateTraining(StepCount, LibraryWorker):
     def show_after_break(self) -> None:
         """After a loop that the script has left, load the run's current model, as the end of a pass does."""
         if self.replica is not None and self._is_broken and self._steps is None and not self._is_over:
-            self.harness.show_shipped()
+            self.manager.show_shipped()
 
     def end_if_due(self, ends_step: bool = False, moves_on: bool = False) -> None:
         """Finish, if this worker has taken its last step. ``ends_step``: no other optimizer steps for this minibatch.
@@ -747,8 +747,8 @@ class AccelerateTraining(StepCount, LibraryWorker):
         """
         if ends_step and self._stepped:
             self._exchange()
-        if self._is_last and self._steps is not None and not moves_on and self.harness.leads:
-            self.harness.leave_loop(is_over=True)
+        if self._is_last and self._steps is not None and not moves_on and self.manager.leads:
+            self.manager.leave_loop(is_over=True)
             return
         stop, loaded = self.accelerator.max_steps, self._loaded
         was_over = loaded is not None and stop is not None and (loaded["step"] or 0) >= stop
@@ -763,14 +763,14 @@ class AccelerateTraining(StepCount, LibraryWorker):
         replica = self._join().replica
         if self._stepped:
             self._exchange()
-        if self._is_catching_up and self.harness.run_epoch() > self._number:
+        if self._is_catching_up and self.manager.passes.run_epoch() > self._number:
             raise ValueError(ENDS_BEHIND.format(self._number - 1))
         if replica.main and not self._is_last and (self._is_broken or self.accelerator.max_steps is not None):
             replica.stop()  # the script has ended the training early
         self._is_over, self._loaded, self._unloaded = True, None, []
         if self._steps is not None:
             self._steps.close()
-        if self.harness.is_alone:
+        if self.manager.passes.alone:
             replica.finish()
             return
         self._ending.enter_context(replica.finishing()).follow_writes()

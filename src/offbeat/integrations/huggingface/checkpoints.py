@@ -22,7 +22,7 @@ from ..._base import formats
 from ..._base.files import remove, replace_text, whole_file
 from ..._base.json import dumps
 from ..._base.log import printable
-from ...replica.harness import Harness
+from ...replica.data.passes import Passes
 from ...runtime.protocol.accounts.note_table import (
     EARLIER_CHECKPOINTS,
     IDENTITY,
@@ -70,23 +70,23 @@ def is_here(best: Best) -> bool:
 class RunCheckpoints:
     """The checkpoints in the output ``folder`` of a worker that has joined a launched run."""
 
-    def __init__(self, harness: Harness, folder: Path) -> None:
-        self.harness = harness
+    def __init__(self, passes: Passes, folder: Path) -> None:
+        self._passes = passes
         self.folder = folder
-        is_main = harness.replica.main
-        notes = harness.notes
+        is_main = passes.is_main
+        notes = passes.notes
         known = notes.read(TRAINER_FOLDERS) if is_main else None
         self._earlier = [Path(name) for name in known or () if not _is_same(folder, name)][-MAX_FOLDERS:]
         notes.write(TRAINER_FOLDERS, [str(path) for path in (*self._earlier, folder)])
         notes.write(OUTPUT, printable(str(folder)))
         lacks_identity = is_main and not notes.read(IDENTITY)
-        self.identity = run_identity(harness)
+        self.identity = run_identity(passes)
         if lacks_identity:
             before = notes.read(EARLIER_CHECKPOINTS)
-            if before is not None or harness.earlier_steps:
+            if before is not None or passes.worker.terms.step:
                 self._adopt(before or 0)
         has_start = notes.read(TRAINER_START) is not None
-        self.has_begun = has_start or harness.earlier_steps > 0 or not is_main
+        self.has_begun = has_start or passes.worker.terms.step > 0 or not is_main
         """Whether it is too late to choose the run's `TrainerStart`."""
         self.progress = self.read_progress()
         self.done = self.progress.step
@@ -103,14 +103,14 @@ class RunCheckpoints:
         if newest := max(own, key=lambda path: (path / STATE).stat().st_mtime_ns, default=None):
             state = json.loads((newest / STATE).read_bytes())
             best = _best(state["best_metric"], state.get("best_global_step"), state["best_model_checkpoint"])
-            self.harness.notes.write(TRAINER_PROGRESS, TrainerProgress(own[newest], best, state["stateful_callbacks"]))
+            self._passes.notes.write(TRAINER_PROGRESS, TrainerProgress(own[newest], best, state["stateful_callbacks"]))
 
     def read_progress(self) -> TrainerProgress:
-        return self.harness.notes.read(TRAINER_PROGRESS) or TrainerProgress()
+        return self._passes.notes.read(TRAINER_PROGRESS) or TrainerProgress()
 
     def agree_on_start(self, own: TrainerStart | None) -> TrainerStart:
         """The run's start. Worker 0 passes its ``own``, which counts only in a new run."""
-        notes = self.harness.notes
+        notes = self._passes.notes
         start = notes.read(TRAINER_START) if own is None else notes.agree(TRAINER_START, own)
         return start or TrainerStart()
 
@@ -186,7 +186,7 @@ class RunCheckpoints:
         (self.folder / ASIDE).mkdir(exist_ok=True)
         names = (self.folder / ASIDE / (f"{path.name}-{k}" if k > 1 else path.name) for k in count(1))
         text = f"{path} is not of this run. Such checkpoints move to {self.folder / ASIDE} if it needs their names"
-        self.harness.warn_host("aside", text)
+        self._passes.warn_host("aside", text)
         return path.rename(next(name for name in names if not name.exists()))
 
     def rotate(self, limit: int | None, newest: int, best: str | None) -> None:
@@ -213,10 +213,10 @@ class EvaluatedCopies:
     They cost no traffic, but each is only about the model that was evaluated. So none has a metric.
     """
 
-    def __init__(self, folder: Path, identity: str, harness: Harness) -> None:
+    def __init__(self, folder: Path, identity: str, passes: Passes) -> None:
         self.folder = folder
         self.prefix = f"evaluated-{identity}-"
-        self.harness = harness
+        self._passes = passes
 
     def _files(self) -> dict[int, Path]:
         numbers = {path.stem.removeprefix(self.prefix): path for path in self.folder.glob(f"{self.prefix}*.pt")}
@@ -239,7 +239,7 @@ class EvaluatedCopies:
                 torch.save({"format": formats.WORKER, "step": step, "state": state}, file)
         except (OSError, RuntimeError) as error:
             text = f"the model cannot be written to {self.folder} ({error}): a takeover may lack the best one"
-            self.harness.warn_once("evaluated", text)
+            self._passes.warn_once("evaluated", text)
 
     def read(self, step: int) -> dict[str, Any] | None:
         """What `add` has kept; None if the file is damaged."""
@@ -248,7 +248,7 @@ class EvaluatedCopies:
             content = torch.load(path, "cpu", weights_only=True)
             return dict(content["state"]) if formats.check(content["format"], formats.WORKER, path.name) else None
         except Exception as error:  # a damaged file may raise anything
-            self.harness.warn_once("evaluated", f"{path} cannot be read ({str(error)[:200]})")
+            self._passes.warn_once("evaluated", f"{path} cannot be read ({str(error)[:200]})")
             return None
 
     def prune(self, progress: TrainerProgress | None) -> None:

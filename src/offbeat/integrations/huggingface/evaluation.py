@@ -7,10 +7,11 @@ own, that may do anything with a batch. It then runs at the main worker, and hel
 from collections.abc import Callable, Mapping
 from typing import Any
 
-from ...replica.harness import Harness
+from ...shared_steps.script.steps import SharedSteps
+from ...replica.process import WorkerProcess
 from ...shared_steps.script.calls import EvaluationCall
 from ...shared_steps.script.evaluation import DividedLoader
-from .sharing import added_metrics, overrides
+from .sharing import TrlMetrics, overrides
 
 PREDICTION = "Trainer.prediction_step"
 
@@ -18,18 +19,19 @@ PREDICTION = "Trainer.prediction_step"
 class TrainerEvaluation:
     """The evaluations of a ``trainer``, whose ``prediction_step`` would be ``predict`` without offbeat."""
 
-    def __init__(self, trainer: Any, harness: Harness, predict: Callable[..., Any]) -> None:
+    def __init__(self, trainer: Any, sharing: SharedSteps, process: WorkerProcess, predict: Callable[..., Any]) -> None:
         self._trainer = trainer
-        self._harness = harness
+        self._sharing, self._process = sharing, process
+        self._metrics = TrlMetrics(trainer, "eval")
         self._predict = predict
         self._loader: DividedLoader | None = None  # of the present loop, if helpers make the prediction steps
         self._options: tuple[Any, ...] = ()  # of the last one of those
-        harness.add_evaluator(PREDICTION, self._at_helper)
+        sharing.settings.evaluators[PREDICTION] = self._at_helper
 
     def divided(self, loader: Any) -> DividedLoader:
         """What the trainer is to loop over in place of its ``loader``."""
         is_own = overrides(self._trainer, "prediction_step")
-        divided = DividedLoader(loader, len(loader), self._harness.divide_evaluation, None if is_own else self._call_of)
+        divided = DividedLoader(loader, len(loader), self._sharing.divide_evaluation, None if is_own else self._call_of)
         self._loader = None if is_own else divided
         return divided
 
@@ -50,7 +52,7 @@ class TrainerEvaluation:
             return self._predict(model, inputs, *args, **kwargs)
         result, metrics = self._loader.evaluation.answer(call, lambda: self._predicted(model, inputs, args, kwargs))
         for name, values in metrics.items():
-            self._metrics.setdefault(name, []).extend(values)
+            self._metrics.extend(name, values)
         return result
 
     def _at_helper(self, inputs: Any, generation: Any, args: Any, kwargs: Any) -> Any:
@@ -58,14 +60,9 @@ class TrainerEvaluation:
             self._trainer._gen_kwargs = generation
         return self._predicted(self._trainer.model, inputs, args, kwargs)
 
-    @property
-    def _metrics(self) -> dict[str, list[float]]:
-        metrics = getattr(self._trainer, "_metrics", None)
-        return metrics.get("eval", {}) if isinstance(metrics, dict) else {}
-
     def _predicted(self, model: Any, inputs: Any, args: Any, kwargs: Any) -> tuple[Any, dict[str, list[float]]]:
         """The result of a prediction step, and the metrics that it has added, which are taken out again."""
-        counts = {name: len(values) for name, values in self._metrics.items()}
-        with self._harness.process.complete():
+        counts = self._metrics.counts()
+        with self._process.complete():
             result = self._predict(model, inputs, *args, **kwargs)
-        return result, added_metrics(self._metrics, counts, takes_out=True)
+        return result, self._metrics.added_since(counts, takes_out=True)

@@ -9,8 +9,9 @@ from collections.abc import Callable, Iterator
 from typing import TYPE_CHECKING, Any
 
 from ...replica.data.following import advance, follows
-from ...replica.harness import Harness
-from ..trainers import Steps
+from ...replica.manager import ReplicaManager
+from ...replica.replica import Replica, manager_of
+from ..trainers import Steps, report_lack, report_skipped_step
 from .checkpoints import RunCheckpoints
 
 if TYPE_CHECKING:
@@ -58,8 +59,7 @@ class RunHandler(HandlerBase):
 
     def on_optimizer_step(self, args: Any, state: Any, control: Any, **kwargs: Any) -> Any:
         if self._offbeat.trainer.accelerator.optimizer_step_was_skipped:
-            self._offbeat.overflows += self._offbeat.harness.takes_all_steps
-            self._offbeat.harness.report_skipped_step()
+            self._offbeat.count_overflow()
         return super().on_optimizer_step(args, state, control, **kwargs)
 
     def on_step_end(self, args: Any, state: Any, control: Any, **kwargs: Any) -> Any:
@@ -86,13 +86,13 @@ class RunFlow:
     def __init__(
         self,
         trainer: Any,
-        harness: Callable[[], Harness],
+        replica: Callable[[], Replica | None],
         checkpoints: Callable[[], RunCheckpoints | None],
         after_step: Callable[[], None],
     ) -> None:
         self.trainer = trainer
         self.after_step = after_step
-        self._harness = harness  # which exists only once the trainer has joined
+        self._replica = replica  # which exists only once the trainer has joined
         self._checkpoints = checkpoints
         self.fillers = 0
         """How many minibatches of the present step only fill it up, and are still to be hidden from the callbacks."""
@@ -104,8 +104,14 @@ class RunFlow:
         self._logged: list[int] = []  # see `take_logged`
 
     @property
-    def harness(self) -> Harness:
-        return self._harness()
+    def replica(self) -> Replica:
+        replica = self._replica()
+        assert replica is not None, "the worker has not joined"
+        return replica
+
+    @property
+    def manager(self) -> ReplicaManager:
+        return manager_of(self.replica)
 
     # events
 
@@ -115,11 +121,11 @@ class RunFlow:
         self._ended = step
         args = self.trainer.args
         if args.save_strategy == "steps":
-            self.harness.expect_interval(int(self.trainer.state.save_steps))
+            self.manager.passes.attendance.expect_interval(int(self.trainer.state.save_steps))
         if args.eval_strategy == "steps":
-            self.harness.expect_interval(int(self.trainer.state.eval_steps))
+            self.manager.passes.attendance.expect_interval(int(self.trainer.state.eval_steps))
         if self._own_callbacks():
-            self.harness.expect_interval(1)
+            self.manager.passes.attendance.expect_interval(1)
 
     def _own_callbacks(self) -> list[str]:
         """The names of the program's own callbacks for steps. They may write a file at any step."""
@@ -134,8 +140,8 @@ class RunFlow:
         """Go through the others' steps, and begin this worker's. One for a minibatch that is late has no number."""
         args = self.trainer.args
         if "epoch" in (args.save_strategy, args.eval_strategy):
-            self.harness.expect_interval(self.epoch_length // args.gradient_accumulation_steps)
-        step = min(self.harness.position, self.trainer.state.max_steps)
+            self.manager.passes.attendance.expect_interval(self.epoch_length // args.gradient_accumulation_steps)
+        step = min(self.manager.passes.cursor.position, self.trainer.state.max_steps)
         if step - 1 > self._ended:
             control = self._go_to(step - 1, control, tell)
         return tell("on_step_begin", control) if self.is_rest_of_stream else self._tell_begin(step, control, tell)
@@ -147,8 +153,13 @@ class RunFlow:
             tell = _telling(super(RunHandler, trainer.callback_handler), trainer.args, trainer.state, {})
             trainer.control = self._tell_begin(self._ended + 1, trainer.control, tell)
 
+    def count_overflow(self) -> None:
+        """Count a step that the trainer's ``GradScaler`` has skipped, and tell the run."""
+        self.overflows += self.manager.takes_all_steps
+        report_skipped_step(self.replica)
+
     def end_step(self, control: Any, tell: Tell) -> Any:
-        step = self.harness.position
+        step = self.manager.passes.cursor.position
         last = self.trainer.state.max_steps
         self.after_step()
         if step >= last and self.steps.has_more():  # one that another worker has returned
@@ -157,7 +168,7 @@ class RunFlow:
 
     def end_epoch(self, control: Any, tell: Tell) -> Any:
         steps = self.steps
-        if self.harness.stopped():
+        if self.manager.passes.stopped():
             control.should_training_stop = True
         elif steps.exhausted:
             control.should_epoch_stop = False  # checkpoints have it
@@ -165,7 +176,7 @@ class RunFlow:
             if steps.end == steps.first < self.trainer.state.max_steps:
                 control.should_training_stop = True
                 text = f"epoch {steps.epoch} has too few minibatches for a step: the training ends at step {steps.end}"
-                self.harness.warn_once("empty", text)
+                self.manager.passes.warn_once("empty", text)
         if self.trainer.args.save_strategy == "epoch":
             self._make_room(self.trainer.state.global_step)
         # a callback that evaluates here takes back what the others' last steps have asked for
@@ -185,8 +196,8 @@ class RunFlow:
         if follows(trainer.lr_scheduler) and self.steps.exhausted:  # for checkpoints, after the others' last steps
             advance(trainer.lr_scheduler, step - self.overflows)
         numbers = range(self._ended + 1, step + 1)
-        past = numbers[: sum(not self.harness.is_near(number, 0, step) for number in numbers)]
-        if past and self.harness.replica.main:
+        past = numbers[: sum(not self.manager.passes.attendance.is_near(number, 0, step) for number in numbers)]
+        if past and self.manager.passes.is_main:
             self._report_past(past)
         for number in numbers:
             with self._as_other_process() if number in past else contextlib.nullcontext():
@@ -206,8 +217,8 @@ class RunFlow:
             yield
         except (AttributeError, LookupError, TypeError, ZeroDivisionError) as error:
             # Only the main worker's callbacks write files, and audits cover what the others' do to the model.
-            if self.harness.replica.main:
-                self.harness.refuse(NOT_COMPUTED.format(type(callback).__name__, error))
+            if self.manager.passes.is_main:
+                self.manager.passes.refuse(NOT_COMPUTED.format(type(callback).__name__, error))
 
     def _tell_begin(self, number: int, control: Any, tell: Tell) -> Any:
         if number <= self._begun:
@@ -240,7 +251,7 @@ class RunFlow:
             text = (
                 f"it has missed the steps {past[0]} to {past[-1]}, in which is_world_process_zero is false for {names}"
             )
-            self.harness.report_lack(text)
+            report_lack(self.manager.passes, text)
 
     @contextlib.contextmanager
     def _as_other_process(self) -> Iterator[None]:
@@ -283,19 +294,19 @@ class RunFlow:
         state = trainer.state
         name = next((name for name in ACTIONS if getattr(trainer.control, name)), "should_log")
         logged = due["should_log"] if trainer.control.should_log else []
-        self._logged = [number for number in logged if self.harness.is_near(number, state.logging_steps, step)]
+        self._logged = [number for number in logged if self.manager.passes.attendance.is_near(number, state.logging_steps, step)]
         steps = due[name] if getattr(trainer.control, name) and due[name] else [state.global_step]
         if name == "should_log":
             return steps[-1:]
         interval = state.save_steps if name == "should_save" else state.eval_steps
         if not due[name]:  # the end of an epoch
             interval = self.steps.end - self.steps.first if self.steps.exhausted else 0
-        near = [number for number in steps if self.harness.is_near(number, interval, step)]
+        near = [number for number in steps if self.manager.passes.attendance.is_near(number, interval, step)]
         if name == "should_evaluate":
             return near[-1:] or [step]
         if missed := steps[: len(steps) - len(near)]:
             named = f"step {missed[0]}" if len(missed) == 1 else f"the steps {missed[0]} to {missed[-1]}"
-            self.harness.report_lack(f"it has missed the checkpoints of {named}: the run is at step {step}")
+            report_lack(self.manager.passes, f"it has missed the checkpoints of {named}: the run is at step {step}")
         return near[-(trainer.args.save_total_limit or 0) :] or [step]
 
     def take_logged(self) -> list[int]:

@@ -6,7 +6,8 @@ log, and no worker waits for it. The figures at the end cover all steps.
 
 from typing import Any
 
-from ...replica.harness import Harness
+from ...replica.data.passes import Passes
+from ...runtime.protocol.accounts.requests import AskTally
 from ...runtime.protocol.accounts.done import Tally
 from ...runtime.protocol.accounts.note_table import EARLIER_WORK
 from ...runtime.protocol.accounts.note_values import TrainerWork
@@ -15,16 +16,16 @@ from ...runtime.protocol.accounts.note_values import TrainerWork
 class RunLogs:
     """The logs of one call of ``train``. ``state`` is the trainer's."""
 
-    def __init__(self, harness: Harness, state: Any) -> None:
-        self.harness = harness
+    def __init__(self, passes: Passes, state: Any) -> None:
+        self._passes = passes
         self.state = state
-        earlier, self._known = harness.tallies()
+        earlier, self._known = self._ask_tallies()
         self._whole = self._before = Tally.total((earlier, self._known))  # all steps but this process's own
         self._unlogged = Tally() if earlier.steps else self._known  # the others' steps since the last logged loss
         self._steps = self._unlogged_steps = 0  # of this process
-        if harness.replica.main and harness.has_several:  # a restarted trainer has the totals of its last checkpoint
+        if passes.is_main and passes.worker.terms.has_several:  # a restarted trainer has the totals of its last checkpoint
             start = TrainerWork(state.num_input_tokens_seen, state.total_flos)
-            start = harness.notes.agree(EARLIER_WORK, start) or start
+            start = passes.notes.agree(EARLIER_WORK, start) or start
             state.num_input_tokens_seen, state.total_flos = start
             self._add_totals(self._before)
         self._end: dict[str, float] = {}
@@ -35,13 +36,13 @@ class RunLogs:
 
     def run_steps(self) -> int:
         """The steps of all workers that the run has now."""
-        own, others = self.harness.tallies()
+        own, others = self._ask_tallies()
         return round(own.steps + others.steps)
 
     def before_log(self, steps: int) -> None:
         """Prepare to log the mean loss of this worker's last ``steps`` steps."""
         self._unlogged_steps = steps
-        self._learn(self.harness.others)
+        self._learn(self._passes.worker.others)
 
     def loss_without_own_step(self) -> float | None:
         """The others' mean loss since the last log, if this worker has taken no step. The trainer then logs none."""
@@ -52,7 +53,7 @@ class RunLogs:
 
     def before_end(self, others: Tally | None, loss: float, examples: float) -> None:
         """Prepare for the last log. ``loss`` is the sum of this worker's, and ``examples`` are those of all steps."""
-        self._learn(others or self.harness.others)
+        self._learn(others or self._passes.worker.others)
         whole, steps = self._whole, self._steps + self._whole.steps - self._before.steps  # within the trainer's time
         if whole.steps > 0:
             mean = (loss + whole.loss) / max(1, self._steps + whole.losses)
@@ -69,6 +70,11 @@ class RunLogs:
             logs["train_loss"] = end["loss"]
             for name in ("steps", "samples") if logs.get("train_runtime") else ():
                 logs[f"train_{name}_per_second"] = round(end[name] / logs["train_runtime"], 3)
+
+    def _ask_tallies(self) -> tuple[Tally, Tally]:
+        """Ask the host for the totals of this worker, and for those of the others."""
+        answer = self._passes.request(AskTally())
+        return answer.tally, answer.bulletin.others
 
     def _learn(self, others: Tally) -> None:
         new, self._known = others.since(self._known), others

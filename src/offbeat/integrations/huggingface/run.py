@@ -24,7 +24,7 @@ from ...run_folder.export import TOKENIZER
 from ...runtime.protocol.accounts.note_values import TrainerStart
 from ..accelerate.count import FOR_LOSS
 from ..accelerate.state import present_process
-from ..trainers import LibraryWorker, join
+from ..trainers import LibraryWorker, join_as_trainer, report_evaluation, report_lack
 from .checkpoints import (
     EvaluatedCopies,
     RunCheckpoints,
@@ -38,7 +38,7 @@ from .checkpoints import (
 from .evaluation import TrainerEvaluation
 from .flow import RunFlow
 from .logs import RunLogs
-from .sharing import OperationCounts, TrainerStep
+from .sharing import TOKENS, OperationCounts, TrainerStep, TrlMetrics
 from .sums import TrainerSums
 
 NO_RESULTS = "_runtime", "_per_second", "_time", "epoch", "num_tokens", "num_input_tokens_seen"
@@ -57,7 +57,7 @@ class TrainerRun(LibraryWorker):
         self.trainer = trainer
         self.options = options
         self.process = process_of(options["rendezvous"])
-        self.flow = RunFlow(trainer, lambda: self.harness, lambda: self.checkpoints, self._after_step)
+        self.flow = RunFlow(trainer, lambda: self.replica, lambda: self.checkpoints, self._after_step)
         self.own_optimizer: Any = None
         self.asked_for: Any = None  # the script's ``resume_from_checkpoint``
         self.origin: str | None = None  # that checkpoint, if the run has begun at it and this is worker 0
@@ -86,7 +86,7 @@ class TrainerRun(LibraryWorker):
     @property
     def is_in_run(self) -> bool:
         """Whether the worker has joined, and has not left."""
-        return self._harness is not None and not self._harness.has_left
+        return self.replica is not None and not self.manager.worker.left
 
     @property
     def has_more_steps(self) -> bool:
@@ -109,29 +109,29 @@ class TrainerRun(LibraryWorker):
         `TrainerSums` complete."""
         is_trl = hasattr(self.trainer, "_metrics")  # unsloth copies its trainers into other modules
         is_trl = is_trl or any(kind.__module__.startswith("trl.") for kind in type(self.trainer).__mro__)
-        if is_trl and self.shared_step is None and self.harness.others.steps:
+        if is_trl and self.shared_step is None and self.manager.worker.others.steps:
             self.lacks_tokens = True
-            if self.harness.replica.main:
-                self.harness.warn_host("sampled metrics", SAMPLED)
+            if self.manager.passes.is_main:
+                self.manager.passes.warn_host("sampled metrics", SAMPLED)
         self.is_computing = True
         try:
             with self.process.complete() if is_trl else contextlib.nullcontext():
                 yield
         finally:
             self.is_computing = False
-        if is_trl and self.lacks_tokens and isinstance(getattr(self.trainer, "_metrics", None), dict):
-            self.trainer._metrics.get("train", {}).pop("num_tokens", None)
+        if is_trl and self.lacks_tokens:
+            TrlMetrics(self.trainer, "train").lists.pop(TOKENS, None)
 
     def compute(self, compute: Callable[[Any], Tensor], inputs: Any) -> Tensor:
         """The loss of the trainer's next call of ``training_step``, which is ``compute`` for one micro-batch."""
 
         def own(micro_batch: Any) -> Tensor:
-            self.flow.computed = self.harness.position
+            self.flow.computed = self.manager.passes.cursor.position
             return compute(micro_batch)
 
         if self.sums is None:
             return own(inputs)
-        self.sums.begin(self.harness.position, self.shared_step is None or self.shared_step.is_taken_here)
+        self.sums.begin(self.manager.passes.cursor.position, self.shared_step is None or self.shared_step.is_taken_here)
         if self.shared_step is not None:
             return self.shared_step.training_step(own, self.sums)
         with self.sums.micro_batch():
@@ -143,7 +143,7 @@ class TrainerRun(LibraryWorker):
         return self._logs
 
     def begin_logs(self) -> None:
-        self._logs = RunLogs(self.harness, self.trainer.state)
+        self._logs = RunLogs(self.manager.passes, self.trainer.state)
 
     def asked_checkpoint(self) -> str | None:
         """The path that the script's ``resume_from_checkpoint`` stands for."""
@@ -181,12 +181,12 @@ class TrainerRun(LibraryWorker):
         self.origin = given if own is not None and own.digest and own.digest == self.start.digest else None
         self.resumed = next(map(str, reversed(checkpoints.complete().values())), self.origin) if replica.main else None
         if replica.main and self.asked_for and not (self.origin or (given and checkpoints.is_own(Path(given)))):
-            self.harness.warn_host("resume", "it ignores resume_from_checkpoint, and continues where the run is")
+            self.manager.passes.warn_host("resume", "it ignores resume_from_checkpoint, and continues where the run is")
         if folder := self.options["rendezvous"].worker_folder:
             remember_run(Path(folder), checkpoints.identity, self.start)
             self._save_tokenizer(Path(folder, TOKENIZER))
             if self.trainer.args.load_best_model_at_end:
-                self.copies = EvaluatedCopies(Path(folder), checkpoints.identity, self.harness)
+                self.copies = EvaluatedCopies(Path(folder), checkpoints.identity, self.manager.passes)
 
     def _save_tokenizer(self, folder: Path) -> None:
         """Save what the trainer would save beside its model, for the run's result on this machine."""
@@ -203,21 +203,21 @@ class TrainerRun(LibraryWorker):
             part.rename(folder)
         except Exception as error:  # of any tokenizer's own code: the training does not depend on it
             text = f"its tokenizer cannot be saved with the run's result ({error}): load that by its original name"
-            self.harness.warn_host("tokenizer", text)
+            self.manager.passes.warn_host("tokenizer", text)
 
     def report_evaluation(self, metrics: Any) -> None:
         """Tell the run the result of ``evaluate``, without its times."""
-        if self._harness is not None and isinstance(metrics, dict):
+        if self.replica is not None and isinstance(metrics, dict):
             kept = {name: value for name, value in metrics.items() if not name.endswith(NO_RESULTS)}
-            self._harness.report_evaluation(kept, self._best_metric, bool(self.trainer.args.greater_is_better))
+            report_evaluation(self.manager.worker, kept, self._best_metric, bool(self.trainer.args.greater_is_better))
 
     def report_best_model(self) -> None:
         """Tell the run that the trainer has loaded its best checkpoint. ``best_metric`` may be of a step that has none."""
         state, name = self.trainer.state, self._best_metric
         step = str(state.best_model_checkpoint).rpartition("-")[2]
         logged = (entry[name] for entry in state.log_history if name in entry and str(entry.get("step")) == step)
-        if self._harness is not None and (value := next(logged, state.best_metric)) is not None:
-            self._harness.report_kept_model(name, float(value), bool(self.trainer.args.greater_is_better))
+        if self.replica is not None and (value := next(logged, state.best_metric)) is not None:
+            self.manager.worker.note_kept_model(name, float(value), bool(self.trainer.args.greater_is_better))
 
     @property
     def _best_metric(self) -> str:
@@ -226,7 +226,7 @@ class TrainerRun(LibraryWorker):
 
     def note_unsaved(self, folder: str) -> None:
         """Say that this worker has left out a save to ``folder``. Its program may claim that the model is there."""
-        if self.replica is not None and self.harness.has_left:
+        if self.replica is not None and self.manager.worker.left:
             WORKER.info(
                 f"worker {self.replica.id} saves nothing to {folder}: only the main worker does, on its own machine. "
                 "This machine gets the model in the run's folder"
@@ -251,12 +251,12 @@ class TrainerRun(LibraryWorker):
             text += ", and is not on this machine"
             if self.copies is not None and (step := self.copies.nearest(best.step)) is not None:
                 text += f". Unless a better one follows, this machine's copy of step {step} is evaluated in its place"
-            self.harness.warn_host("best", text)
+            self.manager.passes.warn_host("best", text)
 
     def continue_counters(self) -> None:
         """Let the run's checkpoints have what the trainer counts, and go back to that of the last one."""
         state = self.trainer.state
-        if (saved := self.harness.keep_counters("trainer", self._counters)) is not None:
+        if (saved := self.manager.checkpoints.keep_counters("trainer", self._counters)) is not None:
             state.global_step, state.epoch, state.log_history = saved["step"], saved["epoch"], saved["logs"]
             self.flow.overflows, self._unlogged = saved["overflows"], (saved["loss"], saved["unlogged"])
             if self.sums is not None:
@@ -284,31 +284,37 @@ class TrainerRun(LibraryWorker):
             own["_globalstep_last_logged"] -= steps
 
     def join(self) -> Replica:
-        if self.replica is not None and self.harness.has_left:
-            if not self.harness.is_alone:
+        if self.replica is not None and self.manager.worker.left:
+            if not self.manager.passes.alone:
                 raise RuntimeError("train() was called again after this worker had left its run: start another run")
-            self._harness = None
+            self.replica = None
             self.trainer.optimizer = self.trainer.optimizer and self.own_optimizer
         if self.replica is None:
             self.trainer.create_optimizer()
             self.own_optimizer = self.trainer.optimizer
-            self._harness = join(self.trainer.model, [self.trainer.optimizer], self.options)
-            self.trainer.optimizer = replica = self._harness.replica
-            self._harness.expect_waits(in_any_step=True)  # callbacks see each step at each worker
-            self._harness.advise_on_metrics(USE_EVALUATION)
+            replica = join_as_trainer(self.trainer.model, [self.trainer.optimizer], self.options)
+            self.replica = self.trainer.optimizer = replica
+            self.manager.sharing.expect_waits(in_any_step=True)  # callbacks see each step at each worker
+            self.manager.metrics.cure = USE_EVALUATION
             self.losses = []
-            self.sums = TrainerSums(self.trainer, self._harness.note_advancing) if self._harness.has_several else None
+            self.sums = TrainerSums(self.trainer, self.manager.sharing.state.note) if self.manager.worker.terms.has_several else None
             replica.register_step_pre_hook(partial(_add_loss, self.losses))
             if not replica.main:
                 extend(self.trainer.args, _NotSaving)
                 if not self.options["rendezvous"].copy_to:  # it is in the folder of worker 0
                     handler = self.trainer.callback_handler
                     handler.callbacks = [one for one in handler.callbacks if not _is_evaluator(one)]
-        return self.harness.replica
+        return self.replica
 
     def _after_step(self) -> None:
         self.losses.clear()
         self.logs.add_step()
+
+    def add_work(self, tokens: float = 0.0, operations: float = 0.0) -> None:
+        """Add a minibatch of this worker to the run's totals of tokens and operations, before its step."""
+        worker = self.manager.worker
+        if (tokens or operations) and worker.terms.has_several:
+            worker.report.work.append((float(tokens), float(operations)))
 
     def record(self, step: int) -> None:
         """Keep in the run that worker 0 has evaluated or saved at ``step``."""
@@ -317,24 +323,24 @@ class TrainerRun(LibraryWorker):
         callbacks = dict[str, list[Any]]()
         for callback in (one for one in self.trainer.callback_handler.callbacks if isinstance(one, ExportableState)):
             callbacks.setdefault(type(callback).__name__, []).append(callback.state())
-        note = self.harness.notes.write if self.result is None else self.result.share_note
+        note = self.manager.passes.notes.write if self.result is None else self.result.share_note
         self.checkpoints.record(step, self.trainer.state, callbacks, note)
 
     def keep_copy(self) -> None:
         """At a worker that may take over the run, keep the model of a step that worker 0 evaluates."""
         if self.copies is not None and self.checkpoints is not None and self.options["rendezvous"].copy_to:
-            self.harness.await_weights()
+            self.manager.sharing.await_weights()
             self.copies.add(self.trainer.state.global_step, self.trainer.model)
             self.copies.prune(self.checkpoints.read_progress())
 
     @contextlib.contextmanager
     def saving(self) -> Iterator[None]:
-        """`shipped`, with the `data_state` of that model."""
+        """`showing_global_model`, with the `data_state` of that model."""
         assert self.replica is not None
-        if self.harness.has_several and self.trainer.args.save_strategy != "no":
+        if self.manager.worker.terms.has_several and self.trainer.args.save_strategy != "no":
             self.data_state = self.replica.data_state()
         try:
-            with self.shipped():
+            with self.showing_global_model():
                 yield
         finally:
             self.data_state = None
@@ -355,7 +361,7 @@ class TrainerRun(LibraryWorker):
         if self.result is None:
             if (
                 replica.main
-                and not self.harness.has_left
+                and not self.manager.worker.left
                 and self.trainer.state.global_step < self.trainer.state.max_steps
             ):
                 replica.stop()  # a callback has ended the training early
@@ -391,11 +397,7 @@ class TrainerRun(LibraryWorker):
             path = (max if args.greater_is_better else min)(found, key=found.__getitem__)
             state.best_model_checkpoint, (state.best_metric, state.best_global_step) = str(path), found[path]
             text += f"{path}, of step {state.best_global_step}, with the metric {state.best_metric:.6g}"
-        self.harness.report_lack(text if found else f"{text}the last model")
-
-    def shipped(self) -> contextlib.AbstractContextManager[None]:
-        """A context in which the model has the parameters of the run's current model."""
-        return contextlib.nullcontext() if self.replica is None else self.replica.shipped()
+        report_lack(self.manager.passes, text if found else f"{text}the last model")
 
 
 class _NotSaving:

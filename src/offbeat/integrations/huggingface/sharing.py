@@ -12,7 +12,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from ...replica.harness import Harness
+from ...shared_steps.script.steps import SharedSteps
 from ...shared_steps.script.micro_batches import MicroBatches
 from .sums import PROVEN, TrainerSums
 
@@ -55,19 +55,19 @@ def _has_own_hooks(model: nn.Module) -> bool:
     return bool(packages - {*KNOWN, "peft", "accelerate"})
 
 
-def watch_readers(trainer: Any, harness: Harness) -> None:
+def watch_readers(trainer: Any, sharing: SharedSteps) -> None:
     """Tell the run of the program's own code after a step, which may read what the last micro-batch has left behind."""
     callbacks = {type(one).__name__: one for one in trainer.callback_handler.callbacks if _is_own(type(one))}
     for name, callback in callbacks.items():
-        harness.watch_state(name, callback)
+        sharing.state.add(name, callback)
     has_own_log = overrides(trainer, "log")
     readers = [*callbacks, "the trainer's log"] if has_own_log else list(callbacks)
-    harness.name_reader(" or ".join(readers))
+    sharing.state.reader = " or ".join(readers)
     # Keeping the last micro-batch costs about a seventh of the speed with texts of uneven lengths, and most callbacks
     # read nothing of it. The run watches the model's attributes, but a hook may write where the run does not look.
     may_read_unwatched = has_own_log or (bool(callbacks) and _has_own_hooks(trainer.model))
     if not (may_read_unwatched or can_tell_last(trainer)):
-        harness.spare_last()
+        sharing.spare_last()
 
 
 class OperationCounts:
@@ -90,15 +90,46 @@ class OperationCounts:
         return self._known[main.numel()]
 
 
-def added_metrics(metrics: dict[str, list[float]], counts: dict[str, int], takes_out: bool) -> dict[str, list[float]]:
-    """What TRL has added to its ``metrics`` since these had such ``counts``. It divides by the length of each list, so one
-    that is emptied goes too."""
-    added = {name: values[counts.get(name, 0) :] for name, values in metrics.items() if name != TOKENS}
-    for name in added if takes_out else ():
-        del metrics[name][counts.get(name, 0) :]
-        if name not in counts:
-            del metrics[name]
-    return added
+class TrlMetrics:
+    """The lists in which a trainer of TRL collects figures for each batch, until it logs their means.
+
+    ``mode`` is "train" or "eval". A trainer that is not of TRL has no such lists, and they count as empty.
+    """
+
+    def __init__(self, trainer: Any, mode: str) -> None:
+        self._trainer, self._mode = trainer, mode
+
+    @property
+    def _by_mode(self) -> dict[str, dict[str, list[float]]] | None:
+        metrics = getattr(self._trainer, "_metrics", None)
+        return metrics if isinstance(metrics, dict) else None
+
+    @property
+    def lists(self) -> dict[str, list[float]]:
+        """The trainer's own lists, by the name of the metric."""
+        return (self._by_mode or {}).get(self._mode, {})
+
+    def counts(self) -> dict[str, int]:
+        """Return how many values each metric has now, for a later call of `added_since`."""
+        return {name: len(values) for name, values in self.lists.items()}
+
+    def added_since(self, counts: dict[str, int], takes_out: bool) -> dict[str, list[float]]:
+        """Return the values that TRL has added since the metrics had these ``counts``, and remove them if ``takes_out``.
+
+        A list that is emptied is deleted, because TRL divides by the length of each.
+        """
+        lists = self.lists
+        added = {name: values[counts.get(name, 0) :] for name, values in lists.items() if name != TOKENS}
+        for name in added if takes_out else ():
+            del lists[name][counts.get(name, 0) :]
+            if name not in counts:
+                del lists[name]
+        return added
+
+    def extend(self, name: str, values: list[float]) -> None:
+        """Add ``values`` to a metric, as if the trainer had computed their batches itself."""
+        if (by_mode := self._by_mode) is not None:
+            by_mode.setdefault(self._mode, defaultdict(list)).setdefault(name, []).extend(values)
 
 
 class TrainerStep:
@@ -109,6 +140,7 @@ class TrainerStep:
         self._trainer = trainer
         self._step = step
         self._inputs = inputs
+        self._metrics = TrlMetrics(trainer, "train")
         self._calls = 0
 
     def training_step(self, compute: Callable[[Any], Tensor], sums: TrainerSums) -> Tensor:
@@ -135,21 +167,15 @@ class TrainerStep:
         self._add_metrics(part.received)
         return loss + sum(part.received[LOSS])
 
-    @property
-    def _metrics(self) -> dict[str, list[float]]:
-        """The lists in which a trainer of TRL collects the figures of each micro-batch until it logs their means."""
-        metrics = getattr(self._trainer, "_metrics", None)
-        return metrics.get("train", {}) if isinstance(metrics, dict) else {}
-
     def _recorded(self, compute: Callable[[Any], Tensor], inputs: Any, sums: TrainerSums) -> Tensor:
         """The loss of a micro-batch. A part leaves nothing behind but its records, which come back as those of the whole."""
-        counts, is_part = {name: len(values) for name, values in self._metrics.items()}, self._step.part.is_part
+        counts, is_part = self._metrics.counts(), self._step.part.is_part
         with sums.micro_batch() as records:
             loss = compute(inputs)
         if is_part:
             records = [(name, number) for name, number in records if not name.startswith(PROVEN)]
             sums.undo(records)
-        for name, values in added_metrics(self._metrics, counts, takes_out=is_part).items():
+        for name, values in self._metrics.added_since(counts, takes_out=is_part).items():
             records += [(METRIC + name, value) for value in values]
         self._step.record(**{LOSS: loss})
         for name, number in records:
@@ -158,8 +184,7 @@ class TrainerStep:
 
     def _add_metrics(self, received: dict[str, list[float]]) -> None:
         for name, values in received.items():
-            if name.startswith(METRIC) and isinstance(by_mode := getattr(self._trainer, "_metrics", None), dict):
-                metrics = by_mode.setdefault("train", defaultdict(list))
-                metrics.setdefault(name.removeprefix(METRIC), []).extend(values)
+            if name.startswith(METRIC):
+                self._metrics.extend(name.removeprefix(METRIC), values)
         if getattr(self._trainer, "_total_train_tokens", 0):
-            self._metrics[TOKENS] = [self._trainer._total_train_tokens]
+            self._metrics.lists[TOKENS] = [self._trainer._total_train_tokens]

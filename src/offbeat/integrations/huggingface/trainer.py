@@ -40,7 +40,7 @@ from ...runtime.protocol.accounts.note_table import BEST_CHECKPOINT
 from ...runtime.protocol.accounts.note_values import TrainerStart
 from ...runtime.rendezvous import Rendezvous
 from ...shared_steps.script.micro_batches import MicroBatches
-from ..trainers import DATA_STATE, Steps, clip_mean_by_norm
+from ..trainers import DATA_STATE, Steps, begin_after_epochs, clip_mean_by_norm
 from .checkpoints import (
     RunCheckpoints,
     saved_step,
@@ -247,7 +247,7 @@ class _Distributed(TrainerBase):
         """Join the run, and take the steps of worker 0 before a schedule or an interval is derived from them."""
         *_, own = super().set_initial_training_values(args, *more, **named)
         self._offbeat.join()
-        if (steps := self._offbeat.harness.length.stop(own, may_grow=True)) != own:
+        if (steps := self._offbeat.manager.passes.length.stop(own, may_grow=True)) != own:
             args.max_steps = steps
         return super().set_initial_training_values(args, *more, **named)
 
@@ -258,8 +258,8 @@ class _Distributed(TrainerBase):
         run = self._offbeat
         replica, run.checkpoints, run.copies = run.join(), None, None
         run.origin = run.resumed = checkpoint
-        if not run.harness.is_alone:
-            run.checkpoints = RunCheckpoints(run.harness, Path(super()._get_output_dir(trial)))
+        if not run.manager.passes.alone:
+            run.checkpoints = RunCheckpoints(run.manager.passes, Path(super()._get_output_dir(trial)))
             run.begin_in_run(run.checkpoints, steps_per_epoch)
         else:
             run.start = (
@@ -288,34 +288,34 @@ class _Distributed(TrainerBase):
                 f"{type(self).__name__} trains on a {type(loader).__name__}, whose minibatches cannot be shared because it "
                 f"wraps a DataLoader (its {name}): let get_train_dataloader return a DataLoader, or train without offbeat"
             )
-        if run.harness.has_several:
+        if run.manager.worker.terms.has_several:
             _refuse_repeats(self.args)
-        run.harness.replica.share_steps(self.accelerator.scaler)
-        run.harness.call_before_jobs(run.flow.begin_ahead)
-        run.harness.advise_on_state(STATE_CURE)
+        run.manager.share_steps(self.accelerator.scaler)
+        run.manager.sharing.settings.before_job = run.flow.begin_ahead
+        run.manager.sharing.state.cure = STATE_CURE
         if run.sums is not None:
-            run.harness.watch_state("trainer", self, run.sums.carried)
-            run.evaluation = TrainerEvaluation(self, run.harness, super().prediction_step)
-        watch_readers(self, run.harness)
+            run.manager.sharing.state.add("trainer", self, run.sums.carried)
+            run.evaluation = TrainerEvaluation(self, run.manager.sharing, run.manager.process, super().prediction_step)
+        watch_readers(self, run.manager.sharing)
         if reason := obstacle(self):
-            run.harness.keep_whole_steps(reason)
+            run.manager.sharing.rule_out(reason)
         prepared = super()._prepare_for_training(max_steps, loader, run.resumed)
         # the trainer has moved their states, or loaded older ones
-        run.harness.restore_optimizers(since=(loaded := (run.resumed and saved_step(Path(run.resumed))) or 0))
+        run.manager.restore_optimizers(since=(loaded := (run.resumed and saved_step(Path(run.resumed))) or 0))
         if loaded:
-            run.harness.note_loaded(loaded)
+            run.manager.checkpoints.loaded_step = loaded
         name = type(self.lr_scheduler).__name__
         # these two step after the evaluations of worker 0, whose new learning rate becomes that of all workers
         if not (isinstance(self.lr_scheduler, torch.optim.lr_scheduler.ReduceLROnPlateau) or name == "GreedyLR"):
-            run.harness.follow(self.lr_scheduler, lambda: run.harness.position - run.flow.overflows)
+            run.manager.schedulers.follow(self.lr_scheduler, lambda: run.manager.passes.cursor.position - run.flow.overflows)
         else:
-            run.harness.keep_scheduler(self.lr_scheduler)
+            run.manager.schedulers.others.append(self.lr_scheduler)
         return prepared
 
     def _load_optimizer_and_scheduler(self, checkpoint: str | None) -> None:
         """In a run the program's settings win over the checkpoint's, because the other workers have only those."""
         run = self._offbeat
-        if checkpoint is None or self.replica is None or run.harness.is_alone:
+        if checkpoint is None or self.replica is None or run.manager.passes.alone:
             super()._load_optimizer_and_scheduler(checkpoint)
             return
         scheduler, program = self.lr_scheduler, [_settings(group) for group in self.optimizer.param_groups]
@@ -336,7 +336,7 @@ class _Distributed(TrainerBase):
             advance(scheduler, steps)
         if changes:
             text = f"it takes its program's settings, and not those of {checkpoint}: {', '.join(list(changes)[:6])}"
-            run.harness.warn_host("program", text)
+            run.manager.passes.warn_host("program", text)
 
     # one epoch
 
@@ -345,19 +345,19 @@ class _Distributed(TrainerBase):
         run = self._offbeat
         loader, plan, epochs = train_dataloader, run.plan, self.state.num_train_epochs
         is_sized, is_first = has_length(loader), epoch == kwargs["epochs_trained"]
-        if is_first and is_sized and epoch and run.start.data is None and run.harness.replica.main:
-            run.harness.begin_after(epoch, kwargs["num_update_steps_per_epoch"])
-        if epoch < min(run.harness.run_epoch(epochs if is_sized else 0), epochs - 1):
+        if is_first and is_sized and epoch and run.start.data is None and run.manager.passes.is_main:
+            begin_after_epochs(run.manager.passes, epoch, kwargs["num_update_steps_per_epoch"])
+        if epoch < min(run.manager.passes.run_epoch(epochs if is_sized else 0), epochs - 1):
             return
         plan = plan._replace(set_epoch=lambda number: _set_epoch(loader, number))
         if is_first and self.args.ignore_data_skip and not is_sized:
             plan = plan._replace(first=plan.start)
         run.restore_loss()
         run.flow.epoch_length, run.flow.lacking = kwargs["steps_in_epoch"], 0
-        run.flow.steps = Steps(run.harness, loader, epoch, self.args.gradient_accumulation_steps, plan)
+        run.flow.steps = Steps(run.manager, loader, epoch, self.args.gradient_accumulation_steps, plan)
         with contextlib.closing(run.flow.steps) as steps:
             # as in the trainer, random states are loaded before the epoch, or after the minibatches that are skipped
-            resumed = run.origin if is_first and not run.harness.has_checkpoint else None
+            resumed = run.origin if is_first and not run.manager.checkpoints.is_exact else None
             is_within = plan.start % kwargs["num_update_steps_per_epoch"] > 0
             super()._load_rng_state(None if is_within else resumed)
             head = list(islice(steps, 1))
@@ -377,7 +377,7 @@ class _Distributed(TrainerBase):
         if step is None:
             self.control.should_epoch_stop = True
             return [], None
-        steps, position = run.flow.steps, run.harness.position
+        steps, position = run.flow.steps, run.manager.passes.cursor.position
         if follows(self.lr_scheduler):
             advance(self.lr_scheduler, position - 1 - run.flow.overflows)  # by the steps of the other workers
         with run.process.complete():
@@ -396,12 +396,12 @@ class _Distributed(TrainerBase):
         if not self._offbeat.clips_mean:
             return super()._clip_grad_norm(model)
         self.accelerator.unscale_gradients()
-        return clip_mean_by_norm(self._offbeat.harness, model.parameters(), self.args.max_grad_norm)
+        return clip_mean_by_norm(self._offbeat.manager, model.parameters(), self.args.max_grad_norm)
 
     def floating_point_ops(self, inputs: Any) -> Any:
         operations = 0 if inputs is FILLER else self._offbeat.operations.of(inputs, super().floating_point_ops)
         if self.replica is not None:
-            self._offbeat.harness.add_work(operations=operations)
+            self._offbeat.add_work(operations=operations)
         return operations
 
     def _track_num_input_tokens(self, inputs: Any) -> None:
@@ -409,7 +409,7 @@ class _Distributed(TrainerBase):
             before = self.state.num_input_tokens_seen
             with self._offbeat.process.complete():
                 super()._track_num_input_tokens(inputs)
-            self._offbeat.harness.add_work(tokens=self.state.num_input_tokens_seen - before)
+            self._offbeat.add_work(tokens=self.state.num_input_tokens_seen - before)
 
     def _maybe_log_save_evaluate(self, *args: Any, **kwargs: Any) -> None:
         run = self._offbeat
@@ -417,8 +417,8 @@ class _Distributed(TrainerBase):
         assert replica is not None
         is_evaluated = self.args.eval_strategy != "no"
         if is_evaluated and (control.should_training_stop or (control.should_evaluate and not run.has_more_steps)):
-            run.harness.help_evaluate()
-        if control.should_training_stop and not (is_evaluated and run.harness.leads):  # else helpers stay for that
+            run.manager.sharing.help_evaluate()
+        if control.should_training_stop and not (is_evaluated and run.manager.leads):  # else helpers stay for that
             run.finish()
         if not replica.main:
             if control.should_evaluate and run.result is None:
@@ -431,7 +431,7 @@ class _Distributed(TrainerBase):
         # once for both, so that a checkpoint has the parameters that were evaluated
         with run.saving() if is_due else contextlib.nullcontext():
             step = self.state.global_step
-            if is_due and run.harness.has_several and not run.harness.has_left:  # this one may have been away
+            if is_due and run.manager.worker.terms.has_several and not run.manager.worker.left:  # this one may have been away
                 step = max(step, min(run.start.step + run.logs.run_steps(), self.state.max_steps - 1))
             *earlier, last = run.flow.take_due(step)
             for number in earlier:
@@ -517,20 +517,20 @@ class _Distributed(TrainerBase):
         """Only worker 0 evaluates for ``eval_on_start``, and not again when it continues from the run's checkpoint."""
         run = self._offbeat
         is_start = kwargs.get("skip_scheduler") and run.is_in_run
-        is_repeated = is_start and run.harness.has_checkpoint and self.state.global_step > run.start.step
-        if is_start and (is_repeated or not run.harness.replica.main):
+        is_repeated = is_start and run.manager.checkpoints.is_exact and self.state.global_step > run.start.step
+        if is_start and (is_repeated or not run.manager.passes.is_main):
             return {}
         return super()._evaluate(*args, **kwargs)
 
     def evaluate(self, *args: Any, **kwargs: Any) -> Any:
-        with self._offbeat.shipped(), self._offbeat.process.complete():
+        with self._offbeat.showing_global_model(), self._offbeat.process.complete():
             metrics = super().evaluate(*args, **kwargs)
         self._offbeat.report_evaluation(metrics)
         return metrics
 
     def evaluation_loop(self, dataloader: Any, *args: Any, **kwargs: Any) -> Any:
         run = self._offbeat
-        if run.evaluation is None or not (run.harness.leads and has_length(dataloader)):
+        if run.evaluation is None or not (run.manager.leads and has_length(dataloader)):
             return super().evaluation_loop(dataloader, *args, **kwargs)
         loader: Any = run.evaluation.divided(dataloader)
         try:
@@ -545,7 +545,7 @@ class _Distributed(TrainerBase):
         return self._offbeat.evaluation.prediction_step(*args, **kwargs)
 
     def predict(self, *args: Any, **kwargs: Any) -> Any:
-        with self._offbeat.shipped(), self._offbeat.process.complete():
+        with self._offbeat.showing_global_model(), self._offbeat.process.complete():
             return super().predict(*args, **kwargs)
 
     def save_model(self, *args: Any, **kwargs: Any) -> None:
@@ -554,7 +554,7 @@ class _Distributed(TrainerBase):
             hidden = self.args.save_total_limit
             self.args.save_total_limit = run.limit or hidden  # the arguments are saved too
             try:
-                with run.shipped():
+                with run.showing_global_model():
                     super().save_model(*args, **kwargs)
             finally:
                 self.args.save_total_limit = hidden

@@ -10,16 +10,17 @@ from typing import Any
 
 from torch import Tensor
 
-from ...replica.harness import Harness
+from ...replica.manager import ReplicaManager
+from ..trainers import report_lack
 
 
 class RunCount:
     """Those of a ``trainer``. Between a step of the optimizer and the end of its batch, ``global_step`` is one ahead of
     Lightning's other counter. A jump moves both."""
 
-    def __init__(self, trainer: Any, harness: Harness) -> None:
+    def __init__(self, trainer: Any, manager: ReplicaManager) -> None:
         self._trainer = trainer
-        self._harness = harness
+        self._manager = manager
         self._loop = trainer.fit_loop.epoch_loop
         self._last: tuple[Any, Any] | None = None  # the output and the batch of the last ``training_step``
         self._per_batch: float = len(trainer.optimizers)  # the steps of a module that steps its optimizers itself
@@ -55,7 +56,7 @@ class RunCount:
 
     def note_batch(self, output: Any, batch: Any) -> None:
         """Keep what ``training_step`` has had and returned, for `end_batch`."""
-        if self._harness.replica.main and not self._harness.takes_all_steps:
+        if self._manager.passes.is_main and not self._manager.takes_all_steps:
             entries = output if isinstance(output, dict) else {} if output is None else {"loss": output}
             self._last = {key: x.detach() if isinstance(x, Tensor) else x for key, x in entries.items()}, batch
 
@@ -76,11 +77,11 @@ class RunCount:
     def near(self, steps: range) -> list[int]:
         """Those of the others' ``steps`` for which the present model can stand."""
         interval = min(self.intervals, default=0)
-        return [step for step in steps if self._harness.is_near(step, interval, steps.stop)]
+        return [step for step in steps if self._manager.passes.attendance.is_near(step, interval, steps.stop)]
 
     def report_missed(self, steps: range) -> None:
         """Let the run end as incomplete if a callback would have saved at any of these ``steps``."""
         missed = sorted({step for n in self.intervals for step in range(steps.start + -steps.start % n, steps.stop, n)})
         if missed:
             named = f"step {missed[0]}" if len(missed) == 1 else f"the steps {missed[0]} to {missed[-1]}"
-            self._harness.report_lack(f"it has missed the checkpoints of {named}: the run is at step {steps.stop}")
+            report_lack(self._manager.passes, f"it has missed the checkpoints of {named}: the run is at step {steps.stop}")

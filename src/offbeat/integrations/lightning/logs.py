@@ -14,7 +14,9 @@ import torch
 from torch import Tensor
 
 from ...replica.guesses.bystanders import take_care_of
-from ...replica.harness import Harness
+from ...replica.data.passes import Passes
+from ...replica.data.reduction import may_wait, reduce_steps
+from ...replica.process import WorkerProcess
 from ...runtime.protocol.accounts.epoch_sums import MAX_NUMBERS
 from ...shared_steps.script.part import StepPart
 
@@ -39,9 +41,9 @@ RECORD = "sums of "
 class EpochLogs:
     """The logs and metrics of the present epoch of a ``trainer``. It may continue from an ``earlier`` `state`."""
 
-    def __init__(self, trainer: Any, harness: Harness, earlier: dict[str, Tensor]) -> None:
+    def __init__(self, trainer: Any, passes: Passes, process: WorkerProcess, earlier: dict[str, Tensor]) -> None:
         self._results = trainer.fit_loop.epoch_loop._results
-        self._harness = harness
+        self._passes, self._process = passes, process
         modules = trainer.lightning_module.named_modules()
         self._metrics = {name: one for name, one in modules if getattr(one, "sync_on_compute", False)}
         self._updates = Counter[str]()  # in this epoch's calls of ``training_step``
@@ -97,7 +99,7 @@ class EpochLogs:
 
     def summable(self, is_shared: bool) -> dict[str, Any]:
         """The logs and metrics whose states can be added up, by name. Any other one refuses the run."""
-        harness = self._harness
+        terms, can_wait = self._passes.worker.terms, may_wait(self._passes)
         found: dict[str, Any] = {}
         left_out: list[tuple[str, str]] = []
         for key, result in self._results.valid_items():
@@ -105,29 +107,29 @@ class EpochLogs:
             if not (result.is_tensor and meta.on_epoch) or "epoch" in meta.fx or meta.sync.rank_zero_only:
                 continue
             is_additive = meta.is_mean_reduction or meta.is_sum_reduction
-            if is_additive and meta.fx in HOOKS_OF_MINIBATCHES and harness.may_wait:
+            if is_additive and meta.fx in HOOKS_OF_MINIBATCHES and can_wait:
                 found[key] = result
             elif not (is_shared and meta.fx == "on_before_optimizer_step"):
                 left_out.append((f"self.log({meta.name!r}, on_epoch=True)", LOG_SUMS))
         for name, updates in self._updates.items():
             metric = self._metrics[name]
-            if metric._update_count == updates and _has_only_sums(metric) and harness.may_wait:
+            if metric._update_count == updates and _has_only_sums(metric) and can_wait:
                 found[name] = metric
             else:
                 left_out.append((f"compute() of torchmetrics' self.{name}", USE_SUMS))
         for call, cure in left_out:
-            harness.process.note_own_minibatches(
-                call, cure if harness.may_wait else IN_ROUNDS.format(harness.method_name), "metric"
+            self._process.note_own_minibatches(
+                call, cure if can_wait else IN_ROUNDS.format(terms.method.name), "metric"
             )
-        return found if harness.has_several else {}
+        return found if terms.has_several else {}
 
     def add_up(self, summable: dict[str, Any], has_all_steps: bool) -> None:
         """After the pass, give the main worker the states of all. The others keep their own. ``has_all_steps``: no other
         worker has taken any."""
         totals = {name: _sums_of(metric) + self._others.get(name, 0.0) for name, metric in summable.items()}
-        is_main = self._harness.replica.main
+        is_main = self._passes.is_main
         if totals and not (is_main and has_all_steps):
-            totals = self._harness.reduce_steps(totals)
+            totals = reduce_steps(self._passes, totals, wait=None if is_main else 0.0)  # only the main worker waits
         for name, total in totals.items() if is_main else ():
             metric = summable[name]
             states = {key: getattr(metric, key) for key in metric._defaults}

@@ -17,12 +17,13 @@ from torch import Tensor
 from ...compat.mixins import extend
 from ...replica.data.following import advance
 from ...replica.data.passes import PassPlan
-from ...replica.harness import Harness
+from ...replica.replica import Replica, manager_of
+from ...runtime.protocol.accounts.minibatches import EPOCHS, PassKey
 from ...replica.result import Result
 from ...runtime.protocol.accounts.note_table import CALLBACKS
 from ...shared_steps.script.evaluation import DividedLoader
 from ...shared_steps.script.micro_batches import MicroBatches
-from ..trainers import Steps, run_identity
+from ..trainers import Steps, begin_after_epochs, report_lack, run_identity
 from .callbacks import CallbackStates
 from .count import RunCount
 from .cut_logs import CutLogs
@@ -39,7 +40,7 @@ else:
 
 WATCHED_STEPS = 2
 """The run's first steps, in which the main worker looks whether a step's first micro-batch sets a learning rate."""
-HELPERS_RATE = (
+HELPERS_LR = (
     "its module sets the learning rate in some micro-batches, and in a shared step that is lost if a helper computes those. "
     "Set it in optimizer_step or on_train_epoch_start"
 )
@@ -74,16 +75,16 @@ class FitPlace(NamedTuple):
 class LightningFit:
     """One worker's part in a call of ``Trainer.fit``."""
 
-    def __init__(self, trainer: Any, harness: Harness) -> None:
+    def __init__(self, trainer: Any, replica: Replica) -> None:
         self.trainer = trainer
-        self.harness = harness
-        self.replica = replica = harness.replica
+        self.replica = replica
+        self.manager = manager = manager_of(replica)
         self.place = FitPlace(0, 0, 0)
         self.is_over = False
         """Whether the run has taken its ``max_steps``, or was stopped."""
-        self.states = CallbackStates(trainer, "" if harness.is_alone else run_identity(harness))
-        self.count = RunCount(trainer, harness)
-        harness.expect_rates_by_step()
+        self.states = CallbackStates(trainer, "" if manager.passes.alone else run_identity(manager.passes))
+        self.count = RunCount(trainer, manager)
+        manager.run_lrs.is_by_step = True
         self.logs: EpochLogs | None = None
         """Of the present epoch."""
         self.earlier_sums: dict[str, Any] = {}
@@ -92,7 +93,7 @@ class LightningFit:
         """With a scaler, those of the calls of ``backward`` since the last step."""
         self.has_set = deque([True], maxlen=2)
         """For this worker's last micro-batches, whether a hook has assigned a learning rate, even an equal one."""
-        self.sets_rates = False
+        self.sets_lrs = False
         """Whether the module has set a learning rate in a micro-batch that does not end its step."""
         self._result: Result | None = None
         self._schedulers: list[tuple[Any, Callable[[bool], int]]] = []
@@ -102,7 +103,7 @@ class LightningFit:
         self._validation = trainer.limit_val_batches, trainer.num_sanity_val_steps
         if len(self._optimizers) == 1:
             trainer.strategy.optimizers = [replica]
-            harness.act_as_wrapper(self._optimizers[0])  # for the names that LearningRateMonitor logs
+            vars(replica)["optimizer"] = self._optimizers[0]  # LearningRateMonitor looks there for the names that it logs
         self.validates = bool(trainer.enable_validation)
         if not replica.main:
             trainer.limit_val_batches, trainer.num_sanity_val_steps = min(1, trainer.limit_val_batches), 0
@@ -128,20 +129,20 @@ class LightningFit:
 
     def follow(self, config: Any) -> None:
         """Let the scheduler of ``config`` count the steps or epochs of the run."""
-        trainer, harness, scheduler = self.trainer, self.harness, config.scheduler
+        trainer, manager, scheduler = self.trainer, self.manager, config.scheduler
         is_automatic = trainer.lightning_module.automatic_optimization
-        by_hand = self.harness.steps_due(scheduler, f"{len(self._schedulers)} of the module")
+        by_hand = self.manager.schedulers.steps_due(scheduler, f"{len(self._schedulers)} of the module")
 
         def due(is_after_step: bool = True) -> int:
             if is_automatic:
-                count = harness.position - 1 if config.interval == "step" else trainer.current_epoch
+                count = manager.passes.cursor.position - 1 if config.interval == "step" else trainer.current_epoch
                 return int((count + is_after_step) // config.frequency)
             # only the module's calls show whether it counts steps
-            if by_hand.unit or by_hand.per_step or (is_after_step and harness.is_in_pass and not trainer.is_last_batch):
+            if by_hand.unit or by_hand.per_step or (is_after_step and manager.passes.running and not trainer.is_last_batch):
                 return by_hand() if is_after_step else 0
             return int(trainer.current_epoch + is_after_step)
 
-        self.harness.follow(scheduler, due)
+        self.manager.schedulers.follow(scheduler, due)
         self._schedulers.append((config, due))
 
     def advance_schedulers(self) -> None:
@@ -152,21 +153,21 @@ class LightningFit:
 
     def restore_callbacks(self) -> None:
         """Let a restarted worker 0 know its best checkpoints, and its patience."""
-        if self.replica.main and not self.harness.is_alone:
-            for text in self.states.load(self.harness.notes.read(CALLBACKS) or "", saves=True):
-                self.harness.warn_host(text, text)
+        if self.replica.main and not self.manager.passes.alone:
+            for text in self.states.load(self.manager.passes.notes.read(CALLBACKS) or "", saves=True):
+                self.manager.passes.warn_host(text, text)
 
     def note_callbacks(self) -> None:
         """Keep the states of worker 0's callbacks in the run, if they have changed."""
-        if self.replica.main and self.is_training and not self.harness.is_alone:
+        if self.replica.main and self.is_training and not self.manager.passes.alone:
             noted, self._noted = self._noted, self.states.dump()
             if noted != self._noted:
-                self.harness.notes.write(CALLBACKS, self._noted)
+                self.manager.passes.notes.write(CALLBACKS, self._noted)
 
     def finish(self) -> Result:
         """Wait for the other workers, and put the result of the run into the model, unless that is done."""
         if self._result is None:
-            self._ending.enter_context(self.harness.process.looping())
+            self._ending.enter_context(self.manager.process.looping())
             self._result = self._ending.enter_context(self.replica.finishing())
             self._result.follow_writes()  # callbacks put their averages into the model at the end
             self.trainer.strategy.optimizers = self._optimizers
@@ -233,7 +234,7 @@ class _FitLoop(FitLoopBase):
         fit = self.trainer.strategy.fit
         place = self._offbeat.loaded
         if fit is not None:
-            origin = fit.harness.origin_of(fit.place.epoch)
+            origin = fit.manager.passes.origins.text(PassKey(EPOCHS, fit.place.epoch))
             place = fit.place._asdict() | ({"origin": origin} if origin else {})
         return {} if place is None else {"offbeat": place}  # not the loader's own state: a copy of it is read
 
@@ -257,7 +258,7 @@ class _FitLoop(FitLoopBase):
                 loaded["epoch"], loaded.get("first", loaded["epoch"] * fit.epoch_length), loaded["done"]
             )
             if fit.place.done:
-                fit.harness.load_origin(fit.place.epoch, loaded.get("origin", ""))
+                fit.manager.passes.origins.load(PassKey(EPOCHS, fit.place.epoch), loaded.get("origin", ""))
         else:
             batches = self.epoch_loop.batch_progress
             is_within = self.epoch_progress.current.started > self.epoch_progress.current.processed
@@ -266,10 +267,10 @@ class _FitLoop(FitLoopBase):
         _continue_counters(self, fit)
         _agree_with_main(self, fit)
         fit.restore_callbacks()
-        if not fit.harness.earlier_steps:
+        if not fit.manager.worker.terms.step:
             fit.states.step = max(fit.states.step or 0, fit.place.first + fit.place.done)
-        elif fit.harness.earlier_steps > self.epoch_loop._batches_that_stepped:
-            fit.count.go_to(fit.harness.earlier_steps)
+        elif fit.manager.worker.terms.step > self.epoch_loop._batches_that_stepped:
+            fit.count.go_to(fit.manager.worker.terms.step)
         _follow_run(self, fit)
 
     @property
@@ -292,7 +293,7 @@ class _FitLoop(FitLoopBase):
             fit.replica.stop()
         result = fit.finish()
         for text in fit.states.unbeaten():
-            fit.harness.report_lack(f"no later checkpoint is as good: {text}")
+            report_lack(fit.manager.passes, f"no later checkpoint is as good: {text}")
         super().on_run_end()
         states = result.share_note(CALLBACKS, fit.states.dump()) or ""
         if not fit.replica.main:
@@ -301,7 +302,7 @@ class _FitLoop(FitLoopBase):
 
 def _continue_counters(loop: Any, fit: LightningFit) -> None:
     """Let the run's checkpoints have what the loops count. That of the last one replaces that of ``ckpt_path``."""
-    epochs, batches, harness = loop.epoch_loop, loop.epoch_loop.batch_progress, fit.harness
+    epochs, batches, manager = loop.epoch_loop, loop.epoch_loop.batch_progress, fit.manager
     automatic, manual = epochs.automatic_optimization.optim_progress, epochs.manual_optimization.optim_step_progress
 
     def counters() -> dict[str, Any]:
@@ -315,11 +316,11 @@ def _continue_counters(loop: Any, fit: LightningFit) -> None:
         }
 
     if position := fit.place.first + fit.place.done:
-        harness.note_loaded(position)
-    if (saved := harness.keep_counters("trainer", counters)) is None:
+        manager.checkpoints.loaded_step = position
+    if (saved := manager.checkpoints.keep_counters("trainer", counters)) is None:
         epoch, first, _ = fit.place.in_epoch(loop.epoch_progress.current.processed, fit.epoch_length)
         if epoch and fit.replica.main and first == epoch * fit.epoch_length:
-            harness.begin_after(epoch, fit.epoch_length)
+            begin_after_epochs(manager.passes, epoch, fit.epoch_length)
         return
     fit.place, epochs._batches_that_stepped = FitPlace(*saved["place"]), saved["stepped"]
     fit.earlier_sums = saved.get("sums", {})
@@ -343,15 +344,15 @@ def _begin_epoch(loop: Any, epoch: int) -> None:
 def _agree_with_main(loop: Any, fit: LightningFit) -> None:
     """Train no longer than worker 0, and let it miss no validation within an epoch."""
     trainer = loop.trainer
-    length = fit.harness.length
+    length = fit.manager.passes.length
     if (stop := length.stop(None if trainer.max_steps < 0 else trainer.max_steps)) is not None:
         loop.epoch_loop.max_steps = stop
     if trainer.max_epochs >= 0:
         loop.max_epochs = len(length.epochs(range(trainer.max_epochs)))
     if trainer.enable_validation and (trainer.val_check_batch or math.inf) < trainer.num_training_batches:
-        fit.harness.expect_interval(int(trainer.val_check_batch) // trainer.accumulate_grad_batches)
+        fit.manager.passes.attendance.expect_interval(int(trainer.val_check_batch) // trainer.accumulate_grad_batches)
     for interval in fit.count.intervals:
-        fit.harness.expect_interval(interval)
+        fit.manager.passes.attendance.expect_interval(interval)
 
 
 def _follow_run(loop: Any, fit: LightningFit) -> None:
@@ -360,8 +361,8 @@ def _follow_run(loop: Any, fit: LightningFit) -> None:
     last = fit.epochs - 1
     if length and trainer.max_steps >= 0:
         last = min(last, fit.place.epoch + (trainer.max_steps - fit.place.first - 1) // length)
-    fit.is_over = fit.harness.stopped()
-    epoch = int(min(fit.harness.run_epoch(max(trainer.max_epochs, 0)), last))
+    fit.is_over = fit.manager.passes.stopped()
+    epoch = int(min(fit.manager.passes.run_epoch(max(trainer.max_epochs, 0)), last))
     if epoch > current.processed:
         fit.place = fit.place.in_epoch(current.processed, length)._replace(done=0).in_epoch(epoch, length)
         _begin_epoch(loop, epoch)
@@ -381,7 +382,7 @@ class _Epoch:
             place.first, place.first + place.done, None if stop < 0 else stop, None if most == math.inf else most
         )
         self.plan = self.plan._replace(set_epoch=lambda epoch: _set_epoch(loader, epoch))
-        self.steps = Steps(fit.harness, loader, trainer.current_epoch, self.accumulate, self.plan)
+        self.steps = Steps(fit.manager, loader, trainer.current_epoch, self.accumulate, self.plan)
         self.ends_step: bool | None = None
         """Whether the present minibatch is the last one of its step; None before the first one."""
         self.index = 0
@@ -391,15 +392,15 @@ class _Epoch:
         """The run's minibatches of this epoch: up to the present one, and up to the last check for a validation."""
         self.step: MicroBatches[Any] | None = None  # the present one
         if type(fetcher).__name__ == "_DataLoaderIterDataFetcher":
-            fit.harness.keep_whole_steps("training_step reads its minibatches itself")
+            fit.manager.sharing.rule_out("training_step reads its minibatches itself")
         if not trainer.lightning_module.automatic_optimization:
-            fit.harness.keep_whole_steps("training_step takes the optimizer's steps itself")
+            fit.manager.sharing.rule_out("training_step takes the optimizer's steps itself")
         self.cut_logs = CutLogs(trainer.fit_loop.epoch_loop._results)
-        self._logs = fit.logs = EpochLogs(trainer, fit.harness, fit.earlier_sums)
+        self._logs = fit.logs = EpochLogs(trainer, fit.manager.passes, fit.manager.process, fit.earlier_sums)
         fit.earlier_sums = {}
         self._is_shared = False  # whether any step was
         self._taken_to = self.plan.start  # the position up to which this worker has taken all steps
-        self._rates: list[float] = []  # before a hook of a minibatch
+        self._lrs: list[float] = []  # before a hook of a minibatch
         self._minibatches = self._read()
 
     def __iter__(self) -> Iterator[tuple[Any, int, int]]:
@@ -407,16 +408,16 @@ class _Epoch:
 
     def _read(self) -> Iterator[tuple[Any, int, int]]:
         fit, steps = self.fit, self.steps
-        fit.harness.announce_last()
-        fit.harness.keep_first("needed")  # modules prepare an epoch there, and show whether they set rates there
+        fit.manager.sharing.settings.needs_notice = True
+        fit.manager.sharing.settings.first = "needed"  # modules prepare an epoch there, and show whether they set the lr
         for step in steps:
-            fit.harness.keep_first("needed" if fit.sets_rates or fit.harness.position < WATCHED_STEPS else "wanted")
+            fit.manager.sharing.settings.first = "needed" if fit.sets_lrs or fit.manager.passes.cursor.position < WATCHED_STEPS else "wanted"
             fit.advance_schedulers()
             fit.place = FitPlace(steps.epoch, steps.first, max(steps.done, fit.place.done))
             self.step = step
             self._is_shared |= step.part.is_shared
-            self._taken_to += fit.harness.position == self._taken_to + 1
-            is_counted = fit.harness.has_several
+            self._taken_to += fit.manager.passes.cursor.position == self._taken_to + 1
+            is_counted = fit.manager.worker.terms.has_several
             if is_counted:
                 fit.count.go_to(self._number(step.part.is_shared) - 1)
             while (index := step.part.next()) is not None:
@@ -429,7 +430,7 @@ class _Epoch:
                 is_end = reached == self.length or (self.ends_step and steps.first + steps.done == self.plan.stop)
                 if steps.exhausted or not is_end:  # else minibatches follow that another worker has left
                     self.reached = max(self.reached, reached)
-                self._note_rates()
+                self._note_lrs()
                 if not step.part.takes_step:
                     self._logs.begin_micro_batch()
                 yield step.part.input_of(step.all[index]), self.fetcher.fetched, 0
@@ -439,15 +440,15 @@ class _Epoch:
         """That of the present step in the run. Only the worker's last one of the epoch gets the epoch's last number."""
         fit, steps = self.fit, self.steps
         last = min(steps.first + (fit.epoch_length or math.inf), self.plan.stop or math.inf)
-        if is_shared or fit.harness.position < last:
-            return fit.harness.position
+        if is_shared or fit.manager.passes.cursor.position < last:
+            return fit.manager.passes.cursor.position
         return int(last) - steps.has_more()
 
     def catch_up(self, step: int) -> None:
         """After a step of the optimizer, go through the ends of the others' steps before ``step``, and stand at that one."""
         fit, first = self.fit, self.steps.first
         loop, seen = fit.trainer.fit_loop.epoch_loop, fit.states.step
-        if not fit.harness.has_several:
+        if not fit.manager.worker.terms.has_several:
             return
         if fit.replica.main and seen is not None and seen + 1 < step:
             near = fit.count.near(range(max(seen, first) + 1, step))
@@ -468,11 +469,11 @@ class _Epoch:
     @contextlib.contextmanager
     def training_step(self) -> Iterator[None]:
         """The context of that hook."""
-        self._note_rates()
+        self._note_lrs()
         self.cut_logs.present = None if self.step is None else (self.step, self.index)
         with self._logs.training_step():
             yield
-        self.check_rates()
+        self.check_lrs()
 
     @contextlib.contextmanager
     def as_alone(self) -> Iterator[None]:
@@ -487,22 +488,22 @@ class _Epoch:
         finally:
             self.ends_step, progress.is_last_batch = own
 
-    def _note_rates(self) -> None:
-        self._rates = self.fit.harness.rates()
+    def _note_lrs(self) -> None:
+        self._lrs = self.fit.manager.lrs()
         self.fit.has_set.append(False)
 
-    def check_rates(self) -> None:
-        """See whether a hook of a minibatch has set a rate. That has no effect at a helper, which takes no step."""
-        rates, has_set = self.fit.harness.rates(), self.fit.has_set
-        has_set[-1] |= any(map(operator.is_not, rates, self._rates))
-        if self._rates != rates:
-            self.fit.sets_rates |= not self.ends_step
+    def check_lrs(self) -> None:
+        """See whether a hook of a minibatch has set a learning rate. That has no effect at a helper, which takes no step."""
+        lrs, has_set = self.fit.manager.lrs(), self.fit.has_set
+        has_set[-1] |= any(map(operator.is_not, lrs, self._lrs))
+        if self._lrs != lrs:
+            self.fit.sets_lrs |= not self.ends_step
             if self.step is not None and not self.step.part.takes_step:
                 # else the main worker's micro-batches set it too
                 if not (self.step.part.is_audit or has_set[0] or len(self.step) == 1):
-                    self.fit.harness.refuse_partial("rate", HELPERS_RATE)
-            elif self.fit.sets_rates and self.accumulate == 2 and self._is_shared and self.fit.replica.main:
-                self.fit.harness.warn_host("first rate", NONE_LEFT)
+                    self.fit.manager.passes.refuse_partial("rate", HELPERS_LR)
+            elif self.fit.sets_lrs and self.accumulate == 2 and self._is_shared and self.fit.replica.main:
+                self.fit.manager.passes.warn_host("first rate", NONE_LEFT)
 
     def _count_to(self, index: int, is_begun: bool = False) -> None:
         """Bring the Trainer's counts to the micro-batch ``index`` of a step, as if it had computed all before."""
@@ -532,7 +533,7 @@ class _Epoch:
         """Count the last steps of the others, after those of this worker. At the end of the run, wait for them. Returns the
         epoch's last step, unless the run was stopped."""
         fit, steps, self.is_ended = self.fit, self.steps, True
-        is_stopped = fit.harness.stopped()
+        is_stopped = fit.manager.passes.stopped()
         if not is_stopped:
             fit.place = FitPlace(steps.epoch, steps.first, steps.end - steps.first)
         if fit.place.done > steps.done:
@@ -542,13 +543,13 @@ class _Epoch:
         summable = {} if is_stopped else self._logs.summable(self._is_shared)
         fit.logs = None
         if fit.validates:
-            fit.harness.help_evaluate()
+            fit.manager.sharing.help_evaluate()
         if summable or not is_last:
             next(steps, None)  # the pass ends, and the model gets the shipped parameters
             self._logs.add_up(summable, has_all_steps=self._taken_to == steps.end)
         if is_last:
             steps.close()
-            if not (fit.validates and fit.harness.leads):  # else the helpers stay for the last validation
+            if not (fit.validates and fit.manager.leads):  # else the helpers stay for the last validation
                 fit.finish()
         return None if is_stopped else steps.end
 
@@ -683,9 +684,9 @@ class _ValidationLoop(ValidationLoopBase):
     def reset(self) -> None:
         fit, combined = self.trainer.strategy.fit, self._combined_loader
         loaders = combined.flattened
-        if fit is not None and fit.harness.leads and combined._mode == "sequential":
+        if fit is not None and fit.manager.leads and combined._mode == "sequential":
             combined.flattened = [
-                loader if count == math.inf else DividedLoader(loader, int(count), fit.harness.divide_evaluation)
+                loader if count == math.inf else DividedLoader(loader, int(count), fit.manager.sharing.divide_evaluation)
                 for loader, count in zip(loaders, self.max_batches, strict=True)
             ]
         try:

@@ -20,13 +20,13 @@ import torch
 from ...compat.mixins import extend
 from ...core.method import Method
 from ...replica.data.following import can_advance
-from ...replica.harness import Harness
+from ...replica.manager import ReplicaManager
 from ...replica.joining import choose_method
 from ...replica.neighbours import main_process_first
 from ...replica.process import ONE, process_of, rank_of
-from ...replica.replica import Replica
+from ...replica.replica import Replica, manager_of
 from ...runtime.rendezvous import Rendezvous
-from ..trainers import clip_mean_by_norm, clip_mean_by_value, join
+from ..trainers import clip_mean_by_norm, clip_mean_by_value, exchange_own_steps, join_as_trainer, report_evaluation, report_skipped_step, steps_on_mean
 from .callbacks import KEY, CallbackStates
 from .evaluations import best_checkpoints, last_evaluation
 from .finetuning import Unfreezing
@@ -132,7 +132,6 @@ class OffbeatStrategy(SingleDeviceStrategy):
         }
         self._process = process_of(rendezvous)
         self._is_searching = False
-        self._harness: Harness | None = None
         self._states: CallbackStates | None = None  # of the last call of ``fit``
         self.fit: LightningFit | None = None
         """This worker's part in the present call of ``fit``."""
@@ -169,7 +168,7 @@ class OffbeatStrategy(SingleDeviceStrategy):
     @property
     def is_distributed(self) -> bool:
         """Otherwise the Trainer would drop the ``sync_dist`` of each log."""
-        return self._harness is not None and self._harness.has_several
+        return self.replica is not None and self.replica.worker.terms.has_several
 
     def barrier(self, name: str | None = None) -> None:
         if name == "run-stage" and self._is_searching:  # the search is over, and the training begins
@@ -228,33 +227,31 @@ class OffbeatStrategy(SingleDeviceStrategy):
         wish = choose_method(options["method"], options["default"], True, self._rendezvous, 1)
         fixed = None if wish.may_be_clocked else wish.method or wish.default
         later, obstacle = (unfreezing.parameters(), "") if fixed is None else ([], unfreezing.obstacle(fixed))
-        self._harness = harness = join(self.lightning_module, self.optimizers, options, later)
+        self.replica = replica = join_as_trainer(self.lightning_module, self.optimizers, options, later)
+        manager = manager_of(replica)
         if obstacle:
-            harness.warn_once("unfreezing", obstacle)
-        if harness.clips_mean:
-            vars(extend(self.precision_plugin, _ClippingMean))["_offbeat"] = harness
-        self.replica = replica = harness.replica
+            manager.passes.warn_once("unfreezing", obstacle)
+        if steps_on_mean(manager):
+            vars(extend(self.precision_plugin, _ClippingMean))["_offbeat"] = manager
         self._worker = rank_zero_only.rank = replica.id
         self.global_rank = rank_of(replica.id)
-        self.fit = fit = LightningFit(trainer, harness)
+        self.fit = fit = LightningFit(trainer, replica)
         self._states = fit.states
-        harness.advise_on_metrics(USE_SUMS)
-        harness.advise_on_state(STATE_CURE)
+        manager.metrics.cure = USE_SUMS
+        manager.sharing.state.cure = STATE_CURE
         replica.share_steps(getattr(self.precision_plugin, "scaler", None))
         for callback in trainer.callbacks:
-            if callback not in (
-                *trainer.checkpoint_callbacks,
-                *trainer.early_stopping_callbacks,
-            ):  # see `CallbackStates`
-                harness.keep_object(callback.state_key, callback)
+            noted = *trainer.checkpoint_callbacks, *trainer.early_stopping_callbacks  # see `CallbackStates`
+            if callback not in noted:
+                manager.checkpoints.keep_object(callback.state_key, callback)
             if not type(callback).__module__.startswith(("lightning.", "pytorch_lightning.")):
-                harness.watch_state(type(callback).__name__, callback)
+                manager.sharing.state.add(type(callback).__name__, callback)
         for config in self.lr_scheduler_configs:
             if config.reduce_on_plateau:  # worker 0 steps it, and its new learning rate becomes that of all workers
                 replica.register_for_checkpointing(config.scheduler)
             elif can_advance(config.scheduler):
                 fit.follow(config)
-            elif harness.has_several and config.interval == "step":
+            elif manager.worker.terms.has_several and config.interval == "step":
                 raise ValueError(
                     f"{type(config.scheduler).__name__} has no last_epoch by which it could follow the run: use another "
                     "scheduler"
@@ -267,7 +264,7 @@ class OffbeatStrategy(SingleDeviceStrategy):
 
     def on_train_batch_start(self, batch: Any, batch_idx: int) -> None:
         if (epoch := self._trainer.fit_loop.epoch_loop._offbeat) is not None:
-            epoch.check_rates()
+            epoch.check_lrs()
 
     def training_step(self, *args: Any, **kwargs: Any) -> Any:
         epoch = self._trainer.fit_loop.epoch_loop._offbeat
@@ -277,7 +274,7 @@ class OffbeatStrategy(SingleDeviceStrategy):
             epoch.fit.count.note_batch(output, args[0] if args else None)
         if (fit := self.fit) is not None and fit.is_training and len(self.optimizers) > 1:
             losses, fit.losses = fit.losses, []
-            fit.harness.exchange(losses)
+            exchange_own_steps(fit.replica, losses)
         return output
 
     def backward(self, closure_loss: torch.Tensor, *args: Any, **kwargs: Any) -> torch.Tensor:
@@ -293,17 +290,17 @@ class OffbeatStrategy(SingleDeviceStrategy):
             output = super().optimizer_step(optimizer, *args, **kwargs)
         losses, fit.losses = fit.losses, []
         if losses and not steps:
-            fit.harness.report_skipped_step(torch.stack(losses).sum())
+            report_skipped_step(fit.replica, torch.stack(losses).sum())
         return output
 
     def on_validation_end(self) -> None:
-        if self._harness is not None and not self._trainer.sanity_checking:
-            self._harness.report_evaluation(*last_evaluation(self._trainer))
+        if self.replica is not None and not self._trainer.sanity_checking:
+            report_evaluation(self.replica.worker, *last_evaluation(self._trainer))
 
     def on_train_end(self) -> None:
-        if self._harness is not None:
+        if self.replica is not None:
             for best in reversed(best_checkpoints(self._trainer)):  # the first one counts, as for ckpt_path="best"
-                self._harness.report_kept_model(*best)
+                self.replica.worker.note_kept_model(*best)
 
     def on_test_end(self) -> None:
         self.on_validation_end()
@@ -315,7 +312,7 @@ class OffbeatStrategy(SingleDeviceStrategy):
 
     def lightning_module_state_dict(self) -> dict[str, Any]:
         fit = self.fit
-        if fit is None or not (fit.is_training and self.is_global_zero) or fit.harness.is_shipped:
+        if fit is None or not (fit.is_training and self.is_global_zero) or fit.manager.sync.shipped:
             return super().lightning_module_state_dict()
         with fit.replica.shipped():
             state = super().lightning_module_state_dict()
@@ -329,9 +326,9 @@ class OffbeatStrategy(SingleDeviceStrategy):
         names = "best_model_path", "last_model_path"
         is_named = any(getattr(one, name, None) == path for one in trainer.checkpoint_callbacks for name in names)
         is_missing = is_named and "://" not in path and self._states is not None and not self._states.has(path)
-        if not is_missing or self._harness is None or self.is_global_zero or trainer.state.fn == "fit":
+        if not is_missing or self.replica is None or self.is_global_zero or trainer.state.fn == "fit":
             return super().load_checkpoint(checkpoint_path, *args, **kwargs)
-        self._harness.warn_once(
+        self.replica.passes.warn_once(
             path,
             f"{path} is only on worker 0's machine, so worker {self._worker} uses the run's final model instead: the "
             "figures of that checkpoint are in worker 0's output",
@@ -341,7 +338,7 @@ class OffbeatStrategy(SingleDeviceStrategy):
 
     def on_exception(self, exception: BaseException) -> None:
         if self.fit is not None:
-            self.fit.harness.note_failure()
+            self.fit.manager.checkpoints.note_failure()
         self._leave(done=False)
 
     def teardown(self) -> None:
@@ -355,10 +352,10 @@ class OffbeatStrategy(SingleDeviceStrategy):
 
 
 class _ClippingMean:
-    """A mixin for the precision plugin of a run that `Harness.clips_mean`."""
+    """A mixin for the precision plugin of a run that `steps_on_mean`."""
 
     __added__ = ("_offbeat",)
-    _offbeat: Harness
+    _offbeat: ReplicaManager
 
     def clip_grad_by_norm(self, optimizer: Any, clip_val: float) -> None:
         clip_mean_by_norm(self._offbeat, (p for group in optimizer.param_groups for p in group["params"]), clip_val)
