@@ -5,15 +5,14 @@ from typing import Any
 from torch import nn
 
 import offbeat as ob
-from offbeat.integrations.trainers import Steps
+from offbeat.integrations.trainers import Steps, expect_library_loop
 from offbeat.replica.data.passes import PassPlan
-from offbeat.replica.harness import Harness
 
 
 def begin_and_go(run: Any, model: nn.Module, loader: Any, accumulate: int, stop: int | None = None) -> None:
     """Let worker 0 ask for the first minibatch, and leave without a step."""
     main = ob.Replica(model, rendezvous=run.rendezvous(0))
-    next(steps := Steps(Harness(main), loader, 0, accumulate, PassPlan(stop=stop)))
+    next(steps := Steps(expect_library_loop(main), loader, 0, accumulate, PassPlan(stop=stop)))
     steps.close()
     main.leave(done=False)
 

@@ -17,9 +17,8 @@ from torch.nn.utils import parameters_to_vector
 from torch.utils.data import DataLoader, IterableDataset
 
 import offbeat as ob
-from offbeat.integrations.trainers import DATA_STATE, IDENTITY, Steps
+from offbeat.integrations.trainers import DATA_STATE, IDENTITY, Steps, expect_library_loop
 from offbeat.replica.data.passes import PassPlan
-from offbeat.replica.harness import Harness
 from offbeat.runtime.protocol.config import RunConfig
 from tests.integrations.main_worker import begin_and_go, let_overtake
 from tests.support.loaders import Serve
@@ -27,7 +26,7 @@ from tests.support.virtual_runs import Clock
 
 accelerate = pytest.importorskip("accelerate")
 from offbeat.integrations.accelerate import Accelerator  # noqa: E402
-from offbeat.integrations.accelerate.training import PLACE  # noqa: E402
+from offbeat.integrations.accelerate.count import PLACE  # noqa: E402
 
 X = torch.randn(22, 4, generator=torch.Generator().manual_seed(0))
 LOCAL, SERVER = ob.methods.LocalSGD(period=1), ob.methods.AsyncLocalSGD(period=50)
@@ -179,7 +178,7 @@ def other_worker(run, worker, stop):
             other = ob.Replica(model := net(), rendezvous=run.rendezvous(worker))
             let_overtake(run)
             for epoch in range(math.ceil(stop / 4)):
-                for step in Steps(Harness(other), DataLoader(X, 2), epoch, 3, PassPlan(stop=stop)):
+                for step in Steps(expect_library_loop(other), DataLoader(X, 2), epoch, 3, PassPlan(stop=stop)):
                     loss_of(model, step.all[0]).backward()
                     other.step()
             other.leave()
@@ -240,7 +239,7 @@ def main_worker(run, loader, first=0, stop=None):
                 main.passes.notes.write(PLACE, state := state | {"first": first * 11})
                 main.load_data_state(state)
             for epoch in range(first, 4):
-                for (x,) in Steps(Harness(main), loader, epoch, 1, PassPlan(stop=stop)):
+                for (x,) in Steps(expect_library_loop(main), loader, epoch, 1, PassPlan(stop=stop)):
                     loss_of(model, x).backward()
                     place.system.sleep(1.0)
                     main.step()
@@ -303,7 +302,7 @@ def test_a_restarted_script_saves_no_epoch_that_it_has_missed(clock: Clock, tmp_
     main(last=0)
     other = ob.Replica(model := net(), rendezvous=run.rendezvous(1))
     for epoch in 1, 2, 3:
-        for (x,) in Steps(Harness(other), DataLoader(X, 2), epoch, 1, PassPlan(stop=44)):
+        for (x,) in Steps(expect_library_loop(other), DataLoader(X, 2), epoch, 1, PassPlan(stop=44)):
             loss_of(model, x).backward()
             other.step()
     other.leave()
@@ -413,7 +412,7 @@ def test_a_sum_over_an_epoch_covers_the_run_or_is_refused(clock: Clock, reduces,
         with ob.Replica(model := net(), rendezvous=(place := run.rendezvous(1))) as replica:
             for epoch in range(2):
                 total = 0
-                for (x,) in Steps(Harness(replica), DataLoader(X, 2), epoch, 1, PassPlan(stop=22)):
+                for (x,) in Steps(expect_library_loop(replica), DataLoader(X, 2), epoch, 1, PassPlan(stop=22)):
                     loss_of(model, x).backward()
                     place.system.sleep(1.0)
                     replica.step()
@@ -529,7 +528,7 @@ def test_a_script_that_saves_by_its_own_counter_or_interval_is_refused(clock: Cl
     def other() -> None:
         optimizer = torch.optim.SGD((model := net()).parameters(), 0.01)
         with ob.Replica(model, optimizer=optimizer, rendezvous=(place := run.rendezvous(1))) as replica:
-            for (x,) in Steps(Harness(replica), DataLoader(X), 0, 1, PassPlan(stop=22)):
+            for (x,) in Steps(expect_library_loop(replica), DataLoader(X), 0, 1, PassPlan(stop=22)):
                 loss_of(model, x).backward()
                 place.system.sleep(1.0)
                 replica.step()

@@ -18,9 +18,8 @@ from torch.nn.utils import parameters_to_vector
 from torch.utils.data import IterableDataset
 
 import offbeat as ob
-from offbeat.integrations.trainers import DATA_STATE, Steps
+from offbeat.integrations.trainers import DATA_STATE, Steps, expect_library_loop
 from offbeat.replica.data.passes import PassPlan
-from offbeat.replica.harness import Harness
 from offbeat.runtime.protocol.accounts import lead_limit as lead_limit
 from offbeat.runtime.protocol.accounts.pass_record import Pass
 from offbeat.runtime.protocol.config import RunConfig
@@ -425,7 +424,7 @@ def test_a_slow_worker_0_evaluates_and_saves_the_result(name: str, serve: Serve,
     def overtake() -> None:
         other = ob.Replica(model, rendezvous=run.rendezvous(1))
         let_overtake(run)
-        for step in Steps(Harness(other), loader, 0, 2, PassPlan(stop=10)):
+        for step in Steps(expect_library_loop(other), loader, 0, 2, PassPlan(stop=10)):
             model(**step.all[0])["loss"].backward()
             other.step()
         other.leave()
@@ -451,7 +450,7 @@ def test_logs_and_checkpoints_are_those_of_the_run(serve: Serve, tmp_path: Path)
     def overtake() -> None:
         other = ob.Replica(model, rendezvous=run.rendezvous(1))
         let_overtake(run)
-        steps = Steps(Harness(other), loader, 0, 1, PassPlan(stop=22))
+        steps = Steps(expect_library_loop(other), loader, 0, 1, PassPlan(stop=22))
         for step in islice(steps, 13):
             model(**step.all[0])["loss"].backward()
             other.worker.report.work.append((7.0, 0.0))
@@ -492,7 +491,7 @@ def test_a_worker_0_that_comes_after_the_last_step_logs_and_saves_the_end(serve:
     ours = trainer(tmp_path, **STEPS, max_steps=12)
     begin_and_go(run, Net(), ours.get_train_dataloader(), 2, 12)
     with ob.Replica(model, rendezvous=run.rendezvous(1)) as other:
-        for step in Steps(Harness(other), ours.get_train_dataloader(), 0, 2, PassPlan(stop=12)):
+        for step in Steps(expect_library_loop(other), ours.get_train_dataloader(), 0, 2, PassPlan(stop=12)):
             model(**step.all[0])["loss"].backward()
             other.step(3.0)
     assert distribute(ours, rendezvous=run.rendezvous(0)).train().training_loss == 3.0
@@ -505,7 +504,7 @@ def test_a_new_run_trains_what_a_slow_worker_held_at_the_checkpoint(serve: Serve
     run, args = serve(config), STEPS | {"num_train_epochs": 2}
     begin_and_go(run, Net(), trainer(tmp_path).get_train_dataloader(), 2, 26)
     slow = ob.Replica(Net(), rendezvous=run.rendezvous(1))
-    next(held := Steps(Harness(slow), trainer(tmp_path).get_train_dataloader(), 0, 2, PassPlan(stop=26)))
+    next(held := Steps(expect_library_loop(slow), trainer(tmp_path).get_train_dataloader(), 0, 2, PassPlan(stop=26)))
     first = distribute(trainer(tmp_path, callbacks=[At(16, interrupt)], **args), rendezvous=run.rendezvous(0))
     with pytest.raises(KeyboardInterrupt):
         first.train()
@@ -534,7 +533,7 @@ def test_without_a_method_moves_are_added_and_the_schedule_runs_once(serve: Serv
         other = ob.Replica(model, optimizer=torch.optim.AdamW(model.parameters(), 0.01), rendezvous=place)
         let_overtake(run)
         for epoch in range(8):
-            for step in Steps(Harness(other), loader, epoch, 2, PassPlan()):
+            for step in Steps(expect_library_loop(other), loader, epoch, 2, PassPlan()):
                 model(**step.all[0])["loss"].backward()
                 time.sleep(0.02)
                 other.step()

@@ -12,9 +12,8 @@ import pytest
 import torch
 
 import offbeat as ob
-from offbeat.integrations.trainers import Steps
+from offbeat.integrations.trainers import Steps, expect_library_loop
 from offbeat.replica.data.passes import PassPlan
-from offbeat.replica.harness import Harness
 from offbeat.runtime.protocol.accounts import lead_limit as lead_limit
 from offbeat.runtime.protocol.accounts.note_table import EARLIER_CHECKPOINTS, IDENTITY, TRAINER_PROGRESS, TRAINER_START
 from offbeat.runtime.protocol.config import RunConfig
@@ -189,7 +188,9 @@ def test_missed_checkpoints_are_named_and_not_written(
 
     def overtake() -> None:
         other = ob.Replica(model := Net(), rendezvous=run.rendezvous(1))
-        steps = Steps(Harness(other), trainer(out, **USUAL | args).get_train_dataloader(), 0, 1, PassPlan(stop=100))
+        steps = Steps(
+            expect_library_loop(other), trainer(out, **USUAL | args).get_train_dataloader(), 0, 1, PassPlan(stop=100)
+        )
         for step in islice(steps, 72):
             model(**step.all[0])["loss"].backward()
             other.step()

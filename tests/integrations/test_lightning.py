@@ -21,9 +21,8 @@ from torch.nn.utils import parameters_to_vector
 from torch.utils.data import DataLoader, IterableDataset, TensorDataset
 
 import offbeat as ob
-from offbeat.integrations.trainers import Steps
+from offbeat.integrations.trainers import Steps, expect_library_loop
 from offbeat.replica.data.passes import PassPlan
-from offbeat.replica.harness import Harness
 from offbeat.runtime.protocol.config import RunConfig
 from offbeat.runtime.rendezvous import Rendezvous
 from tests.integrations.main_worker import begin_and_go, let_overtake
@@ -437,7 +436,7 @@ class Overtake(Callback):  # type: ignore[misc]
             self.other = ob.Replica(Module(), rendezvous=self.run.rendezvous(1))
             let_overtake(self.run)
             for epoch in range(self.epochs):
-                for ((x,),) in Steps(Harness(self.other), self.data, epoch, 1, PassPlan(stop=self.stop)):
+                for ((x,),) in Steps(expect_library_loop(self.other), self.data, epoch, 1, PassPlan(stop=self.stop)):
                     self.other.model.net(x).square().mean().backward()
                     self.other.step()
             self.other.leave()
@@ -482,7 +481,7 @@ def test_without_a_method_moves_are_added(serve: Serve, tmp_path: Path) -> None:
         other = ob.Replica(helper, optimizer=torch.optim.SGD(helper.parameters(), 0.01), rendezvous=place)
         let_overtake(run)
         for epoch in range(4):
-            for ((x,),) in Steps(Harness(other), loader(), epoch, 1, PassPlan()):
+            for ((x,),) in Steps(expect_library_loop(other), loader(), epoch, 1, PassPlan()):
                 helper.net(x).square().mean().backward()
                 time.sleep(0.02)
                 other.step()

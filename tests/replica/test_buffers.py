@@ -98,7 +98,8 @@ def test_workers_keep_their_own_buffers_if_the_host_cannot_be_reached(
     replica = ob.Replica(model, rendezvous=run.rendezvous(0), buffers="average")
     train(replica, model, range(2))
     before = copy_buffers(model)
-    replica._buffers.rendezvous = replace(replica._buffers.rendezvous, servers=("127.0.0.1:1",))
+    buffers = replica._manager.sync.buffers
+    buffers.rendezvous = replace(buffers.rendezvous, servers=("127.0.0.1:1",))
     train(replica, model, range(2, 3))
     assert "worker 0 keeps its own buffers after this pass: cannot connect to 127.0.0.1:1" in caplog.text
     assert not torch.equal(copy_buffers(model)["1.running_mean"], before["1.running_mean"])

@@ -25,7 +25,7 @@ from offbeat import cli
 from offbeat._base.stopping import Request, Requests
 from offbeat.replica.departure import Departure
 from offbeat.replica.exit import ScriptEnd, _on_sigterm, _process, failed
-from offbeat.replica.model_sync import ModelSync
+from offbeat.replica.model_sync import ModelSync, ModelWriter
 from offbeat.runtime.protocol.config import RunConfig
 from tests.support.runs import TEST_TIMEOUT, Processes, ServerThread, guarded, is_alive, wait_until
 from tests.support.virtual_runs import Clock, VirtualRun
@@ -310,7 +310,7 @@ def test_a_worker_leaves_if_its_replica_cannot_be_made(clock: Clock, monkeypatch
         raise MemoryError
 
     run = start_server(clock.serve)
-    monkeypatch.setattr(ModelSync, "load", fail)
+    monkeypatch.setattr(ModelWriter, "load", fail)
     with pytest.raises(MemoryError):
         worker(run)
     assert done_after_leaving(run) == 0

@@ -150,7 +150,7 @@ class RankEvaluations(EvaluationWatch):
 
     def _load(self, ends_rounds: bool, has_buffers: bool) -> None:
         self._prepare()
-        self._sync.show_shipped(ends_pass=ends_rounds, has_buffers=False)
+        self._sync.show_global_model(ends_pass=ends_rounds, has_buffers=False)
         for statistics in self._sync.buffers.statistics if has_buffers else ():
             began = time.perf_counter()
             if self._may_repeat:

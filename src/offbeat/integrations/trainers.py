@@ -148,7 +148,9 @@ class Steps:
                 f"DataLoader (its {name}): train on the DataLoader itself, or without offbeat"
             )
         self.epoch = epoch
-        self._shard = Shard[MicroBatches[Any]](manager.passes, manager.replica, loader, epoch, accumulate, plan=plan, sharing=manager.sharing)
+        self._shard = Shard[MicroBatches[Any]](
+            manager.passes, manager.replica, loader, epoch, accumulate, plan=plan, sharing=manager.sharing
+        )
         self._steps = cast(Generator[MicroBatches[Any]], iter(self._shard))
         self.exhausted = False
         """Whether it is known that no step is left for this worker."""

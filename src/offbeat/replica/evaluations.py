@@ -143,7 +143,7 @@ class EvaluationWatch:
 
     @property
     def _is_showing(self) -> bool:
-        return self._sync.shipped and self._sync.showings == self._showing and not self._sync.worker.left
+        return self._sync.holds_global_model and self._sync.showings == self._showing and not self._sync.worker.left
 
     def _show(self, kind: str | None) -> None:
         """Load the run's model. For a ``kind`` of call, do it thoroughly, as at the end of a pass: batch norm is computed
@@ -151,9 +151,11 @@ class EvaluationWatch:
         average, gets only the parameters. Otherwise it would take far longer than the step, and change the method."""
         sync = self._sync
         is_thorough = kind is not None and not self._is_habit(kind)
-        if not sync.writer.has_stepped or (sync.shipped and not (self._is_showing and is_thorough > self._is_thorough)):
+        if not sync.writer.has_stepped or (
+            sync.holds_global_model and not (self._is_showing and is_thorough > self._is_thorough)
+        ):
             return
-        if self._is_edited() and (sync.shipped or not sync.last_values.expects_edit):
+        if self._is_edited() and (sync.holds_global_model or not sync.last_values.expects_edit):
             return  # the script means the weights that it has set
         with self._busy(), torch.inference_mode(False):
             has_buffers = is_thorough and not self._has_graph
@@ -162,7 +164,7 @@ class EvaluationWatch:
         torch.clear_autocast_cache()
 
     def _load(self, ends_rounds: bool, has_buffers: bool) -> None:
-        self._sync.show_shipped(ends_pass=ends_rounds, has_buffers=has_buffers)
+        self._sync.show_global_model(ends_pass=ends_rounds, has_buffers=has_buffers)
 
     def _is_habit(self, kind: str) -> bool:
         step = self._passes.guard.steps

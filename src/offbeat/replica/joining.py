@@ -15,36 +15,35 @@ from ..auto.choice import Automatic
 from ..core.clocked import ClockedMethod
 from ..core.method import Method
 from ..entry import enter
+from ..errors import LinkLost
 from ..launcher.hosting import host, worker_folder
+from ..model.block_parameters import parameters_of
+from ..model.parameters import Parameters
 from ..names import launched_method, load, read
 from ..overlay import workers as overlays
+from ..runtime.protocol.accounts.note_values import LoadMarks
 from ..runtime.rendezvous import Rendezvous
 from ..runtime.worker.describe import Introduction, module_hello
 from ..runtime.worker.driver import MAX_NONFINITE, Conduct, Driver
 from ..runtime.worker.frozen import FrozenState
 from ..runtime.worker.ranks import RankGroup
+from .buffers import BufferPolicy, Policy
+from .data.schedulers import checked
+from .edits import ParameterGuard, StepMonitor
 from .emulation import watch_emulation
 from .exit import ExitGuard, failed, interrupted, was_done
+from .guesses.own_checkpoint import loaded_into
 from .local_files import local_files
-from .models import ONE_MODEL
+from .model_sync import ModelSync
+from .models import ONE_MODEL, Model, cast_quantized_biases, one_module
 from .optim.advice import caveat, dropped_setting, in_force, outlook
+from .optim.combined import CombinedOptimizer
 from .optim.lockstep import OptimizerLockstep
 from .optim.naming import name_of
 from .optim.optimizer import OptimizerBinding
 from .per_worker import is_meant
-from .seeds import seed_streams
-from ..errors import LinkLost
-from ..model.block_parameters import parameters_of
-from ..model.parameters import Parameters
-from ..runtime.protocol.accounts.note_values import LoadMarks
-from .buffers import BufferPolicy, Policy
-from .data.schedulers import checked
-from .edits import ParameterGuard, StepMonitor
-from .guesses.own_checkpoint import loaded_into
-from .model_sync import ModelSync
-from .models import Model, cast_quantized_biases, one_module
-from .optim.combined import CombinedOptimizer
 from .process_group import has_process_group, refuse_ranks
+from .seeds import seed_streams
 
 if TYPE_CHECKING:
     from torch.distributed import ProcessGroup  # missing in a torch built without torch.distributed

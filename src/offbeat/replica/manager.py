@@ -242,7 +242,7 @@ class ReplicaManager:
             ended = passes.take_ended()
             with self.worker.waiting():
                 if ended and not passes.running:  # the pass ended before this step: its data were read ahead
-                    self.sync.show_shipped(has_trained=True)
+                    self.sync.show_global_model(has_trained=True)
                 self.checkpoints.after_step()
                 self.sharing.after_step()
                 self.kept.after_step()
@@ -355,10 +355,10 @@ class ReplicaManager:
             self.evaluations.withdraw()
         sync = self.sync
         keeps_mode = self._is_in_eval_mode or self._showings > 0  # only the outermost context restores the mode
-        gradients, shows = [p.grad for p in self.flat.tensors], not (self.worker.left or sync.shipped)
+        gradients, shows = [p.grad for p in self.flat.tensors], not (self.worker.left or sync.holds_global_model)
         if shows:
             with self.guard.driving():
-                sync.show_shipped()
+                sync.show_global_model()
         elif self._is_after_pass:
             sync.show_flushed()
         self._showings += 1
@@ -387,7 +387,7 @@ class ReplicaManager:
                 "model_state() lacks the steps that other workers have taken since the last average: for the final "
                 "model, call replica.finish() first",
             )
-        x = self.sync.read_shipped(self._is_after_pass)
+        x = self.sync.read_global_model(self._is_after_pass)
         parts = {id(p): part for p, part in zip(self.flat.tensors, self.flat.parts(x), strict=True)}
         state = {}
         is_base_fixed = adapts_pretrained(self.model)
@@ -425,7 +425,7 @@ class ReplicaManager:
     @property
     def _is_after_pass(self) -> bool:
         """Whether the script's model still holds the global model that the end of a pass has loaded."""
-        return self.sync.shipped and self.passes.ended and not (self.passes.running or self.worker.left)
+        return self.sync.holds_global_model and self.passes.ended and not (self.passes.running or self.worker.left)
 
     @property
     def _lacks_steps_of_peers(self) -> bool:
@@ -434,7 +434,7 @@ class ReplicaManager:
         return (
             is_peer
             and self.worker.terms.has_several
-            and self.sync.shipped
+            and self.sync.holds_global_model
             and not (self.worker.left or self.passes.running)
         )
 

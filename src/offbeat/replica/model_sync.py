@@ -64,7 +64,9 @@ class ModelWriter:
 
     def _load(self, keep_gradients: bool) -> None:
         worker, flat = self.worker, self.flat
-        is_new = worker.x is not flat.held or self.weights_state.written is Contents.RUN_MODEL or not self.has_stepped
+        is_new = (
+            worker.x is not flat.held or self.weights_state.written is Contents.GLOBAL_MODEL or not self.has_stepped
+        )
         if isinstance(flat, BlockParameters) and self._has_only_stepped(flat) and not self._needs_copy:
             flat.move_in(worker.x, watch=self._watches)
         elif isinstance(flat, BlockParameters):
@@ -168,7 +170,7 @@ class ModelWriter:
             self.flat.write(x)
         if self.steps_itself:
             self.update_master_weights()
-        self.weights_state.record(Contents.RUN_MODEL)
+        self.weights_state.record(Contents.GLOBAL_MODEL)
         self.last_values.mark()
 
     def _show_blocks(self, flat: BlockParameters, x: Tensor) -> None:
@@ -220,9 +222,9 @@ class ModelSync:
             background.warm(2 * len(worker.x), worker.x.dtype)
 
     @property
-    def shipped(self) -> bool:
+    def holds_global_model(self) -> bool:
         """Whether the shipped parameters were written last."""
-        return self.weights_state.written is Contents.RUN_MODEL
+        return self.weights_state.written is Contents.GLOBAL_MODEL
 
     @contextlib.contextmanager
     def exchanging(self) -> Iterator[None]:
@@ -266,11 +268,15 @@ class ModelSync:
     @property
     def _is_latecomer(self) -> bool:
         """Whether the worker has had a pass without a step, in a run that has begun. Its edits cannot count."""
-        return self.shipped and not self.writer.has_stepped and bool(self.worker.others.steps or self.worker.terms.step)
+        return (
+            self.holds_global_model
+            and not self.writer.has_stepped
+            and bool(self.worker.others.steps or self.worker.terms.step)
+        )
 
     def before_step(self) -> None:
         """Look for edits since the last step, before an optimizer changes the parameters."""
-        if self.writer.has_stepped and not (self.shipped or self.writer.steps_itself):
+        if self.writer.has_stepped and not (self.holds_global_model or self.writer.steps_itself):
             self.last_values.before_step(compares=self.guard.steps == 1 or self.last_values.expects_edit)
 
     def _is_with_script(self) -> bool:
@@ -279,7 +285,9 @@ class ModelSync:
         A worker with timed rounds would send it at once. Its own parameters are also the shipped ones, so it has nothing
         to write until a step follows. Nor is it urgent to write those of a worker that has joined again.
         """
-        may_wait = self._is_latecomer or (self.writer.has_stepped and (self.worker.is_clocked or self.writer.has_rejoined))
+        may_wait = self._is_latecomer or (
+            self.writer.has_stepped and (self.worker.is_clocked or self.writer.has_rejoined)
+        )
         return may_wait and self.weights_state.contents is Contents.SCRIPT
 
     def show_own(self, steps: bool = False) -> None:
@@ -288,7 +296,7 @@ class ModelSync:
         Gradients that no step has used yet stay, as with any optimizer, unless the worker has joined again since.
         """
         self.recover()
-        is_due = self.shipped or self.writer.has_rejoined
+        is_due = self.holds_global_model or self.writer.has_rejoined
         self._was_with_script = is_due and not steps and self._is_with_script()
         if not is_due or self._was_with_script:
             return
@@ -303,7 +311,7 @@ class ModelSync:
             request, x = self.worker.request, self.worker.master()
             is_new = self.worker.request is not request
             del request
-            if is_new and not self.shipped:
+            if is_new and not self.holds_global_model:
                 self.writer.load(keep_gradients=True)
                 return self.worker.x
         return x
@@ -346,20 +354,20 @@ class ModelSync:
         self.weights_state.record(Contents.TRAINING)
         self.last_values.mark()
 
-    def read_shipped(self, has_pass_ended: bool) -> Tensor:
+    def read_global_model(self, has_pass_ended: bool) -> Tensor:
         """`master` with the script's edits. If a pass has ended, `show_flushed` comes first."""
         self.recover()
         if self.worker.left:
             return self.flat.read()
         if self._is_with_script():
             return self.flat.joined([p.detach() for p in self.flat.tensors])
-        with contextlib.suppress(RuntimeError) if self.shipped else contextlib.nullcontext():
+        with contextlib.suppress(RuntimeError) if self.holds_global_model else contextlib.nullcontext():
             self.keep_edits()  # after a pass, a model that belongs to the server stays as it is
         if has_pass_ended:
             self.show_flushed()
         return self.master()
 
-    def show_shipped(self, ends_pass: bool = False, has_trained: bool = False, has_buffers: bool = True) -> None:
+    def show_global_model(self, ends_pass: bool = False, has_trained: bool = False, has_buffers: bool = True) -> None:
         """Write the run's current parameters into the model. If it ``has_buffers``, apply the policy for those.
 
         ``has_trained``: the model comes from a step, or from a pass with steps. Else it may only be borrowed.
@@ -401,7 +409,7 @@ class ModelSync:
     def show_flushed(self) -> None:
         """After a pass, add what compression has held back to the shipped parameters, because the script reads them."""
         with self.guard.driving():
-            if self.worker.would_flush(is_read=True) and self.weights_state.contents is Contents.RUN_MODEL:
+            if self.worker.would_flush(is_read=True) and self.weights_state.contents is Contents.GLOBAL_MODEL:
                 with self.exchanging():
                     self._flush(is_read=True)
                     self.writer.show(self.worker.x)
@@ -409,8 +417,8 @@ class ModelSync:
 
     def keep_edits(self) -> None:
         """`pass_edits` where no step may follow. If none does, the run's result gets the edited weights as they are."""
-        if self.writer.has_stepped or self.shipped:
-            self.last_values.collect(self.shipped)
+        if self.writer.has_stepped or self.holds_global_model:
+            self.last_values.collect(self.holds_global_model)
         self.pass_edits()
         self.last_values.mark()
 
@@ -445,8 +453,8 @@ class ModelSync:
     def _take_last_values(self) -> Values | None:
         """The weights that the script has set since its last step. The method gets only those of a constraint, which
         correct that step."""
-        if self.writer.has_stepped or self.shipped:
-            self.last_values.collect(self.shipped)
+        if self.writer.has_stepped or self.holds_global_model:
+            self.last_values.collect(self.holds_global_model)
         if (values := self.last_values.take()) is not None and self.last_values.is_constrained:
             with contextlib.suppress(RuntimeError):  # the method takes no edits, or the model was moved
                 self.pass_edits()
@@ -458,7 +466,7 @@ class ModelSync:
         if names:
             held = self.flat.held
             with self.guard.driving():
-                accepted = self.worker.accept_edit(self.flat.read(), None if self.shipped else held)
+                accepted = self.worker.accept_edit(self.flat.read(), None if self.holds_global_model else held)
             if not accepted:
                 self.flat.held = held  # so that the next step raises again
                 raise RuntimeError(cannot_follow(names, self.worker.terms.method))

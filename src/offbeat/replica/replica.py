@@ -153,7 +153,9 @@ class Replica(Optimizer):
             binding_type=self._binding_type,
         )
         sync = join_run(setup, owner=self)
-        super().__init__(setup.flat.tensors, {"lr": setup.binding.lr})  # the run's method may have set the learning rate
+        super().__init__(
+            setup.flat.tensors, {"lr": setup.binding.lr}
+        )  # the run's method may have set the learning rate
         self._manager = manager = ReplicaManager(self, setup, sync, max_steps, watchdog, self._watch_evaluations)
         self.model, self.flat, self.ranks = manager.model, manager.flat, manager.ranks
         self.worker, self.passes = manager.worker, manager.passes
@@ -162,7 +164,9 @@ class Replica(Optimizer):
 
     def add_param_group(self, param_group: dict[str, Any]) -> None:
         """Not supported: raises ``ValueError``. A replica's parameters are fixed when it is created."""
-        if not self.param_groups:  # the call in Optimizer.__init__; torch's own method imports its compiler, for seconds
+        if (
+            not self.param_groups
+        ):  # the call in Optimizer.__init__; torch's own method imports its compiler, for seconds
             self.param_groups.append(self.defaults | param_group)
         elif self._manager.binding.later:  # a library unfreezes parameters that the run has had from its start
             self._manager.binding.given.add_param_group(param_group)

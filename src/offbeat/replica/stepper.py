@@ -136,7 +136,7 @@ class Stepper:
 
     def _take_edits(self) -> None:
         """Let the optimizer begin at the worker's own parameters, with the script's edits."""
-        if self.sync.shipped:  # the step follows its pass
+        if self.sync.holds_global_model:  # the step follows its pass
             self.sync.show_own(steps=True)
         elif self.worker.request.free:
             self.sync.pass_edits()  # between two exchanges `UserRule.step` sees the edits by itself

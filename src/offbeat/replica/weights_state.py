@@ -33,7 +33,7 @@ class Contents(Enum):
     """What the parameters hold. The value says it in a message."""
 
     TRAINING = "its training"
-    RUN_MODEL = "the run's model"
+    GLOBAL_MODEL = "the run's model"
     STEP = "a step that has not ended"
     REPLY = "an exchange that has not ended"
     SCRIPT = "weights that its script may have set"
@@ -46,7 +46,7 @@ class WeightsState:
         """``sends``: whether the worker has anyone to send to. If not, its steps need not pay for a `Witness`."""
         self._flat, self._worker, self._sends = flat, worker, sends
         self.written = Contents.TRAINING
-        """What the worker has written last: `Contents.TRAINING` or `Contents.RUN_MODEL`."""
+        """What the worker has written last: `Contents.TRAINING` or `Contents.GLOBAL_MODEL`."""
         self.unfinished: Contents | None = None
         """`Contents.STEP` or `Contents.REPLY` while that is under way, and after an exception has ended it."""
         self._has_edits = False  # whether the worker's state has edits of the script that no step has followed

@@ -139,8 +139,8 @@ def test_a_callback_that_fails_after_its_own_pass_ends_the_run(pcs, tmp_path):
 def test_a_callback_alone_does_not_tie_the_last_micro_batch_to_the_main_worker(
     tmp_path, has_callback, has_hook, spares
 ):
-    model, harness = Net(), Mock()
+    model, sharing = Net(), Mock()
     if has_hook:
         model.register_forward_hook(lambda *_: None)
-    watch_readers(trainer(tmp_path, model=model, callbacks=[Parts(dict.get)] if has_callback else []), harness)
-    assert harness.spare_last.called == spares
+    watch_readers(trainer(tmp_path, model=model, callbacks=[Parts(dict.get)] if has_callback else []), sharing)
+    assert sharing.spare_last.called == spares

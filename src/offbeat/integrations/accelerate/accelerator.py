@@ -228,7 +228,7 @@ def _ending_first(name: str) -> Callable[..., Any]:
 
     def method(self: Any, *args: Any, **kwargs: Any) -> Any:
         self._offbeat.end_if_due()
-        self._offbeat.note_effect()
+        self._offbeat.checks.note_effect()
         return getattr(super(_Worker, self), name)(*args, **kwargs)
 
     return method
@@ -251,13 +251,13 @@ class _Worker(AcceleratorBase):
         self._offbeat.after_backward()
 
     def unscale_gradients(self, *args: Any, **kwargs: Any) -> None:
-        if not self._offbeat.hides_gradients:
+        if not self._offbeat.loop.hides_gradients:
             super().unscale_gradients(*args, **kwargs)
 
     def clip_grad_norm_(self, parameters: Any, max_norm: float, norm_type: float = 2) -> Any:
         if not self._offbeat.clips_mean:
-            self._offbeat.norm = super().clip_grad_norm_(parameters, max_norm, norm_type)
-            return self._offbeat.norm
+            self._offbeat.checks.grad_norm = super().clip_grad_norm_(parameters, max_norm, norm_type)
+            return self._offbeat.checks.grad_norm
         self.unscale_gradients()
         return clip_mean_by_norm(self._offbeat.manager, parameters, max_norm, norm_type)
 
@@ -299,8 +299,8 @@ class _Worker(AcceleratorBase):
 
     def log(self, values: Any, step: int | None = None, *args: Any, **kwargs: Any) -> None:
         if step is not None:
-            self._offbeat.expect_count()
-        self._offbeat.note_log(values)
+            self._offbeat.checks.check_count(self._offbeat.first_step)
+        self._offbeat.checks.check_log(values)
         if self.is_main_process:
             super().log(values, step, *args, **kwargs)
 
@@ -308,12 +308,15 @@ class _Worker(AcceleratorBase):
 
     def save_state(self, output_dir: Any = None, *args: Any, **kwargs: Any) -> Any:
         self._offbeat.end_if_due(ends_step=self.sync_gradients)
-        self._offbeat.expect_count(at_interval=True)
-        self._offbeat.note_effect()
+        self._offbeat.checks.check_count(self._offbeat.first_step, at_interval=True)
+        self._offbeat.checks.note_effect()
+        replica = self._offbeat.replica
         if not self.is_main_process:
-            self._offbeat.name_missed(output_dir)
+            if replica is not None and replica.main and output_dir is not None:  # it is catching up
+                self._offbeat.pass_count.report_missed(replica.passes, output_dir)
             return output_dir
-        if self.project_configuration.automatic_checkpoint_naming and self._offbeat.has_resumed:
+        has_resumed = replica is not None and replica.worker.terms.step > 0
+        if self.project_configuration.automatic_checkpoint_naming and has_resumed:
             _count_on(self.project_configuration, Path(self.project_dir))
         with self._offbeat.saving(), self._offbeat.process.as_if_alone():  # without its barrier
             return super().save_state(output_dir, *args, **kwargs)
@@ -321,8 +324,9 @@ class _Worker(AcceleratorBase):
     def load_state(self, input_dir: Any = None, *args: Any, **kwargs: Any) -> None:
         self._offbeat.end_if_due()
         folder = Path(self.project_dir or "", "checkpoints") if input_dir is None else Path(input_dir).expanduser()
-        if not self._offbeat.worker or folder.is_dir():
-            self._offbeat.before_loading()
+        if not self._offbeat.loop.worker or folder.is_dir():
+            if self._offbeat.loop.is_at_start:
+                self._offbeat.pass_count.keep_states()
             super().load_state(input_dir, *args, **kwargs)
         else:
             self._offbeat.go_without(folder)
@@ -331,9 +335,9 @@ class _Worker(AcceleratorBase):
 
     def save_model(self, *args: Any, **kwargs: Any) -> None:
         self._offbeat.end_if_due()
-        self._offbeat.note_effect()
+        self._offbeat.checks.note_effect()
         if self.is_main_process:
-            with self._offbeat.shipped():
+            with self._offbeat.showing_global_model():
                 super().save_model(*args, **kwargs)
 
     unwrap_model, get_state_dict, save = (
@@ -364,7 +368,7 @@ def _make_worker(accelerator: Accelerator, options: dict[str, Any]) -> None:
     extend(accelerator, GatheringAccelerator)
     extend(accelerator, _Worker)._offbeat = training
     answer_for(training)
-    if accelerator.project_dir is not None and training.worker:  # scripts expect that the main process has made it
+    if accelerator.project_dir is not None and training.loop.worker:  # scripts expect that the main process has made it
         os.makedirs(accelerator.project_dir, exist_ok=True)
 
 

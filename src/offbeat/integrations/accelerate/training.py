@@ -6,70 +6,47 @@ of the pass, so that each script sees the run's last step, and leaves its loop a
 """
 
 import contextlib
-import copy
-import json
 import math
-from collections.abc import Callable, Iterator, Mapping
-from itertools import islice
-from numbers import Real
+from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
-from typing import Any
+from typing import Any, cast
 
 import torch
 from torch import Tensor, nn
-from torch.utils.data import RandomSampler, SequentialSampler, SubsetRandomSampler, WeightedRandomSampler
 
 from ..._base.log import WORKER
+from ...core.method import only_sends_gradients
 from ...replica.data.passes import PassPlan
+from ...replica.data.reduction import reduce
 from ...replica.exit import failed
-from ...replica.manager import ReplicaManager
 from ...replica.process import process_of
 from ...replica.replica import Replica
 from ...replica.stepper import FOR_RIVALS
 from ...runtime.protocol.accounts.epoch_sums import MAX_NUMBERS
 from ...runtime.protocol.accounts.note_table import PLACE, RHYTHM
 from ...runtime.protocol.accounts.note_values import Rhythm
-from ..trainers import DATA_STATE, LibraryWorker, Steps, manager_of, run_identity
-from .count import FOR_LOSS, StepCount
-from .sharing import OWN_LOSS, STATE_CURE, StepFeed
+from ..trainers import LibraryWorker, Steps, exchange_own_steps, join_as_library, run_identity
+from .checks import HABIT, ScriptChecks
+from .count import FOR_LOSS, PassCount, StepCount
+from .loop import LoopState, PreparedLoaders, StepFeed, minibatches_in, trained_models
 
-HABIT = 3
-"""After this many steps in a row, what a script does is taken for its habit."""
-MAX_NAMED = 5
-"""How many missed checkpoints a worker names."""
-MAX_FILLERS = 100_000
-"""How many loops a script may begin after the end of the training."""
+CALLERS = "accelerator", "accelerator"
+"""The script's names for the objects that record and reduce numbers, as error messages quote them."""
+STATE_CURE = (
+    "Use accelerator.global_step in place of the index of enumerate(loader), and accelerator.step_loss for the loss of "
+    "a step"
+)
 IN_PASS = (
     'call accelerator.record(correct=number) in the loop, and accelerator.reduce("correct") after it, at every worker. '
     "For the loss of a step, log accelerator.step_loss"
-)
-OWN_COUNT = (
-    "its script does not read accelerator.global_step. A counter of its own sees only this worker's steps, so its "
-    "checkpoints, logs and limits would be wrong: replace `global_step += 1` by `global_step = accelerator.global_step`, "
-    "and `if global_step % n == 0:` by `for global_step in accelerator.every(n):`"
-)
-OWN_INTERVAL = (
-    "its script saves within an epoch without accelerator.every. A worker takes only some of the steps, so it misses most "
-    "multiples of n: replace `if global_step % n == 0:` by `for global_step in accelerator.every(n):`"
 )
 NO_END = (
     "its script does not say where the training ends, so under {} a model that it saves before accelerator.end_training() "
     "would lack the last steps of other workers. Set accelerator.max_steps before the loop"
 )
-NOT_SHARED = (
-    "optimizer.step() was called outside of a loop over the training data, so each worker would train on all of them. "
-    "Loop over the DataLoader that accelerator.prepare has returned, or over accelerator.skip_first_batches of it. "
-    "Prepare it before the other loaders, unless it shuffles and the model is in train mode when the loop begins"
-)
 NO_STEP = (
     "a loop over the training data has computed no gradient, and has seen only this worker's minibatches. To evaluate "
     "on all of them, put the whole loop inside of `with torch.no_grad():`. Prepare the loader for training first"
-)
-ACCUMULATES = (
-    "the script takes a step for {0} minibatches, and the Accelerator has gradient_accumulation_steps={1}, so the run "
-    "cannot count its steps. Create it as Accelerator(gradient_accumulation_steps={0}), and put the work on each "
-    "minibatch inside of `with accelerator.accumulate(model):`. There, call backward with the undivided loss, always "
-    "step the optimizer, and replace the script's own condition by `if accelerator.sync_gradients:`"
 )
 USE_EPOCHS = "replace `for epoch in range(...):` by `for epoch in accelerator.epochs(...):`"
 WILL_REPEAT = (
@@ -84,15 +61,6 @@ REPEATS = (
 ENDS_BEHIND = (
     "the script has ended its training in epoch {}, which the run had finished, as early stopping does when it sees the "
     f"same model again and again. The run is not stopped: {USE_EPOCHS}, and resume the run"
-)
-OWN_SHARE = (
-    "its script {} after an epoch, and what it has collected covers only this worker's minibatches. Right after the loop, "
-    'at every worker, get the sum of the losses as accelerator.reduce("loss"), and any other sum by the name that '
-    "accelerator.record has got"
-)
-BESIDE = (
-    "its steps also use a second loader that does not shuffle. Each worker reads that one from its beginning, so its "
-    "minibatches do not match those of the first: combine the data sets (torch.utils.data.StackDataset)"
 )
 
 
@@ -112,10 +80,10 @@ class SharedLoader:
         return self.prepared.__class__  # scripts check for a DataLoader
 
     def __iter__(self) -> Iterator[Any]:
-        return self.training.loop(self)
+        return self.training.begin_loop(self)
 
     def __len__(self) -> int:
-        self.training.note_length(self.prepared)
+        self.training.checks.note_length(self.prepared)
         return len(self.rest)
 
     def __getattr__(self, name: str) -> Any:
@@ -123,379 +91,250 @@ class SharedLoader:
 
 
 class AccelerateTraining(StepCount, LibraryWorker):
-    """One worker's part in the training of an ``accelerator``."""
+    """One worker's part in the training of an ``accelerator``. ``options`` are arguments of `Replica`.
+
+    It joins the run, turns the script's loops into passes and its optimizer steps into those of the replica, and finishes
+    after the last step. Only the script's thread calls it, through the `Accelerator`.
+    """
 
     def __init__(self, accelerator: Any, options: dict[str, Any]) -> None:
-        """``options`` are arguments of `Replica`."""
         super().__init__(accelerator)
         self.options = options
         self.process = process_of(options["rendezvous"])
-        self.is_counted = False
-        """Whether the script takes its step count from the run."""
-        self.is_behind = False
-        """Whether the script's last loop was over a pass that the run had left behind."""
-        self.is_step_open = False
-        """Whether no exit of ``accumulate`` will complete the last step: it was outside, or other optimizers may follow."""
-        self.has_read_length = False
-        """Whether the script has asked for the length of the training loader since its last minibatch."""
-        self.norm: Tensor | None = None
-        """That of the gradient which it has last clipped."""
-        self._last_loss: Tensor | None = None
+        self.loop = LoopState(options["rendezvous"].worker or 0)
+        self.loaders = PreparedLoaders(accelerator)
+        self.pass_count = PassCount(accelerator)
+        self.checks = ScriptChecks(accelerator, self.loop)
         self._saved_place: dict[str, Any] | None = None  # inside of `saving`
-        self._loaders: list[Any] = []  # as accelerate has prepared them, in order
-        self._beside: list[Any] = []  # those in loops that are not shared, and that do not evaluate
-        self._loaded: dict[str, Any] | None = None  # the place of a checkpoint, until the first loop
-        self._unloaded: list[tuple[Any, dict[str, Any]]] = []  # what that has changed, with the states before
-        self._identity = ""  # see `run_identity`
-        self._depth = 0  # of calls of ``accumulate``
-        self._missed = 0  # checkpoints
-        self._number = self._first = 0  # of the present or the next pass, and the run's steps before it
         self._joined_in: int | None = None  # the run's epoch at the first loop
-        self._steps: Steps | None = None  # of the present pass
-        self._loader: Any = None  # of that pass
-        self._feed: StepFeed | None = None  # of the present step
-        self._rates: list[float] = []  # of the last step
-        self._is_helped = False  # whether another worker has computed a micro-batch of its steps
-        self._knows_step_loss = False  # whether the script reads it
-        self._minibatches = 0  # with a gradient since the last step
-        self._is_new = self._has_stepped = False  # about the present minibatch
-        self._gradients = self._taken = self._irregular = 0  # counts of this process
-        self._has_intervals = self._has_epochs = False  # whether the script calls `every`, and `epochs`
-        self._has_effects = False  # whether it does anything between two passes that the accelerator sees
+        self._depth = 0  # of calls of ``accumulate``
+        self._gradients = 0  # how often this process has called ``backward`` or stepped
+        self._has_epochs = False  # whether the script calls `epochs`
+        self._has_stepped = False  # for the present minibatch
+        self._is_step_open = False  # whether no exit of ``accumulate`` will complete the last step
         self._is_unseen = False  # whether a step was taken since the last call of `every`
-        self._may_skip = False  # whether it may skip minibatches of its next pass by itself, after loading a checkpoint
-        self._own = self._whole = 0.0  # steps of the last pass: this worker's, and those of all
-        self._is_summed = self._has_evaluated = False  # since that pass
-        self._fillers = 0  # see `_filler`
-        self._is_filled = False  # whether the last loop has got one
-        self._has_filler = False  # whether the script still works on it
-        self._is_last = self._is_broken = self._is_over = False
+        self._is_filled = False  # whether the last loop has got a `PreparedLoaders.filler`
         self._ending = contextlib.ExitStack()  # keeps the run's result open
-
-    # who is main
-
-    @property
-    def worker(self) -> int:
-        return (self.options["rendezvous"].worker or 0) if self.replica is None else self.replica.id
 
     @property
     def is_main_process(self) -> bool:
-        return not (self.worker or self._is_catching_up)
-
-    @property
-    def _is_catching_up(self) -> bool:
-        return self.is_behind and not (self._is_last or self._is_over)
-
-    @property
-    def has_resumed(self) -> bool:
-        """Whether the run has had steps of this worker before this process."""
-        return self.replica is not None and bool(self.manager.worker.terms.step)
+        """The answer of accelerate's state: see `StateOwner`."""
+        return self.loop.is_main_process
 
     # the beginning
 
     def share(self, prepared: Any) -> SharedLoader:
-        self._loaders.append(prepared)
+        """Return the loader that the script gets in place of one that accelerate has ``prepared``."""
+        self.loaders.all.append(prepared)
         return SharedLoader(self, prepared)
 
     def continue_at(self, place: dict[str, Any]) -> None:
         """Begin at the ``place`` of a checkpoint, unless it is too late for that."""
-        if not (self._taken or self._is_over):
-            self._loaded = place
+        if self.loop.is_at_start:
+            self.pass_count.loaded = place
             super().continue_at(place)
 
-    def before_loading(self) -> None:
-        """Keep what a checkpoint is about to replace. Only the run can tell whether it is one of its own."""
-        if not (self._taken or self._is_over or self._unloaded):
-            accelerator = self.accelerator
-            parts = [
-                *(one.optimizer for one in accelerator._optimizers),
-                *(one.scheduler for one in accelerator._schedulers),
-            ]
-            self._unloaded = [(part, copy.deepcopy(part.state_dict())) for part in parts]
-
     def go_without(self, folder: Path) -> None:
-        """Begin where worker 0 has, although this machine lacks its checkpoint in ``folder``."""
+        """Begin where worker 0 has begun, although this machine lacks its checkpoint in ``folder``."""
         WORKER.warning(f"{folder} is only on worker 0's machine: this worker continues with the run's model")
-        may_join = self.accelerator._optimizers and not (self._taken or self._is_over)
-        if may_join and (place := self._join().notes.read(PLACE)):
+        may_join = self.accelerator._optimizers and self.loop.is_at_start
+        if may_join and (place := self._join().passes.notes.read(PLACE)):
             self.continue_at(place)
 
-    def _join(self) -> ReplicaManager:
-        if self._manager is not None:
-            return self._manager
-        accelerator, models = self.accelerator, self._models()
+    def _join(self) -> Replica:
+        """Join the run with what the accelerator has prepared, unless the worker has joined. Returns its replica."""
+        if self.replica is not None:
+            return self.replica
+        accelerator, models = self.accelerator, trained_models(self.accelerator)
         optimizers = [one.optimizer for one in accelerator._optimizers]
         model = models[0] if len(models) == 1 else nn.ModuleList(models)
-        self._manager = manager_of(model, optimizers, self.options | {"max_steps": accelerator.max_steps})
-        accelerator.replica = replica = self.manager.replica
-        self._identity = run_identity(self.manager.passes)
-        self.manager.leave_gradients()
-        self.manager.metrics.cure = IN_PASS
-        self.manager.sharing.state.cure = STATE_CURE
+        replica = join_as_library(model, optimizers, self.options | {"max_steps": accelerator.max_steps})
+        self.replica = accelerator.replica = replica
+        self.checks.manager = manager = self.manager
+        self.loop.worker = replica.id
+        self.pass_count.identity = run_identity(manager.passes)
+        manager.stepper.leaves_gradients = True
+        manager.metrics.cure = IN_PASS
+        manager.sharing.state.cure = STATE_CURE
         replica.share_steps(accelerator.scaler)
-        self.manager.sharing.settings.may_deal = False
-        self.manager.sharing.settings.needs_notice = True
+        manager.sharing.settings.may_deal = False  # until `StepFeed` has seen a regular micro-batch
+        manager.sharing.settings.needs_notice = True
         if len(optimizers) > 1:
-            self.manager.sharing.rule_out("the script has several optimizers", FOR_RIVALS)
+            manager.sharing.rule_out("the script has several optimizers", FOR_RIVALS)
         for prepared in accelerator._schedulers:
             replica.schedule(prepared.scheduler)
-        self.manager.adopt_schedulers()
+        manager.schedulers.adopts = True  # those that the script has not prepared, now and before each pass
+        manager.schedulers.adopt()
         for number, kept in enumerate(accelerator._custom_objects):
-            self.manager.checkpoints.keep_object(f"{type(kept).__name__} {number}", kept)
-        return self.manager
+            manager.checkpoints.keep_object(f"{type(kept).__name__} {number}", kept)
+        return replica
 
-    def _models(self) -> list[nn.Module]:
-        """The prepared models that an optimizer trains."""
-        groups = (group for one in self.accelerator._optimizers for group in one.param_groups)
-        trained = {p for group in groups for p in group["params"]}
-        return [
-            model for model in dict.fromkeys(self.accelerator._models) if not trained.isdisjoint(model.parameters())
-        ]
-
-    def _resume(self, replica: Replica, length: int | None) -> None:
-        """Go to the pass in which a script continues from the loaded checkpoint. A pass has ``length`` steps.
-
-        Only that of worker 0 starts a new run. No other one takes the worker beyond the run, or changes its schedule.
-        """
-        place, self._loaded, manager = self._loaded, None, self.manager
-        assert place is not None
-        step, self._may_skip = super().global_step, True
-        manager.checkpoints.loaded_step = step
-        self._number, self._first = place.get("pass", 0), place.get("first", 0)
-        while length and self._first + length <= step:
-            self._number, self._first = self._number + 1, self._first + length
-        whole = {
-            "series": 0,
-            "passes": self._number,
-            "length": length or 0,
-            "start": step,
-        }  # without a run, steps are taken in order
-        own = {"step": step, "pass": self._number, "first": self._first}
-        state = (place if "series" in place else whole) | own
-        is_start = manager.passes.notes.agree(PLACE, state) == state
-        if is_own := is_start or place.get("run") == self._identity:
-            replica.load_data_state(state)
-            if not manager.is_checkpoint_ahead:
-                manager.passes.notes.write(PLACE, state)
-                return
-        else:
-            manager.passes.warn_host("checkpoint", f"its checkpoint of step {step} is not of this run, whose place it takes")
-        if self._number > (epoch := manager.passes.run_epoch()):
-            self._number, self._first = epoch, epoch * (length or 0)
-        self.steps = self._listed = self._first
-        manager.passes.cursor.count_from(self._first)
-        for part, before in self._unloaded:
-            if is_own and isinstance(part, torch.optim.Optimizer):  # its state is as good as any, unlike its rates
-                before = before | {"state": part.state_dict()["state"]}
-            part.load_state_dict(before)
-        manager.share_groups()
+    def _agree_on_start(self, replica: Replica, prepared: Any, is_first: bool) -> None:
+        """Continue from the loaded checkpoint. Without one, the main worker tells the run so if this ``is_first`` loop."""
+        count = self.pass_count
+        if count.loaded is not None:
+            if not count.resume(replica, super().global_step, self.loaders.steps_in(prepared)):
+                self.steps = self._listed = count.first
+        elif is_first and replica.main:
+            replica.passes.notes.agree(PLACE, {})
 
     # loops
 
-    def note_length(self, prepared: Any) -> None:
-        """Record that the script asks for the length of a loader."""
-        self.has_read_length |= prepared is self._loader
-
     def epochs(self, epochs: range) -> Iterator[int]:
+        """Iterate over ``epochs`` from the one that the run is in."""
+        loop, count, first = self.loop, self.pass_count, epochs.start
         self._has_epochs = True
-        if not (self._loaders and self.accelerator._optimizers):
+        if not (self.loaders.all and self.accelerator._optimizers):
             raise ValueError("epochs: call accelerator.prepare with the model, the optimizer and the loader before it")
-        if epochs and not self._is_over:
-            epochs = self._join().length.epochs(epochs)
-        first, is_noted = self._go_to_run(epochs) if epochs and not self._is_over else epochs.start, False
+        if epochs and not loop.is_over:
+            replica = self._join()
+            if epochs := replica.passes.length.epochs(epochs):
+                self._agree_on_start(replica, self.loaders.usual, is_first=True)
+                first = count.go_to_run(replica.passes, epochs)
+        is_noted = False  # whether the run knows how many passes and steps an epoch has
         for epoch in range(first, epochs.stop):
-            number, steps = self._number, self._first
+            number, steps = count.number, count.first
             yield epoch
-            if self._is_over:
+            if loop.is_over:
                 return
-            if not is_noted and self._number > number and self.replica is not None:
-                rhythm, is_noted = Rhythm(epoch, number, steps, self._number - number, self._first - steps), True
-                self.manager.passes.notes.agree(RHYTHM, rhythm)
+            if not is_noted and count.number > number and self.replica is not None:
+                rhythm, is_noted = Rhythm(epoch, number, steps, count.number - number, count.first - steps), True
+                self.replica.passes.notes.agree(RHYTHM, rhythm)
 
-    def _go_to_run(self, epochs: range) -> int:
-        """Go to the epoch in which the run is, or to the last one of the training. Returns that epoch."""
-        replica = self._join().replica
-        if self._loaded is not None:
-            self._resume(replica, self._steps_in(self._usual_loader()))
-        elif replica.main:
-            self.manager.passes.notes.agree(PLACE, {})
-        number, rhythm = self.manager.passes.run_epoch(), self.manager.passes.notes.read(RHYTHM) or Rhythm()
-        if rhythm.passes < 1:
-            return epochs.start
-        later = min((number - rhythm.number) // rhythm.passes, epochs.stop - 1 - rhythm.epoch)
-        if (stop := self.accelerator.max_steps) is not None and rhythm.steps > 0:
-            later = min(later, (stop - 1 - rhythm.first) // rhythm.steps)
-        if later < 0 or rhythm.number + later * rhythm.passes <= self._number:
-            return epochs.start
-        self._number, self._first = rhythm.number + later * rhythm.passes, rhythm.first + later * rhythm.steps
-        WORKER.warning(f"the run is at epoch {rhythm.epoch + later}, and this worker begins there")
-        return max(epochs.start, rhythm.epoch + later)
-
-    def _steps_in(self, prepared: Any) -> int | None:
-        """The steps of a pass over a loader, unless it is a stream."""
-        minibatches = _length(prepared)
-        return None if minibatches is None else math.ceil(minibatches / self.accelerator.gradient_accumulation_steps)
-
-    def loop(self, loader: SharedLoader) -> Iterator[Any]:
-        """The minibatches of a loop that begins now."""
+    def begin_loop(self, loader: SharedLoader) -> Iterator[Any]:
+        """Return the minibatches of a loop that begins now: this worker's if it trains, and otherwise all."""
         self.end_if_due()
-        may_train = torch.is_grad_enabled() and any(model.training for model in self._models())
-        if loader.prepared is self._usual_loader() and not self._is_over:
-            trains = torch.is_grad_enabled()  # a script may switch the mode inside of its loop, or never
-        else:
-            trains = may_train and (_shuffles(loader.prepared) or loader.prepared is self._usual_loader())
-        if trains and self._steps is None and self.accelerator._optimizers:
-            return self._training(loader)
-        self.note_effect()
-        self._has_evaluated = True
-        return self._beside_training(loader) if may_train else self._evaluated(loader)
+        may_train = torch.is_grad_enabled() and any(model.training for model in trained_models(self.accelerator))
+        trains = self.loaders.is_for_training(loader.prepared, may_train, self.loop.is_over)
+        if trains and self.loop.steps is None and self.accelerator._optimizers:
+            return _within(self.process.looping, self._train(loader))
+        self.checks.note_effect()
+        self.checks.has_evaluated = True
+        if may_train:
+            return self.loaders.read_beside(loader.prepared, loader.rest)
+        return _within(self.showing_global_model, loader.rest)
 
-    def _usual_loader(self) -> Any:
-        """The loader that is for training if no other one is: the first, unless it is in order and another shuffles."""
-        first = self._loaders[0]
-        is_in_order = isinstance(getattr(first.batch_sampler, "sampler", None), SequentialSampler)
-        return next(filter(_shuffles, self._loaders), first) if is_in_order else first
-
-    def _evaluated(self, loader: SharedLoader) -> Iterator[Any]:
-        with self.shipped():
-            yield from loader.rest
-
-    def _beside_training(self, loader: SharedLoader) -> Iterator[Any]:
-        self._beside.append(loader.prepared)
-        try:
-            yield from loader.rest
-        finally:
-            self._beside.remove(loader.prepared)
-
-    def _training(self, loader: SharedLoader) -> Iterator[Any]:
-        with self.process.looping():
-            yield from self._shared(loader)
-
-    def _shared(self, loader: SharedLoader) -> Iterator[Any]:
-        """This worker's minibatches of one pass."""
+    def _train(self, loader: SharedLoader) -> Iterator[Any]:
+        """Yield this worker's minibatches of one pass."""
         from accelerate.utils import send_to_device
 
-        if self._is_over:
-            yield from self._filler(loader)
+        accelerator, loop, checks, prepared = self.accelerator, self.loop, self.checks, loader.prepared
+        self._is_filled = loop.is_over
+        if loop.is_over:
+            yield from self.loaders.filler(prepared, loop, self.steps)
             return
-        self._is_filled = False
-        accelerator, prepared, replica = self.accelerator, loader.prepared, self._join().replica
-        size, manager, length = accelerator.gradient_accumulation_steps, self.manager, self._steps_in(prepared)
-        if self._loaded is not None:
-            self._resume(replica, length)
-        elif self._joined_in is None and replica.main:
-            manager.passes.notes.agree(PLACE, {})
-        start, skipped = (0, _length(prepared) or 0) if self._may_skip else (self._first + loader.skip // size, 0)
-        self._may_skip = False
-        self._unloaded = []
-        accelerator.max_steps = manager.passes.length.stop(accelerator.max_steps)
-        stop = accelerator.max_steps
-        manager.passes.cursor.stop_at(stop)
-        if stop is None and replica.main and not manager.commits_steps:
-            manager.passes.refuse_partial("counter", NO_END.format(manager.worker.terms.method.name))
+        replica, size, length = self._join(), accelerator.gradient_accumulation_steps, self.loaders.steps_in(prepared)
+        self._agree_on_start(replica, prepared, is_first=self._joined_in is None)
+        skipped = (minibatches_in(prepared) or 0) if self.pass_count.may_skip else 0
+        steps = self._open_pass(loader, length)
+        gradients, count = self._gradients, 0
+        try:
+            for step in steps:
+                loop.feed = StepFeed(accelerator, self.manager, step)
+                for minibatch in loop.feed:
+                    if prepared.device is not None:
+                        minibatch = send_to_device(minibatch, prepared.device, accelerator.non_blocking)  # type: ignore[no-untyped-call]
+                    loop.is_before_backward = True
+                    self._has_stepped = checks.has_evaluated = checks.has_read_length = False
+                    count += 1
+                    yield minibatch
+                    while self._gradients == gradients and (skipped := skipped - 1) > 0:
+                        yield minibatch  # the script skips what its checkpoint has done, which the run has left out
+                self.end_if_due(ends_step=True, moves_on=True)
+            loop.is_broken = False
+        finally:
+            self._close_pass(steps, length, is_used=self._gradients > gradients or not loop.is_broken)
+        if count > size * HABIT and self._gradients == gradients:
+            raise ValueError(NO_STEP)
+        if not loop.is_over:
+            self._reach_end(steps)
+            passes = replica.passes
+            if loop.is_behind and not count and passes.run_epoch() <= self.pass_count.number:
+                loop.is_behind = False  # the model is still that epoch's
+            # after a long absence
+            loop.is_behind |= not passes.attendance.is_near(steps.end, steps.end - steps.first, replica.global_step)
+            self.end_if_due()
+        if not count and not self._has_epochs:
+            self._is_filled = True
+            yield from self.loaders.filler(prepared, loop, self.steps)
+
+    def _open_pass(self, loader: SharedLoader, length: int | None) -> Steps:
+        """Agree with the run on the next pass, which has ``length`` steps, and return this worker's steps of it."""
+        accelerator, loop, count, prepared = self.accelerator, self.loop, self.pass_count, loader.prepared
+        passes, worker, size = self.manager.passes, self.manager.worker, accelerator.gradient_accumulation_steps
+        start = 0 if count.may_skip else count.first + loader.skip // size
+        count.may_skip = False
+        count.drop_states()
+        stop = accelerator.max_steps = passes.length.stop(accelerator.max_steps)
+        passes.cursor.stop_at(stop)
+        # otherwise the main worker cannot wait at the end of a pass until the model has all steps
+        commits_steps = worker.is_clocked or only_sends_gradients(worker.terms.method)
+        if stop is None and passes.is_main and not commits_steps:
+            passes.refuse_partial("counter", NO_END.format(worker.terms.method.name))
         if self._joined_in is None:
-            self._joined_in = manager.passes.run_epoch(math.ceil(stop / length) if stop and length else 0)
-        if not self._has_epochs and self._number < self._joined_in:
-            manager.passes.warn_host("repeats", REPEATS.format(self._joined_in))
-        elif not self._has_epochs and self._has_effects and replica.main:
-            manager.passes.warn_host("repeats", WILL_REPEAT)
+            self._joined_in = passes.run_epoch(math.ceil(stop / length) if stop and length else 0)
+        if not self._has_epochs and count.number < self._joined_in:
+            passes.warn_host("repeats", REPEATS.format(self._joined_in))
+        elif not self._has_epochs and self.checks.has_effects and passes.is_main:
+            passes.warn_host("repeats", WILL_REPEAT)
         plan = PassPlan(
-            None if length is None else self._first,
+            None if length is None else count.first,
             start,
             stop,
             set_epoch=prepared.set_epoch,
             needs_step=True,
             may_be_last=stop is None,
         )
-        steps = self._steps = Steps(manager, prepared.base_dataloader, self._number, size, plan)
-        self._loader, self.is_behind, self._is_broken = prepared, self._number < self._joined_in, True
-        gradients, count = self._gradients, 0
-        self._own, self._whole, self._is_summed, self._has_evaluated = 0, 0, False, False
-        try:
-            for step in steps:
-                self._feed = StepFeed(accelerator, self.manager, step)
-                for minibatch in self._feed:
-                    if prepared.device is not None:
-                        minibatch = send_to_device(minibatch, prepared.device, accelerator.non_blocking)  # type: ignore[no-untyped-call]
-                    self._is_new = True
-                    self._has_stepped = False
-                    self._has_evaluated = False
-                    count += 1
-                    self.has_read_length = False
-                    yield minibatch
-                    while self._gradients == gradients and (skipped := skipped - 1) > 0:
-                        yield minibatch  # the script skips what its checkpoint has done, which the run has left out
-                self.end_if_due(ends_step=True, moves_on=True)
-            self._is_broken = False
-        finally:
-            self._close(steps, length, is_used=self._gradients > gradients or not self._is_broken)
-        if count > size * HABIT and self._gradients == gradients:
-            raise ValueError(NO_STEP)
-        if not self._is_over:
-            self._reach_end(steps)
-            if self.is_behind and not count and manager.passes.run_epoch() <= self._number:  # the model is still that epoch's
-                self.is_behind = False
-            # after a long absence
-            self.is_behind |= not manager.passes.attendance.is_near(steps.end, steps.end - steps.first, manager.replica.global_step)
-            self.end_if_due()
-        if not count and not self._has_epochs:
-            yield from self._filler(loader)
+        loop.steps = Steps(self.manager, prepared.base_dataloader, count.number, size, plan)
+        loop.loader, loop.is_behind, loop.is_broken = prepared, count.number < self._joined_in, True
+        loop.own_steps = loop.all_steps = 0
+        self.checks.has_summed = self.checks.has_evaluated = False
+        return loop.steps
 
-    def _close(self, steps: Steps, length: int | None, is_used: bool) -> None:
+    def _close_pass(self, steps: Steps, length: int | None, is_used: bool) -> None:
         """End a pass. The garbage collector may call this, also after an error, so nothing is sent."""
-        self._steps = None
+        loop, passes = self.loop, self.manager.passes
+        loop.steps = None
         steps.close()
-        self.manager.leave_loop(self._is_over or self._is_last)
+        is_over = loop.is_over or loop.is_last
+        self.manager.guard.note_loop_left(not is_over and passes.global_step < (passes.cursor.max_steps or 0))
         if is_used:
-            self._number, self._first = self._number + 1, self._first + (length or 0)
+            self.pass_count.advance(length or 0)
         else:  # the script has only looked at a minibatch
-            self._is_broken = False
-            self.manager.passes.repeat_epoch()
+            loop.is_broken = False
+            passes.repeat_epoch()
 
-    def _filler(self, loader: SharedLoader) -> Iterator[Any]:
-        """One minibatch for a loop that the run has none for. It changes no weight.
-
-        Alone, no loop is empty. So a script may call ``next`` on a new iterator, or cycle over its loader, until it looks
-        at the step again.
-        """
-        self._fillers += 1
-        self._is_filled = True
-        if self._fillers > MAX_FILLERS:
-            raise RuntimeError(
-                f"the training has ended at step {self.steps}, and the script keeps asking for minibatches: "
-                "end its loop when accelerator.global_step reaches accelerator.max_steps"
-            )
-        with contextlib.closing(iter(loader.prepared)) as minibatches:
-            first = list(islice(minibatches, 1))
-        loader.prepared.end()  # accelerate does so only after a whole loop
-        self._has_filler = True
-        try:
-            yield from first
-        finally:
-            self._has_filler = False
-        for optimizer in self.accelerator._optimizers:
-            optimizer.optimizer.zero_grad()
+    def _reach_end(self, steps: Steps) -> None:
+        """Count the other workers' last steps of a pass that has none left for this one."""
+        passes = self.manager.passes
+        if not (is_stopped := passes.stopped()):
+            passes.cursor.skip_to(steps.end)
+            passes.cursor.end_pass(steps.end)
+        self.loop.all_steps = steps.end - steps.first
+        self.steps, self.loop.is_last = passes.global_step, is_stopped or steps.end == passes.cursor.max_steps
 
     # steps
 
     @property
     def global_step(self) -> int:
-        self.is_counted = True
-        if self.is_step_open:  # the script may leave its loop next, and save without telling the accelerator
+        self.checks.reads_step = True
+        if self._is_step_open:  # the script may leave its loop next, and save without telling the accelerator
             self.end_if_due(ends_step=True)
         return super().global_step
 
     @contextlib.contextmanager
     def accumulating(self) -> Iterator[None]:
-        """The context of ``accumulate``. After the worker's last step, its exit ends the training. A helper that runs out
-        of memory in it, or fails on a part, gives its job back, and goes on after it."""
+        """The context of ``accumulate``. After the worker's last step, its exit ends the training.
+
+        A helper that runs out of memory in it, or fails on a part of a micro-batch, gives its job back and goes on.
+        """
         self._depth += 1
         try:
             yield
         except Exception as error:
-            if self._depth > 1 or self._steps is None or self._feed is None or not self._feed.give_up(error):
+            if self._depth > 1 or (feed := self.loop.present_feed) is None or not feed.give_up(error):
                 raise
-            self._minibatches = 0
+            self.checks.micro_batches = 0
             self._losses.clear()
         finally:
             self._depth -= 1
@@ -503,41 +342,31 @@ class AccelerateTraining(StepCount, LibraryWorker):
             self.end_if_due()
 
     def add_loss(self, loss: Tensor) -> None:
+        loop = self.loop
         self._gradients += 1
-        part = None if self._feed is None else self._feed.step.part
-        self._minibatches += self._is_new and not (part is not None and (part.is_audit or part.is_part))
-        self._is_new = False
-        if self._steps is not None and self._feed is not None and loss.numel() == 1:
+        part = None if loop.feed is None else loop.feed.step.part
+        is_extra = part is not None and (part.is_audit or part.is_part)
+        self.checks.micro_batches += loop.is_before_backward and not is_extra
+        loop.is_before_backward = False
+        if loop.present_feed is not None and loss.numel() == 1:
             super().add_loss(loss)
-            self._last_loss = self._losses[-1]
-
-    def record(self, numbers: dict[str, Tensor | float]) -> None:
-        if self._steps is not None and self._feed is not None:
-            self._feed.step.record(**numbers)
-
-    def total(self, name: str) -> float:
-        self.end_if_due(moves_on=True)
-        self._is_summed = True
-        return 0.0 if self.replica is None else float(self.manager.reduce(name, "accelerator"))
+            self.checks.last_loss = self._losses[-1]
 
     def after_backward(self) -> None:
-        if self._steps is not None and self._feed is not None:
-            self._feed.after_backward(self._depth > 0, self.has_read_length)
-
-    @property
-    def hides_gradients(self) -> bool:
-        """See `StepFeed`."""
-        return self._feed is not None and self._feed.hides_gradients
+        """Let the present step go on after the script's call of ``backward``."""
+        if (feed := self.loop.present_feed) is not None:
+            feed.after_backward(self._depth > 0, self.checks.has_read_length)
 
     def read_step_loss(self) -> float:
-        self._knows_step_loss = True
+        self.checks.reads_step_loss = True
         return super().read_step_loss()
 
     def _mean_loss(self) -> Tensor | None:
-        if self._feed is None or not (received := self._feed.step.part.received["loss"]):
+        feed = self.loop.feed
+        if feed is None or not (received := feed.step.part.received["loss"]):
             return super()._mean_loss()
-        self._is_helped, step = True, self._feed.step
-        return torch.tensor(step.total("loss") / (len(step.part.records["loss"]) + len(received)))
+        self.checks.is_helped = True
+        return torch.tensor(feed.step.total("loss") / (len(feed.step.part.records["loss"]) + len(received)))
 
     def step(self, optimizer: Any, own_step: Callable[..., None], closure: Any) -> None:
         """Take the step of a prepared ``optimizer``, which accelerate would take by ``own_step``."""
@@ -545,13 +374,13 @@ class AccelerateTraining(StepCount, LibraryWorker):
             if optimizer.scaler is not None:  # the script may unscale again
                 optimizer.scaler._per_optimizer_states.clear()
             return
-        self._check_step()
-        replica, optimizers = self._join().replica, self.accelerator._optimizers
+        self.checks.check_step(self.loaders.beside)
+        replica, optimizers = self._join(), self.accelerator._optimizers
         self._gradients += 1  # a script may call `backward` itself
         if len(optimizers) > 1:
             own_step(closure)
             self._stepped.add(id(optimizer))
-            self.is_step_open = True
+            self._is_step_open = True
             if len(self._stepped) == len(optimizers):
                 self._exchange()
             return
@@ -565,236 +394,158 @@ class AccelerateTraining(StepCount, LibraryWorker):
             optimizer._is_overflow = scaler.get_scale() < scale
         self._after_step()
 
-    def _check_step(self) -> None:
-        """Raise ``ValueError`` if the run cannot share or count the script's steps."""
-        size, beside = self.accelerator.gradient_accumulation_steps, self._beside
-        if (
-            self._steps is None
-            or self._feed is None
-            or self._is_over
-            or any(loader is self._loader for loader in beside)
-        ):
-            raise ValueError(NOT_SHARED)
-        count, self._minibatches = self._minibatches, 0
-        if count:
-            self._irregular = self._irregular + 1 if count > size else 0
-        if self._irregular >= HABIT or not self._feed.is_last:
-            raise ValueError(ACCUMULATES.format(count, size))
-        self._feed.before_step()
-        self._rates = self.manager.lrs()
-        if self.replica is not None and not all(map(_shuffles, beside)):
-            self.manager.passes.refuse_partial("loader", BESIDE)
-
     def _exchange(self) -> None:
+        """Complete a step in which several optimizers have stepped the models themselves."""
         self._stepped.clear()
-        self.manager.exchange(self._losses if self.accelerator.scaler is not None else ())
+        exchange_own_steps(self._join(), self._losses if self.accelerator.scaler is not None else ())
         self._after_step()
 
     def _after_step(self) -> None:
+        """Count a step, and find out whether it was this worker's last one of the pass."""
+        loop = self.loop
         assert self.replica is not None
-        assert self._feed is not None
+        assert loop.feed is not None
         self._close_losses()
-        self._taken += 1
-        self._own += (self._feed.step.part.taken - self._feed.step.part.missing) / len(self._feed.step)
+        loop.taken += 1
+        loop.own_steps += (loop.feed.step.part.taken - loop.feed.step.part.missing) / len(loop.feed.step)
         self._has_stepped = self._is_unseen = True
-        self.steps, self.is_step_open = self.replica.global_step, not self._depth
-        if self._steps is not None and not self._steps.has_more():
-            self._reach_end(self._steps)
+        self.steps, self._is_step_open = self.replica.global_step, not self._depth
+        if loop.steps is not None and not loop.steps.has_more():
+            self._reach_end(loop.steps)
         if self.accelerator.max_steps is None and not self._has_epochs:
-            self.expect_count()
-
-    def _reach_end(self, steps: Steps) -> None:
-        """Count the last steps of the others in a pass that has none left for this worker."""
-        manager = self.manager
-        if not (is_stopped := manager.passes.stopped()):
-            manager.reach_end(steps.end)
-        self._whole = steps.end - steps.first
-        self.steps, self._is_last = manager.replica.global_step, is_stopped or steps.end == manager.passes.cursor.max_steps
+            self.checks.check_count(self.first_step)
 
     def every(self, interval: int) -> list[int]:
-        self.is_counted = self._has_intervals = True
+        self.checks.reads_step = self.checks.has_intervals = True
         self.end_if_due(ends_step=True)
         is_unseen, self._is_unseen = self._is_unseen, False
-        if self.replica is None or not (self._has_stepped or is_unseen or self._steps is None):
+        if self.replica is None or not (self._has_stepped or is_unseen or self.loop.steps is None):
             return []
-        if self._is_catching_up:  # it could not save now, so the intervals stay due
+        if self.loop.is_catching_up:  # it could not save now, so the intervals stay due
             return []
         return [step for step in self.replica.every(interval) if step and step % interval == 0]
 
-    def expect_count(self, at_interval: bool = False) -> None:
-        """The script does something for which it may count its steps, perhaps ``at_interval``s of them. Refuse the run
-        if it does not take these from the run, and a count of its own has missed some."""
-        replica = self.replica
-        if replica is None or self._steps is None or self._taken < 2:
-            return
-        if replica.main and self._taken < replica.global_step - self._origin:
-            if not self.is_counted:
-                self.manager.passes.refuse_partial("counter", OWN_COUNT)
-            elif at_interval and not self._has_intervals and self._steps.has_more() and self.manager.worker.others.steps:
-                self.manager.passes.refuse_partial("counter", OWN_INTERVAL)
+    # sums and gathers
 
-    # between two passes
+    def record(self, numbers: dict[str, Tensor | float]) -> None:
+        if (feed := self.loop.present_feed) is not None:
+            feed.step.record(**numbers)
 
-    @property
-    def _is_between_passes(self) -> bool:
-        is_in_loop = self._has_filler or (self._steps is not None and not self._is_over)
-        return bool(self._own or self._whole) and not is_in_loop
-
-    def note_effect(self) -> None:
-        """Record that the script evaluates, logs or saves."""
-        self._has_effects |= self._is_between_passes
-
-    def note_log(self, values: Any) -> None:
-        """Record that the script logs these ``values``."""
-        if self._is_helped and not (self._knows_step_loss or self._is_between_passes or self._has_evaluated):
-            for name in values if isinstance(values, Mapping) else ():
-                if not self._is_no_sum(values[name]):
-                    self.manager.passes.refuse_partial("sum", OWN_LOSS.format(name))
-        self.note_effect()
-        if self.has_read_length and not self._is_summed:
-            self._refuse_own_share("reads len(loader) and logs")
-
-    def _is_no_sum(self, value: Any) -> bool:
-        """Whether a logged ``value`` is no number, or one that the main worker of a shared step has as it is alone."""
-        if not (isinstance(value, Real) or getattr(value, "ndim", 1) == 0):
-            return True
-        number, size = float(value), self.accelerator.gradient_accumulation_steps
-        known = [float(each) for each in (self._last_loss, self.norm) if each is not None]
-        known += [known[0] * size, known[0] / size] if known else []
-        is_count = number.is_integer() and 0 <= number <= self.manager.passes.cursor.position
-        return is_count or any(
-            math.isclose(number, each, rel_tol=1e-4) for each in (*known, *self._rates, *self.manager.lrs())
-        )
+    def total(self, name: str) -> float:
+        self.end_if_due(moves_on=True)
+        self.checks.has_summed = True
+        return 0.0 if self.replica is None else float(reduce(self.replica.passes, name, "sum", "", None, CALLERS))
 
     def note_gather(self, call: str) -> None:
         """Record that the script wants to combine values of all processes by this ``call``."""
-        if self._has_evaluated or self.replica is None:
+        if self.checks.has_evaluated or self.replica is None:
             return
-        if self._is_between_passes:
+        if self.loop.is_between_passes:
             if call != "accelerator.reduce":
-                self._refuse_own_share(f"calls {call}")
-        elif self._steps is not None and not (self._is_new and call == FOR_LOSS):
+                self.checks.refuse_own_share(f"calls {call}")
+        elif self.loop.steps is not None and not (self.loop.is_before_backward and call == FOR_LOSS):
             self.process.note_own_minibatches(call, IN_PASS)
 
     def reducing(self, value: Any) -> contextlib.AbstractContextManager[None]:
-        """The context of ``reduce``. A gradient at the end of a shared step is complete."""
-        part = None if self._feed is None else self._feed.step.part
+        """Return the context of ``reduce``. A gradient at the end of a shared step covers all workers already."""
+        part = None if self.loop.feed is None else self.loop.feed.step.part
         if self.replica is None or part is None or not (part.is_shared and part.has_ended):
             return contextlib.nullcontext()
         is_gradient = any(value is p.grad for p in self.replica.model.parameters())
         return self.process.complete() if is_gradient else contextlib.nullcontext()
 
     def reduced(self, value: Tensor, reduction: str) -> Tensor:
-        """The sum of all workers' ``value``, if that is asked for right after a pass. Otherwise ``value`` itself."""
-        if self.replica is None or not self._is_between_passes or self._has_evaluated or not self.manager.worker.terms.has_several:
+        """Return the sum of all workers' ``value`` if that is asked for right after a pass, and otherwise ``value``."""
+        replica, is_after_pass = self.replica, self.loop.is_between_passes and not self.checks.has_evaluated
+        if replica is None or not is_after_pass or not replica.worker.terms.has_several:
             return value
         if reduction != "sum" or value.numel() > MAX_NUMBERS:
-            self._refuse_own_share(f"reduces {value.numel():,} numbers by {reduction!r}")
+            self.checks.refuse_own_share(f"reduces {value.numel():,} numbers by {reduction!r}")
             return value
-        self._is_summed = True
+        self.checks.has_summed = True
         self.end_if_due(moves_on=True)
-        total: Tensor = self.manager.reduce(torch.zeros_like(value) if self._is_filled else value, "accelerator")
-        return total
+        own = torch.zeros_like(value) if self._is_filled else value
+        return cast(Tensor, reduce(replica.passes, own, "sum", "", None, CALLERS))
 
-    def _refuse_own_share(self, what: str) -> None:
-        if self.replica is not None and self.is_main_process and self._is_between_passes and self._own < self._whole:
-            self.manager.passes.refuse_partial("sum", OWN_SHARE.format(what))
-
-    # the run's model, and the end
-
-    def shipped(self) -> contextlib.AbstractContextManager[None]:
-        """A context in which the models have the parameters of the run's current model."""
-        return contextlib.nullcontext() if self.replica is None else self.replica.shipped()
-
-    def name_missed(self, folder: Any) -> None:
-        """Tell the user if the main worker leaves out a checkpoint in ``folder`` that it has not saved before."""
-        if self.replica is None or self.worker or folder is None:
-            return
-        with contextlib.suppress(OSError, ValueError):
-            if json.loads(Path(folder, DATA_STATE).read_bytes()).get("run", self._identity) == self._identity:
-                return
-        self._missed += 1
-        if self._missed <= MAX_NAMED:
-            text = f"it does not save {folder}, because the run's model has moved on from that epoch"
-            last = ", nor any further such checkpoint" if self._missed == MAX_NAMED else ""
-            report_lack(self.manager.passes, text + last)
+    # checkpoints, and the end
 
     def place(self) -> dict[str, Any] | None:
         return self._saved_place or super().place()
 
     @contextlib.contextmanager
     def saving(self) -> Iterator[None]:
-        """`shipped`, with the `place` of that model."""
+        """Inside of ``with``, the models hold the global model, and `place` is that model's place in the data."""
         if self.replica is not None:
-            own = {"step": self.steps, "pass": self._number, "first": self._first}
-            self._saved_place = self.replica.data_state() | own | {"run": self._identity}
+            own = self.pass_count.place_at(self.steps) | {"run": self.pass_count.identity}
+            self._saved_place = self.replica.data_state() | own
         try:
-            with self.shipped():
+            with self.showing_global_model():
                 yield
         finally:
             self._saved_place = None
 
     def show_after_break(self) -> None:
-        """After a loop that the script has left, load the run's current model, as the end of a pass does."""
-        if self.replica is not None and self._is_broken and self._steps is None and not self._is_over:
-            self.manager.show_shipped()
+        """After a loop that the script has left early, load the global model, as the end of a pass does."""
+        if self.replica is not None and self.loop.is_broken and self.loop.steps is None and not self.loop.is_over:
+            with self.manager.guard.driving():
+                self.manager.sync.show_global_model(ends_pass=True)
 
     def end_if_due(self, ends_step: bool = False, moves_on: bool = False) -> None:
-        """Finish, if this worker has taken its last step. ``ends_step``: no other optimizer steps for this minibatch.
+        """Finish, if this worker has taken its last step.
 
-        A worker that leads shared steps has the final weights already, and its script may still write to them. So it
-        finishes only when that script ``moves_on``, or has left its loop.
+        Args:
+            ends_step: Whether no further optimizer will step for the present minibatch.
+            moves_on: Whether the script is past what it does after that step. A worker that leads shared steps has the
+                final weights already, and its script may still write to them. So it finishes only then, or once it has
+                left its loop.
         """
+        loop = self.loop
         if ends_step and self._stepped:
             self._exchange()
-        if self._is_last and self._steps is not None and not moves_on and self.manager.leads:
-            self.manager.leave_loop(is_over=True)
+        if loop.is_last and loop.steps is not None and not moves_on and self.manager.leads:
+            self.manager.guard.note_loop_left(has_steps_left=False)
             return
-        stop, loaded = self.accelerator.max_steps, self._loaded
+        stop, loaded = self.accelerator.max_steps, self.pass_count.loaded
         was_over = loaded is not None and stop is not None and (loaded["step"] or 0) >= stop
-        if (self._is_last or was_over) and not self._is_over:
-            self._is_last = True
-            self.end()
+        if (loop.is_last or was_over) and not loop.is_over:
+            loop.is_last = True
+            self._end()
 
-    def end(self) -> None:
-        """Wait for the other workers, and put the result of the run into the models. It stays open until `close_result`."""
-        if self._is_over or (self.replica is None and self._loaded is None):
+    def _end(self) -> None:
+        """Wait for the other workers, and put the run's result into the models. It stays open until `close_result`."""
+        loop, count = self.loop, self.pass_count
+        if loop.is_over or (self.replica is None and count.loaded is None):
             return
-        replica = self._join().replica
+        replica = self._join()
         if self._stepped:
             self._exchange()
-        if self._is_catching_up and self.manager.passes.run_epoch() > self._number:
-            raise ValueError(ENDS_BEHIND.format(self._number - 1))
-        if replica.main and not self._is_last and (self._is_broken or self.accelerator.max_steps is not None):
+        if loop.is_catching_up and replica.passes.run_epoch() > count.number:
+            raise ValueError(ENDS_BEHIND.format(count.number - 1))
+        if replica.main and not loop.is_last and (loop.is_broken or self.accelerator.max_steps is not None):
             replica.stop()  # the script has ended the training early
-        self._is_over, self._loaded, self._unloaded = True, None, []
-        if self._steps is not None:
-            self._steps.close()
-        if self.manager.passes.alone:
+        loop.is_over, count.loaded = True, None
+        count.drop_states()
+        if loop.steps is not None:
+            loop.steps.close()
+        if replica.passes.alone:
             replica.finish()
             return
         self._ending.enter_context(replica.finishing()).follow_writes()
         self.options["rendezvous"].system.at_exit(self._close_at_exit)
 
     def close_result(self) -> None:
-        """`end`, and make the weights that the main worker's script has set since then the run's result."""
-        self.end()
+        """Finish, and make the weights that the main worker's script has set since then the run's result."""
+        self._end()
         self._ending.close()
 
     def _close_at_exit(self) -> None:
-        """For a script without ``end_training``. After an error its model may hold anything, so the result stays."""
-        if failed():
+        """Close the result for a script without ``end_training``. After an error its model may hold anything."""
+        if failed():  # then the run keeps the result that it has
             self._ending.__exit__(RuntimeError, RuntimeError("the script has failed"), None)
         self._ending.close()
 
 
-def _length(loader: Any) -> int | None:
-    """The minibatches of a prepared loader, unless it is a stream."""
-    with contextlib.suppress(TypeError):
-        return None if isinstance(loader.dataset, torch.utils.data.IterableDataset) else len(loader)
-    return None
-
-
-def _shuffles(loader: Any) -> bool:
-    samplers = loader.sampler, getattr(loader.batch_sampler, "sampler", None)
-    return any(isinstance(one, RandomSampler | SubsetRandomSampler | WeightedRandomSampler) for one in samplers)
+def _within(context: Callable[[], contextlib.AbstractContextManager[None]], items: Iterable[Any]) -> Iterator[Any]:
+    """Yield ``items`` inside of a ``context``, which is entered only when the first one is asked for."""
+    with context():
+        yield from items

@@ -7,10 +7,10 @@ own, that may do anything with a batch. It then runs at the main worker, and hel
 from collections.abc import Callable, Mapping
 from typing import Any
 
-from ...shared_steps.script.steps import SharedSteps
 from ...replica.process import WorkerProcess
 from ...shared_steps.script.calls import EvaluationCall
 from ...shared_steps.script.evaluation import DividedLoader
+from ...shared_steps.script.steps import SharedSteps
 from .sharing import TrlMetrics, overrides
 
 PREDICTION = "Trainer.prediction_step"

@@ -294,7 +294,9 @@ class RunFlow:
         state = trainer.state
         name = next((name for name in ACTIONS if getattr(trainer.control, name)), "should_log")
         logged = due["should_log"] if trainer.control.should_log else []
-        self._logged = [number for number in logged if self.manager.passes.attendance.is_near(number, state.logging_steps, step)]
+        self._logged = [
+            number for number in logged if self.manager.passes.attendance.is_near(number, state.logging_steps, step)
+        ]
         steps = due[name] if getattr(trainer.control, name) and due[name] else [state.global_step]
         if name == "should_log":
             return steps[-1:]

@@ -7,10 +7,10 @@ log, and no worker waits for it. The figures at the end cover all steps.
 from typing import Any
 
 from ...replica.data.passes import Passes
-from ...runtime.protocol.accounts.requests import AskTally
 from ...runtime.protocol.accounts.done import Tally
 from ...runtime.protocol.accounts.note_table import EARLIER_WORK
 from ...runtime.protocol.accounts.note_values import TrainerWork
+from ...runtime.protocol.accounts.requests import AskTally
 
 
 class RunLogs:
@@ -23,7 +23,9 @@ class RunLogs:
         self._whole = self._before = Tally.total((earlier, self._known))  # all steps but this process's own
         self._unlogged = Tally() if earlier.steps else self._known  # the others' steps since the last logged loss
         self._steps = self._unlogged_steps = 0  # of this process
-        if passes.is_main and passes.worker.terms.has_several:  # a restarted trainer has the totals of its last checkpoint
+        if (
+            passes.is_main and passes.worker.terms.has_several
+        ):  # a restarted trainer has the totals of its last checkpoint
             start = TrainerWork(state.num_input_tokens_seen, state.total_flos)
             start = passes.notes.agree(EARLIER_WORK, start) or start
             state.num_input_tokens_seen, state.total_flos = start

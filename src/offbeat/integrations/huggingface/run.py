@@ -297,7 +297,11 @@ class TrainerRun(LibraryWorker):
             self.manager.sharing.expect_waits(in_any_step=True)  # callbacks see each step at each worker
             self.manager.metrics.cure = USE_EVALUATION
             self.losses = []
-            self.sums = TrainerSums(self.trainer, self.manager.sharing.state.note) if self.manager.worker.terms.has_several else None
+            self.sums = (
+                TrainerSums(self.trainer, self.manager.sharing.state.note)
+                if self.manager.worker.terms.has_several
+                else None
+            )
             replica.register_step_pre_hook(partial(_add_loss, self.losses))
             if not replica.main:
                 extend(self.trainer.args, _NotSaving)

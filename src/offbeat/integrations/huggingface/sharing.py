@@ -12,8 +12,8 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from ...shared_steps.script.steps import SharedSteps
 from ...shared_steps.script.micro_batches import MicroBatches
+from ...shared_steps.script.steps import SharedSteps
 from .sums import PROVEN, TrainerSums
 
 LOSS, METRIC = "loss", "metric "

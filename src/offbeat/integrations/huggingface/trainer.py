@@ -307,7 +307,9 @@ class _Distributed(TrainerBase):
         name = type(self.lr_scheduler).__name__
         # these two step after the evaluations of worker 0, whose new learning rate becomes that of all workers
         if not (isinstance(self.lr_scheduler, torch.optim.lr_scheduler.ReduceLROnPlateau) or name == "GreedyLR"):
-            run.manager.schedulers.follow(self.lr_scheduler, lambda: run.manager.passes.cursor.position - run.flow.overflows)
+            run.manager.schedulers.follow(
+                self.lr_scheduler, lambda: run.manager.passes.cursor.position - run.flow.overflows
+            )
         else:
             run.manager.schedulers.others.append(self.lr_scheduler)
         return prepared
@@ -431,7 +433,9 @@ class _Distributed(TrainerBase):
         # once for both, so that a checkpoint has the parameters that were evaluated
         with run.saving() if is_due else contextlib.nullcontext():
             step = self.state.global_step
-            if is_due and run.manager.worker.terms.has_several and not run.manager.worker.left:  # this one may have been away
+            if (
+                is_due and run.manager.worker.terms.has_several and not run.manager.worker.left
+            ):  # this one may have been away
                 step = max(step, min(run.start.step + run.logs.run_steps(), self.state.max_steps - 1))
             *earlier, last = run.flow.take_due(step)
             for number in earlier:

@@ -84,4 +84,6 @@ class RunCount:
         missed = sorted({step for n in self.intervals for step in range(steps.start + -steps.start % n, steps.stop, n)})
         if missed:
             named = f"step {missed[0]}" if len(missed) == 1 else f"the steps {missed[0]} to {missed[-1]}"
-            report_lack(self._manager.passes, f"it has missed the checkpoints of {named}: the run is at step {steps.stop}")
+            report_lack(
+                self._manager.passes, f"it has missed the checkpoints of {named}: the run is at step {steps.stop}"
+            )

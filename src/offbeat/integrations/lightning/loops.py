@@ -18,8 +18,8 @@ from ...compat.mixins import extend
 from ...replica.data.following import advance
 from ...replica.data.passes import PassPlan
 from ...replica.replica import Replica, manager_of
-from ...runtime.protocol.accounts.minibatches import EPOCHS, PassKey
 from ...replica.result import Result
+from ...runtime.protocol.accounts.minibatches import EPOCHS, PassKey
 from ...runtime.protocol.accounts.note_table import CALLBACKS
 from ...shared_steps.script.evaluation import DividedLoader
 from ...shared_steps.script.micro_batches import MicroBatches
@@ -103,7 +103,9 @@ class LightningFit:
         self._validation = trainer.limit_val_batches, trainer.num_sanity_val_steps
         if len(self._optimizers) == 1:
             trainer.strategy.optimizers = [replica]
-            vars(replica)["optimizer"] = self._optimizers[0]  # LearningRateMonitor looks there for the names that it logs
+            vars(replica)["optimizer"] = self._optimizers[
+                0
+            ]  # LearningRateMonitor looks there for the names that it logs
         self.validates = bool(trainer.enable_validation)
         if not replica.main:
             trainer.limit_val_batches, trainer.num_sanity_val_steps = min(1, trainer.limit_val_batches), 0
@@ -138,7 +140,11 @@ class LightningFit:
                 count = manager.passes.cursor.position - 1 if config.interval == "step" else trainer.current_epoch
                 return int((count + is_after_step) // config.frequency)
             # only the module's calls show whether it counts steps
-            if by_hand.unit or by_hand.per_step or (is_after_step and manager.passes.running and not trainer.is_last_batch):
+            if (
+                by_hand.unit
+                or by_hand.per_step
+                or (is_after_step and manager.passes.running and not trainer.is_last_batch)
+            ):
                 return by_hand() if is_after_step else 0
             return int(trainer.current_epoch + is_after_step)
 
@@ -409,9 +415,13 @@ class _Epoch:
     def _read(self) -> Iterator[tuple[Any, int, int]]:
         fit, steps = self.fit, self.steps
         fit.manager.sharing.settings.needs_notice = True
-        fit.manager.sharing.settings.first = "needed"  # modules prepare an epoch there, and show whether they set the lr
+        fit.manager.sharing.settings.first = (
+            "needed"  # modules prepare an epoch there, and show whether they set the lr
+        )
         for step in steps:
-            fit.manager.sharing.settings.first = "needed" if fit.sets_lrs or fit.manager.passes.cursor.position < WATCHED_STEPS else "wanted"
+            fit.manager.sharing.settings.first = (
+                "needed" if fit.sets_lrs or fit.manager.passes.cursor.position < WATCHED_STEPS else "wanted"
+            )
             fit.advance_schedulers()
             fit.place = FitPlace(steps.epoch, steps.first, max(steps.done, fit.place.done))
             self.step = step
@@ -686,7 +696,9 @@ class _ValidationLoop(ValidationLoopBase):
         loaders = combined.flattened
         if fit is not None and fit.manager.leads and combined._mode == "sequential":
             combined.flattened = [
-                loader if count == math.inf else DividedLoader(loader, int(count), fit.manager.sharing.divide_evaluation)
+                loader
+                if count == math.inf
+                else DividedLoader(loader, int(count), fit.manager.sharing.divide_evaluation)
                 for loader, count in zip(loaders, self.max_batches, strict=True)
             ]
         try:

@@ -20,13 +20,21 @@ import torch
 from ...compat.mixins import extend
 from ...core.method import Method
 from ...replica.data.following import can_advance
-from ...replica.manager import ReplicaManager
 from ...replica.joining import choose_method
+from ...replica.manager import ReplicaManager
 from ...replica.neighbours import main_process_first
 from ...replica.process import ONE, process_of, rank_of
 from ...replica.replica import Replica, manager_of
 from ...runtime.rendezvous import Rendezvous
-from ..trainers import clip_mean_by_norm, clip_mean_by_value, exchange_own_steps, join_as_trainer, report_evaluation, report_skipped_step, steps_on_mean
+from ..trainers import (
+    clip_mean_by_norm,
+    clip_mean_by_value,
+    exchange_own_steps,
+    join_as_trainer,
+    report_evaluation,
+    report_skipped_step,
+    steps_on_mean,
+)
 from .callbacks import KEY, CallbackStates
 from .evaluations import best_checkpoints, last_evaluation
 from .finetuning import Unfreezing
@@ -312,7 +320,7 @@ class OffbeatStrategy(SingleDeviceStrategy):
 
     def lightning_module_state_dict(self) -> dict[str, Any]:
         fit = self.fit
-        if fit is None or not (fit.is_training and self.is_global_zero) or fit.manager.sync.shipped:
+        if fit is None or not (fit.is_training and self.is_global_zero) or fit.manager.sync.holds_global_model:
             return super().lightning_module_state_dict()
         with fit.replica.shipped():
             state = super().lightning_module_state_dict()
