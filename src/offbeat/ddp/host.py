@@ -1,4 +1,4 @@
-"""The host of a script for DDP. Rank 0 starts it, and it ends with that process, however that ends."""
+"""Starts and ends the host of a script for DDP. It is a child of rank 0, and ends with that process, however that ends."""
 
 import atexit
 import contextlib
@@ -43,9 +43,10 @@ def start_early_at_rank_0() -> None:
 
 
 class HostProcess:
-    """Starts ``offbeat server`` with these ``flags`` and this ``token``, in a new folder, and waits until it listens.
+    """The process of the host, as rank 0 controls it.
 
-    Raises ``RuntimeError`` if it does not.
+    The constructor starts ``offbeat server`` with these ``flags`` and this ``token``, in a new folder, and waits until
+    it listens. It raises ``RuntimeError`` if the host does not.
     """
 
     def __init__(self, settings: DdpSettings, flags: Sequence[str], token: str) -> None:

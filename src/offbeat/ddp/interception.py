@@ -46,7 +46,7 @@ ALONE = "the script has a single rank, so it trains as it does without offbeat: 
 
 
 class RankInterception(Interception):
-    """Lets this process train by a ``method``, if it turns out to be a rank."""
+    """Makes this process a worker that trains by a ``method``, if the script turns out to be one of several ranks of DDP."""
 
     def __init__(self, method: Method, settings: DdpSettings) -> None:
         super().__init__(is_ported=lambda: False)
@@ -146,7 +146,7 @@ class RankInterception(Interception):
     def _with_end_of_group(self, own: Call) -> Call:
         def destroy_process_group(*args: Any, **options: Any) -> Any:
             if self._replica is not None and sys.exception() is None:
-                self._replica.show_run_model()
+                self._replica.show_global_model()
             return own(*args, **options)
 
         return destroy_process_group

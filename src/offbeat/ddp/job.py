@@ -1,4 +1,4 @@
-"""How the ranks of a script find their host and each other: through the process group that they have already.
+"""Lets the ranks of a script find their host and each other, through the process group that they already have.
 
 So it does not matter what has launched them, and the user sets no address or secret.
 """
@@ -37,7 +37,10 @@ LINGER = 10
 
 
 class RankJob:
-    """Starts the host of a ``method`` at rank 0. All ranks make one together; their group sends tensors of ``device``."""
+    """Starts the run's host at rank 0, and gives each rank its `Rendezvous` and a process group of offbeat's own.
+
+    All ranks must create one together. ``device`` is where the script's process group expects its tensors.
+    """
 
     def __init__(self, method: Method, settings: DdpSettings, device: torch.device) -> None:
         self.rank, self.size, self._device = dist.get_rank(), dist.get_world_size(), device

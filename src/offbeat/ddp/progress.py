@@ -17,12 +17,12 @@ WAITS = (
 
 
 class ScriptProgress:
-    """The counters of one rank."""
+    """Counts how far one rank has come in its script, and notices the calls that the script makes in every step."""
 
     def __init__(self) -> None:
         self.position = 0
-        """Twice the number of backward passes for which DDP would have averaged the gradients, and one more once a step has
-        followed the last. Ranks agree on it even if one leaves out a step."""
+        """Twice the number of backward passes for which DDP would have averaged the gradients, and one more once a step
+        has followed the last. Ranks agree on it even if one leaves out a step."""
         self.collectives = 0
         """How many collectives of all ranks the script has come to."""
         self.steps = 0

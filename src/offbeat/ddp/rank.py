@@ -1,4 +1,4 @@
-"""The `Replica` of one rank of a script for DDP."""
+"""The `Replica` that makes one rank of an unchanged script for DDP a worker."""
 
 import contextlib
 import signal
@@ -34,7 +34,7 @@ from .rounds import RoundGuard
 from .run_model import ModelRequests, RankEvaluations
 
 WARM_UP = 100
-"""The gradients of all ranks over which the rate of a server's Adam rises after a resume, since it begins without moments."""
+"""The gradients of all ranks over which the lr of a server's Adam rises after a resume, since it begins without moments."""
 TRAINED = "offbeat_trained"
 """The key by which the first group of such an optimizer shows, in a checkpoint, that it has trained. It has no state."""
 WHY = {
@@ -46,7 +46,7 @@ WHY = {
 
 
 class RankBinding(OptimizerBinding):
-    """Lets the method move the model as far for one gradient of each rank as DDP does."""
+    """Scales the optimizer's settings, so that one gradient of each rank changes the model as much as one step of DDP does."""
 
     def __init__(self, *arguments: Any) -> None:
         super().__init__(*arguments)
@@ -74,7 +74,10 @@ class RankBinding(OptimizerBinding):
 
 
 class RankReplica(ScriptReplica):
-    """The worker of a rank of a ``job``. ``own_step`` is the context in which offbeat itself steps an optimizer."""
+    """The replica of one rank of a ``job``. It keeps the rank's steps and evaluations from deadlocking with the other ranks.
+
+    ``own_step`` returns the context in which offbeat itself steps an optimizer, so that this is not intercepted.
+    """
 
     _binding_type = RankBinding
 
@@ -95,7 +98,7 @@ class RankReplica(ScriptReplica):
         if signal.getsignal(signal.SIGTERM) != on_sigterm:  # a restart begins at the script's own checkpoint
             signal.signal(signal.SIGTERM, on_sigterm)
         self._requests = ModelRequests(job, progress, self._mean_of_peers, lambda: self.worker.left)
-        self._manager.sync.run_model = self._run_model
+        self._manager.sync.fetch_global_model = self._fetch_global_model
         if not self._is_synchronous:
             listen_to_collectives(self._rounds)
         if self.main:
@@ -113,10 +116,10 @@ class RankReplica(ScriptReplica):
         optimizer, tempo = name_of(self._manager.binding.given), self._manager.binding.tempo
         if self._is_synchronous:
             return f"all-reduce: DDP averages the gradients of the {self._job.size} ranks, for the script's {optimizer}"
-        rate = "the script's learning rate" if tempo.rate == 1 else f"{tempo.rate:.3g} times the script's learning rate"
+        lr = "the script's learning rate" if tempo.rate == 1 else f"{tempo.rate:.3g} times the script's learning rate"
         why = WHY["sum" if self.worker.is_clocked else method.combines].format(self._job.size)
         gain = "" if self._manager.binding.gain == 1 else f", times the gain of {self._manager.binding.gain:g}"
-        return f"{brief(method)} {why}. To keep DDP's step{gain}, {optimizer} gets {rate}"
+        return f"{brief(method)} {why}. To keep DDP's step{gain}, {optimizer} gets {lr}"
 
     def end(self) -> None:
         """At exit, after leaving: stay for the ranks that may still ask for the run's model, and end the host."""
@@ -142,7 +145,7 @@ class RankReplica(ScriptReplica):
     def before_ddps_collective(self, name: str, group: Any) -> None:
         """Prepare for one of DDP's own. A new wrapper copies the weights of rank 0 to all, which must change nothing."""
         if name == "DistributedDataParallel":
-            self.show_run_model()
+            self.show_global_model()
         if not self._is_synchronous:
             self._rounds.before(name, group)
 
@@ -160,7 +163,7 @@ class RankReplica(ScriptReplica):
 
     # the run's model
 
-    def show_run_model(self) -> None:
+    def show_global_model(self) -> None:
         """Load the run's model, because the script may go on to read its parameters."""
         if self._manager.evaluations is not None and self._manager.evaluations.is_concerned(None):
             self._manager.evaluations.before_save()
@@ -168,7 +171,7 @@ class RankReplica(ScriptReplica):
     def _ask(self) -> Tensor | None:
         return self._requests.ask(self._rounds.help_slower_ranks)
 
-    def _run_model(self) -> Tensor:
+    def _fetch_global_model(self) -> Tensor:
         if (mean := self._ask()) is not None:
             return self.flat.joined([mean])
         with self._rounds.waiting():
@@ -177,8 +180,9 @@ class RankReplica(ScriptReplica):
     def _mean_of_peers(self) -> Tensor | None:
         """Wait for all ranks. Returns the mean of their models; None if they have a server, or have just been averaged.
 
-        The model of a server with timed rounds lacks the present round, and only a rank's own thread could end that. So its
-        ranks count as peers. No lock guards the parameters, since a step that has one may be waiting for the rank that asks.
+        The model of a server with timed rounds lacks the present round, and only a rank's own thread could end that. So
+        its ranks count as peers. No lock guards the parameters, since a step that has one may be waiting for the rank
+        that asks.
         """
         worker, method = self.worker, self.worker.terms.method
         is_average = isinstance(method, PeriodicMethod) and method.averages_all and worker.free

@@ -1,11 +1,11 @@
 """Keeps the collectives of a script from deadlocking with the rounds of its method.
 
-Ranks that take the same steps are all in the same round when they come to a collective. But one may leave out a step whose
-gradient is not finite, and rounds that go by the clock end after different numbers of steps. One rank then waits in a round
-for another, which waits for it in a collective.
+Ranks that take the same steps are all in the same round when they come to a collective. But one may leave out a step
+whose gradient is not finite, and rounds that go by the clock end after different numbers of steps. One rank then waits
+in a round for another, which waits for it in a collective.
 
-So each rank notes in the script's store which step it is exchanging, and the ranks meet there before a collective. One that
-waits sees if another needs it in a round, and then takes an *empty step*, without a gradient.
+So each rank notes in the script's store which step it is exchanging, and the ranks meet there before a collective. One
+that waits sees if another needs it in a round, and then takes an *empty step*, without a gradient.
 """
 
 import contextlib
@@ -33,7 +33,7 @@ RANKS = 1 << 20
 
 
 class RoundGuard:
-    """Lets a ``rank`` of ``size`` take an ``empty_step`` where a round of its ``method`` needs one."""
+    """Lets one ``rank`` take an ``empty_step`` whenever another of the ``size`` ranks waits for it in a round of the method."""
 
     def __init__(
         self, store: Any, rank: int, size: int, method: Method, progress: ScriptProgress, empty_step: Callable[[], None]

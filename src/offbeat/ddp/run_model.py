@@ -1,8 +1,9 @@
-"""The model that a script for DDP evaluates and saves. Under DDP, it has each rank's steps up to the present one.
+"""Provides the global model when a script for DDP evaluates or saves.
 
-So a rank waits until the others have come as far. It then takes the server's model, or the mean of the peers' models. That
-cannot be a collective of the script's thread, since often only rank 0 evaluates. The rank puts a *request* into the store,
-and a thread of each rank answers it. If all ranks make the same request, one all-reduce serves them all.
+Under DDP, that model has each rank's steps up to the present one. So a rank waits until the others have come as far. It
+then takes the server's model, or the mean of the peers' models. That cannot be a collective of the script's thread,
+since often only rank 0 evaluates. The rank puts a *request* into the store, and a thread of each rank answers it. If
+all ranks make the same request, one all-reduce serves them all.
 """
 
 import hashlib
@@ -31,6 +32,8 @@ HABIT = 3
 
 
 class _Answer(NamedTuple):
+    """The outcome of one request for the global model. ``mean`` is None if the ranks' models need not be averaged."""
+
     asked: int  # the position of the request
     positions: list[int]  # of each rank, when it answered
     mean: Tensor | None
@@ -124,8 +127,11 @@ class ModelRequests:
 
 
 class RankEvaluations(EvaluationWatch):
-    """Shows a rank's script the run's model. Since that makes the ranks wait, calls that it makes in each step, as for a moving
-    average, keep the rank's own model. Only an evaluation and ``torch.save`` never do."""
+    """Loads the global model when a rank's script evaluates or saves.
+
+    That makes the ranks wait for each other. So calls that the script makes in each step, as for a moving average, keep
+    the rank's own model. An evaluation and ``torch.save`` always get the global one.
+    """
 
     def __init__(self, passes: Passes, job: RankJob, progress: ScriptProgress, prepare: Callable[[], object]) -> None:
         """``prepare`` waits for the other ranks."""

@@ -1,4 +1,4 @@
-"""The flags of the command, which reach the processes that a script starts through a variable."""
+"""The flags of ``python -m offbeat.ddp``. An environment variable passes them to the processes that the script starts."""
 
 import json
 import os

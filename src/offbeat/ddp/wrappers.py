@@ -1,4 +1,9 @@
-"""Takes the all-reduce out of each `DistributedDataParallel` that a script makes, and refuses what would need it."""
+"""Takes the all-reduce out of each `DistributedDataParallel` that a script creates, and refuses what would need it.
+
+The method `AllReduce` is the exception: it leaves the mean of the gradients to DDP's own reducer. That computes it
+during the backward pass, so it overlaps with computing, and the script clips and scales the mean as it expects. The
+worker then only records the steps.
+"""
 
 import functools
 import weakref
@@ -33,7 +38,10 @@ def world_size() -> int:
 
 
 class _IdleReducer:
-    """Stands for the reducer of a wrapper, and for its ``logger``. Libraries call them too, as Lightning does."""
+    """Replaces the ``reducer`` and the ``logger`` of DDP's wrapper, and only counts backward passes.
+
+    Libraries such as Lightning call these two as well.
+    """
 
     def __init__(self, progress: ScriptProgress, logger: Any) -> None:
         self._progress, self._logged = progress, logger._get_ddp_logging_data()
@@ -49,7 +57,7 @@ class _IdleReducer:
 
 
 class Wrappers:
-    """The wrappers that this process makes from now on, if it has several ranks. ``on_wrapper`` is called with each.
+    """Patches the DDP wrappers that this process creates from now on, if it has several ranks, and passes each to ``on_wrapper``.
 
     Unless DDP ``keeps_reducer``, they send no gradients, and only count their backward passes in ``progress``.
     """
@@ -72,8 +80,8 @@ class Wrappers:
         patches.replace(patches.DDP_WRAPPER, lambda name, own: functools.wraps(own)(makers[name](own)))
 
     def trains_buffers(self) -> bool:
-        """After the first backward pass, whether that has changed a buffer, such as a codebook. Running statistics do not
-        count, since they are computed again for the run's model."""
+        """After the first backward pass, whether that has changed a buffer, such as a codebook. Running statistics do
+        not count, since they are computed again for the run's model."""
         return any(
             name not in first or not buffer.equal(first[name].to(buffer))
             for wrapper, first in self._buffers.items()

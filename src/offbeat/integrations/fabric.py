@@ -29,8 +29,8 @@ else:
 class Fabric(FabricBase):
     """A ``Fabric`` with one device, that knows of the other workers. Without a launcher it is as Lightning's.
 
-    Only worker 0 logs and saves. ``world_size`` stays 1 and ``global_rank`` 0, so sizes, schedules and data are those of
-    one machine. But ``global_rank == 0`` holds only at worker 0.
+    Only worker 0 logs and saves. ``world_size`` stays 1 and ``global_rank`` 0, so sizes, schedules and data are those
+    of one machine. But ``global_rank == 0`` holds only at worker 0.
 
     Args:
         rendezvous: As for `Replica`.

@@ -58,8 +58,8 @@ class OffbeatConfig(BackendConfig):
     name: str = field(default_factory=lambda: f"offbeat-{secrets.token_hex(4)}")
     """The name of the actor, by which a restarted group finds the run."""
     variables: dict[str, str] = field(default_factory=shared_variables)
-    """Environment variables for the workers. The default has ``OFFBEAT_BACKEND``, ``OFFBEAT_GRACE`` and ``OFFBEAT_NO_TLS``
-    of the driver."""
+    """Environment variables for the workers. The default has ``OFFBEAT_BACKEND``, ``OFFBEAT_GRACE`` and
+    ``OFFBEAT_NO_TLS`` of the driver."""
 
     @property
     def backend_cls(self) -> type[Backend]:

@@ -1,8 +1,8 @@
 """What the integrations with Hugging Face, accelerate and Lightning have in common.
 
 Each of these libraries owns the training loop, so the script never creates a `Replica`. The integration does that with
-`join_as_library`, and then calls the parts of the replica's `ReplicaManager`. This module also has the jobs that all of them
-need: iterating over a worker's steps of an epoch, clipping, skipped steps, and reports to the run.
+`join_as_library`, and then calls the parts of the replica's `ReplicaManager`. This module also has the jobs that all of
+them need: iterating over a worker's steps of an epoch, clipping, skipped steps, and reports to the run.
 """
 
 import contextlib
@@ -139,7 +139,11 @@ def begin_after_epochs(passes: Passes, epochs: int, steps_per_epoch: int) -> Non
 
 
 class Steps:
-    """This worker's steps of one epoch."""
+    """Iterates over this worker's steps of one ``epoch``. Each step is the `MicroBatches` of one optimizer step.
+
+    ``accumulate`` is the number of minibatches in a step, and the ``plan`` says what the library knows about the pass.
+    Raises ``ValueError`` for a ``loader`` that wraps a ``DataLoader``.
+    """
 
     def __init__(self, manager: ReplicaManager, loader: Any, epoch: int, accumulate: int, plan: PassPlan) -> None:
         if name := inner_loader(loader):

@@ -1,9 +1,9 @@
-"""Changes the settings of a script's optimizer for the duration of a step, so that script and scheduler keep theirs.
+"""Changes the learning rate and momentum of a script's optimizer for one step at a time, so that the script keeps its own.
 
-A method may ask for a `Tempo`, and a step with few examples has a `Passes.weight`. Also, an adaptive optimizer that
-starts without state in the middle of a run needs a warm-up: Adam's first steps change each weight by the full learning
-rate, however small its gradient is, which causes a spike in the loss of a trained model. So does one whose state was
-restored from long ago.
+There are three reasons for that. A method may scale them (`Tempo`). A step with few examples counts less. And an
+adaptive optimizer that starts without state in the middle of a run needs a warm-up: Adam's first steps change each
+weight by the full learning rate, however small its gradient is, which causes a spike in the loss of a trained model. So
+does an optimizer whose state was restored from long ago.
 """
 
 import math
@@ -47,18 +47,23 @@ class Adjustment:
         restored: int | None = None,
         run_tempo: Callable[[], Tempo] = Tempo,
     ) -> None:
-        """``steps_alone`` returns whether the optimizer gets this worker's own gradients, and no mean of several.
-        ``restored`` is the run's step at which its state was saved, if it has such a state. ``run_tempo`` returns
-        the tempo that the user has asked for.
-        Raises ``ValueError`` if the optimizer declares its momentum wrongly."""
+        """Register the hooks. Raises ``ValueError`` if the optimizer declares its momentum wrongly.
+
+        Args:
+            optimizer: One of the script's optimizers.
+            passes: The worker's progress over the data.
+            steps_alone: Returns whether the optimizer gets this worker's own gradients, and not a mean of several.
+            restored: The run's step at which the optimizer's state was saved, if it has such a state.
+            run_tempo: Returns the scaling that the user has asked for.
+        """
         self.optimizer, self.passes, self.steps_alone = optimizer, passes, steps_alone
         self._restored, self._run_tempo = restored, run_tempo
-        self._warm_ups: dict[Hashable, Iterator[float]] = {}  # by incarnation: the factors of its next steps' rates
+        self._warm_ups: dict[Hashable, Iterator[float]] = {}  # by incarnation: the factors of its next steps' lrs
         self._undo: list[Callable[[], object]] = []  # each brings back one of the script's settings
         self._present = Tempo()  # of the step
         self._depth = 0  # the step of a subclass calls that of its base
         self._is_applied = self._is_compiled = self._has_warned = False
-        self._rates: dict[int, Tensor] = {}  # for a compiled step, by the number of the group
+        self._lr_tensors: dict[int, Tensor] = {}  # for a compiled step, by the number of the group
         self._momenta = KnownMomenta(optimizer)
         found = [self._momenta.of(number) for number in range(len(optimizer.param_groups))]
         self._keeps_momentum = any(momentum.unknown for momentum in found)
@@ -168,9 +173,9 @@ class Adjustment:
                 return
             value = torch.as_tensor(value, dtype=own.dtype, device=own.device)
         elif setting == LR and self._is_compiled:
-            if number not in self._rates:
-                self._rates[number] = torch.zeros((), dtype=torch.float64, device="cpu")
-            value = value if _refuses_tensor(group) else self._rates[number].fill_(value)
+            if number not in self._lr_tensors:
+                self._lr_tensors[number] = torch.zeros((), dtype=torch.float64, device="cpu")
+            value = value if _refuses_tensor(group) else self._lr_tensors[number].fill_(value)
         self._undo.append(partial(group.__setitem__, setting.key, group[setting.key]))
         group[setting.key] = setting.entry(group, value)
 
@@ -193,15 +198,15 @@ class Adjustment:
         worker, optimizer = self.passes.worker, self.optimizer
         is_adaptive = "eps" in getattr(optimizer, "defaults", ())
         if worker.incarnation not in self._warm_ups:  # a rollback empties the state
-            length = self._warm_up_length() if is_adaptive else 0
-            self._warm_ups[worker.incarnation] = (step / length for step in range(1, length))
+            steps = self._warm_up_steps() if is_adaptive else 0
+            self._warm_ups[worker.incarnation] = (step / steps for step in range(1, steps))
         tempo = worker.tempo(self._keeps_momentum).times(self._run_tempo())
         if (weight := self.passes.weight) != 1 and self.steps_alone():  # the linear rule, or for Adam the square root
             tempo = tempo._replace(rate=tempo.rate * (weight**0.5 if is_adaptive else weight))
         return tempo._replace(rate=tempo.rate * next(self._warm_ups[worker.incarnation], 1.0))
 
-    def _warm_up_length(self) -> int:
-        """The steps over which the rate of an adaptive optimizer rises, in an incarnation that begins now."""
+    def _warm_up_steps(self) -> int:
+        """The steps over which the learning rate of an adaptive optimizer rises, in an incarnation that begins now."""
         passes, worker = self.passes, self.passes.worker
         restored, self._restored = self._restored, None
         is_stale = restored is not None and passes.cursor.position > restored + STALE
@@ -209,23 +214,23 @@ class Adjustment:
             return 0
         if (age := max(worker.terms.step, passes.cursor.position // max(1, worker.size))) < MIN_AGE:
             return 0
-        state, length = "an old state" if is_stale else "no state yet", min(age, MAX_STEPS)
-        worker.log.info(f"{type(self.optimizer).__name__} has {state}: it warms up for {length} steps")
-        return length
+        state, steps = "an old state" if is_stale else "no state yet", min(age, MAX_STEPS)
+        worker.log.info(f"{type(self.optimizer).__name__} has {state}: it warms up for {steps} steps")
+        return steps
 
     def _settings(self, number: int, tempo: Tempo) -> dict[Setting, Any]:
         """The settings of the group ``number`` that differ at this ``tempo``."""
         group = self.optimizer.param_groups[number]
         momentum = Momentum() if tempo.size == 1 else self._momenta.of(number)
         self._warn_of(momentum)
-        rate, lr = tempo.rate, group.get("lr")
+        factor, lr = tempo.rate, group.get("lr")
         if self._is_compiled and _refuses_tensor(group):
-            rate = 4.0 ** round(math.log(rate, 4))
+            factor = 4.0 ** round(math.log(factor, 4))
         shortened = momentum.averages if lr is None else momentum.averages + momentum.sums
         settings: dict[Setting, Any] = {each: tempo.momentum(float(each.read(group))) for each in shortened}
         for each in momentum.sums:
-            rate = tempo._replace(rate=rate).momentum_rate(float(each.read(group)))
-        return settings if lr is None else settings | {LR: lr * rate}
+            factor = tempo._replace(rate=factor).momentum_rate(float(each.read(group)))
+        return settings if lr is None else settings | {LR: lr * factor}
 
     def _warn_of(self, momentum: Momentum) -> None:
         """Say once that the meaning of a key is not known, and what that costs."""

@@ -7,8 +7,10 @@ from torch import Tensor
 
 
 class RunDecay:
-    """A ``multi_avg_fn`` for ``AveragedModel``. An update forgets as much as ``decay`` does in the run's steps since the
-    last one, of which ``step`` returns the number so far."""
+    """The ``multi_avg_fn`` of `Replica.moving_average`, which applies ``decay`` once for each step of the whole run.
+
+    ``step`` returns the run's steps so far. An update decays the average for all steps since the last update.
+    """
 
     def __init__(self, decay: float, step: Callable[[], int]) -> None:
         if isinstance(decay, bool) or not isinstance(decay, int | float) or not 0 <= decay <= 1:

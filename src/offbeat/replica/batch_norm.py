@@ -38,14 +38,23 @@ FAILED = (
 
 
 class Detour(NamedTuple):
-    """Why a module is called that the script has not called: it contains two that the script has."""
+    """Two modules between whose calls the script computes something itself. The module around both is called in their place."""
 
     first: nn.Module  # has got the data
     second: nn.Module  # has a norm, and has got a tensor that the script has computed
 
 
 class BatchNormStatistics:
-    """Records the calls of ``model`` and its parts in training, and recomputes its running statistics from them."""
+    """Recomputes the running statistics of a model's batch norm layers, so that they fit the global model.
+
+    A worker collects its own statistics where it takes gradients, which may be far from the global model: DANA's point
+    is a look-ahead. So this class records the last minibatches, and passes them through the model again once that holds
+    the global model. `torch.optim.swa_utils.update_bn` does the same with a loader.
+
+    The script may call any modules of the model: see `module_calls`. If it computes something between two of them, as a
+    ``forward`` does that it calls directly, the module around both is called in their place. That counts only if a
+    trial shows that this passes the data on unchanged, and reaches the second one.
+    """
 
     def __init__(self, model: nn.Module, log: logging.Logger) -> None:
         """Does nothing if no layer of the model has running statistics."""

@@ -1,4 +1,9 @@
-"""Updates the buffers that training changes, such as running statistics, after each pass over the data."""
+"""Updates the buffers that training changes, such as the running statistics of batch norm, after each pass over the data.
+
+`BufferPolicy` applies the ``buffers`` argument of `Replica`. By default, `BatchNormStatistics` recomputes the
+statistics for the global model. Otherwise `BufferExchange` averages the buffers of all workers, or takes those of the
+first.
+"""
 
 from typing import Literal
 
@@ -22,7 +27,7 @@ RULES = ("average", "first")
 
 
 class BufferPolicy:
-    """Applies a `Policy` to the buffers of ``module``."""
+    """Applies the ``buffers`` argument of `Replica` to a ``module``, whenever that has got the global model."""
 
     def __init__(
         self, policy: Policy, module: nn.Module, frozen: FrozenState | None, rendezvous: Rendezvous, ranks: RankGroup
@@ -41,9 +46,12 @@ class BufferPolicy:
             statistics.note_step()
 
     def apply(self, worker: int, moved: bool) -> None:
-        """Update the buffers after a pass, when the model holds the shipped parameters.
+        """Update the buffers after a pass, when the script's model holds the global model.
 
-        ``moved``: whether they differ from the parameters of the ``worker``.
+        Args:
+            worker: The number of this worker.
+            moved: Whether the global model differs from the worker's own parameters. If not, its statistics fit
+                already.
         """
         for statistics in self.statistics if moved else ():
             statistics.recompute(lambda count: -self.ranks.maximum(-count))
@@ -57,9 +65,9 @@ class BufferPolicy:
 
 
 class BufferExchange:
-    """Exchanges the buffers of one worker's model by a rule of `RULES`.
+    """Exchanges one worker's buffers with the host, by one of the `RULES`.
 
-    They go to the host over a separate connection. It uses what each worker has sent last, so that none waits.
+    They go over a separate connection. The host uses what each worker has sent last, so that none waits.
     """
 
     def __init__(self, frozen: FrozenState, rule: str) -> None:

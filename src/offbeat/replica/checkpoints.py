@@ -1,9 +1,10 @@
-"""`CheckpointManager`: with shared steps, the main worker saves its state at the start of a step, and goes back to it.
+"""Writes and restores the main worker's checkpoints in a run with shared steps, so that a restart is exact.
 
-At that moment the script has done all that follows a step, and nothing of the next. The host adds the accounts, and
-`file` has the format. The file is written while the step is computed, and the optimizer waits for the rest.
+A checkpoint is taken at the start of a step. At that moment the script has done all that follows a step, and nothing of
+the next. The host adds its accounts of the minibatches, and `storage.checkpoint` has the format. The file is written
+while the step's gradients are computed, and the optimizer waits until all tensors have been read.
 
-When a new process of the main worker joins, the host names the checkpoint to which it has gone back. The process
+When a new process of the main worker joins, the host names the checkpoint to which the run has gone back. The process
 restores it at the start of its own first step. So it replaces whatever the script or a library has loaded before, from
 checkpoints of other steps.
 
@@ -46,7 +47,7 @@ NO_FOLDER = ". To keep checkpoints, set OFFBEAT_WORKER_FOLDER to workers/0 in th
 
 
 class StepPhase(Enum):
-    """Where the script of a main worker is, which decides whether a checkpoint can be taken."""
+    """Where the main worker's script is within a step, which decides whether a checkpoint can be taken."""
 
     ELSEWHERE = auto()  # where no checkpoint can be taken
     COMPUTING = auto()  # a shared step has begun, and its optimizer has not
@@ -55,7 +56,7 @@ class StepPhase(Enum):
 
 
 class ScriptMoment(NamedTuple):
-    """Copies of the script's small states, after the run's step at ``position``."""
+    """Copies of the script's small states, such as random generators and schedulers, after the run's step at ``position``."""
 
     position: int
     states: dict[str, Any]  # by name
@@ -64,16 +65,16 @@ class ScriptMoment(NamedTuple):
 
 
 class StateAccessor(NamedTuple):
-    """Returns a copy of one small part of the script's state, and restores that part from such a copy."""
+    """A pair of functions for one small part of the script's state: ``get`` returns a copy, and ``put`` restores it."""
 
     get: Callable[[], Any]
     put: Callable[[Any], object]
 
 
 class PendingWrite:
-    """A sealed ``draft`` on its way to ``path``, after the step at ``position``.
+    """A checkpoint that is being written to ``path``. It has the state after the run's step at ``position``.
 
-    `run` is called once: in a thread of its own if the draft allows that, and otherwise in the caller's. It raises
+    `run` is called once: in a thread of its own if the ``draft`` allows that, and otherwise in the caller's. It raises
     nothing. The script's thread waits for `has_read` before it changes a tensor, and may read `error` once `ended` is
     set.
     """
@@ -178,15 +179,15 @@ class CheckpointManager:
         self._large[name] = kept
 
     def keep_counters(self, name: str, get: Callable[[], Any]) -> Any:
-        """Let checkpoints have the small state that ``get`` returns, as a copy. Returns that of the checkpoint from which
-        this process continues, or None."""
+        """Let checkpoints have the small state that ``get`` returns, as a copy. Returns that of the checkpoint from
+        which this process continues, or None."""
         self._parts[name] = StateAccessor(get, lambda state: None)
         if self._is_exact and self._pending is not None and self._pending.has(name):
             return self._pending.state(name)
         return None
 
     def _capture(self, is_between: bool) -> ScriptMoment:
-        states = {name: part.get() for name, part in self._parts.items()} | {"schedule": self._schedule.state()}
+        states = {name: part.get() for name, part in self._parts.items()} | {"schedule": self._schedule.state_dict()}
         if self.scaler is not None:
             states["scaler"] = self.scaler.state_dict()
         position = self._passes.cursor.position
@@ -272,7 +273,7 @@ class CheckpointManager:
             self._worker.log.info(f"worker 0 continues with its optimizer's state of step {checkpoint.position:,}")
             return
         if checkpoint.has("schedule"):
-            self._schedule.load(checkpoint.state("schedule"), may_lag=own["is_between"])
+            self._schedule.load_state_dict(checkpoint.state("schedule"), may_lag=own["is_between"])
         for name, part in self._parts.items():
             if checkpoint.has(name):
                 part.put(checkpoint.state(name))
@@ -291,15 +292,15 @@ class CheckpointManager:
             )
 
     def _up_to(self, steps: float) -> list[str]:
-        """The names of the present line's checkpoints with at most these ``steps``, the newest first."""
+        """Return the names of the present lineage's checkpoints with at most these ``steps``, the newest first."""
         if self._folder is None or not self._newest:
             return []
         return [name for name in names_in(self._folder, place_of(self._newest)[0]) if place_of(name)[1] <= steps]
 
     @property
     def _needed(self) -> list[str]:
-        """The names of the checkpoints that are to stay while another one is written, the most needed first: the newest, the
-        one to which the run would `go_back`, and the next one, which will take its place."""
+        """The names of the checkpoints that are to stay while another one is written, the most needed first: the
+        newest, the one to which the run would `go_back`, and the next one, which will take its place."""
         if self._sound_steps is None:
             return [self._newest]
         sound = self._up_to(self._sound_steps)
@@ -307,8 +308,8 @@ class CheckpointManager:
         return [self._newest, *sound[:1], *later[-1:]]
 
     def go_back(self, sound_steps: int) -> None:
-        """Delete the checkpoints after these ``sound_steps``, leave the run, and raise `MustRestart`. The next process then
-        continues from an earlier one. Returns, and changes nothing, if there is none."""
+        """Delete the checkpoints after these ``sound_steps``, leave the run, and raise `MustRestart`. The next process
+        then continues from an earlier one. Returns, and changes nothing, if there is none."""
         self.close()
         self._phase, self._moment = StepPhase.ELSEWHERE, None
         if not (sound := self._up_to(sound_steps)):
@@ -339,8 +340,8 @@ class CheckpointManager:
     # a step
 
     def begin_step(self, is_shared: bool, sound_steps: int | None) -> None:
-        """Call this before the script gets a step of micro-batches. Raises ``SystemExit`` if it is asked to stop. Besides the
-        newest checkpoint, one is kept from which the run can `go_back` to its ``sound_steps``."""
+        """Call this before the script gets a step of micro-batches. Raises ``SystemExit`` if it is asked to stop.
+        Besides the newest checkpoint, one is kept from which the run can `go_back` to its ``sound_steps``."""
         passes, worker = self._passes, self._worker
         self._is_shared, self._sound_steps = is_shared, sound_steps
         if not self._is_main or worker.left:
@@ -484,8 +485,8 @@ class CheckpointManager:
     # leaving
 
     def note_failure(self) -> None:
-        """Record that an error or a stop interrupts the script. After a step, it may then have done half of what follows
-        that, such as an evaluation. So it gets no last checkpoint, and repeats that from an earlier one."""
+        """Record that an error or a stop interrupts the script. After a step, it may then have done half of what
+        follows that, such as an evaluation. So it gets no last checkpoint, and repeats that from an earlier one."""
         if self._phase is StepPhase.BETWEEN:
             self._phase = StepPhase.ELSEWHERE
 
@@ -504,8 +505,8 @@ class CheckpointManager:
             self._terms = self._worker.ask_checkpoint(self._spent, is_last=True)
 
     def write_last(self, done: bool) -> bool:
-        """Write that checkpoint, once the worker has left. If its work is ``done``, no earlier one stays. Returns whether a
-        restart would get its optimizer from one."""
+        """Write that checkpoint, once the worker has left. If its work is ``done``, no earlier one stays. Returns
+        whether a restart would get its optimizer from one."""
         worker, terms, moment = self._worker, self._terms, self._moment
         if terms is not None and terms.name and moment is not None:
             worker.sending = "its checkpoint to its disk"

@@ -1,4 +1,7 @@
-"""What the parts of a replica do when its worker leaves. `exit` decides when that is."""
+"""The end of a worker's stay in a run: what its parts do when it leaves, and how it gets the final model.
+
+`exit` decides when a worker leaves, and calls `Departure`. `Result` is the part of `Replica.finish` that follows.
+"""
 
 from dataclasses import dataclass
 
@@ -25,7 +28,7 @@ FULL_DEVICE = (
 
 @dataclass(frozen=True)
 class Departure(Duties):
-    """The duties of a replica."""
+    """Carries out the `Duties` of a leaving worker with the parts of its replica: send the last steps, save, clean up."""
 
     sync: ModelSync
     passes: Passes

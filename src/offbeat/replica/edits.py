@@ -1,4 +1,4 @@
-"""Detects changes that a script makes to its model besides `Replica.step`."""
+"""Detects what a script does to its model besides `Replica.step`: steps of other optimizers, and new parameters."""
 
 import contextlib
 import operator

@@ -1,6 +1,7 @@
 """Warns if a script computes in bfloat16 on a card that only emulates it.
 
-``torch.cuda.is_bf16_supported()`` is true for such a card too, so libraries choose bfloat16, and the card merely looks slow.
+``torch.cuda.is_bf16_supported()`` is true for such a card too, so libraries choose bfloat16, and the card merely looks
+slow.
 """
 
 import contextlib
@@ -17,13 +18,17 @@ EMULATED = (
 
 
 def emulating_card(device: torch.device) -> str:
-    """The name of a ``device`` on which torch emulates bfloat16; else empty. The rule is that of torch."""
+    """Return the name of the GPU ``device`` if torch only emulates bfloat16 on it, and otherwise an empty text."""
     is_old = device.type == "cuda" and not torch.version.hip and torch.cuda.get_device_capability(device)[0] < 8
     return torch.cuda.get_device_name(device) if is_old else ""
 
 
 def watch_emulation(model: nn.Module, warn: Callable[[str], None]) -> None:
-    """Let the first layer on such a card ``warn`` at its first call, if it has weights or autocast in bfloat16."""
+    """Call ``warn`` at the first forward pass if the ``model`` computes in bfloat16 on a GPU that only emulates it.
+
+    ``torch.cuda.is_bf16_supported()`` is true for such a GPU too, so libraries choose bfloat16, and it merely looks
+    slow.
+    """
     for layer in model.modules():
         for weight in layer.parameters(recurse=False):
             if card := emulating_card(weight.device):

@@ -1,15 +1,17 @@
-"""Gives a simulated script, or one for DDP, the run's model whenever it evaluates or saves.
+"""Detects when a simulated script, or one for DDP, evaluates or saves its model, and loads the global model for that.
 
-The script's model holds the parameters of the worker whose step is due. These calls load the run's model instead:
+Otherwise the script's model holds the parameters of the worker whose step is due. These calls load the global model:
 
 - ``eval()``, and a forward pass that is made without gradients or in evaluation mode;
-- ``state_dict``, ``load_state_dict``, ``torch.save``, a copy or a pickle of a module, and a move to another device or dtype;
+- ``state_dict``, ``load_state_dict``, ``torch.save``, a copy or a pickle of a module, and a move to another device or
+  dtype;
 - the end of a loader, in a script that has no passes over `Replica.shard`.
 
 ``train()``, a forward pass that trains, or the step itself brings the worker's parameters back. Calls within a step are
 that worker's own, unless they are made both without gradients and in evaluation mode.
 
-Hooks could not do this: compiled code ignores those that are added later, and cannot contain one that loads weights.
+The calls are patched, because hooks could not do this: compiled code ignores those that are added later, and cannot
+contain one that loads weights.
 """
 
 import contextlib
@@ -32,7 +34,10 @@ _patching = threading.Lock()  # another thread closes the watch of a replica tha
 
 
 class EvaluationWatch:
-    """Watches the model of the replica with these ``passes`` until it is closed. Only calls of the thread that steps count."""
+    """Switches one replica's model between the worker's parameters and the global model, as the script uses it.
+
+    It works until `close`. Only calls in the thread that takes the steps count.
+    """
 
     def __init__(self, passes: Passes) -> None:
         self._passes, self._sync = passes, passes.model
@@ -146,9 +151,10 @@ class EvaluationWatch:
         return self._sync.holds_global_model and self._sync.showings == self._showing and not self._sync.worker.left
 
     def _show(self, kind: str | None) -> None:
-        """Load the run's model. For a ``kind`` of call, do it thoroughly, as at the end of a pass: batch norm is computed
-        again, and without passes the rounds of whole steps end. A call that is made at each step, as for a moving
-        average, gets only the parameters. Otherwise it would take far longer than the step, and change the method."""
+        """Load the run's model. For a ``kind`` of call, do it thoroughly, as at the end of a pass: batch norm is
+        computed again, and without passes the rounds of whole steps end. A call that is made at each step, as for a
+        moving average, gets only the parameters. Otherwise it would take far longer than the step, and change the
+        method."""
         sync = self._sync
         is_thorough = kind is not None and not self._is_habit(kind)
         if not sync.writer.has_stepped or (

@@ -12,11 +12,11 @@ An `ExitGuard` is registered with the process before the worker joins, until it 
 - *The replica is garbage-collected.* A thread makes the worker leave, because leaving can take long, and the
   collector can run anywhere.
 
-If the model is on a device that allows only one thread, the script waits while such a thread works: see `script_pause`.
+If the model is on a device that allows only one thread, the script waits while such a thread works: see `ScriptPause`.
 
-Python does not show the status of ``raise SystemExit(1)`` to anything that runs at exit, so it looks like a ``break``. A
-worker whose script ends so, with epochs left, sends its last update, but the run stays open for its restart. A launcher
-decides by the exit status. Without one, the run ends after its `RunConfig.linger`.
+Python does not show the status of ``raise SystemExit(1)`` to anything that runs at exit, so it looks like a ``break``.
+A worker whose script ends so, with epochs left, sends its last update, but the run stays open for its restart. A
+launcher decides by the exit status. Without one, the run ends after its `RunConfig.linger`.
 """
 
 import _thread
@@ -56,7 +56,7 @@ READING = 5.0
 
 @dataclass(frozen=True)
 class ScriptEnd:
-    """What is known about a script that ends while its worker is still in the run."""
+    """What is known about a script that ends while its worker is still in the run. It decides whether the worker is done."""
 
     steps: int
     """Steps that it has taken."""
@@ -86,7 +86,11 @@ class ScriptEnd:
 
 
 class Duties:
-    """What has to be done around a worker's leaving, in this order. This base has nothing to do, and nothing to send."""
+    """The steps that an `ExitGuard` takes when its worker leaves, in this order.
+
+    This base class does nothing and sends nothing. It stands in until the replica is complete, and `Departure` does the
+    work.
+    """
 
     @property
     def needs_still_script(self) -> bool:
@@ -259,8 +263,8 @@ class ExitGuard:
             self.forget()
 
     def leave_beside_script(self, patience: float) -> None:
-        """Leave for a script that is still running in another thread. If that has to be held still, and cannot be within
-        ``patience`` seconds, the worker sends and saves nothing."""
+        """Leave for a script that is still running in another thread. If that has to be held still, and cannot be
+        within ``patience`` seconds, the worker sends and saves nothing."""
         with self._holding_script(patience) as may_read:
             if not may_read and self.driver is not None and not self.driver.left:
                 self.log.warning(
@@ -361,7 +365,7 @@ class ExitGuard:
 
 
 class _Process:
-    """The guards of this process, and how it has been asked to end."""
+    """The state of this process that all `ExitGuard`s share: which guards exist, and whether and how it is ending."""
 
     def __init__(self) -> None:
         self.recorder = _ExitRecorder()
@@ -434,8 +438,8 @@ class _Process:
     def ask_to_stop(self) -> None:
         """Have the workers leave after their next step. Further calls change nothing.
 
-        A signal handler calls this, so it takes no lock, prints nothing, and starts its thread by the only function that
-        takes no lock.
+        A signal handler calls this, so it takes no lock, prints nothing, and starts its thread by the only function
+        that takes no lock.
         """
         now = time.perf_counter()
         if self.asked is None:

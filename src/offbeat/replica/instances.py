@@ -1,4 +1,4 @@
-"""Finds the objects of another library's class that a script has made. Those libraries keep no list of them."""
+"""Looks at a script's objects: finds those of another library's classes, and quotes values in error messages."""
 
 import gc
 import sys
@@ -6,7 +6,10 @@ from typing import Any
 
 
 def instances(module: str, name: str) -> list[Any]:
-    """The objects of the class with this ``name`` and of its subclasses, if the script has imported its ``module``."""
+    """Return all objects of the class ``name`` and its subclasses, if the script has imported that class's ``module``.
+
+    The libraries keep no list of their objects, so the garbage collector is asked.
+    """
     if (base := getattr(sys.modules.get(module), name, None)) is None:
         return []
     kinds = [base]

@@ -1,8 +1,8 @@
-"""What the main worker does once in every n steps of the run, and at its end: `Replica.every`.
+"""Finds the steps at which the main worker logs, evaluates or saves, for `Replica.every` and `Replica.new_steps`.
 
-The main worker takes only some of the run's steps, so it acts at its first one after each multiple. The run keeps its
-very last minibatch for that worker, whose loop therefore reaches the end, even after a restart. The others
-wait before they would leave it too far behind: see `Attendance`.
+With whole steps, the main worker takes only some of the run's steps, so it acts at its first one after each multiple of
+the interval. The run keeps its very last minibatch for that worker, whose loop therefore reaches the end, even after a
+restart. The others wait before they would leave it too far behind: see `Attendance`.
 """
 
 from ..runtime.protocol.accounts.minibatches import NEAR
@@ -12,7 +12,7 @@ from .kept import KeptObjects
 
 
 class Intervals:
-    """The intervals of one replica."""
+    """Remembers for each interval of a script up to which step it has acted. The run keeps that across restarts."""
 
     def __init__(self, passes: Passes, kept: KeptObjects) -> None:
         self.passes = passes

@@ -1,4 +1,9 @@
-"""How a replica joins a run: which method it asks for, what it says of itself, and that it is its worker's only one."""
+"""The first two stages of building a `Replica`: preparing the script's objects, and joining the run.
+
+`prepare_script` checks the arguments, chooses the method and wraps the model and the optimizer. `join_run` then
+connects, seeds the worker's random generators, and warns of a GPU that only emulates bfloat16. `manager` has the third
+stage.
+"""
 
 import multiprocessing
 import os
@@ -53,7 +58,7 @@ _workers: weakref.WeakValueDictionary[object, Driver] = weakref.WeakValueDiction
 
 
 class MethodWish(NamedTuple):
-    """The method that a replica asks for."""
+    """The method that a replica asks the run for."""
 
     method: Method | None  # None: the run decides
     default: Method | None  # for a run that has none
@@ -64,6 +69,7 @@ class MethodWish(NamedTuple):
 
     @property
     def may_be_clocked(self) -> bool:
+        """Whether the run may get a method whose rounds end by the clock, as the automatic mode does."""
         return isinstance(self.method or self.default or Automatic(), Automatic | ClockedMethod)
 
 
@@ -173,7 +179,7 @@ def join_run(setup: ScriptSetup, owner: object) -> ModelSync:
 
 
 def _introduce(module: nn.Module, binding: OptimizerBinding, wish: MethodWish, rendezvous: Rendezvous) -> Introduction:
-    """What a replica tells its host. If there is none, a warning about its machine is logged here."""
+    """Describe the script's model and optimizer for the host. Without a host, a warning about this machine is logged here."""
     hello = module_hello(module)
     hello["optimizer"], hello["optimizer_name"] = binding.as_text(), name_of(binding.given)
     hello["may_repeat"] = is_meant("data")
@@ -234,8 +240,10 @@ def _start_worker(setup: ScriptSetup, hello: Introduction, guard: ExitGuard, own
 
 
 def _check_optimizer(worker: Driver, wish: MethodWish, binding: OptimizerBinding, rendezvous: Rendezvous) -> None:
-    """Raise ``ValueError`` if the script's optimizer would replace a setting on the command line. Worker 0 says which
-    optimizer is in force, and what to expect."""
+    """Raise ``ValueError`` if the script's optimizer would replace a setting on the command line.
+
+    Worker 0 also tells the user which optimizer is in force, and what to expect of it.
+    """
     terms = worker.terms
     binding.read_tempo(terms, worker.size)
     if terms.worker and not rendezvous.method:  # the script of worker 0 may have named the method
@@ -256,7 +264,7 @@ def _check_optimizer(worker: Driver, wish: MethodWish, binding: OptimizerBinding
 
 
 def membership(rendezvous: Rendezvous) -> tuple[object, ...] | None:
-    """Names the run and the worker that a replica joins as; None for one that trains alone."""
+    """Return a key for the run and the worker that a replica joins as, or None for a replica that trains alone."""
     return (rendezvous.servers, rendezvous.token, rendezvous.worker, rendezvous.system) if rendezvous.servers else None
 
 
@@ -299,7 +307,7 @@ def _refuse_second(rendezvous: Rendezvous) -> None:
 def choose_method(
     method: Method | None, default: Method | None, has_optimizer: bool, rendezvous: Rendezvous, ranks: int
 ) -> MethodWish:
-    """The method that the script or the launcher names. They must agree."""
+    """Return the method that the script or the launcher names. Raises ``ValueError`` if they name different ones."""
     if method is None and default is None and has_optimizer:
         default = Automatic()
     for name, value in (("method", method), ("default", default)):

@@ -1,9 +1,11 @@
 """Small objects of a script that are kept with the run, as its notes: `Replica.register_for_checkpointing`.
 
-Only the main worker writes them, so that they are those of one script. Each worker reads them once, when it registers them.
+Only the main worker writes them, so that they are those of one script. Each worker reads them once, when it registers
+them.
 
-A worker that begins in the middle of an epoch gets states that have the changes at the top of that epoch, such as a halved
-loss weight. Its script then makes these again. So the main worker notes their outcome, and the latecomer undoes what differs.
+A worker that begins in the middle of an epoch gets states that have the changes at the top of that epoch, such as a
+halved loss weight. Its script then makes these again. So the main worker notes their outcome, and the latecomer undoes
+what differs.
 """
 
 import base64
@@ -31,7 +33,15 @@ MOST = 32
 
 
 class KeptObjects:
-    """The objects of one replica."""
+    """Stores a script's small objects as notes of the run, for `Replica.register_for_checkpointing`.
+
+    Only the main worker writes them, so that they all come from one script. Each worker reads them once, when it
+    registers them.
+
+    A worker that begins in the middle of an epoch gets states that include the changes at the top of that epoch, such
+    as a halved loss weight. Its script then makes these again. So the main worker notes their outcome, and the
+    latecomer undoes what differs.
+    """
 
     def __init__(self, passes: Passes) -> None:
         self.passes = passes
@@ -132,8 +142,8 @@ class KeptObjects:
         return states
 
     def save(self, states: Mapping[Note[str], Any] | None = None) -> None:
-        """Give the run the states that have changed, or else earlier `states`. Of one that no longer fits, the run keeps
-        the last that did."""
+        """Give the run the states that have changed, or else earlier `states`. Of one that no longer fits, the run
+        keeps the last that did."""
         self._due = self.passes.worker.now() + INTERVAL
         for note, kept in self._objects.items() if self._is_writing else ():
             try:

@@ -1,8 +1,9 @@
 """Finds the weights that a script has set after its last step, for the run's result: see `protocol.tensors.values`.
 
 No step is known to be the last one. So the edits since each step are collected wherever none may follow: at the end of
-a pass, when the script asks for the run's model, and when it leaves. They are exact where the model has a copy to compare
-with. A model in blocks has none in the middle of a pass, and there a changed tensor counts as set in all its elements.
+a pass, when the script asks for the run's model, and when it leaves. They are exact where the model has a copy to
+compare with. A model in blocks has none in the middle of a pass, and there a changed tensor counts as set in all its
+elements.
 """
 
 import math
@@ -16,11 +17,17 @@ from ..tensors.values import Values
 from .weights_state import WeightsState
 
 WATCHED = 8
-"""For how many steps after an edit the next one is expected."""
+"""For how many steps after an edit the script is expected to make another one."""
 
 
 class LastValues:
-    """What the script has written into the parameters ``flat`` since its last step."""
+    """Collects the weights that a script has set since its last step, so that the run's result can have them.
+
+    No step is known to be the last one. So the edits since each step are collected wherever none may follow: at the end
+    of a pass, when the script asks for the global model, and when it leaves. They are exact if the worker has a copy of
+    the model to compare with. A large model has none in the middle of a pass, and there a changed tensor counts as set
+    in all elements.
+    """
 
     def __init__(self, flat: Parameters, weights_state: WeightsState) -> None:
         self.flat, self._weights_state = flat, weights_state
@@ -34,18 +41,22 @@ class LastValues:
         self._versions: list[int] = []
 
     def mark(self) -> None:
-        """Record that the parameters are as the worker has written or read them."""
+        """Record that the worker has just written or read the parameters, so that only later changes are edits."""
         self._versions = [p._version for p in self.flat.tensors]
 
     def before_step(self, compares: bool) -> None:
-        """Learn whether the script edits between steps. Writes to ``.data`` are seen only if this ``compares``."""
+        """Find out whether the script has edited its weights since the last step.
+
+        Version counters miss writes to ``.data``. Those are seen only if this ``compares`` the values, which takes
+        longer.
+        """
         self._expected -= 1
         is_written = self._versions != [p._version for p in self.flat.tensors]
         if is_written or (compares and self.flat.touched()):
             self.note_edit()
 
     def note_edit(self) -> None:
-        """Record an edit between two steps."""
+        """Record that the script has edited its weights between two steps."""
         self.is_constrained = True
         self._expected = WATCHED
 
@@ -55,11 +66,15 @@ class LastValues:
         return self._expected > 0
 
     def forget(self) -> None:
-        """Drop what was collected, because a step has followed."""
+        """Drop the collected edits, because a step has followed them."""
         self._parts, self._is_load = {}, False
 
     def collect(self, is_after_pass: bool) -> None:
-        """Add the edits since the last `mark`. Call it before the worker reads or writes the parameters."""
+        """Add the edits since the last `mark`. Call it before the worker reads or writes the parameters.
+
+        An edit that ``is_after_pass`` counts as weights that the script has loaded, even if it also constrains each
+        step.
+        """
         flat = self.flat
         if not (changed := self._changed()):
             return
@@ -79,7 +94,7 @@ class LastValues:
             self._is_load |= is_after_pass or not self.is_constrained
 
     def _changed(self) -> list[int]:
-        """The parameters that may have changed since the last `mark`."""
+        """Return the indices of the parameters that may have changed since the last `mark`."""
         flat = self.flat
         written = [k for k, p in enumerate(flat.tensors) if p._version != self._versions[k]]
         if not flat.is_watched:  # the script may have loaded other weights, and then its own again
@@ -91,7 +106,7 @@ class LastValues:
         return [k for k, name in enumerate(flat.names) if name in names]
 
     def take(self) -> Values | None:
-        """All that was collected; None if the script has set nothing."""
+        """Return and forget all collected edits. Returns None if the script has set nothing."""
         if not self._parts:
             return None
         unset = torch.full((), math.nan, dtype=self.flat.dtype)

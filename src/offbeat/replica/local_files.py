@@ -1,7 +1,7 @@
-"""The modules and the files of settings on which a script depends, as digests that the machines of a run compare.
+"""Computes digests of the local modules and configuration files that a script uses, so that machines can compare them.
 
-Only a running script shows which these are, since it may extend ``sys.path`` and open any file. Values may be secrets, so they
-stay on their machine.
+Only a running script shows which files these are, since it may extend ``sys.path`` and open any file. Values may be
+secrets, so only their digests leave the machine.
 """
 
 import contextlib
@@ -35,7 +35,7 @@ IMPORT = re.compile(r"^[ \t]*(?:from[ \t]+([\w.]+)[ \t]+)?import[ \t]+\(?([\w., 
 
 
 def local_files(opened: Collection[str], arguments: Sequence[str]) -> LocalFiles:
-    """Those of a script that has ``opened`` these files, and has these ``arguments``, of which the first is its own file."""
+    """Return the digests for a script that has ``opened`` these files. Its ``arguments`` are as in ``sys.argv``."""
     script = Path(arguments[0] if arguments else "").resolve()
     files = {**_settings_files(opened, arguments[1:], script), **_modules(script)}
     found = ((printable(name)[:200], _digests(file)) for name, file in files.items())

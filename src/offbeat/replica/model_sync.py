@@ -1,12 +1,16 @@
-"""Keeps the parameters of the user's model in step with the worker.
+"""Keeps the parameters of the script's model in sync with its worker.
 
-The worker writes one of two things into the model: its own parameters, at which it computes the next gradient, or the
-*shipped* parameters. These are the run's current model (the server's, or without a server this worker's), which scripts
-evaluate and save. What the script itself writes into the model is passed on to the method. `weights_state` knows which of all
-these the model holds.
+The worker writes one of two things into the model. During training, these are its *own parameters*, at which it
+computes the next gradient. For an evaluation or a save, it is the *global model*: the server's model, or without a
+server this worker's. In the other direction, what the script itself writes into the model (an *edit*) is passed on to
+the method.
 
-Where the method allows it, a model in blocks *is* the field of the worker's state that has the parameters: there is no
-copy, and a step between two exchanges costs what the optimizer costs.
+`ModelSync` decides when each of these happens, `ModelWriter` does the writing, and `weights_state` knows what the model
+holds.
+
+A large model is handled in blocks (`BlockParameters`). Where the method allows it, the script's tensors then *are* the
+parameters in the worker's state. There is no copy, and a step between two exchanges costs only what the optimizer
+costs.
 """
 
 import contextlib
@@ -38,7 +42,12 @@ from .weights_state import Contents, WeightsState
 
 
 class ModelWriter:
-    """X"""
+    """Writes parameters into the script's model, with as few copies of a large model as the method allows.
+
+    The worker's state either keeps a copy of the parameters, or *moves in*: it uses the script's tensors as its own
+    memory. That saves memory and time, but without a copy it is harder to see what the script changes. This class makes
+    that choice for each write, and records the write in ``weights_state``.
+    """
 
     def __init__(
         self, flat: Parameters, worker: Driver, guard: ExitGuard, binding: OptimizerBinding, weights_state: WeightsState
@@ -55,14 +64,16 @@ class ModelWriter:
 
     @property
     def has_rejoined(self) -> bool:
+        """Whether the worker has joined the run again since its parameters were last written, so that they are outdated."""
         return self._joins != self.worker.joins
 
     def load(self, keep_gradients: bool = False) -> None:
-        """Write the worker's parameters into the model, and drop the gradients unless told to keep them."""
+        """Write the worker's own parameters into the model, and drop the gradients unless ``keep_gradients`` is set."""
         with self.weights_state.exchanging():
             self._load(keep_gradients)
 
     def _load(self, keep_gradients: bool) -> None:
+        """Do the work of `load`, and bring the script's optimizer up to date with the worker's state."""
         worker, flat = self.worker, self.flat
         is_new = (
             worker.x is not flat.held or self.weights_state.written is Contents.GLOBAL_MODEL or not self.has_stepped
@@ -90,25 +101,33 @@ class ModelWriter:
 
     @property
     def _watches(self) -> bool:
-        """Whether all weights are read to find edits after this step: after the first one, while the script makes them,
-        and where the run's result could depend on them."""
+        """Whether all weights are to be read after this step, in order to detect the script's edits.
+
+        That takes time. So it is done only after the first step, while the script keeps making edits, and if this may
+        be the worker's last step, whose edits would reach the run's result.
+        """
         is_last = self.worker.is_clocked and self.worker.terms.has_several and self.worker.may_be_last
         return self.guard.steps == 1 or self.last_values.expects_edit or is_last
 
     @property
     def _needs_copy(self) -> bool:
-        """Whether a constraint may follow for the last time, so that the run must learn which weights it sets."""
+        """Whether the worker needs a copy of the parameters, to see exactly which weights the script sets next.
+
+        It does if the script edits its weights after each step, as by clipping them, and this step may be the last.
+        """
         return self.last_values.is_constrained and self.worker.may_be_last
 
     def _has_only_stepped(self, flat: BlockParameters) -> bool:
-        """Whether the script's optimizer has just taken a step of a timed round, and no exchange has followed. Then
-        nothing is to be computed, and no other thread reads the model."""
+        """Whether the script's optimizer has just taken a step of a timed round, and no exchange has followed.
+
+        Then there is nothing to compute, and no other thread reads the model.
+        """
         worker, rule = self.worker, self.binding.direct
         is_timed = worker.is_clocked and rule is not None and rule.in_place
         return is_timed and self._stepped_at == worker.exchanges and flat.home.is_free(worker.x)
 
     def _load_blocks(self, flat: BlockParameters) -> None:
-        """Write the parameters and compute the rest of the state, both block by block."""
+        """Write a large model's parameters, and compute the rest of the worker's state, both block by block."""
         worker = self.worker
         is_moved = self._may_move_in(flat) and not self._needs_copy and worker.replace_point(flat.alias(worker.x))
         later = [t for t in vectors(worker.deferred()) if t.depth and not t.is_deferred and t is not worker.x]
@@ -123,12 +142,12 @@ class ModelWriter:
             background.evaluate(later)
 
     def _may_move_in(self, flat: BlockParameters) -> bool:
-        """Whether the worker needs no parameters but those in the model, until its next step."""
+        """Whether the worker can do without a copy of its parameters until its next step, and use the script's tensors."""
         method, rule = self.worker.terms.method, self.binding.rule
         if only_sends_gradients(method):
             return True
         if not self.worker.adds_to_model:
-            return False  # the next move is added to the exact model, whatever the script does to its own
+            return False  # the next weight delta is added to the exact model, whatever the script does to its own
         if not self.has_stepped or isinstance(method, PushGossipMethod | PairGossipMethod):
             return False  # the script may still load other weights; other peers change the state at any time
         if rule is None:
@@ -137,13 +156,16 @@ class ModelWriter:
         return rule.in_place and not (rule.direct and isinstance(method, PeriodicMethod) and self.worker.free)
 
     def update_master_weights(self) -> None:
-        """Give the model's weights to the optimizers that keep master weights."""
+        """Copy the model's weights to the optimizers that keep master weights of their own."""
         for masters in self.binding.masters:
             masters.follow()
 
     def begin_step(self, leaves_gradients: bool = False) -> None:
-        """Record that the worker takes a step. The script's edits have been passed on. ``leaves_gradients``: a library
-        clears them."""
+        """Record that the worker begins a step, so that the script's edits so far count as training.
+
+        Args:
+            leaves_gradients: Whether a library clears the gradients itself after the step.
+        """
         self.last_values.forget()
         self.weights_state.record_edits(are_training=True)
         for masters in self.binding.masters if self.binding.direct is not None or self.has_stepped else ():
@@ -158,12 +180,12 @@ class ModelWriter:
                 self.load(keep_gradients=True)
 
     def watch_for_edits(self) -> None:
-        """Make sure that `weights_state` has no doubt about the model as it is now, at the end of a step."""
+        """Read all weights at the end of a step, so that `WeightsState` can later tell for sure whether they changed."""
         if isinstance(self.flat, BlockParameters) and not self.flat.is_watched:
             self.flat.watch()
 
     def show(self, x: Tensor) -> None:
-        """Write the run's parameters ``x`` [d] into the model."""
+        """Write the global model's parameters ``x`` [d] into the script's model."""
         if isinstance(self.flat, BlockParameters):
             self._show_blocks(self.flat, x)
         else:
@@ -174,7 +196,7 @@ class ModelWriter:
         self.last_values.mark()
 
     def _show_blocks(self, flat: BlockParameters, x: Tensor) -> None:
-        """The model takes the place of ``x``, unless a copy is needed against which the script's changes are measured."""
+        """Write ``x`` into a large model. ``x`` then uses the script's tensors, unless a copy is needed to measure edits."""
         is_state = x is self.worker.x and self.worker.is_clocked  # its next message is the difference from it
         if is_state or x is not flat.held:
             with self.worker.exclusive():
@@ -190,7 +212,11 @@ class ModelWriter:
 
 
 class ModelSync:
-    """X"""
+    """Decides when the script's model gets the worker's parameters or the global model, and passes its edits on.
+
+    The script's thread calls it around steps, passes and evaluations. The thread that makes the worker leave calls
+    `may_hand_in`, with the worker's lock.
+    """
 
     def __init__(
         self,
@@ -202,7 +228,7 @@ class ModelSync:
         ranks: RankGroup,
         is_alone: bool,
     ) -> None:
-        """``is_alone``: the run has no host, and ends with this process."""
+        """Load the worker's first parameters. ``is_alone`` means that the run has no host, and ends with this process."""
         self.flat, self.worker, self.guard = flat, worker, guard
         self.binding, self.buffers, self.ranks = binding, buffers, ranks
         self.weights_state, self._is_alone = WeightsState(flat, worker, worker.is_clocked or not is_alone), is_alone
@@ -210,11 +236,11 @@ class ModelSync:
         self.writer = ModelWriter(flat, worker, guard, binding, self.weights_state)
         self.last_values = self.writer.last_values
         self.showings = 0
-        """How often the script has been given the shipped parameters, as for an evaluation."""
+        """How often the script has been given the global model, as for an evaluation."""
         self.values: Values | None = None
         """The weights that the script has set after its last step, once the worker leaves as done."""
-        self.run_model: Callable[[], Tensor] = worker.master
-        """Returns the parameters [d] that the script is given to evaluate."""
+        self.fetch_global_model: Callable[[], Tensor] = worker.master
+        """Returns the parameters [d] of the global model. The ranks of a script for DDP replace this function."""
         self.writer.load()
         pages.trim()
         if worker.is_clocked and worker.terms.has_several and is_large(len(worker.x)):
@@ -223,20 +249,27 @@ class ModelSync:
 
     @property
     def holds_global_model(self) -> bool:
-        """Whether the shipped parameters were written last."""
+        """Whether the last thing written into the script's model was the global model, and not the worker's parameters."""
         return self.weights_state.written is Contents.GLOBAL_MODEL
 
     @contextlib.contextmanager
     def exchanging(self) -> Iterator[None]:
-        """Drive the worker, and write its parameters: see `ExitGuard.driving` and `WeightsState.exchanging`."""
+        """The context for code that advances the worker and then writes its parameters.
+
+        No other thread makes the worker leave meanwhile, and an exception marks the weights as unfit to be sent.
+        """
         with self.guard.driving(), self.weights_state.exchanging():
             yield
 
     def recover(self) -> bool:
-        """Go on after an exception in a step or an exchange, which the script has caught.
+        """Repair the model if the script has caught an exception that left a step or an exchange half done.
 
-        Returns whether the worker has joined again for that. Its round is then repeated, and a gradient that the script
-        has computed since is of no use. Raises ``RuntimeError`` for a worker of several ranks.
+        Returns:
+            True if the worker has joined the run again for that. Its round is then repeated, and a gradient that the
+            script has computed since is of no use.
+
+        Raises:
+            RuntimeError: If the worker has several ranks, which cannot recover together.
         """
         if (unfinished := self.weights_state.unfinished) is None or self.worker.left:
             return False
@@ -252,9 +285,18 @@ class ModelSync:
         return joins != self.worker.joins
 
     def discard_stale_step(self, is_taken: bool = False) -> bool:
-        """Before a step, `recover`. Returns True if the worker has joined again since the model was written, or if a
-        latecomer's script has changed it. The run then repeats the step's minibatches, and the model gets the worker's
-        parameters. If the step ``is_taken`` already, only a change before its minibatch can be told from it."""
+        """Before a step, `recover`, and discard the step if its gradient was computed at weights that do not count.
+
+        That is the case if the worker has joined again since the model was written, or if a latecomer's script has
+        changed the model. The run then repeats the step's minibatches, and the model gets the worker's parameters.
+
+        Args:
+            is_taken: Whether the script has stepped its optimizer already. Only an edit from before the minibatch can
+                then be told from that step.
+
+        Returns:
+            True if the step is discarded.
+        """
         if self.recover():
             return True
         is_edited = self._is_latecomer and (self._was_with_script if is_taken else bool(self.flat.touched()))
@@ -267,7 +309,7 @@ class ModelSync:
 
     @property
     def _is_latecomer(self) -> bool:
-        """Whether the worker has had a pass without a step, in a run that has begun. Its edits cannot count."""
+        """Whether the worker has had a pass but no step, in a run that has begun. Its script's edits must not count."""
         return (
             self.holds_global_model
             and not self.writer.has_stepped
@@ -275,15 +317,15 @@ class ModelSync:
         )
 
     def before_step(self) -> None:
-        """Look for edits since the last step, before an optimizer changes the parameters."""
+        """Look for edits that the script has made since the last step, before an optimizer changes the parameters."""
         if self.writer.has_stepped and not (self.holds_global_model or self.writer.steps_itself):
             self.last_values.before_step(compares=self.guard.steps == 1 or self.last_values.expects_edit)
 
     def _is_with_script(self) -> bool:
-        """Whether the model must be left alone, because the script may only have borrowed it, as for an evaluation.
+        """Whether the model holds weights of the script's own, perhaps only for an evaluation, and must be left alone.
 
-        A worker with timed rounds would send it at once. Its own parameters are also the shipped ones, so it has nothing
-        to write until a step follows. Nor is it urgent to write those of a worker that has joined again.
+        A worker with timed rounds would otherwise send them at once. Its own parameters are also the global model, so
+        it has nothing to write until a step follows. Nor is it urgent to write those of a worker that has joined again.
         """
         may_wait = self._is_latecomer or (
             self.writer.has_stepped and (self.worker.is_clocked or self.writer.has_rejoined)
@@ -291,9 +333,12 @@ class ModelSync:
         return may_wait and self.weights_state.contents is Contents.SCRIPT
 
     def show_own(self, steps: bool = False) -> None:
-        """Make sure that the model holds the worker's current parameters. ``steps``: a step begins.
+        """Make sure that the model holds the worker's own, current parameters.
 
         Gradients that no step has used yet stay, as with any optimizer, unless the worker has joined again since.
+
+        Args:
+            steps: Whether a step begins now. If not, weights that the script may only have borrowed are left alone.
         """
         self.recover()
         is_due = self.holds_global_model or self.writer.has_rejoined
@@ -306,7 +351,7 @@ class ModelSync:
         pages.trim()
 
     def master(self) -> Tensor:
-        """The run's current parameters [d]. Asking for them may end a round, whose result the model gets."""
+        """Return the global model's parameters [d]. Asking for them may end a round, whose result the model then gets."""
         with self.exchanging():
             request, x = self.worker.request, self.worker.master()
             is_new = self.worker.request is not request
@@ -317,7 +362,7 @@ class ModelSync:
         return x
 
     def change_engine(self, change: Callable[[], None]) -> None:
-        """Let the main worker take its engine by ``change``, and write the parameters that it then has."""
+        """Let the main worker switch to the engine of shared steps by ``change``, and write the parameters that result."""
         joins = self.worker.joins
         with self.exchanging():
             change()
@@ -325,20 +370,23 @@ class ModelSync:
                 self.writer.load(keep_gradients=True)
 
     def settle(self) -> None:
-        """Make the model as it is the start of a shared step, so that helpers get the script's edits too."""
+        """Make the model as it is now the start of a shared step, so that helpers get the script's edits too."""
         self.before_step()
         self.show_own(steps=True)
         self.pass_edits()
 
     def commit_edits(self) -> None:
-        """`settle`, and count the model as training from now on, even if its step never comes."""
+        """`settle`, and count the script's edits as training from now on, even if no step follows them."""
         self.settle()
         self.weights_state.record_edits(are_training=True)
         self.weights_state.record(Contents.TRAINING)
 
     def follow(self, ask: Callable[[], HelperJob | None]) -> HelperJob | None:
-        """The job for which a helper ``ask``s. The run's model replaces whatever its own holds. For a job that is no
-        rehearsal, its engine does that while the script computes, until `end_job`."""
+        """At a helper, get the next job by calling ``ask``, and replace the model's weights by the global model.
+
+        For a real job, the helper's engine writes the weights while the script computes, until `end_job`. For a
+        rehearsal, or if there is no job, they are written at once.
+        """
         with self.guard.driving():
             job = ask()
             self.last_values.forget()
@@ -350,12 +398,15 @@ class ModelSync:
         return job
 
     def end_job(self) -> None:
-        """Record that the weights are the run's, and none of them an edit of the script."""
+        """After a helper's job, record that the weights are the run's, and that none of them is an edit of the script."""
         self.weights_state.record(Contents.TRAINING)
         self.last_values.mark()
 
     def read_global_model(self, has_pass_ended: bool) -> Tensor:
-        """`master` with the script's edits. If a pass has ended, `show_flushed` comes first."""
+        """Return the global model's parameters [d] with the script's edits, without loading them into the model.
+
+        If ``has_pass_ended``, what compression has held back is added first: see `show_flushed`.
+        """
         self.recover()
         if self.worker.left:
             return self.flat.read()
@@ -368,9 +419,13 @@ class ModelSync:
         return self.master()
 
     def show_global_model(self, ends_pass: bool = False, has_trained: bool = False, has_buffers: bool = True) -> None:
-        """Write the run's current parameters into the model. If it ``has_buffers``, apply the policy for those.
+        """Write the global model into the script's model, so that the script can evaluate or save it.
 
-        ``has_trained``: the model comes from a step, or from a pass with steps. Else it may only be borrowed.
+        Args:
+            ends_pass: Whether the worker's pass ends here, so that it first sends its last steps.
+            has_trained: Whether the model comes from a step, or from a pass with steps. Otherwise the script may only
+                have borrowed it for other weights, which are then left alone.
+            has_buffers: Whether to apply the `BufferPolicy` too, which may recompute batch norm statistics.
         """
         self.recover()
         self.showings += 1
@@ -385,10 +440,10 @@ class ModelSync:
             self.buffers.apply(self.worker.terms.worker, moved)
 
     def _show_master(self, ends_pass: bool) -> bool:
-        """Returns whether the run's parameters differ from the worker's."""
+        """Fetch and write the global model. Returns whether it differs from the worker's own parameters."""
         if ends_pass:
             self.worker.end_pass()
-        own, x = self.worker.x, self.run_model()
+        own, x = self.worker.x, self.fetch_global_model()
         moved = self.ranks.any(not torch.equal(x, own))
         del own  # else it would be copied out of the model
         if ends_pass and x is self.worker.x:
@@ -399,7 +454,10 @@ class ModelSync:
         return moved
 
     def _flush(self, is_read: bool) -> bool:
-        """`Driver.flush`, from parameters that take no memory besides the model's."""
+        """Exchange what compression has held back, if that is due. Returns whether it was.
+
+        The worker's parameters are loaded first, so that they take no memory besides the model's.
+        """
         if not self.worker.would_flush(is_read):
             return False
         self.writer.load(keep_gradients=True)
@@ -407,7 +465,7 @@ class ModelSync:
         return True
 
     def show_flushed(self) -> None:
-        """After a pass, add what compression has held back to the shipped parameters, because the script reads them."""
+        """After a pass, add what compression has held back to the global model, because the script is about to read it."""
         with self.guard.driving():
             if self.worker.would_flush(is_read=True) and self.weights_state.contents is Contents.GLOBAL_MODEL:
                 with self.exchanging():
@@ -416,14 +474,17 @@ class ModelSync:
                 self.buffers.apply(self.worker.terms.worker, True)
 
     def keep_edits(self) -> None:
-        """`pass_edits` where no step may follow. If none does, the run's result gets the edited weights as they are."""
+        """Call `pass_edits` at a point where no step may follow. If none does, the run's result gets the edited weights."""
         if self.writer.has_stepped or self.holds_global_model:
             self.last_values.collect(self.holds_global_model)
         self.pass_edits()
         self.last_values.mark()
 
     def may_hand_in(self, done: bool) -> bool:
-        """Prepare the worker for leaving. Returns whether it may send its state: see `WeightsState.obstacle`."""
+        """Prepare the worker for leaving. Returns whether it may send its last steps: see `WeightsState.obstacle`.
+
+        If the script is ``done``, this also collects the weights that it has set since its last step, as `values`.
+        """
         if not self.worker.adds_to_model:  # the result is the main worker's, with its buffers
             if self.buffers.frozen is not None:
                 self.buffers.frozen.disown()
@@ -442,7 +503,7 @@ class ModelSync:
 
     @property
     def omissions(self) -> list[str]:
-        """What the run's result lacks of the model that the script has at its end."""
+        """A sentence for each thing that the script's final model has, and the run's result lacks."""
         texts = [statistics.misfit for statistics in self.buffers.statistics]
         if self.last_values.resized:
             texts.append(f"model.pt has the old size of {self.last_values.resized}: resize it before the training")
@@ -451,8 +512,10 @@ class ModelSync:
         return [text for text in texts if text]
 
     def _take_last_values(self) -> Values | None:
-        """The weights that the script has set since its last step. The method gets only those of a constraint, which
-        correct that step."""
+        """Return the weights that the script has set since its last step, or None.
+
+        The method itself gets them only if the script edits after every step, because they then correct that step.
+        """
         if self.writer.has_stepped or self.holds_global_model:
             self.last_values.collect(self.holds_global_model)
         if (values := self.last_values.take()) is not None and self.last_values.is_constrained:
@@ -475,14 +538,16 @@ class ModelSync:
                 self.writer.load(keep_gradients=True)
 
     def _await_start(self) -> None:
-        """Wait until the main worker has begun, unless that is this one, or this one has."""
+        """Wait until the main worker has begun. The main worker itself does not wait, nor does one that has taken a step."""
         if self.worker.terms.worker and not self.writer.has_stepped:
             with self.guard.driving():
                 self.worker.patiently(lambda: self.worker.ask(AskEpoch()))
 
     def offer_initial(self) -> None:
-        """Let the run begin at weights that the script has loaded before the worker's first step, if no gradient was
-        taken in it."""
+        """Offer the run the weights that the script has loaded since it created its replica, as the starting point.
+
+        That works only before this worker's first step, and while the run has taken none.
+        """
         if self.writer.has_stepped or self._is_latecomer or not self.flat.touched():
             return
         self._await_start()

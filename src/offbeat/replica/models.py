@@ -1,4 +1,8 @@
-"""The ``model`` argument of `Replica`: one module, or several that are trained as one, such as the two of a GAN."""
+"""The forms in which a script may pass its model to `Replica`.
+
+It may be one module, or several that are trained as one, such as the two of a GAN. DDP's wrapper is removed. A model or
+an optimizer that accelerate's own ``Accelerator`` has prepared is refused where it would go wrong.
+"""
 
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
@@ -17,10 +21,15 @@ ONE_MODEL = (
 
 
 def one_module(model: Model, ranks: bool) -> nn.Module:
-    """``model`` as one module, without wrappers of `DistributedDataParallel`. ``ranks``: the worker consists of several
-    processes.
+    """Return ``model`` as one module, without wrappers of `DistributedDataParallel`.
 
-    Raises ``TypeError`` if it is not made of modules, and ``ValueError`` for a wrapper without ``ranks``.
+    Args:
+        model: The argument of `Replica`.
+        ranks: Whether the worker consists of several processes. Only then is such a wrapper allowed.
+
+    Raises:
+        TypeError: If it is not made of modules.
+        ValueError: For a wrapper without ``ranks``.
     """
     if isinstance(model, nn.Module):
         return _unwrapped(model, ranks)

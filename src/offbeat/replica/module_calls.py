@@ -1,7 +1,8 @@
-"""The calls that a script makes to its model or to parts of it, kept so that they can be made again with other weights.
+"""Records a script's forward passes through its model or parts of it, so that they can be repeated with other weights.
 
-Only *outermost* calls count: those that no other module of the model makes. An argument that an earlier call has
-returned is kept as a link to that call. What the script computes between two calls is not seen.
+`BatchNormStatistics` needs that. Only *outermost* calls count: those that no other module of the model makes. An
+argument that an earlier call has returned is kept as a link to that call. What the script computes between two calls is
+not seen.
 """
 
 import contextlib
@@ -64,7 +65,7 @@ class OutputLink:
 
 
 class CallListener(NamedTuple):
-    """What `ModuleHooks` call. None of these runs in compiled code."""
+    """The functions that `ModuleHooks` calls around each outermost call. Neither runs in compiled code."""
 
     before: Callable[[nn.Module, Arguments], None]
     """Before an outermost call with gradients."""
@@ -73,7 +74,7 @@ class CallListener(NamedTuple):
 
 
 class CallLinker:
-    """Makes a `RecordedCall` of each call, and remembers whose outputs the tensors are, as long as these exist."""
+    """Turns calls of modules into `RecordedCall`s, and remembers which call has returned each tensor that still exists."""
 
     def __init__(self) -> None:
         self._outputs = WeakIdKeyDictionary()
@@ -115,7 +116,7 @@ class CallLinker:
 
 
 class _Nesting:
-    """What the hooks of one model share. Compiled code reads and sets it."""
+    """Says which outermost call is under way. All hooks of a model share it, and compiled code reads and sets it."""
 
     def __init__(self) -> None:
         self.outermost: _ModuleHook | None = None  # of the call that is under way
@@ -189,14 +190,17 @@ class ModuleHooks:
 
 
 class _Hook:
-    """When the model is copied or pickled, the copy gets a hook that does nothing."""
+    """Base class of forward hooks that stay out of copies: a copied or pickled model gets a hook that does nothing."""
 
     def __reduce__(self) -> Any:
         return getattr, (contextlib.nullcontext(), "__exit__")  # a builtin that takes any arguments and returns None
 
 
 class _ModuleHook(_Hook):
-    """Runs before a module. Within another call it changes nothing: the compiler forbids that in checkpointed parts."""
+    """The hook before a module's forward pass.
+
+    Within another call it changes nothing, because the compiler forbids that under activation checkpointing.
+    """
 
     def __init__(self, owner: ModuleHooks, nesting: _Nesting, is_root: bool) -> None:
         self.owner, self.nesting, self.is_root = weakref.ref(owner), nesting, is_root
@@ -216,6 +220,8 @@ class _ModuleHook(_Hook):
 
 
 class _EndHook(_Hook):
+    """The hook after a module's forward pass. It ends the outermost call that its ``start`` has begun."""
+
     def __init__(self, start: _ModuleHook) -> None:
         self.start = start
 

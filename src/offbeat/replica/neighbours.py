@@ -1,11 +1,13 @@
-"""Lets the workers of one machine wait for each other, by lock files. The system frees those of a process that ends.
+"""Lets the workers of one machine wait for each other, as scripts do while one of them downloads or prepares data.
 
-`main_process_first` needs no replica, and no host. One lock is held during the first worker's block. That worker also
-holds another until it ends, which tells the rest that they are not the first.
+They use lock files, which the system releases when a process ends, so neither a replica nor a host is needed.
 
-`Neighbours` are the barriers before and after the training. Scripts let their main process write a file, and wait at a
-barrier before they read it. So the other workers wait for the first one, which never waits for them. That one holds a lock
-for each barrier that it has passed, and one that shows that it lives.
+`main_process_first` holds one lock during the first worker's block. That worker also holds another until it ends, which
+tells the rest that they are not the first.
+
+`Neighbours` implements the barriers before and after the training. Scripts let their main process write a file, and
+wait at a barrier before they read it. So the other workers wait for the first one, which never waits for them. That one
+holds a lock for each barrier that it has passed, and one that shows that it is alive.
 """
 
 import contextlib
@@ -112,7 +114,7 @@ def _acquire(lock: FileLock, number: int, timeout: float) -> None:
 
 
 class Neighbours:
-    """The workers on the machine of the one with this ``rendezvous``."""
+    """Barriers and broadcasts among the workers of one machine, before and after the training, as one of them sees them."""
 
     def __init__(self, rendezvous: Rendezvous) -> None:
         names = LOCAL_NUMBERS if rendezvous.job else LOCAL_NUMBERS[:1]

@@ -1,4 +1,4 @@
-"""`per_worker`: the way out of a refusal, for a script that means a value to cover only its own worker."""
+"""`per_worker` lifts a refusal, for a script that really wants a sum, counter or other value of only its own worker."""
 
 from typing import Literal, get_args
 
@@ -14,7 +14,8 @@ def per_worker(*kinds: Kind) -> None:
     the script wants, or the run has mistaken it, call this at the top of the script. The refusal names the kind.
 
     Args:
-        kinds: Any of "barrier", "broadcast", "counter", "data", "gather", "loader", "metric", "process", "rate" and "sum".
+        kinds: Any of "barrier", "broadcast", "counter", "data", "gather", "loader", "metric", "process", "rate" and
+            "sum".
 
     Raises:
         ValueError: For any other kind.

@@ -1,8 +1,8 @@
-"""`WorkerProcess`: the answers to a script that asks a library who is main, waits for others, or gathers.
+"""Answers a script that asks a library for its rank, waits at a barrier, broadcasts or gathers.
 
 A worker looks like a script that runs alone, but it computes only some of the minibatches. So each such call either
-means what it means alone, or refuses the run, and says what to write instead. All integrations come here
-for that, and ``docs/recipes/processes.md`` lists the calls.
+keeps the meaning that it has in one process, or refuses the run and says what to write instead. All integrations ask a
+`WorkerProcess` for that, and ``docs/recipes/processes.md`` lists the calls.
 """
 
 import contextlib
@@ -31,7 +31,7 @@ USE_REDUCE = "add up sums and counts in the loop, and call `total = replica.redu
 
 
 class WorkerProcess:
-    """The process of the worker with this ``rendezvous``, from before it joins until after it has left."""
+    """A worker as other libraries see it: one process among several. It exists before the worker joins, and after it leaves."""
 
     def __init__(self, rendezvous: Rendezvous) -> None:
         self.worker = rendezvous.worker or 0
@@ -69,8 +69,11 @@ class WorkerProcess:
 
     @property
     def is_main_process(self) -> bool:
-        """Before the training, a script prepares its files under this condition. Machines share no disk, so until then
-        it holds at one worker of each."""
+        """Whether the script is to act as the main process. Once the worker has joined, only worker 0 is.
+
+        Before that, a script prepares its files under this condition. Machines share no disk, so one worker of each is
+        main.
+        """
         if not self._has_joined:
             return self._is_alone or not self.neighbours.number
         return self._is_alone or not self.worker
@@ -162,7 +165,7 @@ class WorkerProcess:
 
 
 class _Constant(int):
-    """A number that is pickled and copied as a plain one."""
+    """An integer with special behaviour, which is pickled and copied as a plain ``int``."""
 
     def __reduce__(self) -> tuple[Any, ...]:
         return int, (int(self),)
@@ -188,6 +191,8 @@ class _OtherRank(_Constant):
 
 
 class _WorldSize(_Constant):
+    """A world size for which ``i % world_size == rank`` holds at every worker, so that none leaves out any data."""
+
     def __rmod__(self, other: int) -> int:
         return _Constant(other % int(self))  # which an `_OtherRank` equals
 
@@ -197,7 +202,7 @@ ONE = _WorldSize(1)
 
 
 def rank_of(worker: int) -> int:
-    """The rank that it reports to this ``worker``: see `_OtherRank`."""
+    """Return the rank that libraries report to the script of this ``worker``: see `_OtherRank`."""
     return _OtherRank() if worker else 0
 
 
@@ -205,7 +210,7 @@ _processes = weakref.WeakValueDictionary[object, WorkerProcess]()
 
 
 def process_of(rendezvous: Rendezvous, has_barriers: bool = True) -> WorkerProcess:
-    """The one `WorkerProcess` of a ``rendezvous``. ``has_barriers``: the caller offers some to the script."""
+    """Return the one `WorkerProcess` of a ``rendezvous``. ``has_barriers`` says that the caller offers the script barriers."""
     if not rendezvous.servers:
         return WorkerProcess(rendezvous)
     key = membership(rendezvous)

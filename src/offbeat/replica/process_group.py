@@ -1,7 +1,7 @@
-"""What is left of DDP in a script whose ranks are now workers: its process group, its wrapper and its collectives.
+"""Guards a script that was ported from DDP, and still uses its process group, DDP's wrapper or collectives.
 
 Workers take different numbers of steps. A collective in the loop would wait for ever, or meet another one and abort the
-process. Scripts import these functions by name, so they are watched where all of them end: in ``ProcessGroup``.
+process. Scripts import these functions by name, so they are intercepted where all of them end: in ``ProcessGroup``.
 """
 
 import functools
@@ -32,6 +32,8 @@ APART = (
 
 
 class CollectiveListener(Protocol):
+    """An object that wants to know of the script's collectives: see `listen_to_collectives`."""
+
     def before(self, name: str, group: Any) -> None:
         """Is called before the script's collective of this ``name``, in this process ``group``."""
 
@@ -63,7 +65,7 @@ def refuse_ranks(rendezvous: Rendezvous) -> None:
 
 
 class GroupGuard:
-    """Keeps the script of these ``passes`` from hanging in its process group. ``patience`` is in seconds."""
+    """Raises an error where a collective in the script's process group would hang. It waits at most ``patience`` seconds."""
 
     def __init__(self, passes: Passes, patience: float) -> None:
         self._passes = passes

@@ -1,7 +1,7 @@
 """`Replica`, the public class that makes a script's own training loop a worker of a run.
 
-A replica takes the place of the script's optimizer. It is a facade: this module has the interface and its documentation,
-and `manager.ReplicaManager` does the work.
+A replica takes the place of the script's optimizer. It is a facade: this module has the interface and its
+documentation, and `manager.ReplicaManager` does the work.
 """
 
 from __future__ import annotations  # `inspect.signature` would fail on names that only type checkers import
@@ -60,8 +60,9 @@ class Replica(Optimizer):
 
     **Random numbers.** The main worker begins with the script's own random numbers. At other workers, after a restart
     and with ``--seed``, the replica seeds torch (on all devices), ``random`` and numpy. The seed is derived from the
-    script's own seed, the run's seed, the worker's number and its step count. So workers draw different minibatches, and
-    a restarted worker does not repeat its earlier ones. If you use your own generator, include ``replica.id`` in its seed.
+    script's own seed, the run's seed, the worker's number and its step count. So workers draw different minibatches,
+    and a restarted worker does not repeat its earlier ones. If you use your own generator, include ``replica.id`` in
+    its seed.
 
     **Failures.** A worker that loses its connection retries for ``OFFBEAT_PATIENCE`` seconds. On SIGTERM it finishes
     its step, leaves the run and exits, unless the script has installed its own SIGTERM handler first. See
@@ -92,8 +93,10 @@ class Replica(Optimizer):
         keep_gradients: If True, `step` leaves the gradients in the model, as an optimizer does, and the script must
             clear them. CUDA graphs need this, because they write into the tensors that they captured.
         max_steps: The `global_step` at which all loops over `shard`, `steps` and `epochs` end.
-        adapt: Whether a named method adapts the learning rate and the momentum of ``optimizer`` to the number of workers.
-            None: as far as that has never done harm; True: in full, as with ``--adapt``; False: not at all. The script keeps
+        adapt: Whether a named method adapts the learning rate and the momentum of ``optimizer`` to the number of
+            workers.
+            None: as far as that has never done harm; True: in full, as with ``--adapt``; False: not at all. The script
+                keeps
             seeing its own settings. Alone, nothing changes.
 
     Raises:
@@ -195,9 +198,9 @@ class Replica(Optimizer):
 
     @property
     def workers(self) -> int:
-        """The number of workers that the run was launched with. At one that has joined beyond those, it is its `id` + 1.
+        """The number of workers that the run was launched with, or `id` + 1 if this worker has joined beyond those.
 
-        Do not split data by the two: `shard` needs all data at each worker.
+        Do not split data by `id` and `workers`: `shard` needs all data at each worker.
         """
         return max(self.worker.terms.workers, self.id + 1)
 
@@ -210,26 +213,26 @@ class Replica(Optimizer):
     def global_step(self) -> int:
         """The number of steps of the whole run so far. Use it in place of a counter, which would count only this worker's.
 
-        It is the place of this worker's last minibatch among those of all passes, so it jumps over the others' steps, and
-        is right after a restart. To accumulate gradients, use ``shard(loader, accumulate=k)``. In a script without
+        It is the place of this worker's last minibatch among those of all passes, so it jumps over the others' steps,
+        and is right after a restart. To accumulate gradients, use ``shard(loader, accumulate=k)``. In a script without
         `shard` or `steps`, it is this worker's steps times the number of workers.
         """
         self.passes.note_step_read()
         return self.passes.global_step
 
     def every(self, steps: int) -> list[int]:
-        """The multiples of ``steps`` that the run has reached since the last call, and at the end its last step.
+        """Return the multiples of ``steps`` that the run has reached since the last call, and at the end its last step.
 
         The list is empty except at the `main` worker. So ``if replica.every(100):`` replaces
         ``if step % 100 == 0 and replica.main:``, and ``for step in replica.every(100):`` also gives each step's number,
-        for the names of files. Call it in each step, at all workers. Before the step it includes 0. The end is known from
-        ``max_steps``, `epochs` or `steps`. A multiple that the run has left far behind, as while the main worker was away,
-        is left out, and the terminal names it: a file with its number would have a later model.
+        for the names of files. Call it in each step, at all workers. Before the step it includes 0. The end is known
+        from ``max_steps``, `epochs` or `steps`. A multiple that the run has left far behind, as while the main worker
+        was away, is left out, and the terminal names it: a file with its number would have a later model.
         """
         return self._manager.take_due_steps(steps)
 
     def new_steps(self) -> range:
-        """The steps of the run since the last call, or since its beginning: this worker's last one, and the others'.
+        """Return the steps of the run since the last call, or since its beginning: this worker's last, and the others'.
 
         Use it for what a script does once per step, and that must keep up with the run, such as a library's moving
         average: ``for step in replica.new_steps(): ema.update(model)``. Alone, it has one step after each `step`.
@@ -274,10 +277,11 @@ class Replica(Optimizer):
         return data_state(self.passes)
 
     def load_data_state(self, state: Mapping[str, Any]) -> None:
-        """Continue from a `data_state`, before the loop. `epochs`, `shard` and `steps` then give out exactly the
-        minibatches that it lacks, and `global_step` counts on from it.
+        """Continue from a `data_state`. Call it before the loop.
 
-        A run that has begun keeps its own place. Raises ``ValueError`` if ``state`` is something else.
+        `epochs`, `shard` and `steps` then give out exactly the minibatches that the checkpoint lacks, and `global_step`
+        counts on from it. A run that has begun keeps its own place. Raises ``ValueError`` if ``state`` is something
+        else.
         """
         load_data_state(self.passes, state)
 
@@ -285,9 +289,9 @@ class Replica(Optimizer):
         """Keep small objects with the run: dictionaries, or objects with ``state_dict`` and ``load_state_dict``.
 
         If the run already has their states, after a restart, a resume or a late join, this call restores them in place.
-        The states are those of the main worker, as of its last pass or its last second. Register the same objects in the
-        same order everywhere. Raises ``ValueError`` for a state above 190 kB, or with anything else than numbers, text,
-        tensors, and lists and dictionaries of them.
+        The states are those of the main worker, as of its last pass or its last second. Register the same objects in
+        the same order everywhere. Raises ``ValueError`` for a state above 190 kB, or with anything else than numbers,
+        text, tensors, and lists and dictionaries of them.
         """
         for kept in objects:
             self._manager.kept.register(kept)
@@ -333,8 +337,8 @@ class Replica(Optimizer):
         optimizer has stepped the parameters, if the model has new trainable parameters, or if several steps in a row
         find no gradient.
 
-        If the script catches an exception of this call, such as an error for lack of memory, it can go on. Where half of
-        the step was written, the worker goes back to the run's model, and the minibatches of its round are repeated.
+        If the script catches an exception of this call, such as an error for lack of memory, it can go on. Where half
+        of the step was written, the worker goes back to the run's model, and the minibatches of its round are repeated.
 
         A gradient that contains NaN or inf is skipped, and logged with its minibatch. Several in a row raise
         `Diverged`.
@@ -419,8 +423,8 @@ class Replica(Optimizer):
 
         ``break`` ends the pass for this worker only. Each worker gets at least one minibatch per pass, if there are
         enough. A worker that joins too late for a pass gets one minibatch of the run's current pass instead, so that
-        the loop body runs. If none is left there either, the loop is empty. But a script that makes a new iterator after
-        ``StopIteration``, or cycles over the result, gets a minibatch for which `step` changes no weight.
+        the loop body runs. If none is left there either, the loop is empty. But a script that makes a new iterator
+        after ``StopIteration``, or cycles over the result, gets a minibatch for which `step` changes no weight.
 
         After a pass, ``model`` holds the run's current model (see `model_state`), so you can evaluate it. The next pass
         restores this worker's own parameters.
@@ -495,8 +499,8 @@ class Replica(Optimizer):
         """Finish training: leave the run, wait for the other workers, and load the final parameters into the model.
 
         These are the parameters in ``model.pt``: the last steps of all workers, and the weights that scripts have set
-        after them. Call this after the last
-        pass, before you evaluate or save the final model. Raises ``ValueError`` if the worker has several ranks.
+        after them. Call this after the last pass, before you evaluate or save the final model. Raises ``ValueError`` if
+        the worker has several ranks.
         """
         with self.finishing():
             pass
@@ -525,9 +529,11 @@ class Replica(Optimizer):
         self._manager.leave(done)
 
     def __enter__(self) -> Self:
+        """Return the replica, which leaves the run at the end of the ``with`` block."""
         return self
 
     def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: object) -> None:
+        """Leave the run. After an exception the worker does not count as done, so the run waits for its restart."""
         if error is None:
             self.leave()
         else:
@@ -567,6 +573,7 @@ def step_without_update(replica: Replica, loss: Loss | None) -> None:
 
 
 def _check_options(buffers: str, max_steps: int | None) -> None:
+    """Raise ``ValueError`` if one of these arguments of `Replica` is invalid."""
     if max_steps is not None and (type(max_steps) is not int or max_steps < 1):
         raise ValueError(f"max_steps = {max_steps!r}: it must be an integer of at least 1, or None")
     if buffers not in ("fresh", *RULES, "own"):

@@ -24,7 +24,11 @@ from .model_sync import ModelSync
 
 
 class Result:
-    """The end of one worker. If the host is lost now, that is logged, and the worker continues with what it has."""
+    """Loads the run's final model into the script's model, over a second connection that keeps the run open until `close`.
+
+    Meanwhile worker 0 can still replace the result, and pass notes to the others. If the host is lost now, that is
+    logged, and the worker continues with what it has.
+    """
 
     def __init__(self, sync: ModelSync, model: torch.nn.Module, rendezvous: Rendezvous) -> None:
         self.sync, self.model, self.rendezvous = sync, model, rendezvous
@@ -56,7 +60,7 @@ class Result:
                 self._write(self.ending.result(self.sync.worker, model, self._fragments(model.size)))
 
     def _fragments(self, size: int) -> Fragments | None:
-        """Those of which several servers have shares."""
+        """Return how the model is divided among the servers, or None if the run has only one."""
         method = self.sync.worker.terms.method
         if isinstance(method, ServerMethod) and len(self.rendezvous.servers) > 1:
             return method.divide(size, dict(layout_of(self.model)))
@@ -75,7 +79,7 @@ class Result:
                 self._watch()
 
     def _changed_buffers(self) -> list[tuple[StateTensor, Tensor]]:
-        """Those that belong to the weights of the model, such as the statistics of its batch norms."""
+        """Return the buffers that training has changed, such as the statistics of batch norm."""
         frozen = self.sync.buffers.frozen
         return [] if frozen is None else list(frozen.changed(done=True, only_buffers=True))
 
@@ -107,7 +111,10 @@ class Result:
             flat.watch()
 
     def share(self, name: str, text: str) -> str:
-        """The ``text`` of worker 0, which becomes the note ``name``. Others wait until worker 0 has called `close`."""
+        """Pass a ``text`` from worker 0 to all workers, as the run's note ``name``, and return it.
+
+        The other workers wait until worker 0 has called `close`.
+        """
         with self._connection("it does not know what worker 0 has saved"):
             if self.ending is not None and self.worker:
                 self.ending.wait("saved")

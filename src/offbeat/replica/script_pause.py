@@ -1,7 +1,12 @@
-"""`ScriptPause`: holds a script still while another thread makes its worker leave.
+"""Two uses of SIGTERM that let a worker leave its run cleanly when it is asked to stop. `exit` decides when.
 
-Apple's MPS crashes the process if two threads use it at once. Leaving reads the weights and the optimizer's state, and a
-script that is stopped in a long step or in an evaluation would go on computing meanwhile.
+`ScriptPause` holds the script still while another thread makes its worker leave. Apple's MPS crashes the process if two
+threads use it at once. Leaving reads the weights and the optimizer's state, and a script that is stopped in a long step
+or in an evaluation would go on computing meanwhile.
+
+`DeferredSigterm` keeps the processes of a `DataLoader` alive until the worker has left. A scheduler such as SLURM sends
+SIGTERM to all processes of a job. They would end at once, and the training loop would fail before it could finish its
+step.
 """
 
 import signal
@@ -16,8 +21,8 @@ LONGEST = 120.0
 class ScriptPause:
     """Holds Python's main thread inside of its handler for SIGTERM, which must call `on_signal` first.
 
-    Python runs a handler only between two calls of native code, so that thread is then in no operation of torch and in no
-    backward pass. Any other thread may ask for a pause. They get theirs one after the other.
+    Python runs a handler only between two calls of native code, so that thread is then in no operation of torch and in
+    no backward pass. Any other thread may ask for a pause. They get theirs one after the other.
     """
 
     def __init__(self) -> None:

@@ -1,6 +1,8 @@
-"""The small parts of a script's state that a checkpoint has: its generators, its buffers and its schedule.
+"""Saves and restores the small parts of a script's state, so that it can continue after a restart.
 
-Each has a function that returns a copy, and one that goes back to it.
+`KeptObjects` stores the objects of `Replica.register_for_checkpointing` as notes of the run. The rest of this module
+copies what the checkpoints of shared steps have besides weights and optimizer: random generators, buffers and the
+schedule.
 """
 
 from collections.abc import Collection, Iterator
@@ -23,7 +25,7 @@ COUNTERS = "['last_epoch']", "['_step_count']", "['_last_lr']"
 
 
 def generator_states(devices: Collection[torch.device]) -> dict[str, Any]:
-    """Those of the process, and those of torch on these ``devices``."""
+    """Return the states of the global random generators, and of torch's generators on these ``devices``."""
     states = {name: source.text() for name, source in generators_of().items()}
     return states | {str(device): module.get_rng_state(device) for device, module in _modules_of(devices)}
 
@@ -43,7 +45,7 @@ def _modules_of(devices: Collection[torch.device]) -> Iterator[tuple[torch.devic
 
 
 def small_buffers(model: nn.Module) -> dict[str, Tensor]:
-    """Copies of those that a forward pass may change, such as running statistics."""
+    """Return copies of the model's small buffers, which a forward pass may change, as it does running statistics."""
     buffers = ((name, t) for name, t in model.named_buffers() if type(t) is Tensor and t.layout is torch.strided)
     small = {name: t.detach() for name, t in buffers if t.nbytes <= SMALL and not t.is_meta}
     return read_even_if_full(lambda fetch: {name: fetch(t).clone() for name, t in small.items()})
@@ -56,30 +58,30 @@ def load_buffers(saved: dict[str, Tensor], model: nn.Module) -> None:
 
 
 class ScheduleState:
-    """The numbers of the script's parameter groups and of its ``schedulers``.
+    """Saves and restores the numbers in the script's parameter groups and learning rate schedulers.
 
-    Those that training has changed are restored. The others are the script's settings. If its user has changed one of
-    these, nothing is restored: the schedulers then go to the run's position by their new settings.
+    Numbers that training has changed are restored. The others are the script's settings. If the user has changed one of
+    those, nothing is restored: the schedulers then go to the run's position by their new settings.
     """
 
-    def __init__(self, rates: RunRates, schedulers: Schedulers) -> None:
-        self._rates = rates
+    def __init__(self, run_lrs: RunRates, schedulers: Schedulers) -> None:
+        self._run_lrs = run_lrs
         self._schedulers = schedulers
-        self._first: dict[str, Any] | None = None  # the numbers at the first `state`, or after `load`
+        self._first: dict[str, Any] | None = None  # the numbers at the first `state_dict`, or after loading one
         self._changing = set[str]()
 
-    def state(self) -> dict[str, Any]:
+    def state_dict(self) -> dict[str, Any]:
         numbers = _numbers_of(self._tree())
         self._first = self._first or numbers
         self._changing.update(path for path, number in numbers.items() if self._first.get(path) != number)
         return {"numbers": numbers, "changing": sorted(self._changing)}
 
-    def load(self, state: dict[str, Any], may_lag: bool) -> None:
+    def load_state_dict(self, state: dict[str, Any], may_lag: bool) -> None:
         """``may_lag``: the script may not have stepped its schedulers for the last step before that ``state``."""
         tree, saved = self._tree(), state["numbers"]
         present, changing = _numbers_of(tree), set(state["changing"])
-        rates = {f"[0][{k}]['lr']" for k, group in enumerate(tree[0]) if "initial_lr" in group}
-        settings = (path for path in saved.keys() - changing - rates if not any(name in path for name in COUNTERS))
+        lrs = {f"[0][{k}]['lr']" for k, group in enumerate(tree[0]) if "initial_lr" in group}
+        settings = (path for path in saved.keys() - changing - lrs if not any(name in path for name in COUNTERS))
         if any(present.get(path, saved[path]) != saved[path] for path in settings):
             return
         if may_lag and any(present.get(path, 0) > saved[path] for path in saved if path.endswith(COUNTERS[0])):
@@ -90,10 +92,10 @@ class ScheduleState:
             return value.fill_(number) if isinstance(value, Tensor) and number is not value else number
 
         groups, states = tree_map_with_path(restored, tree)
-        with self._rates.scheduling():
+        with self._run_lrs.scheduling():
             for scheduler, own in zip(self._stateful, states, strict=True):
                 scheduler.load_state_dict(own)
-            for group, own in zip(self._rates.groups(), groups, strict=True):
+            for group, own in zip(self._run_lrs.groups(), groups, strict=True):
                 group.update(own)
         self._first, self._changing = saved, changing
 
@@ -103,7 +105,7 @@ class ScheduleState:
 
     def _tree(self) -> tuple[list[dict[str, Any]], list[Any]]:
         keys = sorted(SETTINGS - {"params", "param_names"})
-        groups = [{key: group[key] for key in keys if key in group} for group in self._rates.groups()]
+        groups = [{key: group[key] for key in keys if key in group} for group in self._run_lrs.groups()]
         return groups, [scheduler.state_dict() for scheduler in self._stateful]
 
 

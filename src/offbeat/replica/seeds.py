@@ -13,10 +13,11 @@ from ..core.seeds import derive
 
 
 def seed_streams(*numbers: int) -> None:
-    """Seed torch (on all devices), ``random`` and, if it is imported, numpy.
+    """Seed torch (on all devices), ``random`` and, if it is imported, numpy, differently for each worker.
 
-    Each new seed follows from ``numbers`` and from the generator's next value. So the random numbers differ with
-    ``numbers``, and still follow from a seed that the script has set before.
+    A script sets the same seed at all workers. If it then draws its minibatches itself, all would compute the same
+    gradients. Each new seed follows from ``numbers`` and from the generator's next value, and so still from the
+    script's own seed.
     """
     torch.manual_seed(derive(int(torch.randint(1 << 62, ())), *numbers))
     random.seed(derive(random.getrandbits(62), *numbers))

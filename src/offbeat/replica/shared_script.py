@@ -8,7 +8,7 @@ from .per_worker import is_meant, with_way_out
 
 
 class SharedScript:
-    """Implements `shared_steps.script.interface.Script`, which documents its members, for the replica with this ``model``."""
+    """Gives shared steps access to a replica's parts. It implements `Script`, which documents its members."""
 
     def __init__(self, model: nn.Module, passes: Passes, checkpoints: CheckpointManager) -> None:
         sync = passes.model

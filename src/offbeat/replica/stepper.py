@@ -1,4 +1,8 @@
-"""The middle of `Replica.step`: from the gradients in the model to the worker, and from there to the next parameters."""
+"""The middle of `Replica.step`: hands the model's gradients to the worker, and loads its next parameters.
+
+There are two ways. If the script's optimizer is the method's update rule, it steps directly in the model, and the
+worker is told so. Otherwise the worker gets the gradient as one vector, and the method or its server applies it.
+"""
 
 import contextlib
 import itertools
@@ -35,18 +39,23 @@ FOR_RIVALS = (
     'machine: launch with --method "local-sgd(period=2)", as docs/recipes/gan.md explains. If they minimize one loss, launch '
     "with --method added-moves"
 )
+"""The advice for a script with several optimizers."""
 RIVALS = "its script steps {} optimizers itself. " + FOR_RIVALS
 
 
 class _NotFinite(Exception):
-    """Ends the step of an optimizer before it uses a gradient. ``loss`` is that of its closure."""
+    """Aborts an optimizer's step before it uses a gradient with NaN or inf. ``loss`` is what its closure has returned."""
 
     def __init__(self, loss: Loss | None) -> None:
         self.loss = loss
 
 
 class Stepper:
-    """Takes the steps of one replica. Either the script's optimizer steps in the model, or the method gets a gradient."""
+    """Takes the optimizer steps of one replica, in the script's thread.
+
+    It also handles the steps that go wrong: those that a ``GradScaler`` skips, and those with no gradient or a gradient
+    that is not finite.
+    """
 
     def __init__(
         self,
@@ -56,12 +65,20 @@ class Stepper:
         restored: int | None,
         shared: Callable[[], dict[str, float]],
     ) -> None:
-        """``watchdog``: see `Replica`. ``restored``: see `Adjustment`. ``shared``: see `Remarks`."""
+        """Prepare the script's optimizers for the run.
+
+        Args:
+            passes: The worker's progress over the data.
+            sync: Loads the parameters after each step.
+            watchdog: Whether to measure the norms of weights and gradients, by which the run detects divergence.
+            restored: The run's step at which the optimizer's restored state was saved; None if it has no such state.
+            shared: Returns the figures of the present shared step, for the trace.
+        """
         self._shared = shared
         self.passes, self.sync = passes, sync
         self.worker, self.flat, self.binding = sync.worker, sync.flat, sync.binding
         self.leaves_gradients = False
-        """Whether the model keeps its gradients after a step, for a library to clear. In whole steps, only a small one does."""
+        """Whether gradients stay after a step, for a library to clear. With whole steps, those of a large model never do."""
         self.trusts_gradients = False
         """Whether each step counts, even if it finds no gradient. A Trainer decides that itself."""
         binding = self.binding
@@ -75,7 +92,16 @@ class Stepper:
         self._overflows = 0  # in a row
 
     def step(self, loss: Loss | None, closure: Closure | None, scaling: GradientScaling) -> Loss | None:
-        """Take a step. Returns the loss of ``closure``, if there is one."""
+        """Take a step with the model's gradients, or with those that ``closure`` computes.
+
+        Args:
+            loss: The loss of this step, if the script has passed it.
+            closure: Computes the loss and the gradients, as for any optimizer.
+            scaling: What a ``GradScaler`` has done to the gradients.
+
+        Returns:
+            The loss of ``closure``, if there is one.
+        """
         binding, rule = self.binding, self.binding.direct
         if rule is not None and not binding.custom:
             self._take_edits()
@@ -90,13 +116,16 @@ class Stepper:
                 return self._step_in_model(rule, loss, closure, scaling, remarks)
 
     def _has_failed(self, loss: Loss | None) -> bool:
-        """Whether the scaler skips this step for a cause that no lower scale would cure."""
+        """Whether the ``GradScaler`` skips this step for a cause that no lower scale would cure."""
         is_finite = not self._overflows or loss is None or math.isfinite(_number(loss))
         return not is_finite or self._overflows > MAX_OVERFLOWS
 
     @contextlib.contextmanager
     def _postponing(self) -> Iterator[None]:
-        """The minibatches of a step that has overflowed count with the next one, or fail with it if the card is bad."""
+        """The context of a step that has overflowed. Its minibatches count with the next step, or fail with it.
+
+        So if the GPU is faulty, and the next steps fail too, another worker trains on them.
+        """
         book = self.worker.book
         book.move(tickets := book.at(Stage.BEGUN) if self.worker.terms.has_several else [], Stage.POSTPONED)
         try:
@@ -105,7 +134,7 @@ class Stepper:
             book.move(tickets, Stage.BEGUN)
 
     def follow_own_step(self, loss: Loss | None) -> None:
-        """Continue from a step that the script has taken itself."""
+        """Tell the worker of a step that the script has taken itself, and load the next parameters."""
         self.passes.skips.before_step(is_own=True)
         self.sync.writer.steps_itself = True
         worker, count = self.worker, len(self.binding.optimizers)
@@ -119,7 +148,7 @@ class Stepper:
         self._advance((lambda: NOT_FINITE) if has_dropped else None, _number(loss), remarks)
 
     def leave_out(self, closure: Closure | None) -> Loss | None:
-        """Count a step that the main worker takes. Returns the loss of ``closure``, if there is one."""
+        """Count a step without changing any weight, as a helper does. Returns the loss of ``closure``, if there is one."""
         loss = None if closure is None else torch.enable_grad()(closure)()
         self.binding.monitor.take()
         self.passes.skips.before_step(is_own=True)
@@ -129,20 +158,27 @@ class Stepper:
         return loss
 
     def close(self) -> None:
-        """Leave the script's optimizers as they were."""
+        """Remove offbeat's hooks from the script's optimizers."""
         self.binding.monitor.close()
         for adjustment in self._adjustments:
             adjustment.close()
 
     def _take_edits(self) -> None:
-        """Let the optimizer begin at the worker's own parameters, with the script's edits."""
+        """Before the script's optimizer steps, make sure that it begins at the worker's parameters with the script's edits."""
         if self.sync.holds_global_model:  # the step follows its pass
             self.sync.show_own(steps=True)
         elif self.worker.request.free:
             self.sync.pass_edits()  # between two exchanges `UserRule.step` sees the edits by itself
 
     def _remarks(self, with_gradient: bool, scale: float | None, own_steps: bool) -> Remarks:
-        """The numbers that the script has set for this step, and what the watchdog needs to know of it."""
+        """Collect what travels with this step: the optimizer's settings, and the norms by which the run detects divergence.
+
+        Args:
+            with_gradient: Whether to measure the gradient norm too. The run needs it if it gets no loss.
+            scale: The factor by which a ``GradScaler`` has multiplied the gradients.
+            own_steps: Whether the optimizers decide for themselves how they step, so that they may have different
+                objectives.
+        """
         gauge, numbers, vitals = self._gauge, self.binding.numbers, None
         objective: Objective = "fixed" if self.passes.has_fixed_data else "moving"
         if gauge is None or (own_steps and len(self.binding.optimizers) > 1):  # they may be rivals, as in a GAN
@@ -152,13 +188,14 @@ class Stepper:
         return Remarks(numbers.rate, numbers.scheduled, numbers.settings, objective, vitals, self._shared)
 
     def _with_present_numbers(self, remarks: Remarks) -> Remarks:
-        """``remarks`` after a closure, which may have set the rate."""
+        """Return ``remarks`` with the optimizer's settings as they are now, since a closure may have set the learning rate."""
         numbers = self.binding.numbers
         return remarks._replace(rate=numbers.rate, scheduled=numbers.scheduled, settings=numbers.settings)
 
     def _give_gradient(
         self, loss: Loss | None, closure: Closure | None, scaling: GradientScaling, remarks: Remarks
     ) -> Loss | None:
+        """Take a step by giving the worker the gradient as one vector, for the method or its server to apply."""
         if closure is not None:
             with torch.enable_grad():
                 loss = closure()
@@ -177,6 +214,7 @@ class Stepper:
     def _step_in_model(
         self, rule: UserRule, loss: Loss | None, closure: Closure | None, scaling: GradientScaling, remarks: Remarks
     ) -> Loss | None:
+        """Take a step by letting the script's optimizer update the model, and then tell the worker."""
         with self.sync.weights_state.stepping():
             number = _number(loss)  # the check of the gradients is the only wait for the device
             result: Loss | None = None
@@ -195,7 +233,10 @@ class Stepper:
         return result
 
     def _finds_gradients(self) -> bool:
-        """Whether this step has a gradient, or can have none. Raises ``RuntimeError`` if they have stopped coming."""
+        """Whether the model has a gradient for this step, or has nothing to train.
+
+        Raises ``RuntimeError`` if there have been gradients, and several steps in a row now have none.
+        """
         if self.flat.has_gradients() or not any(p.requires_grad for p in self.flat.tensors):
             self._empty_steps = 0
             return True
@@ -212,8 +253,8 @@ class Stepper:
     def _step_optimizer(self, rule: UserRule, closure: Closure | None, scale: float | None) -> Any:
         """Let the script's optimizer step, and return what it returns.
 
-        Raises `_NotFinite` before a gradient could ruin its state. Of a closure only the first evaluation is checked:
-        at later ones the optimizer has moved the model, and a line search goes back by itself.
+        Raises `_NotFinite` before a gradient could ruin the optimizer's state. Only the first call of a closure is
+        checked: at later ones the optimizer has changed the weights, and a line search goes back by itself.
         """
         evaluations = itertools.count()
 
@@ -242,8 +283,10 @@ class Stepper:
             return rule.take(None if closure is None else shielded)
 
     def _gradient(self, filling: float | None, scale: float | None) -> Tensor:
-        """The gradient [d] of the model, divided by ``scale`` and with its `Passes.weight`. A step that is skipped has
-        the ``filling`` instead."""
+        """Return the model's gradient [d], divided by ``scale`` and multiplied by the weight of its minibatch.
+
+        For a step that a ``GradScaler`` skips, each element is the ``filling`` instead.
+        """
         if filling is not None:
             return torch.full_like(self.flat.gradient(), filling)
         if self.passes.weight != 1:
@@ -251,7 +294,10 @@ class Stepper:
         return self.flat.gradient() if scale is None else self.flat.unscaled_gradient(scale)
 
     def _advance(self, gradient: Callable[[], Tensor] | None, loss: SupportsFloat, remarks: Remarks) -> None:
-        """Give the worker the result [d] of ``gradient``, and load its next parameters. None: the model has stepped."""
+        """Let the worker take its step, which may include an exchange, and load its next parameters into the model.
+
+        ``gradient`` returns the gradient [d]. It is None if the script's optimizer has already stepped in the model.
+        """
         sync = self.sync
         with sync.exchanging():
             with self.worker.waiting():
@@ -264,7 +310,7 @@ class Stepper:
 
 
 def _number(loss: Loss | None) -> SupportsFloat:
-    """The value of a ``loss``, for which nothing waits until it is needed; nan for None."""
+    """Return the value of a ``loss``, or nan for None. A loss on a GPU is not waited for until its value is needed."""
     if isinstance(loss, Tensor) and not loss.is_cpu and type(loss) is Tensor and loss.numel() == 1:
         return Reading([loss.detach()], torch.promote_types(loss.dtype, torch.float32))
     return math.nan if loss is None else float(torch.as_tensor(loss).detach())

@@ -1,17 +1,19 @@
-"""`WeightsState`: knows what the script's parameters hold, so that only training is ever sent.
+"""Tracks what the script's parameters hold, so that a worker only ever sends the result of training.
 
-To save a copy of the model, a worker's state is usually the script's own tensors, and its message is whatever differs
-between them and the run's model. Anything else in those tensors would be sent as training: half of a step, half of a
-reply, or a moving average that the script has loaded to evaluate it. So whatever sends, and each way out of a run, asks
-here first. Where the answer is in doubt, the worker leaves or joins again as after a crash, and its round is repeated.
+To save a copy of the model, a worker's state usually *is* the script's own tensors, and its message is whatever differs
+between them and the global model. Anything else in those tensors would be sent as training: half of a step, half of a
+reply, or a moving average that the script has loaded to evaluate it. So all code that sends, and each way out of a run,
+asks `WeightsState` first. Where the answer is in doubt, the worker leaves or joins again as after a crash, and its
+round is repeated.
 
 That costs seconds, whereas wrong weights can destroy a run. Two kinds of script therefore repeat their round after any
-exception: those that change weights after each step, as by clipping them, and those with a large model whose steps change
-too few weights for the `Witness` to see.
+exception: those that change weights after each step, as by clipping them, and those with a large model whose steps
+change too few weights for the `Witness` to see.
 
 Weights that the script has changed count as training only once a step follows, or the pass or the script ends normally.
-Until then, the automatic mode neither sends them nor writes to them. It uses the tensors of the script however small the
-model is, so that tests with small models run the same code as large ones.
+Until then, the automatic mode neither sends them nor writes to them. It uses the tensors of the script however small
+the model is, so that tests with small models run the same code as large ones. `LastValues` collects the changes that
+follow the very last step, for the run's result.
 
 One case is not checked. Peers send their model to newcomers and for snapshots whenever a round begins, and with
 `AllReduce` and a large model that can happen between two steps.
@@ -30,7 +32,7 @@ from ..runtime.worker.driver import Driver
 
 
 class Contents(Enum):
-    """What the parameters hold. The value says it in a message."""
+    """What the script's parameters may hold. Each value is the phrase that messages use for it."""
 
     TRAINING = "its training"
     GLOBAL_MODEL = "the run's model"
@@ -40,10 +42,16 @@ class Contents(Enum):
 
 
 class WeightsState:
-    """The contents of the parameters ``flat`` of ``worker``."""
+    """Knows the `Contents` of a worker's parameters at any time, also after an exception or an edit by the script."""
 
     def __init__(self, flat: Parameters, worker: Driver, sends: bool) -> None:
-        """``sends``: whether the worker has anyone to send to. If not, its steps need not pay for a `Witness`."""
+        """Begin with parameters that hold the worker's training.
+
+        Args:
+            flat: The script's parameters.
+            worker: Their worker.
+            sends: Whether the worker has anyone to send to. If not, its steps need not pay for a `Witness`.
+        """
         self._flat, self._worker, self._sends = flat, worker, sends
         self.written = Contents.TRAINING
         """What the worker has written last: `Contents.TRAINING` or `Contents.GLOBAL_MODEL`."""
@@ -56,13 +64,13 @@ class WeightsState:
 
     @property
     def contents(self) -> Contents:
-        """What the parameters hold now. It reads them, and so waits for their device."""
+        """What the parameters hold now. Finding that out reads them, and so waits for their device."""
         if self.unfinished is not None:
             return self.unfinished
         return self.written if not self._has_edits and self.is_unchanged() else Contents.SCRIPT
 
     def is_unchanged(self) -> bool:
-        """Whether the parameters are known to have the numbers that the worker has written."""
+        """Whether the parameters are known to still have the values that the worker has written."""
         if not self._flat.is_watched:
             return self._witness.vouches()
         try:
@@ -71,7 +79,7 @@ class WeightsState:
             return False
 
     def record(self, written: Contents) -> None:
-        """Record that the worker has written the parameters."""
+        """Record that the worker has just written the parameters, and remember enough of them to detect later changes."""
         self.written, self._thread = written, threading.get_ident()
         if self._flat.is_watched or not self._sends:
             self._witness.forget()
@@ -80,13 +88,19 @@ class WeightsState:
         self._step = self._worker.node.step
 
     def record_edits(self, are_training: bool) -> None:
-        """Record that the worker's state has the script's edits. They ``are_training`` once a step follows them, or the
-        pass of their step has ended. Until then, the script may only have borrowed its model."""
+        """Record that the worker's state includes edits of the script.
+
+        They ``are_training`` once a step follows them, or the pass of their step has ended. Until then, the script may
+        only have borrowed its model, as for an evaluation of other weights.
+        """
         self._has_edits = not are_training
 
     @contextmanager
     def stepping(self) -> Iterator[None]:
-        """Inside of ``with``, the script's optimizer changes the parameters, and the worker counts its step."""
+        """The context in which the script's optimizer changes the parameters, and the worker counts that step.
+
+        An exception leaves the step `unfinished`, unless the optimizer has clearly not written anything yet.
+        """
         self.unfinished = Contents.STEP
         try:
             yield
@@ -98,16 +112,17 @@ class WeightsState:
 
     @contextmanager
     def exchanging(self) -> Iterator[None]:
-        """Inside of ``with``, the worker's state and the parameters may not fit together. An exception leaves them so."""
+        """The context in which the worker's state and the parameters may not match. An exception leaves it `unfinished`."""
         with self._worker.lock:
             outer, self.unfinished = self.unfinished, Contents.REPLY
             yield
             self.unfinished = outer
 
     def obstacle(self, done: bool) -> Contents | None:
-        """What keeps a worker that leaves from sending its state; None if it may. The caller holds the worker's lock.
+        """Return the contents that keep a leaving worker from sending its state, or None if it may send.
 
-        A script that is ``done`` wants the weights that it has left in its model.
+        If the script is ``done``, it wants the weights that it has left in its model, so its edits are no obstacle. The
+        caller holds the worker's lock.
         """
         if self.unfinished is not None or only_sends_gradients(self._worker.terms.method):
             return self.unfinished
@@ -119,7 +134,7 @@ class WeightsState:
         return None if (contents := self.contents) is self.written else contents
 
     def _is_untouched(self) -> bool:
-        """Whether nothing shows that the optimizer has begun to write."""
+        """Whether there is no sign that the optimizer has begun to write the parameters."""
         if self._flat.is_watched:
             return self.is_unchanged()
         return not (self._witness.is_written or self._witness.sees_change())

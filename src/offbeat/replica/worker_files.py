@@ -1,9 +1,9 @@
-"""`WorkerFiles`: what a worker has built up over many steps, and keeps in a folder on its own machine.
+"""Keeps a worker's optimizer state and moving average (EMA) in a folder on its own machine, for a restart.
 
-An optimizer's state and a moving average are several times as large as a message, and each worker has its own. So they
-never travel. The optimizer's state is written when the worker leaves, also at the end, since a run may get more epochs. After a crash, a warm-up does
-nearly as well. Nothing can replace an average, so that is also written from time to time. With shared steps, the main
-worker's checkpoints have both.
+Both are several times as large as a message, and each worker has its own. So they never travel. The optimizer's state
+is written when the worker leaves, also at the end, since a run may get more epochs. After a crash, a warm-up does
+nearly as well. Nothing can replace a moving average, so that is also written from time to time. With shared steps, the
+main worker's checkpoints have both.
 """
 
 import os
@@ -33,12 +33,15 @@ RESTARTS = "restarts"
 
 
 class WorkerFiles:
-    """The files of ``worker`` in ``folder``. No fault of them ends a script: it is logged, with what is lost."""
+    """Reads and writes the files of one worker in ``folder``.
+
+    A file that is damaged or cannot be written never ends the script. A warning says what is lost.
+    """
 
     def __init__(self, folder: Path, worker: Driver, binding: OptimizerBinding) -> None:
         self.folder, self._worker, self._binding = folder, worker, binding
         self.has_restored = False
-        """Whether `restore_optimizers` has."""
+        """Whether `restore_optimizers` has loaded a state."""
         self._first_groups = [[counting_entries(group) for group in one.param_groups] for one in self._optimizers]
         self._average: tuple[AveragedModel, RunDecay] | None = None
         self._began = self._worker.now()
@@ -49,26 +52,26 @@ class WorkerFiles:
 
     @property
     def _optimizers(self) -> tuple[Any, ...]:
-        """Those whose state is this worker's alone. Under all-reduce, all workers get the same one from the run."""
+        """The optimizers whose state is this worker's alone. Under all-reduce, all workers get the same state from the run."""
         optimizers = () if self._worker.terms.method.has_one_model else self._binding.optimizers
         return optimizers if all(hasattr(one, "load_state_dict") for one in optimizers) else ()
 
     def restore_optimizers(self) -> int | None:
         """Give the optimizers their states. Returns the run's step when these were written; None if they begin anew."""
-        content = self._read(OPTIMIZER, "the optimizer's state") if self._optimizers else None
-        self.has_restored = content is not None and self._load_optimizers(optimizer_states(content), OPTIMIZER)
-        return int(content["step"]) if content is not None and self.has_restored else None
+        saved = self._read(OPTIMIZER, "the optimizer's state") if self._optimizers else None
+        self.has_restored = saved is not None and self._load_optimizers(optimizer_states(saved), OPTIMIZER)
+        return int(saved["step"]) if saved is not None and self.has_restored else None
 
-    def _load_optimizers(self, content: dict[str, Any], name: str | Path) -> bool:
-        """Returns whether the ``content`` of the file ``name`` fits them."""
-        if content["method"] not in (None, repr(self._worker.terms.method)):  # the run has rolled back
+    def _load_optimizers(self, saved: dict[str, Any], name: str | Path) -> bool:
+        """Returns whether what is ``saved`` in the file ``name`` fits the optimizers, and loads it if so."""
+        if saved["method"] not in (None, repr(self._worker.terms.method)):  # the run has rolled back
             return False
-        if content["layout"] != layout_of(self._optimizers):
+        if saved["layout"] != layout_of(self._optimizers):
             self._warn(name, "is of another optimizer", "the optimizer's state begins anew")
             return False
-        for optimizer, state, first in zip(self._optimizers, content["states"], content["first_groups"], strict=True):
+        for optimizer, state, first in zip(self._optimizers, saved["states"], saved["first_groups"], strict=True):
             load_state(optimizer, state, first)
-        for masters, places in zip(self._binding.masters, content["masters"], strict=True):
+        for masters, places in zip(self._binding.masters, saved["masters"], strict=True):
             masters.places.update(places)
             masters.follow()
         return True
@@ -99,8 +102,8 @@ class WorkerFiles:
 
     def states(self) -> dict[str, Any]:
         """What a checkpoint has of the optimizers and the average, by name. Their tensors are not copied."""
-        states = {"optimizer": self._optimizer_content()} if self._optimizers else {}
-        return states if self._average is None else states | {"moving average": _average_content(*self._average)}
+        states = {"optimizer": self._optimizer_state_dict()} if self._optimizers else {}
+        return states if self._average is None else states | {"moving average": _average_state_dict(*self._average)}
 
     def load_states(self, checkpoint: Checkpoint, devices: Collection[torch.device], with_average: bool) -> bool:
         """Restore the `states` in a ``checkpoint``. Returns whether the optimizers have theirs."""
@@ -116,19 +119,19 @@ class WorkerFiles:
     def keep_average(self, average: AveragedModel, decay: RunDecay) -> None:
         """Restore ``average``, and keep it from now on."""
         self._average = average, decay
-        if (content := self._read(AVERAGE, "the moving average")) is not None:
-            self._load_average(content, AVERAGE)
+        if (saved := self._read(AVERAGE, "the moving average")) is not None:
+            self._load_average(saved, AVERAGE)
         elif self._worker.terms.step and not self._worker.terms.checkpoint:
             self._warn(AVERAGE, "is missing", "the moving average begins anew")
 
-    def _load_average(self, content: dict[str, Any], name: str | Path) -> None:
+    def _load_average(self, saved: dict[str, Any], name: str | Path) -> None:
         assert self._average is not None
         average, decay = self._average
-        if _shapes(content["state"]) != _shapes(average.state_dict()):
+        if _shapes(saved["state"]) != _shapes(average.state_dict()):
             self._warn(name, "is of another model", "the moving average begins anew")
         else:
-            average.load_state_dict(content["state"])
-            decay.last_step = content["step"]
+            average.load_state_dict(saved["state"])
+            decay.last_step = saved["step"]
 
     def after_step(self) -> None:
         """Write the average if that is due."""
@@ -139,18 +142,23 @@ class WorkerFiles:
             self._schedule.plan(now, usual_interval(now - self._began))
 
     def save(self, step: int, with_optimizers: bool, is_intact: bool) -> None:
-        """Write the files of a worker that has left at this ``step`` of the run. Unless its state ``is_intact``, it may be
-        in the middle of anything, and the files stay as they are."""
+        """Write the files of a worker that has left at this ``step`` of the run.
+
+        Args:
+            step: The run's step, which is stored with the optimizer's state.
+            with_optimizers: Whether a restart needs the optimizer's file. If not, it is deleted.
+            is_intact: Whether the worker's state is complete. If it may be in the middle of a step, nothing is written.
+        """
         if is_intact:
             self._write_average()
         if not with_optimizers:
             self._remove(OPTIMIZER)
         elif is_intact and any(any(one.state.values()) for one in self._optimizers):
-            self._write(OPTIMIZER, self._optimizer_content() | {"step": step}, "the optimizer's state")
+            self._write(OPTIMIZER, self._optimizer_state_dict() | {"step": step}, "the optimizer's state")
         elif is_intact and self.has_restored:  # the method has emptied it since, as SlowMo does after each round
             self._remove(OPTIMIZER)
 
-    def _optimizer_content(self) -> dict[str, Any]:
+    def _optimizer_state_dict(self) -> dict[str, Any]:
         return {
             "method": repr(self._worker.terms.method),
             "layout": layout_of(self._optimizers),
@@ -161,14 +169,14 @@ class WorkerFiles:
 
     def _write_average(self) -> None:
         if self._average is not None and int(self._average[0].n_averaged):
-            self._write(AVERAGE, _average_content(*self._average), "the moving average")
+            self._write(AVERAGE, _average_state_dict(*self._average), "the moving average")
 
-    def _write(self, name: str, content: dict[str, Any], what: str) -> None:
+    def _write(self, name: str, saved: dict[str, Any], what: str) -> None:
         self._worker.sending = f"{what} to its disk"
         try:
             self.folder.mkdir(parents=True, exist_ok=True)
             with whole_file(self.folder / name) as file:
-                torch.save({"format": formats.WORKER} | content, file)
+                torch.save({"format": formats.WORKER} | saved, file)
         except (OSError, RuntimeError, TypeError, AttributeError, pickle.PickleError) as error:
             self._warn(name, f"cannot be written ({error})", f"a restart would lack {what} of now")
         finally:
@@ -176,9 +184,9 @@ class WorkerFiles:
 
     def _read(self, name: str, what: str) -> dict[str, Any] | None:
         try:
-            content: dict[str, Any] = torch.load(self.folder / name, "cpu", weights_only=True)
-            if formats.check(content["format"], formats.WORKER, name):
-                return content
+            saved: dict[str, Any] = torch.load(self.folder / name, "cpu", weights_only=True)
+            if formats.check(saved["format"], formats.WORKER, name):
+                return saved
             problem = "it is not offbeat's"
         except FileNotFoundError:
             return None
@@ -198,7 +206,7 @@ class WorkerFiles:
         self._worker.log.warning(f"worker {self._worker.terms.worker}: {self.folder / name} {problem}: {consequence}")
 
 
-def _average_content(average: AveragedModel, decay: RunDecay) -> dict[str, Any]:
+def _average_state_dict(average: AveragedModel, decay: RunDecay) -> dict[str, Any]:
     return {"step": decay.last_step, "state": average.state_dict()}
 
 

@@ -1,4 +1,9 @@
-"""Prepares the process of a simulated or a launched script, before its first line. Nothing is imported ahead of it."""
+"""Prepares the process of a simulated or a launched script before its first line, with hooks that run as it imports libraries.
+
+A simulated script for DDP runs as its only rank, as if torchrun had started it. One that only looks whether it has a
+rank finds none, and takes its path for one process. So torchrun's variables exist for a script that cannot do without
+them, and for all scripts once they have created their process group.
+"""
 
 import functools
 import importlib
@@ -13,7 +18,7 @@ from wrapt import register_post_import_hook
 from .._base import porting
 from .._base.porting import is_ported
 from ..compat import patches
-from . import only_rank
+from .only_rank import provide_group, provide_variables
 
 UNPORTED = (
     "the script steps its optimizer, and has made no Replica, so each worker would train a model of its own. Port it as "
@@ -24,7 +29,7 @@ UNPORTED = (
 
 def prepare_simulation() -> None:
     """Let the script train on simulated workers, unless it is ported and sees to that itself."""
-    only_rank.provide_variables()
+    provide_variables()
     register_post_import_hook(lambda _: _intercept(), "torch")
     if "OFFBEAT_ONLY_SEED" in os.environ:  # else the user has said --trainer
         register_post_import_hook(lambda _: _distribute_trainers(), "transformers.trainer")
@@ -35,7 +40,7 @@ def prepare_simulation() -> None:
 def _intercept() -> None:
     from .interception import Interception
 
-    only_rank.provide_group()
+    provide_group()
     Interception()
 
 

@@ -1,6 +1,6 @@
-"""Leads the calls by which any PyTorch script trains to an `UnchangedTraining`.
+"""Intercepts the calls by which any PyTorch script trains, and passes them to an `UnchangedTraining`.
 
-PyTorch's hooks tell of new modules. Those of a step can only accompany it, so the step itself is replaced.
+PyTorch's hooks report new modules. Its hooks for optimizers cannot replace a step, so ``step`` itself is patched.
 """
 
 import contextlib
@@ -33,7 +33,8 @@ HAND_STEPS = 3
 class Interception:
     """Simulates the steps of the modules and optimizers that are made from now on, until `close`.
 
-    It closes itself if the script turns out to be ported: if it makes a replica, or ``is_ported`` says so at its first step.
+    It closes itself if the script turns out to be ported: if it makes a replica, or ``is_ported`` says so at its first
+    step.
     """
 
     def __init__(self, is_ported: Callable[[], bool] = porting.is_ported, rendezvous: Rendezvous | None = None) -> None:

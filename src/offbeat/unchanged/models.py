@@ -13,8 +13,8 @@ NO_MODULE = (
 
 
 def model_of(parameters: Sequence[Tensor], modules: Iterable[nn.Module]) -> nn.Module:
-    """The outermost of the ``modules`` that has these ``parameters``, without wrappers. If no single one has all, it is a
-    list of modules, in the order of the parameters. Raises ``ValueError`` if none has any."""
+    """The outermost of the ``modules`` that has these ``parameters``, without wrappers. If no single one has all, it is
+    a list of modules, in the order of the parameters. Raises ``ValueError`` if none has any."""
     places = {id(p): k for k, p in enumerate(parameters)}
     owned = {id(module): (module, _places_in(module, places)) for module in map(_unwrapped, modules)}
     parts = {id(part) for module, _ in owned.values() for part in module.children()}

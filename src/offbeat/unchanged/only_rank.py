@@ -1,7 +1,7 @@
 """Lets a simulated script for DDP run as its only rank, as if torchrun had started it.
 
-A script that only looks whether it has a rank finds none, and takes its path for one process. So the variables of torchrun
-exist for a script that cannot do without them, and for all once it has made its process group.
+A script that only looks whether it has a rank finds none, and takes its path for one process. So the variables of
+torchrun exist for a script that cannot do without them, and for all once it has made its process group.
 """
 
 import functools
@@ -24,7 +24,7 @@ SEVERAL = (
 
 
 class _WithRank(os._Environ[str]):
-    """``os.environ[name]`` has the `VARIABLES`. ``get`` and ``in`` do not."""
+    """A class for ``os.environ`` in which ``os.environ[name]`` finds torchrun's `VARIABLES`, but ``get`` and ``in`` do not."""
 
     def __getitem__(self, name: str) -> str:
         return VARIABLES[name] if name in VARIABLES and name not in self else super().__getitem__(name)
@@ -45,6 +45,7 @@ class _WithRank(os._Environ[str]):
 
 
 def provide_variables() -> None:
+    """Let a script that requires torchrun's variables find those of a single rank."""
     os.environ.__class__ = _WithRank
 
 
@@ -65,4 +66,5 @@ def _join_alone(_: str, own: Callable[..., None]) -> Callable[..., None]:
 
 
 def provide_group() -> None:
+    """Let the script's ``init_process_group`` create a group with only this process."""
     patches.replace(patches.ONLY_RANK, _join_alone)

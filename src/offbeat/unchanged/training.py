@@ -1,4 +1,4 @@
-"""Turns the steps of a script's optimizers into those of a `Replica`, which is made at the first one."""
+"""Turns the optimizer steps of a script without a port into those of a `Replica`, which is created at the first step."""
 
 import contextlib
 from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -30,7 +30,10 @@ ENDLESS = "--gradients ends the loops of a ported script, and this one has its o
 
 
 class ScriptReplica(Replica):
-    """A replica that behaves as the script's own optimizer does: it keeps gradients, and lets any parameter have some."""
+    """The replica behind a script without a port.
+
+    It behaves as the script's own optimizer does: it keeps gradients after a step, and lets any parameter have some.
+    """
 
     def __init__(self, model: nn.Module, optimizers: Sequence[Optimizer], **options: Any) -> None:
         given = optimizers[0] if len(optimizers) == 1 else optimizers
@@ -55,18 +58,23 @@ class ScriptReplica(Replica):
 
 
 class _Deferred(NamedTuple):
-    """What an optimizer had when the script called its step."""
+    """An optimizer's gradients and settings at the script's call of ``step``, kept until the other optimizers have stepped."""
 
     gradients: dict[Tensor, Tensor | None]
     groups: list[dict[str, Any]]
 
 
 class UnchangedTraining:
-    """The training of a script whose ``first`` step is about to be taken. These ``modules`` and ``optimizers`` exist.
+    """Takes the steps of a script without a port, from the first call of an optimizer's ``step`` on.
 
-    The optimizers that have other parameters than the first belong to it. A step of the run then ends when each has been
-    stepped, or one of them twice. ``join`` makes the replica of a model and its optimizers. All methods raise
-    ``ValueError`` for what a run cannot do.
+    Optimizers that have other parameters than the first one belong to the same training. A step of the run then ends
+    when each has been stepped, or one of them twice. All methods raise ``ValueError`` for what a run cannot do.
+
+    Args:
+        first: The optimizer whose step is about to be taken.
+        optimizers: All optimizers that the script has created.
+        modules: All its modules, among which the model is found.
+        join: Creates the replica of a model and its optimizers.
     """
 
     def __init__(

@@ -1,4 +1,4 @@
-"""A script for accelerate as a worker. `accelerator` explains how."""
+"""Makes a script for accelerate a worker. `accelerator` explains how to use it, and `training` how it works."""
 
 from .accelerator import Accelerator
 

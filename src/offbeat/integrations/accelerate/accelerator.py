@@ -97,8 +97,8 @@ class Accelerator(accelerate.Accelerator):
         """The optimizer steps of the whole training so far. Read it in place of a counter, which would count only this
         worker's steps. ``load_state`` restores it; after a checkpoint that does not have it, assign it.
 
-        If the last step was taken outside of ``accumulate``, or left out one of several optimizers, reading it completes
-        that step. After `max_steps` it then waits for the final model, which such a script may save next.
+        If the last step was taken outside of ``accumulate``, or left out one of several optimizers, reading it
+        completes that step. After `max_steps` it then waits for the final model, which such a script may save next.
         """
         return self._offbeat.global_step
 
@@ -110,8 +110,8 @@ class Accelerator(accelerate.Accelerator):
     def epochs(self, *bounds: int) -> Iterator[int]:
         """Iterate over epochs, starting at the run's current one: ``for epoch in accelerator.epochs(20)``.
 
-        The arguments are those of ``range``. A script that is resumed or joins late then does not repeat what it does at
-        the end of each finished epoch. Call it after ``prepare`` and ``load_state``.
+        The arguments are those of ``range``. A script that is resumed or joins late then does not repeat what it does
+        at the end of each finished epoch. Call it after ``prepare`` and ``load_state``.
         """
         if (epochs := range(*bounds)).step != 1 or epochs.start < 0:
             raise ValueError(f"epochs: {epochs} must go up by one, from 0 or more")
@@ -144,8 +144,8 @@ class Accelerator(accelerate.Accelerator):
             return super().reduce(covered, reduction, scale)
 
     def record(self, **numbers: Any) -> None:
-        """Inside of the training loop, record numbers about the present micro-batch for `reduce`, such as how many of its
-        answers are right. Call it before ``backward``."""
+        """Inside of the training loop, record numbers about the present micro-batch for `reduce`, such as how many of
+        its answers are right. Call it before ``backward``."""
         self._offbeat.record(numbers)
 
     @property
@@ -235,7 +235,7 @@ def _ending_first(name: str) -> Callable[..., Any]:
 
 
 class _Worker(AcceleratorBase):
-    """The mixin that an `Accelerator` has in a run."""
+    """The mixin that an `Accelerator` gets in a launched script. It reports the script's calls to an `AccelerateTraining`."""
 
     _offbeat: AccelerateTraining
 

@@ -1,7 +1,7 @@
 """Refuses a launched script for accelerate that would count, sum or log only its own worker's part of the training.
 
-Such a script is written for one process, and its loop now sees only some of the minibatches. Its own counters and sums are
-then silently wrong. So the `Accelerator` reports what the script does, and `ScriptChecks` looks for the signs.
+Such a script is written for one process, and its loop now sees only some of the minibatches. Its own counters and sums
+are then silently wrong. So the `Accelerator` reports what the script does, and `ScriptChecks` looks for the signs.
 """
 
 import math

@@ -1,7 +1,7 @@
 """How an `Accelerator` counts its progress.
 
-`StepCount` counts steps and losses, and is all that a script without a launcher needs. In a run, `PassCount` also numbers the
-script's loops, and finds the one at which it continues after a checkpoint, a restart or a late join.
+`StepCount` counts steps and losses, and is all that a script without a launcher needs. In a run, `PassCount` also
+numbers the script's loops, and finds the one at which it continues after a checkpoint, a restart or a late join.
 """
 
 import contextlib
@@ -31,7 +31,7 @@ MAX_NAMED = 5
 
 
 class StepCount:
-    """All that offbeat keeps for an ``accelerator`` that trains alone. `AccelerateTraining` extends it for a run."""
+    """Counts the steps and losses of an ``accelerator`` that trains alone. `AccelerateTraining` extends it for a run."""
 
     def __init__(self, accelerator: Any) -> None:
         self.accelerator = accelerator
@@ -126,7 +126,7 @@ class StepCount:
         return value
 
     def place(self) -> dict[str, Any] | None:
-        """What a checkpoint must know to continue."""
+        """Return what a checkpoint must store so that the training can continue from it, or None if the step is unknown."""
         return None if self.steps is None else {"step": self.steps}
 
     def continue_at(self, place: dict[str, Any]) -> None:
@@ -144,8 +144,8 @@ class StepCount:
 class PassCount:
     """Numbers a launched script's loops over the training data, so that they match the passes of the run.
 
-    A script may load any checkpoint before its first loop. Only the run can tell whether that is one of its own, so what
-    the checkpoint replaces is kept until the worker has joined.
+    A script may load any checkpoint before its first loop. Only the run can tell whether that is one of its own, so
+    what the checkpoint replaces is kept until the worker has joined.
     """
 
     def __init__(self, accelerator: Any) -> None:
@@ -188,7 +188,8 @@ class PassCount:
     def resume(self, replica: Replica, step: int, length: int | None) -> bool:
         """Go to the pass in which the script continues from its `loaded` checkpoint.
 
-        Only the checkpoint of worker 0 starts a new run. No other one takes a worker beyond the run, or changes its schedule.
+        Only the checkpoint of worker 0 starts a new run. No other one takes a worker beyond the run, or changes its
+        schedule.
 
         Args:
             replica: The worker's replica.

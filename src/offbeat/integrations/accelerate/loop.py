@@ -1,14 +1,14 @@
 """The training loop of a launched script for accelerate: its loaders, its place in a pass, and its micro-batches.
 
-With shared steps, the script's loop gets only this worker's micro-batches. Until ``backward``, ``sync_gradients`` is what it
-would be for that micro-batch on one machine, since the loss may depend on it. Afterwards it says whether this worker's part
-of the step is complete. If a helper gives its micro-batches back, the loop goes on with those.
+With shared steps, the script's loop gets only this worker's micro-batches. Until ``backward``, ``sync_gradients`` is
+what it would be for that micro-batch on one machine, since the loss may depend on it. Afterwards it says whether this
+worker's part of the step is complete. If a helper gives its micro-batches back, the loop goes on with those.
 
-That needs one ``backward`` for each micro-batch, inside of ``accumulate`` if a step has several. So the main worker gives out
-no job before it has seen that in one micro-batch.
+That needs one ``backward`` for each micro-batch, inside of ``accumulate`` if a step has several. So the main worker
+gives out no job before it has seen that in one micro-batch.
 
-A script without accumulation takes the gradient for complete after each ``backward``, and may clip it. So the gradient is
-hidden from it while a further part of the step follows.
+A script without accumulation takes the gradient for complete after each ``backward``, and may clip it. So the gradient
+is hidden from it while a further part of the step follows.
 """
 
 import contextlib
@@ -32,7 +32,7 @@ IRREGULAR = "the script does not call accelerator.backward once for each micro-b
 
 
 class StepFeed:
-    """Hands the micro-batches of a ``step`` to the script of an ``accelerator``."""
+    """Yields this worker's micro-batches of one ``step`` to the script, and sets the ``accelerator``'s counters to match."""
 
     def __init__(self, accelerator: Any, manager: ReplicaManager, step: MicroBatches[Any]) -> None:
         self.step = step
@@ -71,7 +71,12 @@ class StepFeed:
         return has_given_up
 
     def after_backward(self, is_accumulating: bool, has_read_length: bool) -> None:
-        """``has_read_length``: whether the script has asked for that of its loader, as for the fraction of an epoch."""
+        """Decide after the script's ``backward`` whether this worker's part of the step is complete.
+
+        Args:
+            is_accumulating: Whether the call was made inside of ``accumulate``.
+            has_read_length: Whether the script has asked for its loader's length, as for the fraction of an epoch.
+        """
         is_by_index = has_read_length or self.step.part.taken > 1  # else the learning rate may follow the step
         if is_by_index and self._lrs != self._manager.lrs():
             self._manager.sharing.state.note("the learning rate")
@@ -215,8 +220,9 @@ class PreparedLoaders:
     def filler(self, prepared: Any, loop: LoopState, step: int | None) -> Iterator[Any]:
         """Yield one minibatch for a loop that the run has none for. Its step changes no weight.
 
-        On one machine, no loop is empty. So a script may call ``next`` on a new iterator, or cycle over its loader, until
-        it looks at the step count again. Raises ``RuntimeError``, which names the last ``step``, if it never does.
+        On one machine, no loop is empty. So a script may call ``next`` on a new iterator, or cycle over its loader,
+        until it looks at the step count again. Raises ``RuntimeError``, which names the last ``step``, if it never
+        does.
         """
         self._fillers += 1
         if self._fillers > MAX_FILLERS:

@@ -1,7 +1,8 @@
-"""Lets accelerate's state and its functions know that their process is one of several workers.
+"""Patches accelerate's ``PartialState`` and collectives, so that they know that their process is one of several workers.
 
-accelerate derives all from the index of the process, which is 0 at every worker. Scripts, trainers and accelerate itself
-ask a new ``PartialState`` each time, so that class is changed. It answers as always in a script that was not launched.
+accelerate derives everything from the index of the process, which is 0 at every worker. Scripts, trainers and
+accelerate itself create a new ``PartialState`` for each question, so the class itself is patched. In a script that was
+not launched, it answers as always.
 """
 
 import contextlib
@@ -33,7 +34,7 @@ OWN_TRIGGER = (
 
 
 class StateOwner(Protocol):
-    """The training for which accelerate's state answers."""
+    """The training whose worker accelerate's patched state describes: that of a Trainer or of an `Accelerator`."""
 
     process: WorkerProcess
 
@@ -87,7 +88,7 @@ def _owner() -> StateOwner | None:
 
 
 class GatheringAccelerator(AcceleratorBase):
-    """A mixin for the accelerator of a worker, with the calls that do not go through its state."""
+    """A mixin for a worker's accelerator. It covers the ranks, gathers and triggers that do not go through ``PartialState``."""
 
     @property
     def is_last_process(self) -> bool:

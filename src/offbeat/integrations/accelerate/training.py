@@ -1,8 +1,8 @@
 """The training of a launched `Accelerator`: its loops over the data are passes of the run, and its steps a replica's.
 
-The worker joins at its first loop over the training data. By then the script has prepared everything, and has loaded its
-checkpoint. After each step the worker asks whether another one follows. If none does, its step count moves on to the end
-of the pass, so that each script sees the run's last step, and leaves its loop as it does alone.
+The worker joins at its first loop over the training data. By then the script has prepared everything, and has loaded
+its checkpoint. After each step the worker asks whether another one follows. If none does, its step count moves on to
+the end of the pass, so that each script sees the run's last step, and leaves its loop as it does alone.
 """
 
 import contextlib
@@ -65,7 +65,10 @@ ENDS_BEHIND = (
 
 
 class SharedLoader:
-    """Stands for a ``prepared`` loader. A loop that trains gets this worker's minibatches, and any other one all."""
+    """What the script gets in place of a ``prepared`` loader.
+
+    A loop that trains gets this worker's minibatches, and any other loop gets all.
+    """
 
     def __init__(self, training: AccelerateTraining, prepared: Any, skip: int = 0, rest: Any = None) -> None:
         """The first ``skip`` minibatches are left out, and ``rest`` is accelerate's loader of the others."""
@@ -93,8 +96,8 @@ class SharedLoader:
 class AccelerateTraining(StepCount, LibraryWorker):
     """One worker's part in the training of an ``accelerator``. ``options`` are arguments of `Replica`.
 
-    It joins the run, turns the script's loops into passes and its optimizer steps into those of the replica, and finishes
-    after the last step. Only the script's thread calls it, through the `Accelerator`.
+    It joins the run, turns the script's loops into passes and its optimizer steps into those of the replica, and
+    finishes after the last step. Only the script's thread calls it, through the `Accelerator`.
     """
 
     def __init__(self, accelerator: Any, options: dict[str, Any]) -> None:

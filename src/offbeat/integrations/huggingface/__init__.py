@@ -1,4 +1,4 @@
-"""Hugging Face's ``Trainer`` as a worker. `trainer` explains how."""
+"""Makes Hugging Face's ``Trainer`` a worker. `trainer` explains how."""
 
 from .trainer import distribute
 

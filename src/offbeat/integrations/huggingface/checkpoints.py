@@ -1,7 +1,8 @@
-"""Tells the checkpoints of this run from all others in a Trainer's output folder, and keeps in the run what they are.
+"""Manages the checkpoints in a Hugging Face Trainer's output folder, and tells those of this run from all others.
 
-A folder may have checkpoints of another experiment, and own ones of steps that the run has lost since its last snapshot.
-The best one may be on a machine that is gone. Only the run knows, so its notes decide, and never the folder.
+The folder may have checkpoints of another experiment, and this run's checkpoints of steps that it has lost since its
+last snapshot. The best one may be on a machine that is gone. Only the run knows, so its notes decide, and never the
+folder.
 """
 
 import contextlib
@@ -68,7 +69,7 @@ def is_here(best: Best) -> bool:
 
 
 class RunCheckpoints:
-    """The checkpoints in the output ``folder`` of a worker that has joined a launched run."""
+    """Marks, finds and deletes this run's checkpoints in a worker's output ``folder``, and moves foreign ones aside."""
 
     def __init__(self, passes: Passes, folder: Path) -> None:
         self._passes = passes
@@ -190,8 +191,8 @@ class RunCheckpoints:
         return path.rename(next(name for name in names if not name.exists()))
 
     def rotate(self, limit: int | None, newest: int, best: str | None) -> None:
-        """Delete this run's checkpoints beyond ``limit``, but neither the ``newest`` nor the ``best``. Those of steps that
-        it has to repeat go first, and then the oldest."""
+        """Delete this run's checkpoints beyond ``limit``, but neither the ``newest`` nor the ``best``. Those of steps
+        that it has to repeat go first, and then the oldest."""
         own = self._own()
         spare = [path for path, step in own.items() if step != newest and not (best and _is_same(path, best))]
         spare.sort(key=lambda path: own[path] < newest)
@@ -208,9 +209,9 @@ class RunCheckpoints:
 
 
 class EvaluatedCopies:
-    """A guest's own weights at the steps that worker 0 evaluates. After a takeover, one stands in for the best model.
+    """Saves a guest's own weights at the steps that worker 0 evaluates. After a takeover, one stands in for the best model.
 
-    They cost no traffic, but each is only about the model that was evaluated. So none has a metric.
+    They cost no traffic, but each is only approximately the model that was evaluated. So none has a metric.
     """
 
     def __init__(self, folder: Path, identity: str, passes: Passes) -> None:

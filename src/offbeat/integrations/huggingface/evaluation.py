@@ -1,7 +1,8 @@
 """Lets helpers take part in the evaluations of a Hugging Face Trainer.
 
-A helper makes the trainer's ``prediction_step``, whose result has no logits unless a metric needs them. If the program has its
-own, that may do anything with a batch. It then runs at the main worker, and helpers make only the model's forward passes.
+A helper makes the trainer's ``prediction_step``, whose result has no logits unless a metric needs them. If the program
+has its own, that may do anything with a batch. It then runs at the main worker, and helpers make only the model's
+forward passes.
 """
 
 from collections.abc import Callable, Mapping
@@ -17,7 +18,12 @@ PREDICTION = "Trainer.prediction_step"
 
 
 class TrainerEvaluation:
-    """The evaluations of a ``trainer``, whose ``prediction_step`` would be ``predict`` without offbeat."""
+    """Lets helpers take part in a ``trainer``'s evaluations. ``predict`` is its ``prediction_step`` without offbeat.
+
+    A helper calls ``predict``, whose result has no logits unless a metric needs them. A ``prediction_step`` of the
+    program's own may do anything with a batch. It therefore runs at the main worker, and helpers make only the model's
+    forward passes.
+    """
 
     def __init__(self, trainer: Any, sharing: SharedSteps, process: WorkerProcess, predict: Callable[..., Any]) -> None:
         self._trainer = trainer

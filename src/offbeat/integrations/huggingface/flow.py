@@ -1,6 +1,7 @@
-"""Lets the callbacks of a Hugging Face Trainer see each step of the run, also those that other workers have taken.
+"""Makes the callbacks and the logs of a Hugging Face Trainer cover each step of the run, also those of other workers.
 
-The program's own callbacks decide when to log, evaluate, save and stop. The trainer acts after its next step.
+`RunFlow` tells the callbacks of those steps. The program's own callbacks decide when to log, evaluate, save and stop,
+and the trainer acts after its next step. `RunLogs` adds the other workers' losses and totals to what is logged.
 """
 
 import contextlib
@@ -74,7 +75,10 @@ def _telling(handler: Any, args: Any, state: Any, kwargs: dict[str, Any]) -> Tel
 
 
 class RunFlow:
-    """Keeps the ``global_step`` of a ``trainer`` at the step of its run. ``after_step`` follows each step of its own."""
+    """Keeps the ``global_step`` of a ``trainer`` at the run's step, and sends its callbacks the events of each step.
+
+    ``after_step`` is called after each step that this worker has taken itself.
+    """
 
     steps: Steps  # of the present epoch
     epoch_length: int  # its minibatches, as the trainer counts them
@@ -286,7 +290,8 @@ class RunFlow:
         """The numbers under which the trainer now acts, with the model of ``step``. All but the last only get checkpoints.
 
         They are the steps that have asked it to save, or else to evaluate or log. These may have gone to other workers,
-        so checkpoints and logs have the numbers that they have alone. But a model never gets a number that is long past.
+        so checkpoints and logs have the numbers that they have alone. But a model never gets a number that is long
+        past.
         """
         trainer = self.trainer
         due = self._due

@@ -14,7 +14,12 @@ from ...runtime.protocol.accounts.requests import AskTally
 
 
 class RunLogs:
-    """The logs of one call of ``train``. ``state`` is the trainer's."""
+    """Adds the other workers' steps to the losses, speeds and totals that one call of ``train`` logs.
+
+    Each reply of the host has the others' totals. So a logged loss covers the steps that they have reported since the
+    last log, and no worker waits for it. The figures at the end cover all steps. ``state`` is the trainer's
+    ``TrainerState``.
+    """
 
     def __init__(self, passes: Passes, state: Any) -> None:
         self._passes = passes

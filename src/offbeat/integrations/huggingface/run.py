@@ -1,6 +1,6 @@
-"""All that a distributed ``Trainer`` of Hugging Face knows about its run.
+"""`TrainerRun`, the state that offbeat keeps for a distributed Hugging Face ``Trainer``.
 
-The trainer has it in one attribute, because a subclass may use any other name for itself.
+The trainer has all of it in one attribute, because a subclass may use any other name for itself.
 """
 
 import contextlib
@@ -51,7 +51,10 @@ SAMPLED = (
 
 
 class TrainerRun(LibraryWorker):
-    """The run of a ``trainer``. ``options`` are arguments of `Replica`."""
+    """Joins the run for a ``trainer``, chooses the checkpoint at which it continues, and finishes.
+
+    It also holds the objects that the trainer's mixins use during the training. ``options`` are arguments of `Replica`.
+    """
 
     def __init__(self, trainer: Any, options: dict[str, Any]) -> None:
         self.trainer = trainer
@@ -72,7 +75,7 @@ class TrainerRun(LibraryWorker):
         self.evaluation: TrainerEvaluation | None = None  # likewise
         self.lacks_tokens = False  # whether TRL's count of them misses the steps of other workers
         self.is_computing = False  # inside of `computing`
-        self.step_length = 0  # the minibatches of the present step
+        self.step_minibatches = 0  # how many the present step has
         self.losses: list[Tensor] = []  # its parts of that step's loss
         self.ending = contextlib.ExitStack()
         self.result: Result | None = None

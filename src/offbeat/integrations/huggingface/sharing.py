@@ -1,8 +1,9 @@
-"""Shared steps in a Hugging Face Trainer.
+"""Lets helpers compute micro-batches of a Hugging Face Trainer's steps, and batches of its evaluations.
 
 The trainer goes through all micro-batches of a step at each worker, so its callbacks and its counts of tokens are as
-they are alone. Only ``training_step`` differs. A call computes the worker's next micro-batch unless the trainer has not
-come to that yet, and the last call completes the step. Meanwhile ``sync_gradients`` is what it is for that micro-batch alone.
+they are on one machine. Only ``training_step`` differs. A call computes the worker's next micro-batch unless the
+trainer has not come to that yet, and the last call completes the step. Meanwhile ``sync_gradients`` is what it would be
+for that micro-batch.
 """
 
 from collections import defaultdict
@@ -71,9 +72,9 @@ def watch_readers(trainer: Any, sharing: SharedSteps) -> None:
 
 
 class OperationCounts:
-    """Remembers the results of a ``trainer``'s ``floating_point_ops``, unless the program has its own.
+    """Caches the results of a ``trainer``'s ``floating_point_ops``, unless the program overrides that method.
 
-    That walks through all modules, at each worker for each micro-batch, and depends only on the size of the main input.
+    It walks through all modules, at each worker for each micro-batch, and depends only on the size of the main input.
     """
 
     def __init__(self, trainer: Any) -> None:
@@ -133,7 +134,10 @@ class TrlMetrics:
 
 
 class TrainerStep:
-    """A ``step`` of a ``trainer``, whose ``get_batch_samples`` has made these ``inputs`` of it."""
+    """Answers a ``trainer``'s calls of ``training_step`` during one shared ``step``.
+
+    ``inputs`` are the step's micro-batches, as the trainer's ``get_batch_samples`` has returned them.
+    """
 
     def __init__(self, trainer: Any, step: MicroBatches[Any], inputs: list[Any]) -> None:
         self.is_taken_here = step.part.takes_step

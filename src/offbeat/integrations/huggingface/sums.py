@@ -1,8 +1,9 @@
-"""`TrainerSums`: carries the counts and sums that a Trainer's subclass keeps for its logs from the helpers to the main worker.
+"""Carries the counters and sums that a Trainer's subclass keeps for its logs from the helpers to the main worker.
 
-They are found by what micro-batches do with the trainer's attributes, and with the dictionaries, lists and plain objects in
-those. A number is a *sum* once it has moved the same way in nearly every micro-batch, also twice within one step. That
-tells it from a last value, a maximum and a function of the step. A list carries the numbers that are appended to it.
+They are found by what micro-batches do with the trainer's attributes, and with the dictionaries, lists and plain
+objects in those. A number is a *sum* once it has changed in the same direction in nearly every micro-batch, also twice
+within one step. That tells it from a last value, a maximum and a function of the step. For a list, the appended numbers
+are carried.
 
 A sum that is read more often than it is changed may steer the training, and is wrong in a helper's micro-batches. It is
 not carried but reported, as `StateWatch` reports other state.
@@ -33,14 +34,14 @@ APART = "_metrics"
 """TRL's lists, which a `TrainerStep` carries."""
 LIBRARIES = "torch", "accelerate", "transformers", "datasets", "offbeat"
 """The packages whose objects are not searched, except for the trainer's state."""
-MOVES, SHARE = 4, 0.75
-"""How often a sum has moved at least, and in which share of the micro-batches."""
+CHANGES, SHARE = 4, 0.75
+"""How often a sum has changed at least, and in which share of the micro-batches."""
 DEPTH, LARGEST, MOST = 3, 64, 512
 """How deep an attribute is searched, the most entries that a dictionary or an object in it may have, and the most places."""
 
 
 class Place(NamedTuple):
-    """Where a number or a list is kept."""
+    """Where a trainer keeps a number or a list: under a ``key`` in a dictionary, which may be an object's attributes."""
 
     entries: dict[Any, Any]
     key: Any
@@ -56,23 +57,26 @@ class Place(NamedTuple):
 
 @dataclass
 class History:
-    """What this worker has seen of one number or list, since its first change."""
+    """How one number or list of the trainer has changed at this worker, from which `TrainerSums` judges whether it is a sum."""
 
     attribute: str  # of the trainer, in which it is
     is_list: bool
     first: int  # the micro-batch of that change
     way: bool | None = None  # whether it moves upwards
     has_turned: bool = False
-    moves: int = 0
-    step: int = -1  # of its last move
-    has_moved_twice: bool = False  # in one step
+    changes: int = 0
+    step: int = -1  # of its last change
+    has_changed_twice: bool = False  # in one step
     is_sum: bool = False
     left_at: float = 0.0  # its value after the last micro-batch
     owed: float = 0.0  # what helpers have added before it was known to be a sum
 
 
 class TrainerSums:
-    """Those of a ``trainer``. ``report`` gets the name of one that the run cannot keep as it is alone."""
+    """Finds the sums among a ``trainer``'s attributes, records what a micro-batch adds to them, and adds the helpers' records.
+
+    ``report`` is called with the name of a number that the run cannot keep as it would be on one machine.
+    """
 
     def __init__(self, trainer: Any, report: Callable[[str], None]) -> None:
         self.carried = {APART, *FOR_LOGS}
@@ -157,11 +161,11 @@ class TrainerSums:
             if before != history.left_at:  # the program has reset it
                 history.owed = 0.0
             history.left_at = float(place.value)
-        if before or is_list:  # the first value of anything is a move away from 0
+        if before or is_list:  # the first value of anything is a change away from 0
             history.has_turned |= history.way is not None and history.way != (amount > 0)
             history.way = amount > 0
-            history.moves += 1
-            history.has_moved_twice |= history.step == self._step
+            history.changes += 1
+            history.has_changed_twice |= history.step == self._step
         history.step = self._step
         self.carried.add(name)
         return True
@@ -171,9 +175,9 @@ class TrainerSums:
             history.is_sum = True
             return
         seen = self._count - history.first
-        advances = not history.has_turned and history.moves >= max(MOVES, SHARE * seen)
-        history.is_sum = not history.has_turned and (history.is_sum or (advances and history.has_moved_twice))
-        is_unproven = seen >= WATCHED and not (history.is_sum or history.is_list) and history.moves >= seen
+        advances = not history.has_turned and history.changes >= max(CHANGES, SHARE * seen)
+        history.is_sum = not history.has_turned and (history.is_sum or (advances and history.has_changed_twice))
+        is_unproven = seen >= WATCHED and not (history.is_sum or history.is_list) and history.changes >= seen
         if advances and (history.attribute in self._steering or is_unproven) and history.attribute != STATE:
             self._report(f"trainer.{name}")
 

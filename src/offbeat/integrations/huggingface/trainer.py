@@ -65,7 +65,7 @@ else:
 SHORT_STEP = (5, 27, 1)
 """The first version that takes a step on the last minibatches of a stream. Earlier ones add them to the next step."""
 BEST = "best_metric", "best_global_step", "best_model_checkpoint"
-RATES = "lr", "initial_lr", "max_lr", "min_lr"
+LR_KEYS = "lr", "initial_lr", "max_lr", "min_lr"
 """The entries of a parameter group that follow from the program's learning rate."""
 FILLER: Any = object()
 """Stands for a minibatch that a short step lacks. The trainer steps after a fixed number of them."""
@@ -148,7 +148,10 @@ patches.replace(patches.MAIN_FIRST, _with_neighbours)
 
 
 class _Precomputing:
-    """A mixin for TRL's trainers. Their main process caches the reference model's results in a folder of its own."""
+    """A mixin for TRL's trainers that lets each worker precompute the reference model's log probabilities for itself.
+
+    TRL's main process caches them in a folder of its own, which the other workers could not read.
+    """
 
     def _precompute_ref_logps(self, *args: Any, **kwargs: Any) -> Any:
         with present_process().as_if_alone():
@@ -181,7 +184,7 @@ def _training_step(
         return torch.zeros((), device=run.trainer.args.device)
     if not run.is_in_run or run.is_computing:
         return compute(model, inputs, *args, **kwargs)
-    run.trainer.current_gradient_accumulation_steps = run.step_length
+    run.trainer.current_gradient_accumulation_steps = run.step_minibatches
     with run.computing():
         loss = run.compute(lambda own: compute(model, own, *args, **kwargs), inputs)
     run.losses.append(loss.detach())
@@ -189,7 +192,7 @@ def _training_step(
 
 
 class _Distributed(TrainerBase):
-    """The mixin that `distribute` adds to a trainer."""
+    """The mixin that `distribute` adds to a trainer. It overrides the methods that depend on the other workers."""
 
     __added__ = "_offbeat", "replica"
     args: Any
@@ -325,14 +328,14 @@ class _Distributed(TrainerBase):
         super()._load_optimizer_and_scheduler(checkpoint)
         groups, changes = self.optimizer.param_groups, dict[str, None]()
         for group, own in zip(groups, program, strict=True):
-            for key in (key for key in own if key in group and key not in set(RATES) - {"initial_lr"}):
+            for key in (key for key in own if key in group and key not in set(LR_KEYS) - {"initial_lr"}):
                 if own[key] != group[key]:
                     new, old = (f"{one[key]:g}" if isinstance(one[key], float) else one[key] for one in (own, group))
                     changes[f"{key.removeprefix('initial_')}={new} for {old}"] = None
-        has_other_rate = any(a.get("initial_lr") != b.get("initial_lr") for a, b in zip(groups, program, strict=True))
+        has_other_lr = any(a.get("initial_lr") != b.get("initial_lr") for a, b in zip(groups, program, strict=True))
         for group, own in zip(groups, program, strict=True):
-            group.update({key: value for key, value in own.items() if has_other_rate or key not in RATES})
-        if has_other_rate and can_advance(scheduler):
+            group.update({key: value for key, value in own.items() if has_other_lr or key not in LR_KEYS})
+        if has_other_lr and can_advance(scheduler):
             steps = steps_taken(scheduler)
             scheduler.load_state_dict(fresh)
             advance(scheduler, steps)
@@ -386,7 +389,7 @@ class _Distributed(TrainerBase):
             minibatches, items = super().get_batch_samples(iter(step.all), len(step), device)
         is_shared = step.part.is_shared and len(minibatches) == len(step)
         run.shared_step = TrainerStep(self, step, minibatches) if is_shared else None
-        run.step_length = len(minibatches)
+        run.step_minibatches = len(minibatches)
         run.flow.is_rest_of_stream = is_rest = position < steps.first + steps.done  # see `SHORT_STEP`
         run.flow.fillers = run.flow.lacking = 0 if is_rest else num_batches - len(minibatches)
         return [FILLER] * run.flow.lacking + minibatches, items
@@ -589,5 +592,5 @@ def _refuse_repeats(args: Any) -> None:
 
 def _settings(group: dict[str, Any]) -> dict[str, Any]:
     """The entries of a parameter group that a program's arguments set. A scheduler may cycle the betas."""
-    keys = *RATES, "weight_decay", "eps", *([] if "max_momentum" in group else ["betas"])
+    keys = *LR_KEYS, "weight_decay", "eps", *([] if "max_momentum" in group else ["betas"])
     return {key: copy.deepcopy(group[key]) for key in keys if key in group}

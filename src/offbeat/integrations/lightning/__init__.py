@@ -1,4 +1,4 @@
-"""Lightning's ``Trainer`` as a worker. `strategy` explains how."""
+"""Makes Lightning's ``Trainer`` a worker. `strategy` explains how."""
 
 from .strategy import OffbeatStrategy
 

@@ -1,8 +1,4 @@
-"""The states of Lightning's callbacks for checkpoints and early stopping, as a text for a note of the run.
-
-Only worker 0 keeps them true. It needs them after a restart, and all other workers at the end. The paths in a note may be
-those of another machine, where any file may have their names. So a path counts only if its file belongs to the run.
-"""
+"""Support for Lightning's own callbacks in a run: those for checkpoints, early stopping and fine-tuning."""
 
 import contextlib
 import json
@@ -23,7 +19,12 @@ KEY = "offbeat"
 
 
 class CallbackStates:
-    """The callbacks of a ``trainer`` in the run with this ``identity``."""
+    """Converts the states of a ``trainer``'s callbacks for checkpoints and early stopping to a note of the run, and back.
+
+    Only worker 0 keeps them true. It needs them after a restart, and all other workers at the end. The paths in a note
+    may be those of another machine, where any file may have their names. So a path counts only if its file has the
+    run's ``identity``.
+    """
 
     def __init__(self, trainer: Any, identity: str) -> None:
         self.trainer, self.identity = trainer, identity
@@ -43,8 +44,8 @@ class CallbackStates:
         )
 
     def load(self, text: str, saves: bool) -> list[str]:
-        """Give the callbacks the states of `dump`, unless ``text`` is empty. A worker that ``saves`` forgets the files that
-        it lacks. Returns a sentence for each best checkpoint among them."""
+        """Give the callbacks the states of `dump`, unless ``text`` is empty. A worker that ``saves`` forgets the files
+        that it lacks. Returns a sentence for each best checkpoint among them."""
         states = json.loads(text or "{}", object_hook=lambda x: torch.tensor(x["tensor"]) if "tensor" in x else x)
         lost, own = [], states.get(KEY, {})
         self.step = own.get("step")

@@ -1,8 +1,9 @@
 """`RunCount`: keeps the counters of a Lightning Trainer at the step of its run.
 
-With whole steps, a worker takes only some of the steps. Its ``global_step`` jumps over the others, so that a warm-up or a
-file name has the run's number. Hooks act at multiples of that number, which may go to any worker. So after each step of its
-own, the main worker also calls ``on_train_batch_end`` and logs for the steps that the others have taken before it.
+With whole steps, a worker takes only some of the steps. Its ``global_step`` jumps over the others, so that a warm-up or
+a file name has the run's number. Hooks act at multiples of that number, which may go to any worker. So after each step
+of its own, the main worker also calls ``on_train_batch_end`` and logs for the steps that the others have taken before
+it.
 """
 
 import sys
@@ -15,8 +16,11 @@ from ..trainers import report_lack
 
 
 class RunCount:
-    """Those of a ``trainer``. Between a step of the optimizer and the end of its batch, ``global_step`` is one ahead of
-    Lightning's other counter. A jump moves both."""
+    """Moves the step counters of a ``trainer`` over the other workers' steps, and calls its hooks for them.
+
+    Lightning has two counters. Between a step of the optimizer and the end of its batch, ``global_step`` is one ahead
+    of the other. A jump moves both.
+    """
 
     def __init__(self, trainer: Any, manager: ReplicaManager) -> None:
         self._trainer = trainer
@@ -61,8 +65,8 @@ class RunCount:
             self._last = {key: x.detach() if isinstance(x, Tensor) else x for key, x in entries.items()}, batch
 
     def end_batch(self, index: int) -> None:
-        """Do what the Trainer does after the batch with this ``index``, which another worker has computed. The hooks get
-        this worker's last batch in its place."""
+        """Do what the Trainer does after the batch with this ``index``, which another worker has computed. The hooks
+        get this worker's last batch in its place."""
         trainer = self._trainer
         if self._last is None:
             for callback in trainer.checkpoint_callbacks:

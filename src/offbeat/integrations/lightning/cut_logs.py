@@ -1,7 +1,7 @@
 """Gives ``self.log`` in ``training_step`` the values of whole micro-batches, although the run has cut them.
 
-What a part logs becomes a record of its step. At the step's end, the main worker logs what those add up to, in the order of
-the micro-batches.
+What a part logs becomes a record of its step. At the step's end, the main worker logs what those add up to, in the
+order of the micro-batches.
 """
 
 from collections.abc import Callable
@@ -19,7 +19,11 @@ VALUE, SIZE = "logged ", "batch size of "
 
 
 class CutLogs:
-    """Stands between a module and the ``log`` method of its training's ``results``, from its creation until `close`."""
+    """Gives ``self.log`` in ``training_step`` the values of whole micro-batches, although the run has cut them into parts.
+
+    It replaces the ``log`` method of the training's ``results`` until `close`. What a part logs becomes a record of its
+    step. At the step's end, the main worker logs what those add up to, in the order of the micro-batches.
+    """
 
     def __init__(self, results: Any) -> None:
         self.present: tuple[MicroBatches[Any], int] | None = None

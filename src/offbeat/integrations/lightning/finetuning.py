@@ -1,7 +1,7 @@
 """Lets Lightning's ``BaseFinetuning`` callbacks unfreeze parameters during a run.
 
-A run's model has the same parameters from its start to its end. So with such a callback it also has the frozen ones, which
-stay as they are until the callback gives them to the optimizer.
+A run's model has the same parameters from its start to its end. So with such a callback it also has the frozen ones,
+which stay as they are until the callback gives them to the optimizer.
 """
 
 from typing import Any
@@ -18,14 +18,18 @@ def _is_a(callback: Any, name: str) -> bool:
 
 
 class Unfreezing:
-    """By the callbacks of a ``trainer``."""
+    """Lets the ``BaseFinetuning`` callbacks of a ``trainer`` unfreeze parameters during a run.
+
+    A run's model has the same parameters from its start to its end. So with such a callback it also has the frozen
+    ones, which stay as they are until the callback gives them to the optimizer.
+    """
 
     def __init__(self, trainer: Any) -> None:
         self._trainer = trainer
         self._callbacks = [callback for callback in trainer.callbacks if _is_a(callback, "BaseFinetuning")]
 
     def parameters(self) -> list[nn.Parameter]:
-        """Those that the callbacks may unfreeze."""
+        """Return the frozen parameters that the callbacks may unfreeze."""
         candidates = self._trainer.lightning_module.parameters() if self._callbacks else ()
         return [p for p in candidates if not p.requires_grad and p.is_floating_point() and type(p) is nn.Parameter]
 

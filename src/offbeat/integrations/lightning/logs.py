@@ -1,8 +1,8 @@
-"""Adds the other workers' minibatches to what a Lightning module has logged or measured in an epoch of training.
+"""Makes what a Lightning module logs or measures during the training cover the minibatches of all workers.
 
 In a shared step, what a helper's micro-batch has added travels with its gradient, and so counts exactly if that does.
 After an epoch in which others have taken whole steps, the main worker waits for their sums. A value that is no sum or
-mean cannot be completed, so the run is refused.
+mean cannot be completed, so the run is refused. `CutLogs` handles micro-batches that the run has cut into parts.
 """
 
 import contextlib
@@ -39,7 +39,7 @@ RECORD = "sums of "
 
 
 class EpochLogs:
-    """The logs and metrics of the present epoch of a ``trainer``. It may continue from an ``earlier`` `state`."""
+    """Completes the sums behind a ``trainer``'s logs and metrics of one epoch. ``earlier`` is a checkpoint's `state`."""
 
     def __init__(self, trainer: Any, passes: Passes, process: WorkerProcess, earlier: dict[str, Tensor]) -> None:
         self._results = trainer.fit_loop.epoch_loop._results
@@ -124,8 +124,8 @@ class EpochLogs:
         return found if terms.has_several else {}
 
     def add_up(self, summable: dict[str, Any], has_all_steps: bool) -> None:
-        """After the pass, give the main worker the states of all. The others keep their own. ``has_all_steps``: no other
-        worker has taken any."""
+        """After the pass, give the main worker the states of all. The others keep their own. ``has_all_steps``: no
+        other worker has taken any."""
         totals = {name: _sums_of(metric) + self._others.get(name, 0.0) for name, metric in summable.items()}
         is_main = self._passes.is_main
         if totals and not (is_main and has_all_steps):

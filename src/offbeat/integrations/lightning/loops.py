@@ -59,7 +59,7 @@ def attach(trainer: Any) -> None:
 
 
 class FitPlace(NamedTuple):
-    """How far the run is, in steps. Checkpoints have it."""
+    """How far the run has come, in epochs and steps. Lightning's checkpoints store it."""
 
     epoch: int
     first: int  # steps before that epoch
@@ -73,7 +73,7 @@ class FitPlace(NamedTuple):
 
 
 class LightningFit:
-    """One worker's part in a call of ``Trainer.fit``."""
+    """The state of one worker during a call of ``Trainer.fit``, which the strategy and the mixins of the loops share."""
 
     def __init__(self, trainer: Any, replica: Replica) -> None:
         self.trainer = trainer
@@ -203,7 +203,7 @@ class _Unread:
 
 @dataclass
 class _Setup:
-    """What the loop over the epochs keeps before the training begins."""
+    """The state of the `_FitLoop` before the training begins, when there is no `LightningFit` yet."""
 
     is_running: bool = False  # whether the Trainer sets up its training data
     loaded: dict[str, Any] | None = None  # the fields of the `FitPlace` in a checkpoint, and its epoch's origin
@@ -220,7 +220,7 @@ def stand_in(trainer: Any, loader: Any) -> Any:
 
 
 class _FitLoop(FitLoopBase):
-    """A mixin for the loop over the epochs."""
+    """A mixin for Lightning's loop over the epochs. It begins where the run is, and skips epochs that others have completed."""
 
     trainer: Any
     epoch_progress: Any
@@ -375,7 +375,7 @@ def _follow_run(loop: Any, fit: LightningFit) -> None:
 
 
 class _Epoch:
-    """This worker's minibatches of the Trainer's current epoch, as its ``fetcher`` reads them."""
+    """Yields this worker's minibatches of the current epoch to the Trainer's ``fetcher``, and keeps its counters in step."""
 
     def __init__(self, fit: LightningFit, fetcher: Any) -> None:
         trainer = fit.trainer
@@ -525,8 +525,8 @@ class _Epoch:
                 setattr(counts, name, getattr(counts, name) + others)
 
     def complete_step(self, compute: Callable[[Any, int], object]) -> None:
-        """After a micro-batch that ends a shared step, send or receive its gradients. The optimizer's step has begun, so
-        what comes back from a helper cannot go through the loop. ``compute`` gets it, with its ``batch_idx``."""
+        """After a micro-batch that ends a shared step, send or receive its gradients. The optimizer's step has begun,
+        so what comes back from a helper cannot go through the loop. ``compute`` gets it, with its ``batch_idx``."""
         if (step := self.step) is None or not (step.part.is_shared and self.ends_step):
             return
         self._logs.end_micro_batch(step.part)
@@ -540,8 +540,8 @@ class _Epoch:
         self._count_to(len(step) - 1, is_begun=True)
 
     def end(self) -> int | None:
-        """Count the last steps of the others, after those of this worker. At the end of the run, wait for them. Returns the
-        epoch's last step, unless the run was stopped."""
+        """Count the last steps of the others, after those of this worker. At the end of the run, wait for them. Returns
+        the epoch's last step, unless the run was stopped."""
         fit, steps, self.is_ended = self.fit, self.steps, True
         is_stopped = fit.manager.passes.stopped()
         if not is_stopped:
@@ -555,7 +555,7 @@ class _Epoch:
         if fit.validates:
             fit.manager.sharing.help_evaluate()
         if summable or not is_last:
-            next(steps, None)  # the pass ends, and the model gets the shipped parameters
+            next(steps, None)  # the pass ends, and the model gets the global model
             self._logs.add_up(summable, has_all_steps=self._taken_to == steps.end)
         if is_last:
             steps.close()
@@ -565,7 +565,7 @@ class _Epoch:
 
 
 class _EpochLoop(EpochLoopBase):
-    """A mixin for the loop over the minibatches of an epoch."""
+    """A mixin for Lightning's loop over the minibatches of an epoch. It asks an `_Epoch` when to step and to validate."""
 
     __added__ = ("_offbeat",)
     trainer: Any
@@ -658,7 +658,10 @@ class _EpochLoop(EpochLoopBase):
 
 
 class _Optimization(OptimizationBase):
-    """A mixin for the part of the loop that calls ``training_step`` and ``backward``. The Trainer clips afterwards."""
+    """A mixin for the part of the loop that calls ``training_step`` and ``backward``.
+
+    It completes the gradient of a shared step there, before the Trainer clips it.
+    """
 
     trainer: Any
 
@@ -686,7 +689,7 @@ class _Optimization(OptimizationBase):
 
 
 class _ValidationLoop(ValidationLoopBase):
-    """A mixin that lets helpers take part in a validation. Only the iterator of its batches has their stand-ins."""
+    """A mixin that lets helpers take part in a validation. The loaders are replaced only while their iterator is made."""
 
     trainer: Any
     _combined_loader: Any
@@ -708,7 +711,7 @@ class _ValidationLoop(ValidationLoopBase):
 
 
 class _Followed:
-    """A ``closure`` of Lightning that runs in a ``context``, and after each call of which ``then`` is called."""
+    """Wraps a ``closure`` of Lightning, so that it runs inside of a ``context``, and ``then`` is called after it."""
 
     def __init__(self, closure: Any, context: Callable[[], Any], then: Callable[[], None]) -> None:
         self._closure = closure

@@ -360,7 +360,7 @@ class OffbeatStrategy(SingleDeviceStrategy):
 
 
 class _ClippingMean:
-    """A mixin for the precision plugin of a run that `steps_on_mean`."""
+    """A mixin for the precision plugin that clips the mean of all workers' gradients: see `steps_on_mean`."""
 
     __added__ = ("_offbeat",)
     _offbeat: ReplicaManager
@@ -373,7 +373,7 @@ class _ClippingMean:
 
 
 class _DataConnector(ConnectorBase):
-    """A mixin for the part of a Trainer that prepares the data."""
+    """A mixin for the part of a Trainer that prepares the data. It adds no distributed sampler: the run divides the data."""
 
     def _requires_distributed_sampler(self, dataloader: Any) -> bool:
         return False

@@ -7,7 +7,8 @@ accelerate.
 It also gives the global random generators the run's seed, as each is imported: see `_base.start_seed`. And it
 prepares for a script that is not ported: see `offbeat.unchanged` and `offbeat.ddp`.
 
-A launched worker or a simulated run also gets its `overlay` here, because a script may open a file before it imports offbeat.
+A launched worker or a simulated run also gets its `overlay` here, because a script may open a file before it imports
+offbeat.
 """
 
 import contextlib

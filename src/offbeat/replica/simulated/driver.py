@@ -1,4 +1,4 @@
-"""`SimulatedWorkers`: the driver behind the replica of a simulated script."""
+"""Connects the replica of a simulated script to the simulator, in place of a connection to a host."""
 
 import contextlib
 import math
@@ -53,9 +53,10 @@ WHOLE_STEPS = (
 
 
 class SimulatedWorkers(Standalone):
-    """Stands for all workers of a simulated run. `node`, `request` and `x` are those of the one whose gradient is due.
+    """A `Driver` that stands for all workers of a simulated run, and gives each step of the script to the one that is due.
 
-    To the rest of its replica it is the only worker of a run without a host, so its `terms` have one worker.
+    `node`, `request` and `x` are those of that worker. The rest of the replica sees the only worker of a run without a
+    host, so the `terms` have one worker.
     """
 
     is_simulated = True

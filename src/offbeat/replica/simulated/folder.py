@@ -22,7 +22,10 @@ TRACE = "trace.jsonl"
 
 @dataclass(frozen=True)
 class SimulationOrder:
-    """What the command asks for. The method and the modules to import are in the environment, as for a launched worker."""
+    """The settings that the command passes to the script's process.
+
+    The method and the modules to import are in the environment, as for a launched worker.
+    """
 
     cluster: str  # its ``repr``
     script: str = ""  # for the trace
@@ -49,7 +52,7 @@ class SimulationOrder:
 
 @dataclass
 class SimulationStatus:
-    """What the script's process says, from the moment at which it creates its replica."""
+    """The progress and the results that the script's process reports to the command, once it has created its replica."""
 
     process: int = field(default_factory=os.getpid)
     steps: int = 0

@@ -16,7 +16,7 @@ WORKING_COPIES = 16
 
 
 class SimulatedNeeds(NamedTuple):
-    """Bytes of main memory, beyond those of the script alone."""
+    """An estimate of the main memory that simulated workers need besides the script's own, in bytes."""
 
     shared: int
     per_worker: int

@@ -16,7 +16,7 @@ Key = tuple[int, int, str]
 
 
 class _Parked(NamedTuple):
-    """The copy of a tensor in main memory."""
+    """The copy of a tensor in main memory, with the device that it came from."""
 
     value: Tensor
     device: torch.device
@@ -24,7 +24,7 @@ class _Parked(NamedTuple):
 
 @dataclass(eq=False)
 class WorkerOptimizerState:
-    """What an optimizer has learnt. It does not change once a step has been taken, so workers may share it."""
+    """One simulated worker's optimizer state. It never changes once a step has been taken, so workers may share it."""
 
     states: list[dict[Any, Any]]  # the ``state`` of each optimizer, with `_Parked` for its tensors
     counters: dict[Key, Any]  # the entries of groups that steps change
@@ -71,7 +71,7 @@ class OptimizerStates:
         """Give the optimizer a copy of a state. Its tensors are reused, since a compiled step may refer to them."""
         if saved is self.present:
             return
-        # a state may refer to a setting, as that of LBFGS does to a rate that is a tensor
+        # a state may refer to a setting, as that of LBFGS does to an lr that is a tensor
         taken = {id(value) for one in self._optimizers for group in one.param_groups for value in group.values()}
         for number, (optimizer, state) in enumerate(zip(self._optimizers, saved.states, strict=True)):
             is_current = saved.renewals[number] == self._renewals[number]

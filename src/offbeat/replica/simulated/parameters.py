@@ -1,4 +1,4 @@
-"""The parameters of a simulated script. Their vectors are copies in main memory, whatever the model's device and dtype."""
+"""Reads and writes a simulated script's parameters as vectors in main memory, whatever the model's device and dtype."""
 
 from collections.abc import Sequence
 
@@ -17,7 +17,10 @@ def copied_parameters(module: nn.Module, keeps_gradients: bool) -> Parameters:
 
 
 class SwappedParameters(Parameters):
-    """`Parameters` whose writes autograd does not count. An evaluation may come between a forward and a backward pass."""
+    """`Parameters` that are written without raising autograd's version counters.
+
+    An evaluation may swap the weights between a forward and a backward pass, which autograd would otherwise refuse.
+    """
 
     def write(self, x: Tensor) -> None:
         with _unsafe_preserve_version_counter(tuple(self.tensors)):

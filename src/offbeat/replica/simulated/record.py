@@ -1,4 +1,4 @@
-"""The progress and the results of a simulated script: on the terminal, and in its folder."""
+"""Reports the progress and the results of a simulated script, on the terminal and in its folder."""
 
 import logging
 import math
@@ -26,7 +26,7 @@ STATUS_EVERY, LINE_EVERY = 0.5, 30.0
 
 
 class ScriptRecord(logging.Handler):
-    """Keeps the `SimulationStatus` and the trace in ``folder``. As a handler, it collects the replica's warnings."""
+    """Writes the `SimulationStatus`, the trace and the model to ``folder``. As a log handler, it also collects warnings."""
 
     def __init__(self, folder: Path, order: SimulationOrder) -> None:
         super().__init__(logging.WARNING)
@@ -83,8 +83,8 @@ class ScriptRecord(logging.Handler):
         self._summarise(figures)
 
     def keep_model(self, score: str, value: float, is_higher_better: bool) -> None:
-        """Record that the program keeps the model whose evaluation had this ``value`` as its ``score``. A figure that is
-        of no evaluation, such as the number of the step, says nothing about the model."""
+        """Record that the program keeps the model whose evaluation had this ``value`` as its ``score``. A figure that
+        is of no evaluation, such as the number of the step, says nothing about the model."""
         found = [each.figures for each in self.trace.evaluations if score in each.figures]
         if found:
             self.status.score, self.status.is_higher_better = score, is_higher_better

@@ -1,4 +1,8 @@
-"""The script's one optimizer as the descent rule of many simulated workers."""
+"""Lets the one optimizer of a script take the steps of many simulated workers.
+
+Each worker needs its own optimizer state, such as momentum. `OptimizerStates` keeps these in main memory, and swaps
+them into the optimizer. With it, `SimulatedRule` makes the optimizer a pure update rule, as the simulator requires.
+"""
 
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
@@ -12,7 +16,7 @@ from .optimizer_states import OptimizerStates, WorkerOptimizerState
 
 
 class SimulatedRuleState(NamedTuple):
-    """The optimizer's part of a simulated worker's state. Unlike a `UserRuleState`, it has all that the optimizer knows."""
+    """The optimizer's part of a simulated worker's state. Unlike a `UserRuleState`, it includes the optimizer's whole state."""
 
     step: Tensor  # steps taken, 0-dim
     rates: Tensor  # sum of their learning rates, 0-dim
@@ -22,8 +26,10 @@ class SimulatedRuleState(NamedTuple):
 
 
 class TakenStep(NamedTuple):
-    """Stands for the gradient of a step that the optimizer has taken in the model. The worker may use it only later, when
-    the model and the optimizer have gone on to other workers."""
+    """A step that the optimizer has taken in the model, which is passed to a simulated worker in place of a gradient.
+
+    The worker may apply it only later, when the model and the optimizer have gone on to other workers.
+    """
 
     before: Tensor  # the parameters [d]
     after: Tensor
@@ -33,7 +39,7 @@ class TakenStep(NamedTuple):
 
 @dataclass
 class _Memo:
-    """What a `SimulatedRule` has done last."""
+    """The first state and the last step of a `SimulatedRule`, so that workers with the same inputs can share them."""
 
     first: SimulatedRuleState | None = None
     arguments: tuple[Any, ...] = ()  # of a step with a gradient
