@@ -8,7 +8,10 @@ from .settings import DdpSettings
 
 
 def prepare_rank() -> None:
-    """Replace DDP's all-reduce once the script has imported torch. A method that does not exist ends the process then."""
+    """Replace DDP's all-reduce once the script has imported torch.
+
+    A method that does not exist ends the process then.
+    """
     register_post_import_hook(lambda _: _intercept(DdpSettings.read()), "torch")
 
 

@@ -1,4 +1,7 @@
-"""Starts and ends the host of a script for DDP. It is a child of rank 0, and ends with that process, however that ends."""
+"""Starts and ends the host of a script for DDP.
+
+It is a child of rank 0, and ends with that process, however that ends.
+"""
 
 import atexit
 import contextlib
@@ -96,7 +99,10 @@ class HostProcess:
             self.discard()
 
     def finish(self) -> bool:
-        """Wait until all ranks have left or timed out, and the host has written its files. Returns whether the run is sound."""
+        """Wait until all ranks have left or timed out, and the host has written its files.
+
+        Returns whether the run is sound.
+        """
         status = self._child.wait()
         self._reader.join(STOP)
         if self._fault:

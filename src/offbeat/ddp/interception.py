@@ -1,4 +1,4 @@
-"""Follows a script for DDP from its process group to its exit, and leads the steps of its optimizers to a `RankReplica`."""
+"""Follows a script for DDP from its process group to its exit, and passes its optimizer steps to a `RankReplica`."""
 
 import atexit
 import contextlib
@@ -46,7 +46,7 @@ ALONE = "the script has a single rank, so it trains as it does without offbeat: 
 
 
 class RankInterception(Interception):
-    """Makes this process a worker that trains by a ``method``, if the script turns out to be one of several ranks of DDP."""
+    """Makes this process a worker that trains by a ``method``, if it turns out to be one of several ranks of DDP."""
 
     def __init__(self, method: Method, settings: DdpSettings) -> None:
         super().__init__(is_ported=lambda: False)
@@ -125,7 +125,10 @@ class RankInterception(Interception):
         return not own - wrapped
 
     def _step(self, own: Call, optimizer: Optimizer, /, *args: Any, **options: Any) -> Any:
-        """torch's optimizers begin by calling their closure. Here that precedes the step, since it may have collectives."""
+        """torch's optimizers begin by calling their closure.
+
+        Here that precedes the step, since it may have collectives.
+        """
         closure, kind = options.get("closure", args[0] if args else None), type(optimizer)
         if closure is None or kind is torch.optim.LBFGS or not kind.__module__.startswith("torch.optim."):
             return super()._step(own, optimizer, *args, **options)

@@ -75,7 +75,10 @@ class RankJob:
         self._group = Gloo(torch.device("cpu"), own or LOOPBACK).create(self.store, self.rank, self.size, LONGEST)
 
     def sum(self, values: Tensor) -> Tensor:
-        """Add up ``values`` of all ranks, in place. This uses a group of offbeat's own, so the script cannot be in its way."""
+        """Add up ``values`` of all ranks, in place.
+
+        This uses a group of offbeat's own, so the script cannot be in its way.
+        """
         self._group.allreduce([values]).wait()
         return values
 

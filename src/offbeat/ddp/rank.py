@@ -34,9 +34,12 @@ from .rounds import RoundGuard
 from .run_model import ModelRequests, RankEvaluations
 
 WARM_UP = 100
-"""The gradients of all ranks over which the lr of a server's Adam rises after a resume, since it begins without moments."""
+"""The gradients of all ranks over which a server's Adam warms up after a resume, since it has no moments."""
 TRAINED = "offbeat_trained"
-"""The key by which the first group of such an optimizer shows, in a checkpoint, that it has trained. It has no state."""
+"""The key by which the first group of such an optimizer shows, in a checkpoint, that it has trained.
+
+It has no state.
+"""
 WHY = {
     "sum": "adds the gradients of all {} ranks in full",
     "damped": "shortens the steps of the {} ranks by how late they are",
@@ -46,7 +49,7 @@ WHY = {
 
 
 class RankBinding(OptimizerBinding):
-    """Scales the optimizer's settings, so that one gradient of each rank changes the model as much as one step of DDP does."""
+    """Scales the optimizer's settings, so that one gradient of each rank does as much as one step of DDP."""
 
     def __init__(self, *arguments: Any) -> None:
         super().__init__(*arguments)
@@ -64,7 +67,7 @@ class RankBinding(OptimizerBinding):
         self._decay = self._decay_factor(terms.method, workers)
 
     def _decay_factor(self, method: Method, workers: int) -> float:
-        """A server applies AdamW's weight decay for each rank's gradient, and all together are to shrink the model as DDP does."""
+        """Return the factor that gives AdamW DDP's weight decay, although a server applies it for each gradient."""
         if self.served is None or not isinstance(grouped(self.served).groups[0], AdamW) or method.combines == "mean":
             return 1.0
         return 1 / like_ddp(method, workers, "adaptive").rate / (1 if has_penalty(method) else workers)
@@ -74,7 +77,9 @@ class RankBinding(OptimizerBinding):
 
 
 class RankReplica(ScriptReplica):
-    """The replica of one rank of a ``job``. It keeps the rank's steps and evaluations from deadlocking with the other ranks.
+    """The replica of one rank of a ``job``.
+
+    It keeps the rank's steps and evaluations from deadlocking with the other ranks.
 
     ``own_step`` returns the context in which offbeat itself steps an optimizer, so that this is not intercepted.
     """
@@ -143,7 +148,10 @@ class RankReplica(ScriptReplica):
             yield
 
     def before_ddps_collective(self, name: str, group: Any) -> None:
-        """Prepare for one of DDP's own. A new wrapper copies the weights of rank 0 to all, which must change nothing."""
+        """Prepare for one of DDP's own.
+
+        A new wrapper copies the weights of rank 0 to all, which must change nothing.
+        """
         if name == "DistributedDataParallel":
             self.show_global_model()
         if not self._is_synchronous:

@@ -33,7 +33,7 @@ RANKS = 1 << 20
 
 
 class RoundGuard:
-    """Lets one ``rank`` take an ``empty_step`` whenever another of the ``size`` ranks waits for it in a round of the method."""
+    """Lets one ``rank`` take an ``empty_step`` whenever another rank waits for it in a round of the method."""
 
     def __init__(
         self, store: Any, rank: int, size: int, method: Method, progress: ScriptProgress, empty_step: Callable[[], None]
@@ -119,7 +119,7 @@ class RoundGuard:
             self._take_empty_step()
 
     def _is_needed(self, ranks: Sequence[int], position: float) -> bool:
-        """Whether one of the ``ranks`` waits for this one in a round, and has not come to that ``position`` in the script."""
+        """Whether one of the ``ranks`` waits for this one in a round, and is before that ``position``."""
         now, is_needed = time.perf_counter(), False
         for rank, note in zip(ranks, self._store.multi_get([f"step/{rank}" for rank in ranks]), strict=True):
             if note == FAILED:

@@ -118,7 +118,7 @@ class ModelRequests:
             self._error = error
 
     def _goes_no_further(self, collectives: int) -> bool:
-        """Whether this rank waits for one that has had so many ``collectives``, as it does if it has had fewer minibatches."""
+        """Whether this rank waits for one that has had so many ``collectives``, as with fewer minibatches."""
         return self._progress.collectives > collectives or self._is_asking or self._has_left()
 
     def _rest(self, seconds: float) -> None:
@@ -141,7 +141,7 @@ class RankEvaluations(EvaluationWatch):
         listen_to_collectives(self)
 
     def before(self, name: str, group: Any) -> None:
-        """A model with a collective in its forward pass cannot be called again for batch norm: the other ranks may not be."""
+        """Note a collective in the forward pass, which one rank alone then cannot repeat for batch norm."""
         self._may_repeat &= not self._is_busy
 
     def _show(self, kind: str | None) -> None:
@@ -165,7 +165,7 @@ class RankEvaluations(EvaluationWatch):
             self._take_from_rank_0(tensors, 2.0 + 4 * (time.perf_counter() - began))
 
     def _take_from_rank_0(self, tensors: list[Tensor], patience: float) -> None:
-        """As under DDP, give all ranks the running statistics of rank 0, if that evaluates too within ``patience`` seconds."""
+        """As under DDP, give all ranks rank 0's running statistics, if it evaluates within ``patience`` seconds."""
         store, position = self._job.store, str(self._progress.position).encode()
         own = torch.cat([t.float().cpu().flatten() for t in tensors]).view(torch.uint8)
         secret = hashlib.shake_256(self._job.rendezvous.token.encode() + position)  # anybody can read the store

@@ -1,4 +1,7 @@
-"""The flags of ``python -m offbeat.ddp``. An environment variable passes them to the processes that the script starts."""
+"""The flags of ``python -m offbeat.ddp``.
+
+An environment variable passes them to the processes that the script starts.
+"""
 
 import json
 import os

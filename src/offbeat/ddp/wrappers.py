@@ -57,7 +57,7 @@ class _IdleReducer:
 
 
 class Wrappers:
-    """Patches the DDP wrappers that this process creates from now on, if it has several ranks, and passes each to ``on_wrapper``.
+    """Patches each DDP wrapper of several ranks that this process creates from now on, and passes it to ``on_wrapper``.
 
     Unless DDP ``keeps_reducer``, they send no gradients, and only count their backward passes in ``progress``.
     """

@@ -113,7 +113,10 @@ def join_as_trainer(
 
 
 def expect_library_loop(replica: Replica) -> ReplicaManager:
-    """Prepare a replica for a loop that takes its steps as `MicroBatches` and counts epochs itself. Returns its manager."""
+    """Prepare a replica for a loop that takes its steps as `MicroBatches` and counts epochs itself.
+
+    Returns its manager.
+    """
     manager = manager_of(replica)
     manager.sharing.enable(None)
     manager.passes.expect_plain_epochs()
@@ -121,7 +124,10 @@ def expect_library_loop(replica: Replica) -> ReplicaManager:
 
 
 def run_identity(passes: Passes) -> str:
-    """Return the random text that marks a launched run's checkpoints. Worker 0 draws it; resumes and takeovers keep it."""
+    """Return the random text that marks a launched run's checkpoints.
+
+    Worker 0 draws it; resumes and takeovers keep it.
+    """
     if not passes.is_main:
         passes.run_epoch()  # waits until worker 0 has begun, and so has written its notes
     text = passes.notes.agree(IDENTITY, secrets.token_hex(16)) or ""
@@ -232,7 +238,10 @@ def steps_on_mean(manager: ReplicaManager) -> bool:
 
 
 def clip_mean_by_norm(manager: ReplicaManager, parameters: Any, max_norm: float, norm_type: float = 2.0) -> Tensor:
-    """Apply ``clip_grad_norm_`` to the mean gradient of the next step. Returns this worker's gradient norm, for logs."""
+    """Apply ``clip_grad_norm_`` to the mean gradient of the next step.
+
+    Returns this worker's gradient norm, for logs.
+    """
     listed = [parameters] if isinstance(parameters, Tensor) else list(parameters)
     if max_norm < math.inf:  # else the program only measures
         _clip_later(manager, listed, partial(nn.utils.clip_grad_norm_, max_norm=max_norm, norm_type=norm_type), "norm")
@@ -248,7 +257,10 @@ def clip_mean_by_value(manager: ReplicaManager, parameters: Any, clip_value: flo
 def _clip_later(
     manager: ReplicaManager, parameters: Sequence[Tensor], clip: Callable[[Sequence[Tensor]], object], kind: str
 ) -> None:
-    """Call ``clip`` before the next step, once ``parameters`` have the mean. It replaces an earlier one of its ``kind``."""
+    """Call ``clip`` before the next step, once ``parameters`` have the mean.
+
+    It replaces an earlier one of its ``kind``.
+    """
     rule = manager.binding.rule
     assert rule is not None
     rule.cache.clips[kind, *map(id, parameters)] = partial(clip, parameters)

@@ -1,4 +1,4 @@
-"""Changes the learning rate and momentum of a script's optimizer for one step at a time, so that the script keeps its own.
+"""Changes an optimizer's learning rate and momentum for one step at a time, so that the script keeps its own.
 
 There are three reasons for that. A method may scale them (`Tempo`). A step with few examples counts less. And an
 adaptive optimizer that starts without state in the middle of a run needs a warm-up: Adam's first steps change each
@@ -92,7 +92,10 @@ class Adjustment:
 
     @contextmanager
     def applied(self) -> Iterator[None]:
-        """Inside of ``with``, the optimizer takes its next step with the changed settings. They end even if the step raises."""
+        """Inside of ``with``, the optimizer takes its next step with the changed settings.
+
+        They end even if the step raises.
+        """
         self._restore()
         try:
             if self._has_other_hooks():

@@ -38,7 +38,10 @@ FAILED = (
 
 
 class Detour(NamedTuple):
-    """Two modules between whose calls the script computes something itself. The module around both is called in their place."""
+    """Two modules between whose calls the script computes something itself.
+
+    The module around both is called in their place.
+    """
 
     first: nn.Module  # has got the data
     second: nn.Module  # has a norm, and has got a tensor that the script has computed
@@ -228,7 +231,7 @@ class BatchNormStatistics:
 
     @contextlib.contextmanager
     def _repeating(self, hooks: ModuleHooks) -> Iterator[None]:
-        """Inside of ``with``, calls change only the statistics of the layers that they reach, and none if one raises."""
+        """Inside of ``with``, calls change only the statistics of the layers that they reach, and none on an error."""
         buffers = {name: buffer.clone() for name, buffer in self.model.named_buffers()}
         settings = [(layer, layer.momentum, layer.training) for layer in self.layers]
         devices = {buffer.device for buffer in buffers.values() if buffer.device.type == "cuda"}

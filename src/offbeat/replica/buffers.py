@@ -1,4 +1,4 @@
-"""Updates the buffers that training changes, such as the running statistics of batch norm, after each pass over the data.
+"""Updates the buffers that training changes, such as batch norm's running statistics, after each pass.
 
 `BufferPolicy` applies the ``buffers`` argument of `Replica`. By default, `BatchNormStatistics` recomputes the
 statistics for the global model. Otherwise `BufferExchange` averages the buffers of all workers, or takes those of the

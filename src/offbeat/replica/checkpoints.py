@@ -39,7 +39,7 @@ from .script_state import ScheduleState, generator_states, load_buffers, load_ge
 from .worker_files import WorkerFiles
 
 LONG_STEP = 1.0
-"""Seconds of a step from which the next one keeps the `ScriptMoment` of its start, since a stop may not wait for its end."""
+"""After a step of this many seconds, the next keeps its `ScriptMoment`, since a stop may not wait for its end."""
 PATIENCE, SLOWEST = 30.0, 2e7
 """A step waits for a checkpoint for `PATIENCE` seconds, and for as long as that takes at `SLOWEST` bytes a second."""
 LACKING = "the state of its optimizer, its scaler and its random numbers"
@@ -56,7 +56,7 @@ class StepPhase(Enum):
 
 
 class ScriptMoment(NamedTuple):
-    """Copies of the script's small states, such as random generators and schedulers, after the run's step at ``position``."""
+    """Copies of the script's small states, such as its schedulers, after the run's step at ``position``."""
 
     position: int
     states: dict[str, Any]  # by name
@@ -240,7 +240,7 @@ class CheckpointManager:
         return checkpoint
 
     def _compare_dtypes(self) -> None:
-        """Say so if the run has begun with other dtypes than this process trains in, as after a takeover by another card."""
+        """Warn if this process trains in other dtypes than the run has begun with, as after a takeover."""
         passes = self._passes
         for weight, dtype in zip(passes.model.flat.tensors, self._worker.terms.dtypes, strict=False):
             if str(weight.dtype) != dtype:

@@ -28,7 +28,7 @@ FULL_DEVICE = (
 
 @dataclass(frozen=True)
 class Departure(Duties):
-    """Carries out the `Duties` of a leaving worker with the parts of its replica: send the last steps, save, clean up."""
+    """Carries out the `Duties` of a replica's leaving worker: it sends the last steps, saves, and cleans up."""
 
     sync: ModelSync
     passes: Passes

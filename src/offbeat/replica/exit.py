@@ -56,7 +56,10 @@ READING = 5.0
 
 @dataclass(frozen=True)
 class ScriptEnd:
-    """What is known about a script that ends while its worker is still in the run. It decides whether the worker is done."""
+    """What is known about a script that ends while its worker is still in the run.
+
+    It decides whether the worker is done.
+    """
 
     steps: int
     """Steps that it has taken."""
@@ -111,7 +114,10 @@ class Duties:
         """Is called instead of `may_hand_in` if nothing of the model may be read."""
 
     def save_objects(self, done: bool, is_interrupted: bool) -> None:
-        """Give the run the objects that the script keeps there. It ``is_interrupted`` if it has not chosen where to end."""
+        """Give the run the objects that the script keeps there.
+
+        It ``is_interrupted`` if it has not chosen where to end.
+        """
 
     def close_passes(self, done: bool) -> None:
         """Account for the last minibatches of a script that is ``done``, or whose last steps the run gets."""
@@ -173,7 +179,10 @@ class ExitGuard:
         self._finalizer = Finalize(None, self._exit, exitpriority=10)
 
     def take_on(self, duties: Duties) -> None:
-        """Carry out ``duties`` when the worker leaves. They must not refer to the owner, which would never be collected."""
+        """Carry out ``duties`` when the worker leaves.
+
+        They must not refer to the owner, which would never be collected.
+        """
         self._duties = duties
 
     def worker_init(self, init: Callable[[int], None] | None) -> DeferredSigterm:
@@ -200,7 +209,10 @@ class ExitGuard:
                 raise
 
     def exit_if_stopped(self, lost: LinkLost) -> None:
-        """Raise ``SystemExit`` if the process was asked to stop. Its host may have been too, so ``lost`` is no failure."""
+        """Raise ``SystemExit`` if the process was asked to stop.
+
+        Its host may have been too, so ``lost`` is no failure.
+        """
         if self.terminating():
             self.log.warning(str(lost))
             self.end(lost)
@@ -227,7 +239,7 @@ class ExitGuard:
         self._seen, _process.status = _last_error(), None
 
     def note_loop_left(self, has_steps_left: bool) -> None:
-        """Record that a library's script has left its training loop, perhaps by ``break``, so that no pass is unfinished.
+        """Record that a library's script has left its loop, perhaps by ``break``, so that no pass is unfinished.
 
         If it ``has_steps_left``, the run stays open for a restart in case the script ends here.
         """
@@ -277,7 +289,10 @@ class ExitGuard:
 
     @contextlib.contextmanager
     def _holding_script(self, patience: float) -> Iterator[bool]:
-        """Inside of ``with``, the script is held still if that is needed. Yields whether this thread may use its device."""
+        """Inside of ``with``, the script is held still if that is needed.
+
+        Yields whether this thread may use its device.
+        """
         if self.driver is None or self._is_script_waiting or not self._duties.needs_still_script:
             yield True
             return

@@ -179,7 +179,10 @@ def join_run(setup: ScriptSetup, owner: object) -> ModelSync:
 
 
 def _introduce(module: nn.Module, binding: OptimizerBinding, wish: MethodWish, rendezvous: Rendezvous) -> Introduction:
-    """Describe the script's model and optimizer for the host. Without a host, a warning about this machine is logged here."""
+    """Describe the script's model and optimizer for the host.
+
+    Without a host, a warning about this machine is logged here.
+    """
     hello = module_hello(module)
     hello["optimizer"], hello["optimizer_name"] = binding.as_text(), name_of(binding.given)
     hello["may_repeat"] = is_meant("data")

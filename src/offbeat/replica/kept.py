@@ -196,7 +196,9 @@ def _placed_like(state: Any, present: Any) -> Any:
 
 
 def _text_of(kept: Any, known: str = "", state: Any = None) -> str:
-    """The state of an object, or its earlier ``state``. Raises ``ValueError`` if it is too large, or if reading it would have to run code.
+    """Serialize the state of an object, or its earlier ``state``.
+
+    Raises ``ValueError`` if it is too large, or if reading it would have to run code.
 
     ``known`` is a text that has been read before.
     """

@@ -43,7 +43,7 @@ def local_files(opened: Collection[str], arguments: Sequence[str]) -> LocalFiles
 
 
 def _settings_files(opened: Collection[str], arguments: Sequence[str], script: Path) -> dict[str, Path]:
-    """By name, those that an argument names, and those in the script's or the working folder that are not a part of data."""
+    """Find configuration files: those named by an argument, and those read from the script's or the working folder."""
     read, homes = {Path(path).resolve() for path in opened if path.lower().endswith((*PARSERS, *TEXTS))}, [Path.cwd()]
     homes += [] if _is_installed(script) else [script.parent]
     files: dict[str, Path] = {}
@@ -137,7 +137,7 @@ def _is_local(module: str, file: Path) -> bool:
 
 
 def _is_installed(file: Path) -> bool:
-    """Whether the nearest folder of ``sys.path`` above a ``file`` is Python's own, or one into which pip has installed."""
+    """Whether the nearest folder of ``sys.path`` above a ``file`` is Python's own, or one that pip installs to."""
     if {"site-packages", "dist-packages"} & set(file.parts):
         return True
     roots = _roots(tuple(map(str, sys.path)))
@@ -174,7 +174,7 @@ def _digests(file: Path) -> dict[str, str] | None:
 
 
 def _portable(value: object, outer: tuple[object, ...] = ()) -> object:
-    """``value`` with the keys of its dictionaries sorted, and without what belongs to one machine: devices and absolute paths.
+    """Return ``value`` with sorted keys, and without what belongs to one machine: devices and absolute paths.
 
     What lies at those paths is compared as data and weights. ``outer`` are the values around it: YAML allows cycles.
     """

@@ -56,7 +56,7 @@ from .worker_files import WorkerFiles
 
 
 class Facade(Protocol):
-    """What a manager uses of its `Replica`: the attributes of an optimizer, and methods that a subclass may override."""
+    """What a manager uses of its `Replica`: an optimizer's attributes, and methods that a subclass may override."""
 
     param_groups: list[dict[str, Any]]
     state: defaultdict[Tensor, Any]
@@ -157,7 +157,10 @@ class ReplicaManager:
     # a step
 
     def step(self, loss: Loss | None, closure: Closure | None, grad_scaler: Any) -> Loss | None:
-        """Take a step with the model's gradients, for `Replica.step`. Returns the loss of ``closure``, if there is one."""
+        """Take a step with the model's gradients, for `Replica.step`.
+
+        Returns the loss of ``closure``, if there is one.
+        """
         require_step(self.binding.all_given)
         self.checkpoints.before_step()
         is_void = self.sync.recover()
@@ -429,7 +432,7 @@ class ReplicaManager:
 
     @property
     def _lacks_steps_of_peers(self) -> bool:
-        """Whether a pass has ended in a run without a server, so that the model may lack the other peers' last steps."""
+        """Whether a pass has ended in a run without a server, so that the model may lack other peers' last steps."""
         is_peer = not isinstance(self.worker.terms.method, ServerMethod)
         return (
             is_peer

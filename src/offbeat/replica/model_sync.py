@@ -64,7 +64,7 @@ class ModelWriter:
 
     @property
     def has_rejoined(self) -> bool:
-        """Whether the worker has joined the run again since its parameters were last written, so that they are outdated."""
+        """Whether the worker has joined the run again since its parameters were last written into the model."""
         return self._joins != self.worker.joins
 
     def load(self, keep_gradients: bool = False) -> None:
@@ -142,7 +142,7 @@ class ModelWriter:
             background.evaluate(later)
 
     def _may_move_in(self, flat: BlockParameters) -> bool:
-        """Whether the worker can do without a copy of its parameters until its next step, and use the script's tensors."""
+        """Whether the worker can do without a copy of its parameters until its next step, and move in."""
         method, rule = self.worker.terms.method, self.binding.rule
         if only_sends_gradients(method):
             return True
@@ -180,7 +180,7 @@ class ModelWriter:
                 self.load(keep_gradients=True)
 
     def watch_for_edits(self) -> None:
-        """Read all weights at the end of a step, so that `WeightsState` can later tell for sure whether they changed."""
+        """Read all weights at the end of a step, so that `WeightsState` can later be sure whether they changed."""
         if isinstance(self.flat, BlockParameters) and not self.flat.is_watched:
             self.flat.watch()
 
@@ -196,7 +196,10 @@ class ModelWriter:
         self.last_values.mark()
 
     def _show_blocks(self, flat: BlockParameters, x: Tensor) -> None:
-        """Write ``x`` into a large model. ``x`` then uses the script's tensors, unless a copy is needed to measure edits."""
+        """Write ``x`` into a large model.
+
+        ``x`` then uses the script's tensors, unless a copy is needed to measure edits.
+        """
         is_state = x is self.worker.x and self.worker.is_clocked  # its next message is the difference from it
         if is_state or x is not flat.held:
             with self.worker.exclusive():
@@ -228,7 +231,10 @@ class ModelSync:
         ranks: RankGroup,
         is_alone: bool,
     ) -> None:
-        """Load the worker's first parameters. ``is_alone`` means that the run has no host, and ends with this process."""
+        """Load the worker's first parameters.
+
+        ``is_alone`` means that the run has no host, and ends with this process.
+        """
         self.flat, self.worker, self.guard = flat, worker, guard
         self.binding, self.buffers, self.ranks = binding, buffers, ranks
         self.weights_state, self._is_alone = WeightsState(flat, worker, worker.is_clocked or not is_alone), is_alone
@@ -249,7 +255,7 @@ class ModelSync:
 
     @property
     def holds_global_model(self) -> bool:
-        """Whether the last thing written into the script's model was the global model, and not the worker's parameters."""
+        """Whether the script's model was last given the global model, and not the worker's own parameters."""
         return self.weights_state.written is Contents.GLOBAL_MODEL
 
     @contextlib.contextmanager
@@ -351,7 +357,10 @@ class ModelSync:
         pages.trim()
 
     def master(self) -> Tensor:
-        """Return the global model's parameters [d]. Asking for them may end a round, whose result the model then gets."""
+        """Return the global model's parameters [d].
+
+        Asking for them may end a round, whose result the model then gets.
+        """
         with self.exchanging():
             request, x = self.worker.request, self.worker.master()
             is_new = self.worker.request is not request
@@ -362,7 +371,7 @@ class ModelSync:
         return x
 
     def change_engine(self, change: Callable[[], None]) -> None:
-        """Let the main worker switch to the engine of shared steps by ``change``, and write the parameters that result."""
+        """Let the main worker switch to the engine of shared steps by ``change``, and write its new parameters."""
         joins = self.worker.joins
         with self.exchanging():
             change()
@@ -398,7 +407,7 @@ class ModelSync:
         return job
 
     def end_job(self) -> None:
-        """After a helper's job, record that the weights are the run's, and that none of them is an edit of the script."""
+        """After a helper's job, record that the weights are the run's, and not edits of the script."""
         self.weights_state.record(Contents.TRAINING)
         self.last_values.mark()
 
@@ -465,7 +474,7 @@ class ModelSync:
         return True
 
     def show_flushed(self) -> None:
-        """After a pass, add what compression has held back to the global model, because the script is about to read it."""
+        """After a pass, add what compression has held back to the global model, which the script is about to read."""
         with self.guard.driving():
             if self.worker.would_flush(is_read=True) and self.weights_state.contents is Contents.GLOBAL_MODEL:
                 with self.exchanging():
@@ -474,7 +483,10 @@ class ModelSync:
                 self.buffers.apply(self.worker.terms.worker, True)
 
     def keep_edits(self) -> None:
-        """Call `pass_edits` at a point where no step may follow. If none does, the run's result gets the edited weights."""
+        """Call `pass_edits` at a point where no step may follow.
+
+        If none does, the run's result gets the edited weights.
+        """
         if self.writer.has_stepped or self.holds_global_model:
             self.last_values.collect(self.holds_global_model)
         self.pass_edits()
@@ -538,7 +550,10 @@ class ModelSync:
                 self.writer.load(keep_gradients=True)
 
     def _await_start(self) -> None:
-        """Wait until the main worker has begun. The main worker itself does not wait, nor does one that has taken a step."""
+        """Wait until the main worker has begun.
+
+        The main worker itself does not wait, nor does one that has taken a step.
+        """
         if self.worker.terms.worker and not self.writer.has_stepped:
             with self.guard.driving():
                 self.worker.patiently(lambda: self.worker.ask(AskEpoch()))

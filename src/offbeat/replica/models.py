@@ -70,7 +70,7 @@ def _unwrapped(model: nn.Module, ranks: bool) -> nn.Module:
 
 
 def cast_quantized_biases(model: nn.Module) -> None:
-    """Give the trained biases of bitsandbytes' 4-bit layers the dtype to which their first forward pass would cast them."""
+    """Cast the trained biases of bitsandbytes' 4-bit layers now, as their first forward pass would."""
     for layer in model.modules():
         if type(layer).__module__.startswith("bitsandbytes.") and getattr(layer, "compute_type_is_set", False):
             bias, dtype = vars(layer)["_parameters"].get("bias"), vars(layer).get("compute_dtype")

@@ -74,7 +74,7 @@ class CallListener(NamedTuple):
 
 
 class CallLinker:
-    """Turns calls of modules into `RecordedCall`s, and remembers which call has returned each tensor that still exists."""
+    """Turns calls of modules into `RecordedCall`s, and remembers which call has returned each living tensor."""
 
     def __init__(self) -> None:
         self._outputs = WeakIdKeyDictionary()

@@ -114,7 +114,7 @@ def _acquire(lock: FileLock, number: int, timeout: float) -> None:
 
 
 class Neighbours:
-    """Barriers and broadcasts among the workers of one machine, before and after the training, as one of them sees them."""
+    """Barriers and broadcasts among the workers of one machine, before and after the training."""
 
     def __init__(self, rendezvous: Rendezvous) -> None:
         names = LOCAL_NUMBERS if rendezvous.job else LOCAL_NUMBERS[:1]
@@ -141,7 +141,10 @@ class Neighbours:
 
     @contextlib.contextmanager
     def in_turn(self, kind: str) -> Iterator[None]:
-        """A block that the other workers enter when the first one has left it. Those of a ``kind`` match by their order."""
+        """A block that the other workers enter when the first one has left it.
+
+        Those of a ``kind`` match by their order.
+        """
         self._calls[kind] += 1
         name = f"{kind} {self._calls[kind]} {'after' if self._has_trained else 'before'} the training"
         if self.number:

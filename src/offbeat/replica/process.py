@@ -31,7 +31,10 @@ USE_REDUCE = "add up sums and counts in the loop, and call `total = replica.redu
 
 
 class WorkerProcess:
-    """A worker as other libraries see it: one process among several. It exists before the worker joins, and after it leaves."""
+    """A worker as other libraries see it: one process among several.
+
+    It exists before the worker joins, and after it leaves.
+    """
 
     def __init__(self, rendezvous: Rendezvous) -> None:
         self.worker = rendezvous.worker or 0
@@ -210,7 +213,10 @@ _processes = weakref.WeakValueDictionary[object, WorkerProcess]()
 
 
 def process_of(rendezvous: Rendezvous, has_barriers: bool = True) -> WorkerProcess:
-    """Return the one `WorkerProcess` of a ``rendezvous``. ``has_barriers`` says that the caller offers the script barriers."""
+    """Return the one `WorkerProcess` of a ``rendezvous``.
+
+    ``has_barriers`` says that the caller offers the script barriers.
+    """
     if not rendezvous.servers:
         return WorkerProcess(rendezvous)
     key = membership(rendezvous)

@@ -65,7 +65,10 @@ def refuse_ranks(rendezvous: Rendezvous) -> None:
 
 
 class GroupGuard:
-    """Raises an error where a collective in the script's process group would hang. It waits at most ``patience`` seconds."""
+    """Raises an error where a collective in the script's process group would hang.
+
+    It waits at most ``patience`` seconds.
+    """
 
     def __init__(self, passes: Passes, patience: float) -> None:
         self._passes = passes
@@ -93,7 +96,10 @@ class GroupGuard:
             )
 
     def _meet(self, name: str, group: Any) -> None:
-        """A method with rounds may give all workers the same number of steps. If it has not, the others wait in a round."""
+        """A method with rounds may give all workers the same number of steps.
+
+        If it has not, the others wait in a round.
+        """
         self._calls[group.group_name] += 1
         key = f"offbeat {group.group_name} {self._calls[group.group_name]} {name} {self._passes.running}"
         store = dist.distributed_c10d._get_default_store()

@@ -211,7 +211,9 @@ class Replica(Optimizer):
 
     @property
     def global_step(self) -> int:
-        """The number of steps of the whole run so far. Use it in place of a counter, which would count only this worker's.
+        """The number of steps of the whole run so far.
+
+        Use it in place of a counter, which would count only this worker's.
 
         It is the place of this worker's last minibatch among those of all passes, so it jumps over the others' steps,
         and is right after a restart. To accumulate gradients, use ``shard(loader, accumulate=k)``. In a script without
@@ -434,7 +436,9 @@ class Replica(Optimizer):
         return Shard(self.passes, self, loader, epoch, accumulate, skip, sharing=self._manager.sharing)
 
     def share_steps(self, scaler: Any = None) -> None:
-        """Let the workers share the micro-batches of each step. Call it before the loop, with its ``GradScaler`` if any.
+        """Let the workers share the micro-batches of each step.
+
+        Call it before the loop, with its ``GradScaler`` if any.
 
         ``shard(loader, accumulate=k)`` then yields `MicroBatches` in place of lists. The main worker takes every step,
         as it would alone, and the others compute some of its gradients. Their `step` does nothing, and their optimizers
@@ -555,7 +559,10 @@ class Replica(Optimizer):
 
 
 def manager_of(replica: Replica) -> ReplicaManager:
-    """Return the internal object behind a replica. The caller must also keep the replica, or its worker leaves the run."""
+    """Return the internal object behind a replica.
+
+    The caller must also keep the replica, or its worker leaves the run.
+    """
     return replica._manager
 
 

@@ -24,7 +24,7 @@ from .model_sync import ModelSync
 
 
 class Result:
-    """Loads the run's final model into the script's model, over a second connection that keeps the run open until `close`.
+    """Loads the run's final model, over a second connection that keeps the run open until `close`.
 
     Meanwhile worker 0 can still replace the result, and pass notes to the others. If the host is lost now, that is
     logged, and the worker continues with what it has.

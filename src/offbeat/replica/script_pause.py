@@ -31,7 +31,10 @@ class ScriptPause:
 
     @contextmanager
     def holding(self, patience: float) -> Iterator[bool]:
-        """Inside of ``with``, the main thread waits. Yields False if it has not begun to within ``patience`` seconds."""
+        """Inside of ``with``, the main thread waits.
+
+        Yields False if it has not begun to within ``patience`` seconds.
+        """
         has_begun, has_ended = threading.Event(), threading.Event()
         with self._turn:
             self._requests.append((has_begun, has_ended))

@@ -33,7 +33,10 @@ NOT_FINITE = torch.tensor([math.nan])
 MAX_EMPTY_STEPS = 8
 """How many steps in a row may find no gradient at all."""
 MAX_OVERFLOWS = 30
-"""How many steps in a row a scaler may skip. By then it has divided its scale by a billion, so the scale is not the cause."""
+"""How many steps in a row a scaler may skip.
+
+By then it has divided its scale by a billion, so the scale is not the cause.
+"""
 FOR_RIVALS = (
     "If they are rivals, as in a GAN, whole steps give a worse generator than one "
     'machine: launch with --method "local-sgd(period=2)", as docs/recipes/gan.md explains. If they minimize one loss, launch '
@@ -44,7 +47,10 @@ RIVALS = "its script steps {} optimizers itself. " + FOR_RIVALS
 
 
 class _NotFinite(Exception):
-    """Aborts an optimizer's step before it uses a gradient with NaN or inf. ``loss`` is what its closure has returned."""
+    """Aborts an optimizer's step before it uses a gradient with NaN or inf.
+
+    ``loss`` is what its closure has returned.
+    """
 
     def __init__(self, loss: Loss | None) -> None:
         self.loss = loss
@@ -78,7 +84,10 @@ class Stepper:
         self.passes, self.sync = passes, sync
         self.worker, self.flat, self.binding = sync.worker, sync.flat, sync.binding
         self.leaves_gradients = False
-        """Whether gradients stay after a step, for a library to clear. With whole steps, those of a large model never do."""
+        """Whether gradients stay after a step, for a library to clear.
+
+        With whole steps, those of a large model never do.
+        """
         self.trusts_gradients = False
         """Whether each step counts, even if it finds no gradient. A Trainer decides that itself."""
         binding = self.binding
@@ -148,7 +157,10 @@ class Stepper:
         self._advance((lambda: NOT_FINITE) if has_dropped else None, _number(loss), remarks)
 
     def leave_out(self, closure: Closure | None) -> Loss | None:
-        """Count a step without changing any weight, as a helper does. Returns the loss of ``closure``, if there is one."""
+        """Count a step without changing any weight, as a helper does.
+
+        Returns the loss of ``closure``, if there is one.
+        """
         loss = None if closure is None else torch.enable_grad()(closure)()
         self.binding.monitor.take()
         self.passes.skips.before_step(is_own=True)
@@ -164,14 +176,14 @@ class Stepper:
             adjustment.close()
 
     def _take_edits(self) -> None:
-        """Before the script's optimizer steps, make sure that it begins at the worker's parameters with the script's edits."""
+        """Make sure that the optimizer's step begins at the worker's parameters, with the script's edits."""
         if self.sync.holds_global_model:  # the step follows its pass
             self.sync.show_own(steps=True)
         elif self.worker.request.free:
             self.sync.pass_edits()  # between two exchanges `UserRule.step` sees the edits by itself
 
     def _remarks(self, with_gradient: bool, scale: float | None, own_steps: bool) -> Remarks:
-        """Collect what travels with this step: the optimizer's settings, and the norms by which the run detects divergence.
+        """Collect what travels with this step: the optimizer's settings, and norms that reveal divergence.
 
         Args:
             with_gradient: Whether to measure the gradient norm too. The run needs it if it gets no loss.
@@ -188,7 +200,7 @@ class Stepper:
         return Remarks(numbers.rate, numbers.scheduled, numbers.settings, objective, vitals, self._shared)
 
     def _with_present_numbers(self, remarks: Remarks) -> Remarks:
-        """Return ``remarks`` with the optimizer's settings as they are now, since a closure may have set the learning rate."""
+        """Return ``remarks`` with the optimizer's present settings, since a closure may have set the learning rate."""
         numbers = self.binding.numbers
         return remarks._replace(rate=numbers.rate, scheduled=numbers.scheduled, settings=numbers.settings)
 

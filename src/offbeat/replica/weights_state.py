@@ -79,7 +79,7 @@ class WeightsState:
             return False
 
     def record(self, written: Contents) -> None:
-        """Record that the worker has just written the parameters, and remember enough of them to detect later changes."""
+        """Record that the worker has just written the parameters, so that later changes can be detected."""
         self.written, self._thread = written, threading.get_ident()
         if self._flat.is_watched or not self._sends:
             self._witness.forget()
@@ -112,7 +112,10 @@ class WeightsState:
 
     @contextmanager
     def exchanging(self) -> Iterator[None]:
-        """The context in which the worker's state and the parameters may not match. An exception leaves it `unfinished`."""
+        """The context in which the worker's state and the parameters may not match.
+
+        An exception leaves it `unfinished`.
+        """
         with self._worker.lock:
             outer, self.unfinished = self.unfinished, Contents.REPLY
             yield

@@ -29,7 +29,10 @@ OPTIMIZER, AVERAGE = "optimizer.pt", "average.pt"
 FULL_DEVICE = "full-device"
 """An empty file. It says that a process has run out of memory with the copies of shared steps on its device."""
 RESTARTS = "restarts"
-"""A file with a line for each process that has continued from the last checkpoint. Each line has that checkpoint's name."""
+"""A file with a line for each process that has continued from the last checkpoint.
+
+Each line has that checkpoint's name.
+"""
 
 
 class WorkerFiles:
@@ -52,7 +55,10 @@ class WorkerFiles:
 
     @property
     def _optimizers(self) -> tuple[Any, ...]:
-        """The optimizers whose state is this worker's alone. Under all-reduce, all workers get the same state from the run."""
+        """The optimizers whose state is this worker's alone.
+
+        Under all-reduce, all workers get the same state from the run.
+        """
         optimizers = () if self._worker.terms.method.has_one_model else self._binding.optimizers
         return optimizers if all(hasattr(one, "load_state_dict") for one in optimizers) else ()
 

@@ -1,4 +1,4 @@
-"""Prepares the process of a simulated or a launched script before its first line, with hooks that run as it imports libraries.
+"""Prepares the process of a simulated or a launched script, with hooks that run as it imports its libraries.
 
 A simulated script for DDP runs as its only rank, as if torchrun had started it. One that only looks whether it has a
 rank finds none, and takes its path for one process. So torchrun's variables exist for a script that cannot do without

@@ -216,7 +216,7 @@ class Interception:
 
 @contextlib.contextmanager
 def _unfused(optimizer: Optimizer) -> Iterator[None]:
-    """Inside of ``with``, a scaler divides the gradients and leaves the step out by itself, also for a fused optimizer."""
+    """Inside of ``with``, a scaler unscales the gradients and skips the step itself, also for a fused optimizer."""
     was_fused = getattr(optimizer, "_step_supports_amp_scaling", False)
     vars(optimizer)["_step_supports_amp_scaling"] = False
     try:

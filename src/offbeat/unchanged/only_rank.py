@@ -24,7 +24,7 @@ SEVERAL = (
 
 
 class _WithRank(os._Environ[str]):
-    """A class for ``os.environ`` in which ``os.environ[name]`` finds torchrun's `VARIABLES`, but ``get`` and ``in`` do not."""
+    """An environment in which ``os.environ[name]`` finds torchrun's `VARIABLES`, but ``get`` and ``in`` do not."""
 
     def __getitem__(self, name: str) -> str:
         return VARIABLES[name] if name in VARIABLES and name not in self else super().__getitem__(name)

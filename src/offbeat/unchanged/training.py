@@ -1,4 +1,4 @@
-"""Turns the optimizer steps of a script without a port into those of a `Replica`, which is created at the first step."""
+"""Turns the optimizer steps of a script without a port into those of a `Replica`, created at the first one."""
 
 import contextlib
 from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -58,7 +58,7 @@ class ScriptReplica(Replica):
 
 
 class _Deferred(NamedTuple):
-    """An optimizer's gradients and settings at the script's call of ``step``, kept until the other optimizers have stepped."""
+    """An optimizer's gradients and settings at the script's call of ``step``, kept until the others have stepped."""
 
     gradients: dict[Tensor, Tensor | None]
     groups: list[dict[str, Any]]

@@ -224,7 +224,10 @@ class _Optimizer(OptimizerBase):
 
 
 def _ending_first(name: str) -> Callable[..., Any]:
-    """The method ``name`` of accelerate. Scripts call it to get at the model, so the last step ends the training first."""
+    """The method ``name`` of accelerate.
+
+    Scripts call it to get at the model, so the last step ends the training first.
+    """
 
     def method(self: Any, *args: Any, **kwargs: Any) -> Any:
         self._offbeat.end_if_due()
@@ -235,7 +238,10 @@ def _ending_first(name: str) -> Callable[..., Any]:
 
 
 class _Worker(AcceleratorBase):
-    """The mixin that an `Accelerator` gets in a launched script. It reports the script's calls to an `AccelerateTraining`."""
+    """The mixin that an `Accelerator` gets in a launched script.
+
+    It reports the script's calls to an `AccelerateTraining`.
+    """
 
     _offbeat: AccelerateTraining
 

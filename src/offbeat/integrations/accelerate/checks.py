@@ -52,7 +52,7 @@ OWN_LOSS = (
 
 
 class ScriptChecks:
-    """Records what the script of an ``accelerator`` does in its ``loop``, and refuses the run where that would be wrong."""
+    """Records what an ``accelerator``'s script does in its ``loop``, and refuses the run if that is wrong."""
 
     def __init__(self, accelerator: Any, loop: LoopState) -> None:
         self._accelerator, self._loop = accelerator, loop
@@ -138,7 +138,7 @@ class ScriptChecks:
             self.refuse_own_share("reads len(loader) and logs")
 
     def _is_no_sum(self, value: Any, manager: ReplicaManager) -> bool:
-        """Whether a logged ``value`` is no number, or one that the main worker of a shared step has as it would alone."""
+        """Whether a logged ``value`` is no number, or one that a shared step's main worker has as it would alone."""
         if not (isinstance(value, Real) or getattr(value, "ndim", 1) == 0):
             return True
         number, size = float(value), self._accelerator.gradient_accumulation_steps

@@ -31,7 +31,10 @@ MAX_NAMED = 5
 
 
 class StepCount:
-    """Counts the steps and losses of an ``accelerator`` that trains alone. `AccelerateTraining` extends it for a run."""
+    """Counts the steps and losses of an ``accelerator`` that trains alone.
+
+    `AccelerateTraining` extends it for a run.
+    """
 
     def __init__(self, accelerator: Any) -> None:
         self.accelerator = accelerator
@@ -126,7 +129,7 @@ class StepCount:
         return value
 
     def place(self) -> dict[str, Any] | None:
-        """Return what a checkpoint must store so that the training can continue from it, or None if the step is unknown."""
+        """Return what a checkpoint needs for the training to continue, or None if the step is unknown."""
         return None if self.steps is None else {"step": self.steps}
 
     def continue_at(self, place: dict[str, Any]) -> None:
@@ -241,7 +244,7 @@ class PassCount:
         return max(epochs.start, rhythm.epoch + later)
 
     def report_missed(self, passes: Passes, folder: Any) -> None:
-        """Tell the user that the main worker leaves out a checkpoint in ``folder``, unless the run has saved it before."""
+        """Tell the user that the main worker leaves out a checkpoint in ``folder``, unless that exists already."""
         with contextlib.suppress(OSError, ValueError):
             if json.loads(Path(folder, DATA_STATE).read_bytes()).get("run", self.identity) == self.identity:
                 return

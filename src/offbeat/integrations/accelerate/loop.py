@@ -32,7 +32,7 @@ IRREGULAR = "the script does not call accelerator.backward once for each micro-b
 
 
 class StepFeed:
-    """Yields this worker's micro-batches of one ``step`` to the script, and sets the ``accelerator``'s counters to match."""
+    """Yields this worker's micro-batches of one ``step`` to the script, and sets the accelerator's counters."""
 
     def __init__(self, accelerator: Any, manager: ReplicaManager, step: MicroBatches[Any]) -> None:
         self.step = step
@@ -182,7 +182,7 @@ class PreparedLoaders:
         self.all: list[Any] = []
         """The loaders as accelerate has prepared them, in order."""
         self.beside: list[Any] = []
-        """The loaders that the script is reading in full although it does not evaluate, such as a second training set."""
+        """The loaders that the script is reading in full without evaluating, such as a second training set."""
         self._fillers = 0
 
     @property

@@ -1,4 +1,4 @@
-"""Patches accelerate's ``PartialState`` and collectives, so that they know that their process is one of several workers.
+"""Patches accelerate's ``PartialState`` and collectives, so that they know of the other workers.
 
 accelerate derives everything from the index of the process, which is 0 at every worker. Scripts, trainers and
 accelerate itself create a new ``PartialState`` for each question, so the class itself is patched. In a script that was
@@ -88,7 +88,10 @@ def _owner() -> StateOwner | None:
 
 
 class GatheringAccelerator(AcceleratorBase):
-    """A mixin for a worker's accelerator. It covers the ranks, gathers and triggers that do not go through ``PartialState``."""
+    """A mixin for a worker's accelerator.
+
+    It covers the ranks, gathers and triggers that do not go through ``PartialState``.
+    """
 
     @property
     def is_last_process(self) -> bool:

@@ -173,7 +173,10 @@ class AccelerateTraining(StepCount, LibraryWorker):
         return replica
 
     def _agree_on_start(self, replica: Replica, prepared: Any, is_first: bool) -> None:
-        """Continue from the loaded checkpoint. Without one, the main worker tells the run so if this ``is_first`` loop."""
+        """Continue from the loaded checkpoint.
+
+        Without one, the main worker tells the run so if this ``is_first`` loop.
+        """
         count = self.pass_count
         if count.loaded is not None:
             if not count.resume(replica, super().global_step, self.loaders.steps_in(prepared)):

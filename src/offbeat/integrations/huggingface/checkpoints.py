@@ -209,7 +209,9 @@ class RunCheckpoints:
 
 
 class EvaluatedCopies:
-    """Saves a guest's own weights at the steps that worker 0 evaluates. After a takeover, one stands in for the best model.
+    """Saves a guest's own weights at the steps that worker 0 evaluates.
+
+    After a takeover, one stands in for the best model.
 
     They cost no traffic, but each is only approximately the model that was evaluated. So none has a metric.
     """

@@ -216,7 +216,10 @@ class RunFlow:
 
     @contextlib.contextmanager
     def tolerating(self, callback: Any) -> Iterator[None]:
-        """For the end of a step that other workers have computed. A ``callback`` may miss what a forward pass leaves behind."""
+        """For the end of a step that other workers have computed.
+
+        A ``callback`` may miss what a forward pass leaves behind.
+        """
         try:
             yield
         except (AttributeError, LookupError, TypeError, ZeroDivisionError) as error:
@@ -287,7 +290,9 @@ class RunFlow:
     # acting
 
     def take_due(self, step: int) -> list[int]:
-        """The numbers under which the trainer now acts, with the model of ``step``. All but the last only get checkpoints.
+        """The numbers under which the trainer now acts, with the model of ``step``.
+
+        All but the last only get checkpoints.
 
         They are the steps that have asked it to save, or else to evaluate or log. These may have gone to other workers,
         so checkpoints and logs have the numbers that they have alone. But a model never gets a number that is long

@@ -215,7 +215,10 @@ class TrainerRun(LibraryWorker):
             report_evaluation(self.manager.worker, kept, self._best_metric, bool(self.trainer.args.greater_is_better))
 
     def report_best_model(self) -> None:
-        """Tell the run that the trainer has loaded its best checkpoint. ``best_metric`` may be of a step that has none."""
+        """Tell the run that the trainer has loaded its best checkpoint.
+
+        ``best_metric`` may be of a step that has none.
+        """
         state, name = self.trainer.state, self._best_metric
         step = str(state.best_model_checkpoint).rpartition("-")[2]
         logged = (entry[name] for entry in state.log_history if name in entry and str(entry.get("step")) == step)
@@ -279,7 +282,7 @@ class TrainerRun(LibraryWorker):
         }
 
     def restore_loss(self) -> None:
-        """Give the trainer the sum and the number of the losses that it had not logged yet, once it has its variables."""
+        """Give the trainer the sum and the number of its unlogged losses, once it has its variables."""
         if self._unlogged is not None:
             (loss, steps), own, self._unlogged = self._unlogged, vars(self.trainer), None
             own["_tr_loss"] += loss.to(own["_tr_loss"].device)

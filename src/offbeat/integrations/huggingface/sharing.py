@@ -44,7 +44,10 @@ def overrides(trainer: Any, *methods: str) -> bool:
 
 
 def can_tell_last(trainer: Any) -> bool:
-    """Whether code of the program's own computes the micro-batches of ``trainer``. It may do more in a step's last one."""
+    """Whether code of the program's own computes the micro-batches of ``trainer``.
+
+    It may do more in a step's last one.
+    """
     return overrides(trainer, "training_step", "compute_loss")
 
 
@@ -115,7 +118,7 @@ class TrlMetrics:
         return {name: len(values) for name, values in self.lists.items()}
 
     def added_since(self, counts: dict[str, int], takes_out: bool) -> dict[str, list[float]]:
-        """Return the values that TRL has added since the metrics had these ``counts``, and remove them if ``takes_out``.
+        """Return what TRL has added since the metrics had these ``counts``, and remove it if ``takes_out``.
 
         A list that is emptied is deleted, because TRL divides by the length of each.
         """
@@ -172,7 +175,10 @@ class TrainerStep:
         return loss + sum(part.received[LOSS])
 
     def _recorded(self, compute: Callable[[Any], Tensor], inputs: Any, sums: TrainerSums) -> Tensor:
-        """The loss of a micro-batch. A part leaves nothing behind but its records, which come back as those of the whole."""
+        """The loss of a micro-batch.
+
+        A part leaves nothing behind but its records, which come back as those of the whole.
+        """
         counts, is_part = self._metrics.counts(), self._step.part.is_part
         with sums.micro_batch() as records:
             loss = compute(inputs)

@@ -37,11 +37,11 @@ LIBRARIES = "torch", "accelerate", "transformers", "datasets", "offbeat"
 CHANGES, SHARE = 4, 0.75
 """How often a sum has changed at least, and in which share of the micro-batches."""
 DEPTH, LARGEST, MOST = 3, 64, 512
-"""How deep an attribute is searched, the most entries that a dictionary or an object in it may have, and the most places."""
+"""The limits of the search in an attribute: its depth, the entries of a dictionary or object, and the places found."""
 
 
 class Place(NamedTuple):
-    """Where a trainer keeps a number or a list: under a ``key`` in a dictionary, which may be an object's attributes."""
+    """Where a trainer keeps a number or a list: under a ``key`` in a dictionary or in an object's attributes."""
 
     entries: dict[Any, Any]
     key: Any
@@ -57,7 +57,7 @@ class Place(NamedTuple):
 
 @dataclass
 class History:
-    """How one number or list of the trainer has changed at this worker, from which `TrainerSums` judges whether it is a sum."""
+    """How one number or list of the trainer has changed at this worker, which shows whether it is a sum."""
 
     attribute: str  # of the trainer, in which it is
     is_list: bool
@@ -73,7 +73,7 @@ class History:
 
 
 class TrainerSums:
-    """Finds the sums among a ``trainer``'s attributes, records what a micro-batch adds to them, and adds the helpers' records.
+    """Finds the sums among a ``trainer``'s attributes, and carries what helpers add to them to the main worker.
 
     ``report`` is called with the name of a number that the run cannot keep as it would be on one machine.
     """
@@ -225,7 +225,10 @@ class TrainerSums:
         return values | self._saved
 
     def load(self, state: Mapping[str, float]) -> None:
-        """Continue from a `state`. Each sum gets its value after the first micro-batch that reads it, which may create it."""
+        """Continue from a `state`.
+
+        Each sum gets its value after the first micro-batch that reads it, which may create it.
+        """
         self._saved = dict(state)
 
 

@@ -19,7 +19,7 @@ KEY = "offbeat"
 
 
 class CallbackStates:
-    """Converts the states of a ``trainer``'s callbacks for checkpoints and early stopping to a note of the run, and back.
+    """Converts the states of the callbacks for checkpoints and early stopping to a note of the run, and back.
 
     Only worker 0 keeps them true. It needs them after a restart, and all other workers at the end. The paths in a note
     may be those of another machine, where any file may have their names. So a path counts only if its file has the

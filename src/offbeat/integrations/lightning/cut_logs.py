@@ -19,7 +19,7 @@ VALUE, SIZE = "logged ", "batch size of "
 
 
 class CutLogs:
-    """Gives ``self.log`` in ``training_step`` the values of whole micro-batches, although the run has cut them into parts.
+    """Gives ``self.log`` in ``training_step`` the values of whole micro-batches, even if the run has cut them.
 
     It replaces the ``log`` method of the training's ``results`` until `close`. What a part logs becomes a record of its
     step. At the step's end, the main worker logs what those add up to, in the order of the micro-batches.

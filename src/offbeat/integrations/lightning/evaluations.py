@@ -4,7 +4,7 @@ from typing import Any
 
 
 def last_evaluation(trainer: Any) -> tuple[dict[str, Any], str, bool]:
-    """The metrics of the validation or test that ends now, the one that a callback monitors, and whether it is to rise."""
+    """Return the metrics of the present validation or test, the monitored one, and whether higher is better."""
     metrics = dict(trainer._results.metrics(on_step=False)["callback"]) if trainer._results is not None else {}
     callbacks = *trainer.checkpoint_callbacks, *trainer.early_stopping_callbacks
     judge = next((one for one in callbacks if getattr(one, "monitor", None) in metrics), None)
@@ -12,6 +12,6 @@ def last_evaluation(trainer: Any) -> tuple[dict[str, Any], str, bool]:
 
 
 def best_checkpoints(trainer: Any) -> list[tuple[str, float, bool]]:
-    """For each callback that keeps a best checkpoint: the metric that it monitors, its value, and whether it is to rise."""
+    """Return for each best checkpoint the metric that its callback monitors, its value, and whether higher is better."""
     callbacks = (one for one in trainer.checkpoint_callbacks if getattr(one, "best_model_score", None) is not None)
     return [(one.monitor, float(one.best_model_score), one.mode == "max") for one in callbacks]

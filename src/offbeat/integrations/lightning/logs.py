@@ -39,7 +39,10 @@ RECORD = "sums of "
 
 
 class EpochLogs:
-    """Completes the sums behind a ``trainer``'s logs and metrics of one epoch. ``earlier`` is a checkpoint's `state`."""
+    """Completes the sums behind a ``trainer``'s logs and metrics of one epoch.
+
+    ``earlier`` is a checkpoint's `state`.
+    """
 
     def __init__(self, trainer: Any, passes: Passes, process: WorkerProcess, earlier: dict[str, Tensor]) -> None:
         self._results = trainer.fit_loop.epoch_loop._results

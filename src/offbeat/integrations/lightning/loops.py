@@ -73,7 +73,7 @@ class FitPlace(NamedTuple):
 
 
 class LightningFit:
-    """The state of one worker during a call of ``Trainer.fit``, which the strategy and the mixins of the loops share."""
+    """The state of one worker during a call of ``Trainer.fit``, which the strategy and the loops share."""
 
     def __init__(self, trainer: Any, replica: Replica) -> None:
         self.trainer = trainer
@@ -124,7 +124,10 @@ class LightningFit:
 
     @property
     def epochs(self) -> float:
-        """The epochs with steps. ``StochasticWeightAveraging`` adds one, in which each worker only collects statistics."""
+        """The epochs with steps.
+
+        ``StochasticWeightAveraging`` adds one, in which each worker only collects statistics.
+        """
         trainer = self.trainer
         added = any(getattr(callback, "_model_contains_batch_norm", False) for callback in trainer.callbacks)
         return math.inf if trainer.max_epochs < 0 else float(trainer.max_epochs - added)
@@ -220,7 +223,10 @@ def stand_in(trainer: Any, loader: Any) -> Any:
 
 
 class _FitLoop(FitLoopBase):
-    """A mixin for Lightning's loop over the epochs. It begins where the run is, and skips epochs that others have completed."""
+    """A mixin for Lightning's loop over the epochs.
+
+    It begins where the run is, and skips epochs that others have completed.
+    """
 
     trainer: Any
     epoch_progress: Any
@@ -375,7 +381,7 @@ def _follow_run(loop: Any, fit: LightningFit) -> None:
 
 
 class _Epoch:
-    """Yields this worker's minibatches of the current epoch to the Trainer's ``fetcher``, and keeps its counters in step."""
+    """Yields this worker's minibatches of the current epoch to the Trainer's ``fetcher``, and sets its counters."""
 
     def __init__(self, fit: LightningFit, fetcher: Any) -> None:
         trainer = fit.trainer
@@ -455,7 +461,7 @@ class _Epoch:
         return int(last) - steps.has_more()
 
     def catch_up(self, step: int) -> None:
-        """After a step of the optimizer, go through the ends of the others' steps before ``step``, and stand at that one."""
+        """After an optimizer step, call the hooks for the others' steps before ``step``, and stand at that one."""
         fit, first = self.fit, self.steps.first
         loop, seen = fit.trainer.fit_loop.epoch_loop, fit.states.step
         if not fit.manager.worker.terms.has_several:
@@ -503,7 +509,10 @@ class _Epoch:
         self.fit.has_set.append(False)
 
     def check_lrs(self) -> None:
-        """See whether a hook of a minibatch has set a learning rate. That has no effect at a helper, which takes no step."""
+        """See whether a hook of a minibatch has set a learning rate.
+
+        That has no effect at a helper, which takes no step.
+        """
         lrs, has_set = self.fit.manager.lrs(), self.fit.has_set
         has_set[-1] |= any(map(operator.is_not, lrs, self._lrs))
         if self._lrs != lrs:
@@ -565,7 +574,10 @@ class _Epoch:
 
 
 class _EpochLoop(EpochLoopBase):
-    """A mixin for Lightning's loop over the minibatches of an epoch. It asks an `_Epoch` when to step and to validate."""
+    """A mixin for Lightning's loop over the minibatches of an epoch.
+
+    It asks an `_Epoch` when to step and to validate.
+    """
 
     __added__ = ("_offbeat",)
     trainer: Any
@@ -689,7 +701,10 @@ class _Optimization(OptimizationBase):
 
 
 class _ValidationLoop(ValidationLoopBase):
-    """A mixin that lets helpers take part in a validation. The loaders are replaced only while their iterator is made."""
+    """A mixin that lets helpers take part in a validation.
+
+    The loaders are replaced only while their iterator is made.
+    """
 
     trainer: Any
     _combined_loader: Any

@@ -373,7 +373,10 @@ class _ClippingMean:
 
 
 class _DataConnector(ConnectorBase):
-    """A mixin for the part of a Trainer that prepares the data. It adds no distributed sampler: the run divides the data."""
+    """A mixin for the part of a Trainer that prepares the data.
+
+    It adds no distributed sampler: the run divides the data.
+    """
 
     def _requires_distributed_sampler(self, dataloader: Any) -> bool:
         return False

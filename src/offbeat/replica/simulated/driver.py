@@ -53,7 +53,7 @@ WHOLE_STEPS = (
 
 
 class SimulatedWorkers(Standalone):
-    """A `Driver` that stands for all workers of a simulated run, and gives each step of the script to the one that is due.
+    """A `Driver` for all workers of a simulated run, which gives each step of the script to the one that is due.
 
     `node`, `request` and `x` are those of that worker. The rest of the replica sees the only worker of a run without a
     host, so the `terms` have one worker.
@@ -213,7 +213,10 @@ class SimulatedWorkers(Standalone):
             lockstep.end_step()
 
     def accept_edit(self, x: Tensor, before: Tensor | None) -> bool:
-        """An edit after a step is one worker's. One of the run's model is that of all, whose scripts would all make it."""
+        """An edit after a step is one worker's.
+
+        One of the run's model is that of all, whose scripts would all make it.
+        """
         if not self._has_trained:
             self._begin(x)
             return True

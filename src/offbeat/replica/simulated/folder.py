@@ -52,7 +52,7 @@ class SimulationOrder:
 
 @dataclass
 class SimulationStatus:
-    """The progress and the results that the script's process reports to the command, once it has created its replica."""
+    """The progress and the results that the script's process reports to the command, once it has a replica."""
 
     process: int = field(default_factory=os.getpid)
     steps: int = 0

@@ -89,7 +89,7 @@ class OptimizerStates:
         self.present = saved
 
     def renew(self, optimizer: Any) -> None:
-        """Let the present state of an ``optimizer`` take the place of its state at each worker, as when it is made anew."""
+        """Give each worker the present state of an ``optimizer``, as when the script has created it anew."""
         for number, one in enumerate(self._optimizers):
             if one is optimizer:
                 self._renewals[number] += 1
@@ -169,7 +169,10 @@ def _park(value: Any) -> Any:
 
 
 def _restore(parked: Any, old: Any, taken: set[int]) -> Any:
-    """The reverse of `_park`. It overwrites the tensors of ``old`` that fit, unless their ids are ``taken``, and adds those."""
+    """The reverse of `_park`.
+
+    It overwrites the tensors of ``old`` that fit, unless their ids are ``taken``, and adds those.
+    """
     if isinstance(parked, _Parked):
         value, device = parked
         fits = isinstance(old, Tensor) and (old.shape, old.dtype, old.device) == (value.shape, value.dtype, device)

@@ -22,11 +22,17 @@ from ...trace import Evaluation, Trace, line
 from .folder import BEGUN, TRACE, SimulationOrder, SimulationStatus
 
 STATUS_EVERY, LINE_EVERY = 0.5, 30.0
-"""Seconds between two writes of the status, and at most between two lines of progress. Each tenth of a run has one too."""
+"""Seconds between two writes of the status, and at most between two lines of progress.
+
+Each tenth of a run has one too.
+"""
 
 
 class ScriptRecord(logging.Handler):
-    """Writes the `SimulationStatus`, the trace and the model to ``folder``. As a log handler, it also collects warnings."""
+    """Writes the `SimulationStatus`, the trace and the model to ``folder``.
+
+    As a log handler, it also collects warnings.
+    """
 
     def __init__(self, folder: Path, order: SimulationOrder) -> None:
         super().__init__(logging.WARNING)

@@ -16,7 +16,10 @@ from .optimizer_states import OptimizerStates, WorkerOptimizerState
 
 
 class SimulatedRuleState(NamedTuple):
-    """The optimizer's part of a simulated worker's state. Unlike a `UserRuleState`, it includes the optimizer's whole state."""
+    """The optimizer's part of a simulated worker's state.
+
+    Unlike a `UserRuleState`, it includes the optimizer's whole state.
+    """
 
     step: Tensor  # steps taken, 0-dim
     rates: Tensor  # sum of their learning rates, 0-dim
