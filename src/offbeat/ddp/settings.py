@@ -14,7 +14,7 @@ VARIABLE = "OFFBEAT_DDP"
 
 
 class DdpSettings(NamedTuple):
-    """See ``python -m offbeat.ddp --help``."""
+    """The flags of the command, which ``python -m offbeat.ddp --help`` explains."""
 
     method: str
     gain: float

@@ -64,7 +64,7 @@ class BatchNormStatistics:
         self.model, self.log = model, log
         self.layers: list[Any] = [module for module in model.modules() if _has_statistics(module)]
         self.calls: dict[RecordedCall, Detour | None] = {}
-        """Those to repeat, the oldest first. One that another depends on is repeated with that one."""
+        """The calls to repeat, the oldest first. One that another depends on is repeated with that one."""
         modules = list(model.modules()) if self.layers else []
         self._layers_in = {module: list(filter(_has_statistics, module.modules())) for module in modules}
         self._parents = {child: module for module in modules for child in module.children()}

@@ -124,11 +124,11 @@ class Duties:
 
     @property
     def values(self) -> Values | None:
-        """See `Farewell.values`."""
+        """The weights that the script has set since its last step, for the run's result."""
         return None
 
     def after_hand_in(self) -> None:
-        """See `Farewell.after_hand_in`."""
+        """Is called once the host has the worker's last steps, and before the connection ends."""
 
     def save_files(self, done: bool, sends: bool) -> None:
         """Write what the worker keeps on its own machine, once it has left."""

@@ -27,14 +27,14 @@ class Intervals:
                 passes.expect_intervals()
 
     def new_steps(self) -> range:
-        """See `Replica.new_steps`."""
+        """Return the run's steps since the last call, for `Replica.new_steps`."""
         self.passes.note_step_read()
         last = self.passes.cursor.origin if self._listed is None else self._listed
         self._listed = max(last, self.passes.global_step)
         return range(last + 1, self._listed + 1)
 
     def take_due(self, interval: int) -> list[int]:
-        """See `Replica.every`."""
+        """Return the multiples of ``interval`` at which the script is to act now, for `Replica.every`."""
         if type(interval) is not int or interval < 1:
             raise ValueError(f"every: steps = {interval!r}: it must be an integer of at least 1")
         passes = self.passes

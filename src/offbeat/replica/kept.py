@@ -112,7 +112,7 @@ class KeptObjects:
                 _load(kept, {**_state_of(kept), **repeated})
 
     def _own_objects(self) -> list[tuple[Note[str], Any]]:
-        """Those that the script has registered, if their states are dictionaries."""
+        """Return the objects that the script has registered, if their states are dictionaries."""
         notes = [OBJECT.of(number + 1) for number in range(self._registered)]
         objects = [(note, self._objects[note]) for note in notes if note in self._objects]
         return [(note, kept) for note, kept in objects if isinstance(_state_of(kept), Mapping)]

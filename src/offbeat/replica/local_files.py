@@ -98,7 +98,7 @@ def _modules(script: Path) -> dict[str, Path]:
 
 
 def _attributes(module: object) -> dict[str, object]:
-    """Those that a module has already. Asking a lazy one for others would import them."""
+    """Return the attributes that a module has already. Asking a lazy one for others would import them."""
     with contextlib.suppress(AttributeError):
         return dict(object.__getattribute__(module, "__dict__"))
     return {}

@@ -88,7 +88,7 @@ class WorkerProcess:
 
     @property
     def rank(self) -> int:
-        """See `rank_of`. Before the training, it is that of the main worker at one worker of each machine."""
+        """The rank that libraries report. Before the training, one worker of each machine has the main one's."""
         return rank_of(int(not self.is_main_process))
 
     @contextlib.contextmanager
@@ -160,7 +160,7 @@ class WorkerProcess:
             self._is_complete = before
 
     def refuse(self, kind: Kind, text: str) -> None:
-        """See `Passes.refuse_partial`. Before it joins, only a worker other than 0 knows that the run has several."""
+        """Refuse the run if it has several workers. Before joining, only a worker other than 0 knows that it has."""
         if (passes := self._passes()) is not None:
             passes.refuse_partial(kind, text)
         elif self.worker and not is_meant(kind):

@@ -61,7 +61,7 @@ class _NoTraining:
 
 _no_training = functools.cache(_NoTraining)
 _owners = weakref.WeakValueDictionary[int, StateOwner]()
-"""By the id that the state has. It has nothing else of offbeat, because a Trainer pickles it with its arguments."""
+"""The owners by their ``id``. accelerate's state has only that number, because a Trainer pickles the state."""
 
 
 def present_process() -> WorkerProcess:

@@ -27,7 +27,7 @@ from ...shared_steps.script.state import WATCHED
 ADDED, PROVEN, APPENDED = "added to ", "proven ", "appended to "
 """The prefixes of the records of a micro-batch."""
 FOR_LOGS = "_total_train_tokens", "_tkps_total_acc", "_tkps_trainable_acc", "state.tokens", "custom_metrics"
-"""Those of TRL, axolotl and ms-swift. They count as sums at once, and their further reads only fill logs."""
+"""Known sums of TRL, axolotl and ms-swift. They count as sums at once, and their further reads only fill logs."""
 STATE = "state"
 """The attribute that the trainer reads all the time."""
 APART = "_metrics"
@@ -263,7 +263,7 @@ def _is_number(value: Any) -> bool:
 
 
 def _copy_of(value: Any) -> Any:
-    """Of a number, or the length of a list. A tensor stays on its device, since few of them change."""
+    """Return a copy of a number, or the length of a list. A tensor stays on its device, since few of them change."""
     if isinstance(value, list):
         return len(value)
     return value.detach().clone() if isinstance(value, Tensor) else value

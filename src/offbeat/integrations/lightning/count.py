@@ -30,7 +30,7 @@ class RunCount:
         self._per_batch: float = len(trainer.optimizers)  # the steps of a module that steps its optimizers itself
         intervals = (getattr(callback, "_every_n_train_steps", 0) for callback in trainer.checkpoint_callbacks)
         self.intervals = [interval for interval in intervals if interval]
-        """Those of the callbacks that save."""
+        """The intervals, in steps, of the callbacks that save checkpoints."""
 
     def go_to(self, steps: int) -> None:
         """Before a batch, let the counters say that the run has taken this many ``steps``."""
@@ -79,7 +79,7 @@ class RunCount:
             trainer._logger_connector.update_train_step_metrics()
 
     def near(self, steps: range) -> list[int]:
-        """Those of the others' ``steps`` for which the present model can stand."""
+        """Return those of the others' ``steps`` that are recent enough to be saved or logged with the present model."""
         interval = min(self.intervals, default=0)
         return [step for step in steps if self._manager.passes.attendance.is_near(step, interval, steps.stop)]
 

@@ -12,6 +12,6 @@ def last_evaluation(trainer: Any) -> tuple[dict[str, Any], str, bool]:
 
 
 def best_checkpoints(trainer: Any) -> list[tuple[str, float, bool]]:
-    """Return for each best checkpoint the metric that its callback monitors, its value, and whether higher is better."""
+    """Return for each best checkpoint the monitored metric, its value, and whether higher is better."""
     callbacks = (one for one in trainer.checkpoint_callbacks if getattr(one, "best_model_score", None) is not None)
     return [(one.monitor, float(one.best_model_score), one.mode == "max") for one in callbacks]

@@ -33,7 +33,7 @@ STATE_CURE = (
 )
 IN_ROUNDS = "the rounds of {} let no worker wait for a sum, so measure it in a validation, or use the automatic mode"
 HOOKS_OF_MINIBATCHES = "training_step", "on_train_batch_start", "on_before_backward", "on_after_backward"
-"""Those that have run for all of a worker's minibatches when its pass ends."""
+"""The hooks that have run for all of a worker's minibatches when its pass ends."""
 RECORD = "sums of "
 """The beginning of the name of a log's or a metric's record."""
 

@@ -86,7 +86,7 @@ class LightningFit:
         self.count = RunCount(trainer, manager)
         manager.run_lrs.is_by_step = True
         self.logs: EpochLogs | None = None
-        """Of the present epoch."""
+        """The logs and metrics of the present epoch."""
         self.earlier_sums: dict[str, Any] = {}
         """The `EpochLogs.state` in the checkpoint from which it continues."""
         self.losses: list[Tensor] = []
@@ -398,7 +398,7 @@ class _Epoch:
         self.ends_step: bool | None = None
         """Whether the present minibatch is the last one of its step; None before the first one."""
         self.index = 0
-        """That of the present minibatch in its step."""
+        """The index of the present minibatch in its step."""
         self.is_ended = False
         self.reached = self.checked = place.done * self.accumulate
         """The run's minibatches of this epoch: up to the present one, and up to the last check for a validation."""
@@ -453,7 +453,7 @@ class _Epoch:
                 self._logs.end_micro_batch(step.part)
 
     def _number(self, is_shared: bool) -> int:
-        """That of the present step in the run. Only the worker's last one of the epoch gets the epoch's last number."""
+        """Return the present step's number in the run. Only the worker's last step gets the epoch's last number."""
         fit, steps = self.fit, self.steps
         last = min(steps.first + (fit.epoch_length or math.inf), self.plan.stop or math.inf)
         if is_shared or fit.manager.passes.cursor.position < last:

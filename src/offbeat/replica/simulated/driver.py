@@ -215,7 +215,7 @@ class SimulatedWorkers(Standalone):
     def accept_edit(self, x: Tensor, before: Tensor | None) -> bool:
         """An edit after a step is one worker's.
 
-        One of the run's model is that of all, whose scripts would all make it.
+        An edit of the global model applies to all workers, because each one's script would make it.
         """
         if not self._has_trained:
             self._begin(x)

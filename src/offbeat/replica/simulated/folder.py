@@ -69,7 +69,7 @@ class SimulationStatus:
     kept: float | None = None  # the score of its best model, if it keeps that
     kept_among: int = 0  # evaluations in the trace until then; later ones are of that model, perhaps on other data
     output: list[tuple[int, int]] = field(default_factory=list)
-    """Of a cell: sizes of its output, each with the steps that had been taken when it was printed up to there."""
+    """In a comparison: pairs of a size of the script's output, and the steps taken when it had reached that size."""
 
     def __str__(self) -> str:
         total = f" of {self.total:,}" if self.total else ""

@@ -71,7 +71,7 @@ class ScriptRecord(logging.Handler):
             self.say(f"{status}, {seconds:,.0f} simulated seconds")
 
     def _mark_output(self) -> None:
-        """See `SimulationStatus.output`. The standard output of a cell is a file."""
+        """Add the present size of the standard output to the status. In a comparison, that output is a file."""
         size, marks = os.fstat(1).st_size, self.status.output
         if size > (marks[-1][0] if marks else 0):
             marks.append((size, self.status.steps))
