@@ -65,7 +65,7 @@ class StepFeed:
                 self._manager.sharing.settings.may_deal = True
 
     def give_up(self, error: Exception) -> bool:
-        """Give a helper's job back because of an ``error``, if that is possible. Returns whether the script may go on."""
+        """Give a helper's job back because of an ``error``, if possible. Returns whether the script may go on."""
         if has_given_up := self.step.part.give_up(error):
             self._backwards.clear()
         return has_given_up
