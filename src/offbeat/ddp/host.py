@@ -1,4 +1,7 @@
-"""The host of a script for DDP. Rank 0 starts it, and it ends with that process, however that ends."""
+"""Starts and ends the host of a script for DDP.
+
+It is a child of rank 0, and ends with that process, however that ends.
+"""
 
 import atexit
 import contextlib
@@ -43,9 +46,10 @@ def start_early_at_rank_0() -> None:
 
 
 class HostProcess:
-    """Starts ``offbeat server`` with these ``flags`` and this ``token``, in a new folder, and waits until it listens.
+    """The process of the host, as rank 0 controls it.
 
-    Raises ``RuntimeError`` if it does not.
+    The constructor starts ``offbeat server`` with these ``flags`` and this ``token``, in a new folder, and waits until
+    it listens. It raises ``RuntimeError`` if the host does not.
     """
 
     def __init__(self, settings: DdpSettings, flags: Sequence[str], token: str) -> None:
@@ -95,7 +99,10 @@ class HostProcess:
             self.discard()
 
     def finish(self) -> bool:
-        """Wait until all ranks have left or timed out, and the host has written its files. Returns whether the run is sound."""
+        """Wait until all ranks have left or timed out, and the host has written its files.
+
+        Returns whether the run is sound.
+        """
         status = self._child.wait()
         self._reader.join(STOP)
         if self._fault:

@@ -1,4 +1,4 @@
-"""The `Replica` of one rank of a script for DDP."""
+"""The `Replica` that makes one rank of an unchanged script for DDP a worker."""
 
 import contextlib
 import signal
@@ -18,6 +18,7 @@ from ..core.periodic import PeriodicMethod
 from ..core.values import brief
 from ..launcher.hosting import fail_at_exit, wait_for_end
 from ..replica.buffers import Policy
+from ..replica.data.passes import Passes
 from ..replica.evaluations import EvaluationWatch
 from ..replica.exit import was_done
 from ..replica.joining import membership
@@ -33,9 +34,12 @@ from .rounds import RoundGuard
 from .run_model import ModelRequests, RankEvaluations
 
 WARM_UP = 100
-"""The gradients of all ranks over which the rate of a server's Adam rises after a resume, since it begins without moments."""
+"""The gradients of all ranks over which a server's Adam warms up after a resume, since it has no moments."""
 TRAINED = "offbeat_trained"
-"""The key by which the first group of such an optimizer shows, in a checkpoint, that it has trained. It has no state."""
+"""The key by which the first group of such an optimizer shows, in a checkpoint, that it has trained.
+
+It has no state.
+"""
 WHY = {
     "sum": "adds the gradients of all {} ranks in full",
     "damped": "shortens the steps of the {} ranks by how late they are",
@@ -45,7 +49,7 @@ WHY = {
 
 
 class RankBinding(OptimizerBinding):
-    """Lets the method move the model as far for one gradient of each rank as DDP does."""
+    """Scales the optimizer's settings, so that one gradient of each rank does as much as one step of DDP."""
 
     def __init__(self, *arguments: Any) -> None:
         super().__init__(*arguments)
@@ -63,7 +67,7 @@ class RankBinding(OptimizerBinding):
         self._decay = self._decay_factor(terms.method, workers)
 
     def _decay_factor(self, method: Method, workers: int) -> float:
-        """A server applies AdamW's weight decay for each rank's gradient, and all together are to shrink the model as DDP does."""
+        """Return the factor that gives AdamW DDP's weight decay, although a server applies it for each gradient."""
         if self.served is None or not isinstance(grouped(self.served).groups[0], AdamW) or method.combines == "mean":
             return 1.0
         return 1 / like_ddp(method, workers, "adaptive").rate / (1 if has_penalty(method) else workers)
@@ -73,7 +77,14 @@ class RankBinding(OptimizerBinding):
 
 
 class RankReplica(ScriptReplica):
-    """The worker of a rank of a ``job``. ``own_step`` is the context in which offbeat itself steps an optimizer."""
+    """The replica of one rank of a ``job``.
+
+    It keeps the rank's steps and evaluations from deadlocking with the other ranks.
+
+    ``own_step`` returns the context in which offbeat itself steps an optimizer, so that this is not intercepted.
+    """
+
+    _binding_type = RankBinding
 
     def __init__(
         self,
@@ -92,17 +103,14 @@ class RankReplica(ScriptReplica):
         if signal.getsignal(signal.SIGTERM) != on_sigterm:  # a restart begins at the script's own checkpoint
             signal.signal(signal.SIGTERM, on_sigterm)
         self._requests = ModelRequests(job, progress, self._mean_of_peers, lambda: self.worker.left)
-        self._sync.run_model = self._run_model
+        self._manager.sync.fetch_global_model = self._fetch_global_model
         if not self._is_synchronous:
             listen_to_collectives(self._rounds)
         if self.main:
             announce(self._summary(method))
 
-    def _bind(self, *arguments: Any) -> OptimizerBinding:
-        return RankBinding(*arguments)
-
-    def _watch_evaluations(self) -> EvaluationWatch | None:
-        return None if self._is_synchronous else RankEvaluations(self.passes, self._job, self._progress, self._ask)
+    def _watch_evaluations(self, passes: Passes) -> EvaluationWatch | None:
+        return None if self._is_synchronous else RankEvaluations(passes, self._job, self._progress, self._ask)
 
     def _policy_for(self, model: nn.Module) -> Policy:
         """Only batch norm is made to fit the run's model. Other buffers are DDP's concern."""
@@ -110,19 +118,19 @@ class RankReplica(ScriptReplica):
         return "fresh" if has_norm and not self._is_synchronous else "own"
 
     def _summary(self, method: Method) -> str:
-        optimizer, tempo = name_of(self._binding.given), self._binding.tempo
+        optimizer, tempo = name_of(self._manager.binding.given), self._manager.binding.tempo
         if self._is_synchronous:
             return f"all-reduce: DDP averages the gradients of the {self._job.size} ranks, for the script's {optimizer}"
-        rate = "the script's learning rate" if tempo.rate == 1 else f"{tempo.rate:.3g} times the script's learning rate"
+        lr = "the script's learning rate" if tempo.rate == 1 else f"{tempo.rate:.3g} times the script's learning rate"
         why = WHY["sum" if self.worker.is_clocked else method.combines].format(self._job.size)
-        gain = "" if self._binding.gain == 1 else f", times the gain of {self._binding.gain:g}"
-        return f"{brief(method)} {why}. To keep DDP's step{gain}, {optimizer} gets {rate}"
+        gain = "" if self._manager.binding.gain == 1 else f", times the gain of {self._manager.binding.gain:g}"
+        return f"{brief(method)} {why}. To keep DDP's step{gain}, {optimizer} gets {lr}"
 
     def end(self) -> None:
         """At exit, after leaving: stay for the ranks that may still ask for the run's model, and end the host."""
         host = self._job.host
-        if was_done(membership(self._rendezvous)):
-            wait_for_end(self._rendezvous)
+        if was_done(membership(self._job.rendezvous)):
+            wait_for_end(self._job.rendezvous)
             self._requests.close()
             if host is not None and not host.finish():
                 fail_at_exit()
@@ -140,9 +148,12 @@ class RankReplica(ScriptReplica):
             yield
 
     def before_ddps_collective(self, name: str, group: Any) -> None:
-        """Prepare for one of DDP's own. A new wrapper copies the weights of rank 0 to all, which must change nothing."""
+        """Prepare for one of DDP's own.
+
+        A new wrapper copies the weights of rank 0 to all, which must change nothing.
+        """
         if name == "DistributedDataParallel":
-            self.show_run_model()
+            self.show_global_model()
         if not self._is_synchronous:
             self._rounds.before(name, group)
 
@@ -160,15 +171,15 @@ class RankReplica(ScriptReplica):
 
     # the run's model
 
-    def show_run_model(self) -> None:
+    def show_global_model(self) -> None:
         """Load the run's model, because the script may go on to read its parameters."""
-        if self._evaluations is not None and self._evaluations.is_concerned(None):
-            self._evaluations.before_save()
+        if self._manager.evaluations is not None and self._manager.evaluations.is_concerned(None):
+            self._manager.evaluations.before_save()
 
     def _ask(self) -> Tensor | None:
         return self._requests.ask(self._rounds.help_slower_ranks)
 
-    def _run_model(self) -> Tensor:
+    def _fetch_global_model(self) -> Tensor:
         if (mean := self._ask()) is not None:
             return self.flat.joined([mean])
         with self._rounds.waiting():
@@ -177,8 +188,9 @@ class RankReplica(ScriptReplica):
     def _mean_of_peers(self) -> Tensor | None:
         """Wait for all ranks. Returns the mean of their models; None if they have a server, or have just been averaged.
 
-        The model of a server with timed rounds lacks the present round, and only a rank's own thread could end that. So its
-        ranks count as peers. No lock guards the parameters, since a step that has one may be waiting for the rank that asks.
+        The model of a server with timed rounds lacks the present round, and only a rank's own thread could end that. So
+        its ranks count as peers. No lock guards the parameters, since a step that has one may be waiting for the rank
+        that asks.
         """
         worker, method = self.worker, self.worker.terms.method
         is_average = isinstance(method, PeriodicMethod) and method.averages_all and worker.free

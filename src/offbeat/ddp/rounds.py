@@ -1,11 +1,11 @@
 """Keeps the collectives of a script from deadlocking with the rounds of its method.
 
-Ranks that take the same steps are all in the same round when they come to a collective. But one may leave out a step whose
-gradient is not finite, and rounds that go by the clock end after different numbers of steps. One rank then waits in a round
-for another, which waits for it in a collective.
+Ranks that take the same steps are all in the same round when they come to a collective. But one may leave out a step
+whose gradient is not finite, and rounds that go by the clock end after different numbers of steps. One rank then waits
+in a round for another, which waits for it in a collective.
 
-So each rank notes in the script's store which step it is exchanging, and the ranks meet there before a collective. One that
-waits sees if another needs it in a round, and then takes an *empty step*, without a gradient.
+So each rank notes in the script's store which step it is exchanging, and the ranks meet there before a collective. One
+that waits sees if another needs it in a round, and then takes an *empty step*, without a gradient.
 """
 
 import contextlib
@@ -33,7 +33,7 @@ RANKS = 1 << 20
 
 
 class RoundGuard:
-    """Lets a ``rank`` of ``size`` take an ``empty_step`` where a round of its ``method`` needs one."""
+    """Lets one ``rank`` take an ``empty_step`` whenever another rank waits for it in a round of the method."""
 
     def __init__(
         self, store: Any, rank: int, size: int, method: Method, progress: ScriptProgress, empty_step: Callable[[], None]
@@ -119,7 +119,7 @@ class RoundGuard:
             self._take_empty_step()
 
     def _is_needed(self, ranks: Sequence[int], position: float) -> bool:
-        """Whether one of the ``ranks`` waits for this one in a round, and has not come to that ``position`` in the script."""
+        """Whether one of the ``ranks`` waits for this one in a round, and is before that ``position``."""
         now, is_needed = time.perf_counter(), False
         for rank, note in zip(ranks, self._store.multi_get([f"step/{rank}" for rank in ranks]), strict=True):
             if note == FAILED:

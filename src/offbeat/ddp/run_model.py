@@ -1,8 +1,9 @@
-"""The model that a script for DDP evaluates and saves. Under DDP, it has each rank's steps up to the present one.
+"""Provides the global model when a script for DDP evaluates or saves.
 
-So a rank waits until the others have come as far. It then takes the server's model, or the mean of the peers' models. That
-cannot be a collective of the script's thread, since often only rank 0 evaluates. The rank puts a *request* into the store,
-and a thread of each rank answers it. If all ranks make the same request, one all-reduce serves them all.
+Under DDP, that model has each rank's steps up to the present one. So a rank waits until the others have come as far. It
+then takes the server's model, or the mean of the peers' models. That cannot be a collective of the script's thread,
+since often only rank 0 evaluates. The rank puts a *request* into the store, and a thread of each rank answers it. If
+all ranks make the same request, one all-reduce serves them all.
 """
 
 import hashlib
@@ -31,6 +32,8 @@ HABIT = 3
 
 
 class _Answer(NamedTuple):
+    """The outcome of one request for the global model. ``mean`` is None if the ranks' models need not be averaged."""
+
     asked: int  # the position of the request
     positions: list[int]  # of each rank, when it answered
     mean: Tensor | None
@@ -115,7 +118,7 @@ class ModelRequests:
             self._error = error
 
     def _goes_no_further(self, collectives: int) -> bool:
-        """Whether this rank waits for one that has had so many ``collectives``, as it does if it has had fewer minibatches."""
+        """Whether this rank waits for one that has had so many ``collectives``, as with fewer minibatches."""
         return self._progress.collectives > collectives or self._is_asking or self._has_left()
 
     def _rest(self, seconds: float) -> None:
@@ -124,8 +127,11 @@ class ModelRequests:
 
 
 class RankEvaluations(EvaluationWatch):
-    """Shows a rank's script the run's model. Since that makes the ranks wait, calls that it makes in each step, as for a moving
-    average, keep the rank's own model. Only an evaluation and ``torch.save`` never do."""
+    """Loads the global model when a rank's script evaluates or saves.
+
+    That makes the ranks wait for each other. So calls that the script makes in each step, as for a moving average, keep
+    the rank's own model. An evaluation and ``torch.save`` always get the global one.
+    """
 
     def __init__(self, passes: Passes, job: RankJob, progress: ScriptProgress, prepare: Callable[[], object]) -> None:
         """``prepare`` waits for the other ranks."""
@@ -135,7 +141,7 @@ class RankEvaluations(EvaluationWatch):
         listen_to_collectives(self)
 
     def before(self, name: str, group: Any) -> None:
-        """A model with a collective in its forward pass cannot be called again for batch norm: the other ranks may not be."""
+        """Note a collective in the forward pass, which one rank alone then cannot repeat for batch norm."""
         self._may_repeat &= not self._is_busy
 
     def _show(self, kind: str | None) -> None:
@@ -150,7 +156,7 @@ class RankEvaluations(EvaluationWatch):
 
     def _load(self, ends_rounds: bool, has_buffers: bool) -> None:
         self._prepare()
-        self._sync.show_shipped(ends_pass=ends_rounds, has_buffers=False)
+        self._sync.show_global_model(ends_pass=ends_rounds, has_buffers=False)
         for statistics in self._sync.buffers.statistics if has_buffers else ():
             began = time.perf_counter()
             if self._may_repeat:
@@ -159,7 +165,7 @@ class RankEvaluations(EvaluationWatch):
             self._take_from_rank_0(tensors, 2.0 + 4 * (time.perf_counter() - began))
 
     def _take_from_rank_0(self, tensors: list[Tensor], patience: float) -> None:
-        """As under DDP, give all ranks the running statistics of rank 0, if that evaluates too within ``patience`` seconds."""
+        """As under DDP, give all ranks rank 0's running statistics, if it evaluates within ``patience`` seconds."""
         store, position = self._job.store, str(self._progress.position).encode()
         own = torch.cat([t.float().cpu().flatten() for t in tensors]).view(torch.uint8)
         secret = hashlib.shake_256(self._job.rendezvous.token.encode() + position)  # anybody can read the store

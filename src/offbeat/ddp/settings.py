@@ -1,4 +1,7 @@
-"""The flags of the command, which reach the processes that a script starts through a variable."""
+"""The flags of ``python -m offbeat.ddp``.
+
+An environment variable passes them to the processes that the script starts.
+"""
 
 import json
 import os
@@ -11,7 +14,7 @@ VARIABLE = "OFFBEAT_DDP"
 
 
 class DdpSettings(NamedTuple):
-    """See ``python -m offbeat.ddp --help``."""
+    """The flags of the command, which ``python -m offbeat.ddp --help`` explains."""
 
     method: str
     gain: float

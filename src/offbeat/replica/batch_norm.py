@@ -38,21 +38,33 @@ FAILED = (
 
 
 class Detour(NamedTuple):
-    """Why a module is called that the script has not called: it contains two that the script has."""
+    """Two modules between whose calls the script computes something itself.
+
+    The module around both is called in their place.
+    """
 
     first: nn.Module  # has got the data
     second: nn.Module  # has a norm, and has got a tensor that the script has computed
 
 
 class BatchNormStatistics:
-    """Records the calls of ``model`` and its parts in training, and recomputes its running statistics from them."""
+    """Recomputes the running statistics of a model's batch norm layers, so that they fit the global model.
+
+    A worker collects its own statistics where it takes gradients, which may be far from the global model: DANA's point
+    is a look-ahead. So this class records the last minibatches, and passes them through the model again once that holds
+    the global model. `torch.optim.swa_utils.update_bn` does the same with a loader.
+
+    The script may call any modules of the model: see `module_calls`. If it computes something between two of them, as a
+    ``forward`` does that it calls directly, the module around both is called in their place. That counts only if a
+    trial shows that this passes the data on unchanged, and reaches the second one.
+    """
 
     def __init__(self, model: nn.Module, log: logging.Logger) -> None:
         """Does nothing if no layer of the model has running statistics."""
         self.model, self.log = model, log
         self.layers: list[Any] = [module for module in model.modules() if _has_statistics(module)]
         self.calls: dict[RecordedCall, Detour | None] = {}
-        """Those to repeat, the oldest first. One that another depends on is repeated with that one."""
+        """The calls to repeat, the oldest first. One that another depends on is repeated with that one."""
         modules = list(model.modules()) if self.layers else []
         self._layers_in = {module: list(filter(_has_statistics, module.modules())) for module in modules}
         self._parents = {child: module for module in modules for child in module.children()}
@@ -219,7 +231,7 @@ class BatchNormStatistics:
 
     @contextlib.contextmanager
     def _repeating(self, hooks: ModuleHooks) -> Iterator[None]:
-        """Inside of ``with``, calls change only the statistics of the layers that they reach, and none if one raises."""
+        """Inside of ``with``, calls change only the statistics of the layers that they reach, and none on an error."""
         buffers = {name: buffer.clone() for name, buffer in self.model.named_buffers()}
         settings = [(layer, layer.momentum, layer.training) for layer in self.layers]
         devices = {buffer.device for buffer in buffers.values() if buffer.device.type == "cuda"}

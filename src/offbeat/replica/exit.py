@@ -12,11 +12,11 @@ An `ExitGuard` is registered with the process before the worker joins, until it 
 - *The replica is garbage-collected.* A thread makes the worker leave, because leaving can take long, and the
   collector can run anywhere.
 
-If the model is on a device that allows only one thread, the script waits while such a thread works: see `script_pause`.
+If the model is on a device that allows only one thread, the script waits while such a thread works: see `ScriptPause`.
 
-Python does not show the status of ``raise SystemExit(1)`` to anything that runs at exit, so it looks like a ``break``. A
-worker whose script ends so, with epochs left, sends its last update, but the run stays open for its restart. A launcher
-decides by the exit status. Without one, the run ends after its `RunConfig.linger`.
+Python does not show the status of ``raise SystemExit(1)`` to anything that runs at exit, so it looks like a ``break``.
+A worker whose script ends so, with epochs left, sends its last update, but the run stays open for its restart. A
+launcher decides by the exit status. Without one, the run ends after its `RunConfig.linger`.
 """
 
 import _thread
@@ -56,7 +56,10 @@ READING = 5.0
 
 @dataclass(frozen=True)
 class ScriptEnd:
-    """What is known about a script that ends while its worker is still in the run."""
+    """What is known about a script that ends while its worker is still in the run.
+
+    It decides whether the worker is done.
+    """
 
     steps: int
     """Steps that it has taken."""
@@ -86,7 +89,11 @@ class ScriptEnd:
 
 
 class Duties:
-    """What has to be done around a worker's leaving, in this order. This base has nothing to do, and nothing to send."""
+    """The steps that an `ExitGuard` takes when its worker leaves, in this order.
+
+    This base class does nothing and sends nothing. It stands in until the replica is complete, and `Departure` does the
+    work.
+    """
 
     @property
     def needs_still_script(self) -> bool:
@@ -107,18 +114,21 @@ class Duties:
         """Is called instead of `may_hand_in` if nothing of the model may be read."""
 
     def save_objects(self, done: bool, is_interrupted: bool) -> None:
-        """Give the run the objects that the script keeps there. It ``is_interrupted`` if it has not chosen where to end."""
+        """Give the run the objects that the script keeps there.
+
+        It ``is_interrupted`` if it has not chosen where to end.
+        """
 
     def close_passes(self, done: bool) -> None:
         """Account for the last minibatches of a script that is ``done``, or whose last steps the run gets."""
 
     @property
     def values(self) -> Values | None:
-        """See `Farewell.values`."""
+        """The weights that the script has set since its last step, for the run's result."""
         return None
 
     def after_hand_in(self) -> None:
-        """See `Farewell.after_hand_in`."""
+        """Is called once the host has the worker's last steps, and before the connection ends."""
 
     def save_files(self, done: bool, sends: bool) -> None:
         """Write what the worker keeps on its own machine, once it has left."""
@@ -169,7 +179,10 @@ class ExitGuard:
         self._finalizer = Finalize(None, self._exit, exitpriority=10)
 
     def take_on(self, duties: Duties) -> None:
-        """Carry out ``duties`` when the worker leaves. They must not refer to the owner, which would never be collected."""
+        """Carry out ``duties`` when the worker leaves.
+
+        They must not refer to the owner, which would never be collected.
+        """
         self._duties = duties
 
     def worker_init(self, init: Callable[[int], None] | None) -> DeferredSigterm:
@@ -196,7 +209,10 @@ class ExitGuard:
                 raise
 
     def exit_if_stopped(self, lost: LinkLost) -> None:
-        """Raise ``SystemExit`` if the process was asked to stop. Its host may have been too, so ``lost`` is no failure."""
+        """Raise ``SystemExit`` if the process was asked to stop.
+
+        Its host may have been too, so ``lost`` is no failure.
+        """
         if self.terminating():
             self.log.warning(str(lost))
             self.end(lost)
@@ -221,6 +237,13 @@ class ExitGuard:
         self.steps += 1
         self._script = threading.get_ident()
         self._seen, _process.status = _last_error(), None
+
+    def note_loop_left(self, has_steps_left: bool) -> None:
+        """Record that a library's script has left its loop, perhaps by ``break``, so that no pass is unfinished.
+
+        If it ``has_steps_left``, the run stays open for a restart in case the script ends here.
+        """
+        self.unfinished, self.epochs_left = False, int(has_steps_left)
 
     def leave(
         self, done: bool, is_interrupted: bool = False, may_return: bool = False, error: BaseException | None = None
@@ -252,8 +275,8 @@ class ExitGuard:
             self.forget()
 
     def leave_beside_script(self, patience: float) -> None:
-        """Leave for a script that is still running in another thread. If that has to be held still, and cannot be within
-        ``patience`` seconds, the worker sends and saves nothing."""
+        """Leave for a script that is still running in another thread. If that has to be held still, and cannot be
+        within ``patience`` seconds, the worker sends and saves nothing."""
         with self._holding_script(patience) as may_read:
             if not may_read and self.driver is not None and not self.driver.left:
                 self.log.warning(
@@ -266,7 +289,10 @@ class ExitGuard:
 
     @contextlib.contextmanager
     def _holding_script(self, patience: float) -> Iterator[bool]:
-        """Inside of ``with``, the script is held still if that is needed. Yields whether this thread may use its device."""
+        """Inside of ``with``, the script is held still if that is needed.
+
+        Yields whether this thread may use its device.
+        """
         if self.driver is None or self._is_script_waiting or not self._duties.needs_still_script:
             yield True
             return
@@ -354,7 +380,7 @@ class ExitGuard:
 
 
 class _Process:
-    """The guards of this process, and how it has been asked to end."""
+    """The state of this process that all `ExitGuard`s share: which guards exist, and whether and how it is ending."""
 
     def __init__(self) -> None:
         self.recorder = _ExitRecorder()
@@ -427,8 +453,8 @@ class _Process:
     def ask_to_stop(self) -> None:
         """Have the workers leave after their next step. Further calls change nothing.
 
-        A signal handler calls this, so it takes no lock, prints nothing, and starts its thread by the only function that
-        takes no lock.
+        A signal handler calls this, so it takes no lock, prints nothing, and starts its thread by the only function
+        that takes no lock.
         """
         now = time.perf_counter()
         if self.asked is None:

@@ -1,9 +1,11 @@
 """Small objects of a script that are kept with the run, as its notes: `Replica.register_for_checkpointing`.
 
-Only the main worker writes them, so that they are those of one script. Each worker reads them once, when it registers them.
+Only the main worker writes them, so that they are those of one script. Each worker reads them once, when it registers
+them.
 
-A worker that begins in the middle of an epoch gets states that have the changes at the top of that epoch, such as a halved
-loss weight. Its script then makes these again. So the main worker notes their outcome, and the latecomer undoes what differs.
+A worker that begins in the middle of an epoch gets states that have the changes at the top of that epoch, such as a
+halved loss weight. Its script then makes these again. So the main worker notes their outcome, and the latecomer undoes
+what differs.
 """
 
 import base64
@@ -31,7 +33,15 @@ MOST = 32
 
 
 class KeptObjects:
-    """The objects of one replica."""
+    """Stores a script's small objects as notes of the run, for `Replica.register_for_checkpointing`.
+
+    Only the main worker writes them, so that they all come from one script. Each worker reads them once, when it
+    registers them.
+
+    A worker that begins in the middle of an epoch gets states that include the changes at the top of that epoch, such
+    as a halved loss weight. Its script then makes these again. So the main worker notes their outcome, and the
+    latecomer undoes what differs.
+    """
 
     def __init__(self, passes: Passes) -> None:
         self.passes = passes
@@ -102,7 +112,7 @@ class KeptObjects:
                 _load(kept, {**_state_of(kept), **repeated})
 
     def _own_objects(self) -> list[tuple[Note[str], Any]]:
-        """Those that the script has registered, if their states are dictionaries."""
+        """Return the objects that the script has registered, if their states are dictionaries."""
         notes = [OBJECT.of(number + 1) for number in range(self._registered)]
         objects = [(note, self._objects[note]) for note in notes if note in self._objects]
         return [(note, kept) for note, kept in objects if isinstance(_state_of(kept), Mapping)]
@@ -132,8 +142,8 @@ class KeptObjects:
         return states
 
     def save(self, states: Mapping[Note[str], Any] | None = None) -> None:
-        """Give the run the states that have changed, or else earlier `states`. Of one that no longer fits, the run keeps
-        the last that did."""
+        """Give the run the states that have changed, or else earlier `states`. Of one that no longer fits, the run
+        keeps the last that did."""
         self._due = self.passes.worker.now() + INTERVAL
         for note, kept in self._objects.items() if self._is_writing else ():
             try:
@@ -186,7 +196,9 @@ def _placed_like(state: Any, present: Any) -> Any:
 
 
 def _text_of(kept: Any, known: str = "", state: Any = None) -> str:
-    """The state of an object, or its earlier ``state``. Raises ``ValueError`` if it is too large, or if reading it would have to run code.
+    """Serialize the state of an object, or its earlier ``state``.
+
+    Raises ``ValueError`` if it is too large, or if reading it would have to run code.
 
     ``known`` is a text that has been read before.
     """

@@ -1,7 +1,7 @@
-"""The modules and the files of settings on which a script depends, as digests that the machines of a run compare.
+"""Computes digests of the local modules and configuration files that a script uses, so that machines can compare them.
 
-Only a running script shows which these are, since it may extend ``sys.path`` and open any file. Values may be secrets, so they
-stay on their machine.
+Only a running script shows which files these are, since it may extend ``sys.path`` and open any file. Values may be
+secrets, so only their digests leave the machine.
 """
 
 import contextlib
@@ -35,7 +35,7 @@ IMPORT = re.compile(r"^[ \t]*(?:from[ \t]+([\w.]+)[ \t]+)?import[ \t]+\(?([\w., 
 
 
 def local_files(opened: Collection[str], arguments: Sequence[str]) -> LocalFiles:
-    """Those of a script that has ``opened`` these files, and has these ``arguments``, of which the first is its own file."""
+    """Return the digests for a script that has ``opened`` these files. Its ``arguments`` are as in ``sys.argv``."""
     script = Path(arguments[0] if arguments else "").resolve()
     files = {**_settings_files(opened, arguments[1:], script), **_modules(script)}
     found = ((printable(name)[:200], _digests(file)) for name, file in files.items())
@@ -43,7 +43,7 @@ def local_files(opened: Collection[str], arguments: Sequence[str]) -> LocalFiles
 
 
 def _settings_files(opened: Collection[str], arguments: Sequence[str], script: Path) -> dict[str, Path]:
-    """By name, those that an argument names, and those in the script's or the working folder that are not a part of data."""
+    """Find configuration files: those named by an argument, and those read from the script's or the working folder."""
     read, homes = {Path(path).resolve() for path in opened if path.lower().endswith((*PARSERS, *TEXTS))}, [Path.cwd()]
     homes += [] if _is_installed(script) else [script.parent]
     files: dict[str, Path] = {}
@@ -98,7 +98,7 @@ def _modules(script: Path) -> dict[str, Path]:
 
 
 def _attributes(module: object) -> dict[str, object]:
-    """Those that a module has already. Asking a lazy one for others would import them."""
+    """Return the attributes that a module has already. Asking a lazy one for others would import them."""
     with contextlib.suppress(AttributeError):
         return dict(object.__getattribute__(module, "__dict__"))
     return {}
@@ -137,7 +137,7 @@ def _is_local(module: str, file: Path) -> bool:
 
 
 def _is_installed(file: Path) -> bool:
-    """Whether the nearest folder of ``sys.path`` above a ``file`` is Python's own, or one into which pip has installed."""
+    """Whether the nearest folder of ``sys.path`` above a ``file`` is Python's own, or one that pip installs to."""
     if {"site-packages", "dist-packages"} & set(file.parts):
         return True
     roots = _roots(tuple(map(str, sys.path)))
@@ -174,7 +174,7 @@ def _digests(file: Path) -> dict[str, str] | None:
 
 
 def _portable(value: object, outer: tuple[object, ...] = ()) -> object:
-    """``value`` with the keys of its dictionaries sorted, and without what belongs to one machine: devices and absolute paths.
+    """Return ``value`` with sorted keys, and without what belongs to one machine: devices and absolute paths.
 
     What lies at those paths is compared as data and weights. ``outer`` are the values around it: YAML allows cycles.
     """

@@ -1,7 +1,7 @@
-"""What is left of DDP in a script whose ranks are now workers: its process group, its wrapper and its collectives.
+"""Guards a script that was ported from DDP, and still uses its process group, DDP's wrapper or collectives.
 
 Workers take different numbers of steps. A collective in the loop would wait for ever, or meet another one and abort the
-process. Scripts import these functions by name, so they are watched where all of them end: in ``ProcessGroup``.
+process. Scripts import these functions by name, so they are intercepted where all of them end: in ``ProcessGroup``.
 """
 
 import functools
@@ -32,6 +32,8 @@ APART = (
 
 
 class CollectiveListener(Protocol):
+    """An object that wants to know of the script's collectives: see `listen_to_collectives`."""
+
     def before(self, name: str, group: Any) -> None:
         """Is called before the script's collective of this ``name``, in this process ``group``."""
 
@@ -63,7 +65,10 @@ def refuse_ranks(rendezvous: Rendezvous) -> None:
 
 
 class GroupGuard:
-    """Keeps the script of these ``passes`` from hanging in its process group. ``patience`` is in seconds."""
+    """Raises an error where a collective in the script's process group would hang.
+
+    It waits at most ``patience`` seconds.
+    """
 
     def __init__(self, passes: Passes, patience: float) -> None:
         self._passes = passes
@@ -91,7 +96,10 @@ class GroupGuard:
             )
 
     def _meet(self, name: str, group: Any) -> None:
-        """A method with rounds may give all workers the same number of steps. If it has not, the others wait in a round."""
+        """A method with rounds may give all workers the same number of steps.
+
+        If it has not, the others wait in a round.
+        """
         self._calls[group.group_name] += 1
         key = f"offbeat {group.group_name} {self._calls[group.group_name]} {name} {self._passes.running}"
         store = dist.distributed_c10d._get_default_store()

@@ -1,4 +1,4 @@
-"""Turns the steps of a script's optimizers into those of a `Replica`, which is made at the first one."""
+"""Turns the optimizer steps of a script without a port into those of a `Replica`, created at the first one."""
 
 import contextlib
 from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -9,7 +9,7 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from ..replica.models import ONE_MODEL
-from ..replica.replica import Replica
+from ..replica.replica import Replica, step_without_update
 from .models import model_of
 
 if TYPE_CHECKING:
@@ -30,23 +30,26 @@ ENDLESS = "--gradients ends the loops of a ported script, and this one has its o
 
 
 class ScriptReplica(Replica):
-    """A replica that behaves as the script's own optimizer does: it keeps gradients, and lets any parameter have some."""
+    """The replica behind a script without a port.
+
+    It behaves as the script's own optimizer does: it keeps gradients after a step, and lets any parameter have some.
+    """
 
     def __init__(self, model: nn.Module, optimizers: Sequence[Optimizer], **options: Any) -> None:
         given = optimizers[0] if len(optimizers) == 1 else optimizers
         super().__init__(model, optimizer=given, keep_gradients=True, **options)
-        self._stepper.trusts_gradients, self._parameter_guard = True, None
+        self._manager.stepper.trusts_gradients, self._manager.parameter_guard = True, None
         if self.worker.is_simulated and cast("SimulatedWorkers", self.worker).has_limit:
             raise ValueError(ENDLESS)
 
     @property
     def takes_own_steps(self) -> bool:
         """Whether the method can go on from steps that the optimizers have taken themselves."""
-        return self._binding.direct is not None
+        return self._manager.binding.direct is not None
 
     def before_own_step(self) -> None:
-        if self._evaluations is not None:
-            self._evaluations.withdraw()
+        if self._manager.evaluations is not None:
+            self._manager.evaluations.withdraw()
 
     def renew(self, optimizer: Optimizer) -> None:
         """Record that the script has replaced the state of an ``optimizer``. Each simulated worker gets the new one."""
@@ -55,18 +58,23 @@ class ScriptReplica(Replica):
 
 
 class _Deferred(NamedTuple):
-    """What an optimizer had when the script called its step."""
+    """An optimizer's gradients and settings at the script's call of ``step``, kept until the others have stepped."""
 
     gradients: dict[Tensor, Tensor | None]
     groups: list[dict[str, Any]]
 
 
 class UnchangedTraining:
-    """The training of a script whose ``first`` step is about to be taken. These ``modules`` and ``optimizers`` exist.
+    """Takes the steps of a script without a port, from the first call of an optimizer's ``step`` on.
 
-    The optimizers that have other parameters than the first belong to it. A step of the run then ends when each has been
-    stepped, or one of them twice. ``join`` makes the replica of a model and its optimizers. All methods raise
-    ``ValueError`` for what a run cannot do.
+    Optimizers that have other parameters than the first one belong to the same training. A step of the run then ends
+    when each has been stepped, or one of them twice. All methods raise ``ValueError`` for what a run cannot do.
+
+    Args:
+        first: The optimizer whose step is about to be taken.
+        optimizers: All optimizers that the script has created.
+        modules: All its modules, among which the model is found.
+        join: Creates the replica of a model and its optimizers.
     """
 
     def __init__(
@@ -147,11 +155,7 @@ class UnchangedTraining:
         if replica.takes_own_steps and (not has_overflowed or replica.flat.touched()):
             replica.exchange(loss)
         elif has_overflowed:
-            replica.found_inf = torch.ones(())
-            try:
-                replica.step(loss)
-            finally:
-                del replica.found_inf
+            step_without_update(replica, loss)
         else:
             with contextlib.ExitStack() as stack:
                 for optimizer, each in stepped.items():

@@ -97,8 +97,8 @@ class Accelerator(accelerate.Accelerator):
         """The optimizer steps of the whole training so far. Read it in place of a counter, which would count only this
         worker's steps. ``load_state`` restores it; after a checkpoint that does not have it, assign it.
 
-        If the last step was taken outside of ``accumulate``, or left out one of several optimizers, reading it completes
-        that step. After `max_steps` it then waits for the final model, which such a script may save next.
+        If the last step was taken outside of ``accumulate``, or left out one of several optimizers, reading it
+        completes that step. After `max_steps` it then waits for the final model, which such a script may save next.
         """
         return self._offbeat.global_step
 
@@ -110,8 +110,8 @@ class Accelerator(accelerate.Accelerator):
     def epochs(self, *bounds: int) -> Iterator[int]:
         """Iterate over epochs, starting at the run's current one: ``for epoch in accelerator.epochs(20)``.
 
-        The arguments are those of ``range``. A script that is resumed or joins late then does not repeat what it does at
-        the end of each finished epoch. Call it after ``prepare`` and ``load_state``.
+        The arguments are those of ``range``. A script that is resumed or joins late then does not repeat what it does
+        at the end of each finished epoch. Call it after ``prepare`` and ``load_state``.
         """
         if (epochs := range(*bounds)).step != 1 or epochs.start < 0:
             raise ValueError(f"epochs: {epochs} must go up by one, from 0 or more")
@@ -144,8 +144,8 @@ class Accelerator(accelerate.Accelerator):
             return super().reduce(covered, reduction, scale)
 
     def record(self, **numbers: Any) -> None:
-        """Inside of the training loop, record numbers about the present micro-batch for `reduce`, such as how many of its
-        answers are right. Call it before ``backward``."""
+        """Inside of the training loop, record numbers about the present micro-batch for `reduce`, such as how many of
+        its answers are right. Call it before ``backward``."""
         self._offbeat.record(numbers)
 
     @property
@@ -224,18 +224,24 @@ class _Optimizer(OptimizerBase):
 
 
 def _ending_first(name: str) -> Callable[..., Any]:
-    """The method ``name`` of accelerate. Scripts call it to get at the model, so the last step ends the training first."""
+    """The method ``name`` of accelerate.
+
+    Scripts call it to get at the model, so the last step ends the training first.
+    """
 
     def method(self: Any, *args: Any, **kwargs: Any) -> Any:
         self._offbeat.end_if_due()
-        self._offbeat.note_effect()
+        self._offbeat.checks.note_effect()
         return getattr(super(_Worker, self), name)(*args, **kwargs)
 
     return method
 
 
 class _Worker(AcceleratorBase):
-    """The mixin that an `Accelerator` has in a run."""
+    """The mixin that an `Accelerator` gets in a launched script.
+
+    It reports the script's calls to an `AccelerateTraining`.
+    """
 
     _offbeat: AccelerateTraining
 
@@ -251,22 +257,22 @@ class _Worker(AcceleratorBase):
         self._offbeat.after_backward()
 
     def unscale_gradients(self, *args: Any, **kwargs: Any) -> None:
-        if not self._offbeat.hides_gradients:
+        if not self._offbeat.loop.hides_gradients:
             super().unscale_gradients(*args, **kwargs)
 
     def clip_grad_norm_(self, parameters: Any, max_norm: float, norm_type: float = 2) -> Any:
         if not self._offbeat.clips_mean:
-            self._offbeat.norm = super().clip_grad_norm_(parameters, max_norm, norm_type)
-            return self._offbeat.norm
+            self._offbeat.checks.grad_norm = super().clip_grad_norm_(parameters, max_norm, norm_type)
+            return self._offbeat.checks.grad_norm
         self.unscale_gradients()
-        return clip_mean_by_norm(self._offbeat.harness, parameters, max_norm, norm_type)
+        return clip_mean_by_norm(self._offbeat.manager, parameters, max_norm, norm_type)
 
     def clip_grad_value_(self, parameters: Any, clip_value: float) -> None:
         if not self._offbeat.clips_mean:
             super().clip_grad_value_(parameters, clip_value)
             return
         self.unscale_gradients()
-        clip_mean_by_value(self._offbeat.harness, parameters, clip_value)
+        clip_mean_by_value(self._offbeat.manager, parameters, clip_value)
 
     def prepare_scheduler(self, scheduler: Any) -> Any:
         prepared = super().prepare_scheduler(scheduler)
@@ -299,8 +305,8 @@ class _Worker(AcceleratorBase):
 
     def log(self, values: Any, step: int | None = None, *args: Any, **kwargs: Any) -> None:
         if step is not None:
-            self._offbeat.expect_count()
-        self._offbeat.note_log(values)
+            self._offbeat.checks.check_count(self._offbeat.first_step)
+        self._offbeat.checks.check_log(values)
         if self.is_main_process:
             super().log(values, step, *args, **kwargs)
 
@@ -308,12 +314,15 @@ class _Worker(AcceleratorBase):
 
     def save_state(self, output_dir: Any = None, *args: Any, **kwargs: Any) -> Any:
         self._offbeat.end_if_due(ends_step=self.sync_gradients)
-        self._offbeat.expect_count(at_interval=True)
-        self._offbeat.note_effect()
+        self._offbeat.checks.check_count(self._offbeat.first_step, at_interval=True)
+        self._offbeat.checks.note_effect()
+        replica = self._offbeat.replica
         if not self.is_main_process:
-            self._offbeat.name_missed(output_dir)
+            if replica is not None and replica.main and output_dir is not None:  # it is catching up
+                self._offbeat.pass_count.report_missed(replica.passes, output_dir)
             return output_dir
-        if self.project_configuration.automatic_checkpoint_naming and self._offbeat.has_resumed:
+        has_resumed = replica is not None and replica.worker.terms.step > 0
+        if self.project_configuration.automatic_checkpoint_naming and has_resumed:
             _count_on(self.project_configuration, Path(self.project_dir))
         with self._offbeat.saving(), self._offbeat.process.as_if_alone():  # without its barrier
             return super().save_state(output_dir, *args, **kwargs)
@@ -321,8 +330,9 @@ class _Worker(AcceleratorBase):
     def load_state(self, input_dir: Any = None, *args: Any, **kwargs: Any) -> None:
         self._offbeat.end_if_due()
         folder = Path(self.project_dir or "", "checkpoints") if input_dir is None else Path(input_dir).expanduser()
-        if not self._offbeat.worker or folder.is_dir():
-            self._offbeat.before_loading()
+        if not self._offbeat.loop.worker or folder.is_dir():
+            if self._offbeat.loop.is_at_start:
+                self._offbeat.pass_count.keep_states()
             super().load_state(input_dir, *args, **kwargs)
         else:
             self._offbeat.go_without(folder)
@@ -331,9 +341,9 @@ class _Worker(AcceleratorBase):
 
     def save_model(self, *args: Any, **kwargs: Any) -> None:
         self._offbeat.end_if_due()
-        self._offbeat.note_effect()
+        self._offbeat.checks.note_effect()
         if self.is_main_process:
-            with self._offbeat.shipped():
+            with self._offbeat.showing_global_model():
                 super().save_model(*args, **kwargs)
 
     unwrap_model, get_state_dict, save = (
@@ -364,7 +374,7 @@ def _make_worker(accelerator: Accelerator, options: dict[str, Any]) -> None:
     extend(accelerator, GatheringAccelerator)
     extend(accelerator, _Worker)._offbeat = training
     answer_for(training)
-    if accelerator.project_dir is not None and training.worker:  # scripts expect that the main process has made it
+    if accelerator.project_dir is not None and training.loop.worker:  # scripts expect that the main process has made it
         os.makedirs(accelerator.project_dir, exist_ok=True)
 
 

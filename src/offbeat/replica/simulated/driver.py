@@ -1,4 +1,4 @@
-"""`SimulatedWorkers`: the driver behind the replica of a simulated script."""
+"""Connects the replica of a simulated script to the simulator, in place of a connection to a host."""
 
 import contextlib
 import math
@@ -53,9 +53,10 @@ WHOLE_STEPS = (
 
 
 class SimulatedWorkers(Standalone):
-    """Stands for all workers of a simulated run. `node`, `request` and `x` are those of the one whose gradient is due.
+    """A `Driver` for all workers of a simulated run, which gives each step of the script to the one that is due.
 
-    To the rest of its replica it is the only worker of a run without a host, so its `terms` have one worker.
+    `node`, `request` and `x` are those of that worker. The rest of the replica sees the only worker of a run without a
+    host, so the `terms` have one worker.
     """
 
     is_simulated = True
@@ -212,7 +213,10 @@ class SimulatedWorkers(Standalone):
             lockstep.end_step()
 
     def accept_edit(self, x: Tensor, before: Tensor | None) -> bool:
-        """An edit after a step is one worker's. One of the run's model is that of all, whose scripts would all make it."""
+        """An edit after a step is one worker's.
+
+        An edit of the global model applies to all workers, because each one's script would make it.
+        """
         if not self._has_trained:
             self._begin(x)
             return True

@@ -22,7 +22,10 @@ TRACE = "trace.jsonl"
 
 @dataclass(frozen=True)
 class SimulationOrder:
-    """What the command asks for. The method and the modules to import are in the environment, as for a launched worker."""
+    """The settings that the command passes to the script's process.
+
+    The method and the modules to import are in the environment, as for a launched worker.
+    """
 
     cluster: str  # its ``repr``
     script: str = ""  # for the trace
@@ -49,7 +52,7 @@ class SimulationOrder:
 
 @dataclass
 class SimulationStatus:
-    """What the script's process says, from the moment at which it creates its replica."""
+    """The progress and the results that the script's process reports to the command, once it has a replica."""
 
     process: int = field(default_factory=os.getpid)
     steps: int = 0
@@ -66,7 +69,7 @@ class SimulationStatus:
     kept: float | None = None  # the score of its best model, if it keeps that
     kept_among: int = 0  # evaluations in the trace until then; later ones are of that model, perhaps on other data
     output: list[tuple[int, int]] = field(default_factory=list)
-    """Of a cell: sizes of its output, each with the steps that had been taken when it was printed up to there."""
+    """In a comparison: pairs of a size of the script's output, and the steps taken when it had reached that size."""
 
     def __str__(self) -> str:
         total = f" of {self.total:,}" if self.total else ""

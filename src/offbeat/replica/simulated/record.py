@@ -1,4 +1,4 @@
-"""The progress and the results of a simulated script: on the terminal, and in its folder."""
+"""Reports the progress and the results of a simulated script, on the terminal and in its folder."""
 
 import logging
 import math
@@ -22,11 +22,17 @@ from ...trace import Evaluation, Trace, line
 from .folder import BEGUN, TRACE, SimulationOrder, SimulationStatus
 
 STATUS_EVERY, LINE_EVERY = 0.5, 30.0
-"""Seconds between two writes of the status, and at most between two lines of progress. Each tenth of a run has one too."""
+"""Seconds between two writes of the status, and at most between two lines of progress.
+
+Each tenth of a run has one too.
+"""
 
 
 class ScriptRecord(logging.Handler):
-    """Keeps the `SimulationStatus` and the trace in ``folder``. As a handler, it collects the replica's warnings."""
+    """Writes the `SimulationStatus`, the trace and the model to ``folder``.
+
+    As a log handler, it also collects warnings.
+    """
 
     def __init__(self, folder: Path, order: SimulationOrder) -> None:
         super().__init__(logging.WARNING)
@@ -65,7 +71,7 @@ class ScriptRecord(logging.Handler):
             self.say(f"{status}, {seconds:,.0f} simulated seconds")
 
     def _mark_output(self) -> None:
-        """See `SimulationStatus.output`. The standard output of a cell is a file."""
+        """Add the present size of the standard output to the status. In a comparison, that output is a file."""
         size, marks = os.fstat(1).st_size, self.status.output
         if size > (marks[-1][0] if marks else 0):
             marks.append((size, self.status.steps))
@@ -83,8 +89,8 @@ class ScriptRecord(logging.Handler):
         self._summarise(figures)
 
     def keep_model(self, score: str, value: float, is_higher_better: bool) -> None:
-        """Record that the program keeps the model whose evaluation had this ``value`` as its ``score``. A figure that is
-        of no evaluation, such as the number of the step, says nothing about the model."""
+        """Record that the program keeps the model whose evaluation had this ``value`` as its ``score``. A figure that
+        is of no evaluation, such as the number of the step, says nothing about the model."""
         found = [each.figures for each in self.trace.evaluations if score in each.figures]
         if found:
             self.status.score, self.status.is_higher_better = score, is_higher_better
