@@ -23,7 +23,7 @@ from offbeat._base import files as whole_file
 from offbeat._base.log import SERVER, Lines, lines_to
 from offbeat.cli.run import train
 from offbeat.entry import enter
-from offbeat.host import host
+from offbeat.host import ending, persistence
 from offbeat.host.host import Host
 from offbeat.parameter_server.worker import Worker
 from offbeat.peers.host.coordinator import CoordinatorMachine
@@ -99,7 +99,7 @@ def disk(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Disk:
     for module in (trace_writer, whole_file):
         monkeypatch.setattr(module, "open", disk.open, raising=False)
     monkeypatch.setattr("offbeat.runtime.protocol.hosting.save_schedule.RETRY_PAUSE", 0.05)
-    monkeypatch.setattr(host, "STOP_PATIENCE", 0.2)
+    monkeypatch.setattr(ending, "STOP_PATIENCE", 0.2)
     return disk
 
 
@@ -182,7 +182,7 @@ def test_a_host_fails_if_it_cannot_write_the_last_model(
 ) -> None:
     """It gives up after a while, and `Host.run` returns False."""
     if not stopped:
-        monkeypatch.setattr(host, "PATIENCE", 0.2)
+        monkeypatch.setattr(ending, "PATIENCE", 0.2)
     run = serve(config())
     worker = connect_worker(run.rendezvous(0), PROBLEM)
     step(worker, 3)
@@ -201,18 +201,18 @@ def test_a_host_fails_if_it_cannot_write_the_last_model(
 def test_a_signal_after_the_message_of_a_launcher_is_not_a_second_one(
     serve: Serve, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(host, "SAME_SIGNAL", 0.0)
+    monkeypatch.setattr(ending, "SAME_SIGNAL", 0.0)
     server = serve(config()).server
     server.ask_to_stop()
     server.stop()
-    assert (server.stop_requested, server.stop_repeated) == (True, False)
+    assert server.stop_request.level is ending.Stop.ASKED
 
 
 def test_a_second_signal_gives_up_files_that_cannot_be_written(
     serve: Serve, disk: Disk, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A signal that comes with the first one does not count, because a launcher and a scheduler may both send it."""
-    monkeypatch.setattr(host, "STOP_PATIENCE", 60.0)
+    monkeypatch.setattr(ending, "STOP_PATIENCE", 60.0)
     run = serve(config())
     worker = connect_worker(run.rendezvous(0), PROBLEM)
     step(worker)
@@ -221,7 +221,7 @@ def test_a_second_signal_gives_up_files_that_cannot_be_written(
     run.server.stop()
     wait_until(lambda: disk.refused > 1, "attempts")
     assert run.thread.is_alive()
-    monkeypatch.setattr(host, "SAME_SIGNAL", 0.0)
+    monkeypatch.setattr(ending, "SAME_SIGNAL", 0.0)
     run.stop()
     worker.leave(done=False)
     assert not run.succeeded
@@ -693,7 +693,10 @@ def test_a_host_says_that_it_is_busy_before_a_snapshot_that_may_outlast_its_work
     """A launcher stops a host that says nothing for two seconds after the last worker."""
     seen, runs = set[str](), list[ServerThread]()
     runs.append(
-        serve(RunConfig(ob.ASGD(), workers=2, beat=0.05), watch=lambda: seen.update(r.server.ending for r in runs))
+        serve(
+            RunConfig(ob.ASGD(), workers=2, beat=0.05),
+            watch=lambda: seen.update(r.server.finalizer.activity for r in runs),
+        )
     )
     first, second = (connect_worker(runs[0].rendezvous(worker), PROBLEM) for worker in range(2))
     first.leave(done=True)
@@ -706,17 +709,17 @@ def test_a_host_says_that_it_is_busy_before_a_snapshot_that_may_outlast_its_work
 def test_a_large_snapshot_waits_a_while_for_the_last_one_when_the_work_is_done(
     is_prompt: bool, serve: Serve, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(host, "BRIEF", 0.0)
-    monkeypatch.setattr(host, "ENDING_FACTOR", 1e30)
-    monkeypatch.setattr(host, "SHORTEST", 600.0)
+    monkeypatch.setattr(persistence, "BRIEF", 0.0)
+    monkeypatch.setattr(persistence, "ENDING_FACTOR", 1e30)
+    monkeypatch.setattr(persistence, "SHORTEST", 600.0)
     run = serve(RunConfig(ob.ASGD(), workers=2, beat=0.05))
-    monkeypatch.setattr(type(run.machine), "is_done", property(lambda machine: bool(machine.finished)))
+    monkeypatch.setattr(type(run.machine), "is_done", property(lambda state: bool(state.lifecycle.finished)))
     first, second = (connect_worker(run.rendezvous(worker), PROBLEM) for worker in range(2))
     step(first)
     first.leave(done=True)
-    wait_until(lambda: run.server._ending_since < float("inf"), "the snapshot's turn")
+    wait_until(lambda: run.server.persistence._ending_since < float("inf"), "the snapshot's turn")
     if not is_prompt:
-        monkeypatch.setattr(host, "ENDING_FACTOR", 1.0)
+        monkeypatch.setattr(persistence, "ENDING_FACTOR", 1.0)
         wait_until(lambda: run.server.archive.number, "the snapshot after the first worker")
     second.leave(done=True)
     run.join()
@@ -728,7 +731,9 @@ def test_a_large_snapshot_waits_a_while_for_the_last_one_when_the_work_is_done(
 @pytest.mark.parametrize(("has_task", "ending"), [(True, "evaluating the model"), (False, "finishing")])
 def test_a_host_speaks_of_an_evaluation_only_if_the_run_has_a_task(serve: Serve, has_task: bool, ending: str) -> None:
     seen, runs = set[str](), list[ServerThread]()
-    runs.append(serve(RunConfig(ob.ASGD(), workers=1), watch=lambda: seen.update(r.server.ending for r in runs)))
+    runs.append(
+        serve(RunConfig(ob.ASGD(), workers=1), watch=lambda: seen.update(r.server.finalizer.activity for r in runs))
+    )
     place = runs[0].rendezvous(0)
     (connect_worker(place, PROBLEM) if has_task else ob.Replica(torch.nn.Linear(1, 1), rendezvous=place)).leave(True)
     runs[0].join()

@@ -542,11 +542,11 @@ def test_a_description_of_files_that_cannot_be_written_is_refused(description: M
 
 def test_a_snapshot_keeps_the_description_and_a_worker_completes_an_earlier_one() -> None:
     first = admitted(hello := hello_of(converted_by("chunk")))
-    content, resumed = first.content() | {"seed": 0}, Admission(RunConfig(), read, ob.ServerMethod)
-    resumed.resume(content, "the snapshot")
+    content, resumed = first.state_dict(), Admission(RunConfig(), read, ob.ServerMethod)
+    resumed.load_state_dict(content, "the snapshot")
     assert resumed.description == first.description
     del content["description"]
-    resumed.resume(snapshots.upgrade_2(content | {"leases": {}}, RunContext()), "the snapshot")
+    resumed.load_state_dict(snapshots.upgrade_2(content | {"leases": {}}, RunContext()), "the snapshot")
     assert resumed.description == ModelDescription(
         ["torch.float32"] * 20, names=[], code=[], conversions=[], origins=[]
     )

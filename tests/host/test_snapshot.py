@@ -125,7 +125,7 @@ def test_the_trace_of_a_resumed_run_replays_to_its_model(
         saved = snapshot.newest(run.folder / "snapshots", make_logger())
         wait_until(lambda: sum(run.machine.records.steps.values()) >= 40, "more gradients")
         with run.server.archive.writing, run.server.lock:
-            run.server.flush()
+            run.server.recorder.flush()
             copy_as_after_crash(run, tmp_path / "again")
             done = sum(run.machine.records.steps.values())
         work.result(60)

@@ -41,7 +41,7 @@ def test_a_host_has_the_stored_model_and_changes_no_snapshot(name: str, tmp_path
     host = Host(RunConfig(method), "", run, read, make_logger())
     assert host.resume(restarted=True)
     assert host.x().equal(snapshot.vector(run / "model.pt"))
-    assert host.machine.config.seed == (0 if name.startswith("task") else 3)
+    assert host.state.admission.seed == (0 if name.startswith("task") else 3)
     assert host.machine.gradients == len(ob.Trace.read(run / "trace.jsonl")) > 0
     assert all(host.save() for _ in range(4))
     host.close()

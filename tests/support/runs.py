@@ -164,9 +164,9 @@ class ServerThread:
         return f"127.0.0.1:{self.server.port}"
 
     @property
-    def machine(self) -> Any:
-        """The host's state machine, such as a `ServerMachine`."""
-        return self.server.machine
+    def state(self) -> Any:
+        """The host's present `HostState`."""
+        return self.server.state
 
     def rendezvous(self, worker: int | None = None, **other: Any) -> Rendezvous:
         """The settings with which ``worker`` connects."""
@@ -175,7 +175,7 @@ class ServerThread:
     def cut(self, worker: int) -> None:
         """Break the connection to a worker."""
         with self.server.network.locked():
-            self.machine.sessions[worker].link.abort()
+            self.state.sessions[worker].link.abort()
 
     def join(self) -> None:
         """Wait until the run is over."""
@@ -188,7 +188,7 @@ class ServerThread:
 
     def trace(self) -> ob.Trace:
         with self.server.archive.writing:
-            self.server.flush()
+            self.server.recorder.flush()
             return ob.Trace.read(self.folder / "trace.jsonl")
 
     def notices(self) -> list[str]:

@@ -55,8 +55,8 @@ class VirtualHost(Host):
         self._observe()
 
     def _observe(self) -> None:
-        if self.machine.running and not self._is_resuming:
-            self.setbacks.observe(self.now(), self.machine.gradients, self.machine.records.interval)
+        if self.state.running and not self._is_resuming:
+            self.setbacks.observe(self.now(), self.state.gradients, self.state.records.interval)
 
 
 class VirtualRun:
@@ -92,8 +92,8 @@ class VirtualRun:
         return f"{HOST}:{self.server.port}"
 
     @property
-    def machine(self) -> Any:
-        return self.server.machine
+    def state(self) -> Any:
+        return self.server.state
 
     def rendezvous(self, worker: int | None = None, machine: str = "", **other: Any) -> Rendezvous:
         """The settings with which ``worker`` connects, as a new process. The host's ``machine`` has the empty name."""
@@ -106,11 +106,11 @@ class VirtualRun:
 
     def let_others_begin(self) -> None:
         """Let workers take minibatches before worker 0 has asked for its first, as after their wait for it has expired."""
-        self.machine.lifecycle.begin()
+        self.state.lifecycle.begin()
 
     def cut(self, worker: int) -> None:
         """Break the connection to a worker."""
-        self.machine.sessions[worker].link.cut()
+        self.state.sessions[worker].link.cut()
 
     def join(self) -> None:
         """Wait until the run is over."""
@@ -123,7 +123,7 @@ class VirtualRun:
         self.join()
 
     def trace(self) -> ob.Trace:
-        self.server.flush()
+        self.server.recorder.flush()
         return ob.Trace.read(self.folder / "trace.jsonl")
 
     def notices(self) -> list[str]:

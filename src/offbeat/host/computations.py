@@ -4,6 +4,7 @@ import contextlib
 from collections.abc import Callable
 from typing import Any
 
+from .._base.formats import Corrupt
 from ..core.compression import Malformed
 from ..core.method import Message
 from ..kernels import background
@@ -64,7 +65,9 @@ class Computations:
             del link.sinks[f.Push]
             if isinstance(payload, Parcel):
                 self.seconds += incoming.seconds
-                with contextlib.suppress(f.Corrupt, Malformed):  # the machine finds that itself, and refuses the worker
+                with contextlib.suppress(
+                    Corrupt, Malformed
+                ):  # the run's mode finds that itself, and refuses the worker
                     if (message := incoming.result()) is not None:
                         payload.set_unpacked(message)
             incoming.close()

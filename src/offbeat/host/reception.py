@@ -16,6 +16,7 @@ from typing import Any
 import msgspec
 
 from .._base.files import replace_text
+from .._base.formats import Corrupt
 from .._base.hash_seed import DEFAULT_SEED, VARIABLE
 from .._base.json import dumps
 from .._base.throughput import Names
@@ -71,7 +72,6 @@ class Reception:
         self.start_seed = 0  # likewise
         self.result: f.FinalModel | None = None  # once it is written
         self.refusals: list[str] = []  # for the host's terminal
-        self.carried = Counter[int]()  # bytes of each worker's payloads, in both directions
         self._seats, self._first = Seats(), resident  # all programs are compared with that of the first machine
         self._first_seat: Seat | None = None  # if that is a guest
         self._stored: Program | None = None  # see `resume`
@@ -106,7 +106,7 @@ class Reception:
             self.host.handle(self._opened.pop(link))
             self.host.admit(link, frame, length)
         elif length:
-            raise f.Corrupt(f"{link.name} sends {type(frame).__name__} with a payload")
+            raise Corrupt(f"{link.name} sends {type(frame).__name__} with a payload")
 
     def _takes(self, link: Link, hello: f.Hello) -> bool:
         """Whether a worker has a seat and the run's files. Those of the first machine's first worker become the run's."""
@@ -263,12 +263,13 @@ class Reception:
         since = time.perf_counter() - self.timeout
         return [seat.name for seat in self._seats.seats.values() if seat.seen is not None and seat.seen > since]
 
-    def machines(self, status: dict[str, Any]) -> list[dict[str, Any]]:
-        """The figures of each machine, from those of the workers in the run's ``status``."""
-        rates, present, machines = {w["worker"]: w["rate"] for w in status["workers"]}, self.present(), []
+    def machines(self, status: dict[str, Any], carried: Counter[int]) -> list[dict[str, Any]]:
+        """The figures of each machine, from those of the workers in the run's ``status``, and the bytes that each worker's
+        connections have ``carried``."""
+        speeds, present, machines = {w["worker"]: w["rate"] for w in status["workers"]}, self.present(), []
         for name, seat in self._seats.seats.items():
             is_here = self.resident is not None and name == self.resident.name
-            known = [rates[n] for n in seat.workers if math.isfinite(rates.get(n, math.nan))]
+            known = [speeds[n] for n in seat.workers if math.isfinite(speeds.get(n, math.nan))]
             steps = sum(status["steps"].get(n, 0) - status["inherited"].get(n, 0) for n in seat.workers)
             steps += sum(status["helped"].get(n, 0) for n in seat.workers)
             machines.append(
@@ -277,12 +278,12 @@ class Reception:
                     "present": is_here or name in present,
                     "first": seat.workers.start,
                     "workers": len(seat.workers),
-                    "joined": sum(n in rates for n in seat.workers),
+                    "joined": sum(n in speeds for n in seat.workers),
                     "has_ended": seat.has_ended,
                     "rate": sum(known),
                     "share": steps / max(1, status["gradients"]),
                     "round_trip": None if is_here else seat.round_trip,
-                    "bytes": sum(self.carried[n] for n in seat.workers),
+                    "bytes": sum(carried[n] for n in seat.workers),
                 }
             )
         return machines

@@ -128,18 +128,18 @@ def _peaks(report: Progress) -> tuple[float, float]:
     return loss, max((size for size, _ in report.vitals.values() if math.isfinite(size)), default=0.0)
 
 
-def length_of(message: Message) -> float:
+def norm_of(message: Message) -> float:
     """The length of the longest vector in a ``message`` without a codec; nan if it is not finite. That of a vector in
     blocks is estimated from a sample and its largest number, which takes no further pass over it."""
-    lengths = [0.0]
+    norms = [0.0]
     for t in leaves(message):
         if isinstance(t, Vector) and len(t) and t.is_floating_point():
             if t.bounds is None and not measure([t]):
                 return math.nan
             part, ends = sample(t, 512), (t.bounds or (math.inf,))[:2]  # numbers that nearly overflow have none
-            lengths += [float(part.double().norm()) * math.sqrt(len(t) / len(part)), *map(abs, ends)]
+            norms += [float(part.double().norm()) * math.sqrt(len(t) / len(part)), *map(abs, ends)]
         elif t.dim() == 1 and t.is_floating_point():
-            lengths.append(float(t.norm()))
-            if not math.isfinite(lengths[-1]) and not t.isfinite().all():
+            norms.append(float(t.norm()))
+            if not math.isfinite(norms[-1]) and not t.isfinite().all():
                 return math.nan
-    return max(lengths)
+    return max(norms)

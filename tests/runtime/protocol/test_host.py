@@ -6,10 +6,12 @@ import pytest
 import torch
 
 import offbeat as ob
-from offbeat.host.automatic import AutomaticServerMachine
+from offbeat.host.modes import AutomaticMode
 from offbeat.parameter_server.server import ServerMachine
+from offbeat.peers.host.coordinator import CoordinatorMode
 from offbeat.runtime.protocol.accounts.minibatches import COUNTED, Lease, Opening
 from offbeat.runtime.protocol.accounts.requests import LeaseRequest
+from offbeat.runtime.protocol.host import FromSnapshot
 from offbeat.runtime.protocol.wire import frames as f
 from offbeat.runtime.protocol.wire.framing import DTYPES
 from offbeat.trace import Notice, Operations
@@ -39,14 +41,14 @@ class Invited(HostHarness):
         """Let a worker use all minibatches that it can get, and end its loop."""
         while self.lease(worker, 4):
             pass
-        used = self.machine.leases.held_by(worker)
-        self.machine.sessions[worker].moments.append((self.now, 1))  # as a message would
+        used = self.state.leases.held_by(worker)
+        self.state.sessions[worker].moments.append((self.now, 1))  # as a message would
         self.send(worker, f.Progress(used=used))
         self.send(worker, f.Leaving(True))
-        assert worker in self.machine.finished
+        assert worker in self.state.lifecycle.finished
 
     def snapshot(self) -> dict[str, Any]:
-        return {**self.machine.snapshot(), **self.machine.content()()}
+        return {**self.state.metadata(), **self.state.mode.model.lazy_state_dict()()}
 
 
 def with_guest() -> Invited:
@@ -60,7 +62,7 @@ def with_guest() -> Invited:
 
 def restarted(snapshot: dict[str, Any]) -> Invited:
     host = Invited()
-    host.machine.resume(snapshot, "a folder", 0.0)
+    host.state.restore(FromSnapshot(snapshot, "a folder"))
     return host
 
 
@@ -140,15 +142,28 @@ def test_a_warning_of_several_workers_is_announced_once_unless_they_may_be_guest
 
 
 @pytest.mark.parametrize("named", [ob.Automatic(), ob.AddedMoves()], ids=lambda method: method.name)
-def test_a_clocked_method_that_the_first_worker_names_gets_its_machine_on_the_same_connections(
+def test_a_clocked_method_that_the_first_worker_names_gets_its_mode_on_the_same_connections(
     named: ob.Method,
 ) -> None:
     host = HostHarness(None, workers=2)
     host.connect("early")
     assert host.join("first", torch.ones(4), method=repr(named)).first
     host.expect("first", f.Reply)
-    assert type(host.machine) is AutomaticServerMachine
+    assert type(host.state.mode) is AutomaticMode
     host.send("early", f.Hello("early", 4, DTYPES.index(torch.float32)))
+    host.expect("early", f.Welcome)
+    assert host.incidents == [(0, "joined"), (1, "joined")]
+
+
+def test_a_method_without_a_server_that_the_first_worker_names_stays_while_it_connects_again_as_a_peer() -> None:
+    host, method = HostHarness(None, workers=2), ob.methods.DPSGD()
+    for link in "early", "first":
+        host.connect(link)
+    host.send("first", f.Hello("first", 4, DTYPES.index(torch.float32), default=repr(method)))
+    assert (host.refusal("first").code, host.refusal("first").reason) == ("kind", repr(method))
+    assert host.join("peer", torch.ones(4), address="10.0.0.1:1").method == repr(method)
+    assert type(host.state.mode) is CoordinatorMode
+    host.send("early", f.Hello("early", 4, DTYPES.index(torch.float32), address="10.0.0.2:1"))
     host.expect("early", f.Welcome)
     assert host.incidents == [(0, "joined"), (1, "joined")]
 
@@ -158,10 +173,10 @@ def test_the_method_is_open_again_if_the_worker_that_named_a_clocked_one_sends_n
     for link, method in ("lost", ob.AddedMoves()), ("next", ob.methods.ASGD()):
         host.connect(link)
         host.send(link, f.Hello(link, 4, DTYPES.index(torch.float32), method=repr(method)))
-    assert type(host.machine) is AutomaticServerMachine
+    assert type(host.state.mode) is AutomaticMode
     host.disconnect("lost")
     welcome, _ = host.expect("next", f.Welcome)
-    assert (welcome.first, welcome.method, type(host.machine)) == (True, repr(ob.methods.ASGD()), ServerMachine)
+    assert (welcome.first, welcome.method, type(host.state.mode)) == (True, repr(ob.methods.ASGD()), ServerMachine)
 
 
 @pytest.mark.parametrize(("transport", "is_near"), [("auto", True), ("tcp", False)])

@@ -7,11 +7,10 @@ import pytest
 import torch
 
 import offbeat as ob
-from offbeat.names import read
-from offbeat.parameter_server.server import ServerMachine
 from offbeat.runtime.protocol.accounts.minibatches import Opening
 from offbeat.runtime.protocol.accounts.requests import LeaseRequest
 from offbeat.runtime.protocol.config import RunConfig
+from offbeat.runtime.protocol.host import FromSnapshot
 from offbeat.runtime.protocol.wire import frames as f
 from offbeat.runtime.protocol.wire.events import (
     Close,
@@ -23,7 +22,7 @@ from offbeat.runtime.protocol.wire.events import (
     Received,
     Transmit,
 )
-from tests.support.host_machine import HostHarness
+from tests.support.host_machine import HostHarness, new_state
 
 pytestmark = pytest.mark.quick
 
@@ -34,23 +33,23 @@ NOTHING = torch.empty(0, dtype=torch.uint8)
 class Host:
     """A server whose connections are identified by names. It keeps the frames that it sends on each."""
 
-    def __init__(self, epoch: int = 0, **config: Any) -> None:
+    def __init__(self, incarnation_base: int = 0, **config: Any) -> None:
         settings = {"workers": 2, "timeout": 10.0, "beat": 1.0, "transport": "tcp"} | config
-        self.machine = ServerMachine(RunConfig(ob.methods.ASGD(0.5), **settings), read, 0.0, epoch)
+        self.state = new_state(RunConfig(ob.methods.ASGD(0.5), **settings), 0.0, incarnation_base)
         self.now = 0.0
         self.sent: dict[str, list[f.Frame]] = defaultdict(list)
         self.closed: set[str] = set()
 
     def handle(self, *events: Event) -> None:
         for event in events:
-            for effect in self.machine.handle(event, self.now):
+            for effect in self.state.handle(event, self.now):
                 if isinstance(effect, Transmit):
                     self.sent[effect.link].append(effect.frame)
                 elif isinstance(effect, Close):
                     self.closed.add(effect.link)
 
     def receive(self, link: str, frame: f.Frame, payload: torch.Tensor = NOTHING) -> None:
-        self.machine.admit(link, frame, payload.numel())
+        self.state.admit(link, frame, payload.numel())
         self.handle(Received(link, frame, payload))
 
     def hello(self, link: str) -> None:
@@ -158,11 +157,11 @@ def test_each_incarnation_has_a_number_of_its_own() -> None:
     """This holds even if several hosts resume from the same snapshot and die before they write another one."""
     first = Host()
     first.join("a")
-    snapshot = {**first.machine.snapshot(), **first.machine.content()()}
-    numbers = [session.incarnation for session in first.machine.sessions.values()]
-    for epoch in (1000, 2000):
-        resumed = Host(epoch)
-        resumed.machine.resume(snapshot, "a folder", 0.0)
+    snapshot = {**first.state.metadata(), **first.state.mode.model.lazy_state_dict()()}
+    numbers = [session.incarnation for session in first.state.sessions.values()]
+    for incarnation_base in (1000, 2000):
+        resumed = Host(incarnation_base)
+        resumed.state.restore(FromSnapshot(snapshot, "a folder"))
         resumed.hello("b")
         numbers += [frame.incarnation for frame in resumed.sent["b"] if isinstance(frame, f.Welcome)]
     assert len(numbers) == len(set(numbers)) == 3
@@ -172,7 +171,8 @@ def test_each_incarnation_has_a_number_of_its_own() -> None:
 def resumed(host: HostHarness, method: ob.Method | None = None, restarted: bool = True) -> HostHarness:
     """A new host that has resumed the run of ``host``."""
     again = HostHarness(method)
-    again.machine.resume({**host.machine.snapshot(), **host.machine.content()()}, "a folder", 0.0, restarted)
+    saved = {**host.state.metadata(), **host.state.mode.model.lazy_state_dict()()}
+    again.state.restore(FromSnapshot(saved, "a folder", restarted))
     return again
 
 

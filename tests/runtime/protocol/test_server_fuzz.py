@@ -190,14 +190,14 @@ class Server(HostHarness):
         for _ in range(3):
             self.step()
 
-    def state(self) -> list[Tensor]:
+    def tensors(self) -> list[Tensor]:
         """The shared state, and the state that the server keeps for the correct worker."""
-        server = self.machine.server
+        server = self.state.mode.model.server
         return [t.clone() for part in (server.state, server.own[0]) for t in leaves(part)]
 
     def step(self) -> None:
         """Send the next gradient of the correct worker."""
-        step = self.machine.records.steps.get(0, 0)
+        step = self.state.records.steps.get(0, 0)
         g, loss = PROBLEM.grad(X, 0, step)
         self.send("good", f.Progress([float(loss)]))
         self.send("good", f.Push(step, 1), FORM.pack(g))
@@ -205,7 +205,7 @@ class Server(HostHarness):
 
     def send_damaged_frame(self, rng: Random, k: int) -> bool:
         """Connect, send valid frames and then a damaged one. Returns whether a frame was refused."""
-        link, refused = f"call {k}", self.machine.records.refused
+        link, refused = f"call {k}", self.state.records.refused
         hello = f.Hello(link, PROBLEM.d, 1, rng.choice([None, 7]), layout=[ParameterEntry("w", (PROBLEM.d,))])
         push = FORM.pack(torch.full((PROBLEM.d,), 1e-3, dtype=torch.float64))
         valid = [
@@ -224,19 +224,19 @@ class Server(HostHarness):
             )
         self.disconnect(link)
         del self.sent[link]
-        return bool(self.machine.records.refused > refused)
+        return bool(self.state.records.refused > refused)
 
 
 @pytest.mark.further
 def test_damaged_frames_do_not_change_the_state_of_a_server() -> None:
     """Only intact gradients change it. Refused connections leave nothing behind; each refusal is counted and logged."""
     rng, server = Random(1), Server(ob.methods.DanaZero(lr=0.01))
-    refused, before, version = 0, server.state(), server.machine.server.version
+    refused, before, version = 0, server.tensors(), server.machine.server.version
     for k in range(ATTEMPTS):
         refused += server.send_damaged_frame(rng, k)
         if server.machine.server.version == version:
-            assert all(torch.equal(a, b) for a, b in zip(server.state(), before, strict=True)), k
-        before, version = server.state(), server.machine.server.version
+            assert all(torch.equal(a, b) for a, b in zip(server.tensors(), before, strict=True)), k
+        before, version = server.tensors(), server.machine.server.version
         assert all(map(finite, before))
         assert list(server.machine.sessions) == [0]
         assert list(server.machine.links) == list(server.open_links) == ["good"]

@@ -69,13 +69,14 @@ class AccountedRun(Run):
     def _garbage(self, worker: int) -> float:
         """What a worker's card adds to its next gradient. It goes wrong again only beside a sound one, since the host
         could not tell it from the run otherwise."""
-        machine = self.host.machine
+        mode = self.host.state.mode
+        screen = getattr(mode, "server", mode).inspector.screen
         is_first = not any(isinstance(e, Incident) and e.what == "diverged" for e in self.host.entries)
-        may_fail = is_first or machine.screen.is_suspect(worker, machine.sessions)
+        may_fail = is_first or mode.is_suspect(worker)
         if worker != self.bad_card or not (self.garbage and may_fail and self.cards.random() < 0.3):
             return 0.0
         self.garbage, self.disasters = self.garbage - 1, self.disasters + 1
-        is_known = machine.screen._of_all()
+        is_known = screen._of_all()
         return self.cards.choice([1e6 if is_known else 1e30, 1e30, 1e300]) if is_first else 1e300
 
     def _step(self, driver: Driver, process: Process, lease: Lease) -> None:

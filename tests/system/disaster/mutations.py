@@ -6,7 +6,7 @@ from typing import Any, NamedTuple
 
 from offbeat.core.loops import take_back
 from offbeat.core.membership import RoundMembership
-from offbeat.parameter_server.server import ServerMachine
+from offbeat.parameter_server.server import ReplySender
 from offbeat.peers.protocol.mailbox import Mailbox
 from offbeat.runtime.protocol.wire import frames as f
 
@@ -14,9 +14,9 @@ from offbeat.runtime.protocol.wire import frames as f
 def acknowledgement_dropped(on_numbered_frame: Any) -> Any:
     """A message that is sent again is not acknowledged again."""
 
-    def faulty(machine: Any, link: Any, sender: Any, remote: Any, frame: Any, payload: Any) -> None:
+    def faulty(mailbox: Any, link: Any, sender: Any, remote: Any, frame: Any, payload: Any) -> None:
         if frame.number > remote.last_received:
-            on_numbered_frame(machine, link, sender, remote, frame, payload)
+            on_numbered_frame(mailbox, link, sender, remote, frame, payload)
 
     return faulty
 
@@ -29,10 +29,10 @@ def change_too_early(change: Any) -> Any:
 def returned_twice(original: Any) -> Any:
     """A message that was not delivered returns to its sender's state twice."""
 
-    def faulty(machine: Any, pending: Any, declined: Any = None) -> None:
-        original(machine, pending, declined)
+    def faulty(mailbox: Any, pending: Any, declined: Any = None) -> None:
+        original(mailbox, pending, declined)
         if isinstance(pending.frame, f.PeerMessage):
-            take_back(machine.node, pending.message)
+            take_back(mailbox.node, pending.message)
 
     return faulty
 
@@ -40,10 +40,10 @@ def returned_twice(original: Any) -> Any:
 def reply_to_old_incarnation(send_reply: Any) -> Any:
     """The server sends all replies over the connection of a worker's first incarnation."""
 
-    def faulty(machine: Any, session: Any, *reply: Any) -> None:
-        first = machine.__dict__.setdefault("first_links", {}).setdefault(session.worker, session.link)
+    def faulty(sender: Any, session: Any, *reply: Any) -> None:
+        first = sender.__dict__.setdefault("first_links", {}).setdefault(session.worker, session.link)
         current, session.link = session.link, first
-        send_reply(machine, session, *reply)
+        send_reply(sender, session, *reply)
         session.link = current
 
     return faulty
@@ -61,7 +61,7 @@ PLANTED: dict[Callable[[Any], Any], Planted] = {
     acknowledgement_dropped: Planted(Mailbox, "_on_numbered_frame", 343),
     change_too_early: Planted(RoundMembership, "_change", 90),
     returned_twice: Planted(Mailbox, "take_back", 16),
-    reply_to_old_incarnation: Planted(ServerMachine, "_send_reply", 18),
+    reply_to_old_incarnation: Planted(ReplySender, "send", 18),
 }
 
 

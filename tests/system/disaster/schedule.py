@@ -22,7 +22,6 @@ from offbeat.core.loops import SERVER
 from offbeat.core.topology import Ring
 from offbeat.entry import enter
 from offbeat.errors import Diverged, LinkLost
-from offbeat.host.host import machine_kind
 from offbeat.kernels import blocks
 from offbeat.kernels.vector import dense, evaluating
 from offbeat.kernels.visits import transaction
@@ -30,12 +29,14 @@ from offbeat.names import read as read_name
 from offbeat.runtime.net.actor import Actor
 from offbeat.runtime.protocol.accounts.minibatches import COUNTED, Lease, Opening
 from offbeat.runtime.protocol.config import RunConfig
+from offbeat.runtime.protocol.host import FromSnapshot
 from offbeat.runtime.protocol.wire.events import Record, Save, Store
 from offbeat.runtime.rendezvous import Rendezvous
 from offbeat.runtime.worker.driver import Driver
 from offbeat.runtime.worker.lease_book import Stage, Ticket
 from offbeat.runtime.worker.run_copy import RunCopy
 from offbeat.trace import Event
+from tests.support.host_machine import new_state
 from tests.support.world import Process, World
 
 from .ledger import Averages, Ledger
@@ -134,9 +135,10 @@ class Host(Actor):
         super().__init__(process, log)  # type: ignore[arg-type]
         if snapshot is not None and snapshot["automatic"]:
             config = replace(config, method=read(snapshot["method"]))
-        self.machine: Any = machine_kind(config.method)(config, read, process.now(), int(process.now() * 1000), resumed)
-        outline = self.machine.outline
-        self.machine.outline = lambda: outline() | {"trace": self._trace_length(), "host": id(self)}  # for `_lose_disk`
+        self.protocol = self.state = state = new_state(config, process.now(), int(process.now() * 1000), resumed)
+        state.run.outline = lambda: (
+            state.outline() | {"trace": self._trace_length(), "host": id(self)}
+        )  # for `_lose_disk`
         self.process, self.snapshot, self.disk_full = process, snapshot, False
         self.on_commit: Callable[[Any], None] = lambda states: None  # is called before new states are computed
         self.on_failure: Callable[[], None] = lambda: None  # is called when a `failing` handler has raised
@@ -145,7 +147,7 @@ class Host(Actor):
         self.gradients = 0  # gradients that were recorded in the trace
         self.entries: list[Any] = [] if snapshot is None else list(snapshot["trace"])  # of the whole run's trace
         if snapshot is not None:
-            self.perform(self.machine.resume(snapshot, "the snapshot", process.now()))
+            self.perform(state.restore(FromSnapshot(snapshot, "the snapshot")))
         process.owners.append(self)
         process.listen(HOST, 1, self)
         process.set_alarm()
@@ -153,7 +155,7 @@ class Host(Actor):
 
     def _trace_length(self) -> int:
         """The number of entries, with those of the event that is being handled."""
-        return len(self.entries) + sum(isinstance(effect, Record) for effect in self.machine._effects)
+        return len(self.entries) + sum(isinstance(effect, Record) for effect in self.state.run.effects)
 
     def handle(self, event: Any) -> None:
         try:
@@ -165,15 +167,15 @@ class Host(Actor):
 
     def close(self) -> int:
         """End the run. Returns the number of minibatches that its checks then report as unused."""
-        self.machine.disconnect_all()
-        text = " ".join(shortfall.text for shortfall in self.machine.records.checks.shortfalls())
+        self.state.disconnect_all()
+        text = " ".join(shortfall.text for shortfall in self.state.records.checks.shortfalls())
         return sum(map(int, re.findall(r"never used: (\d+)", text)))
 
     def _save_regularly(self) -> None:
         if self.process.alive:
             self._save()
-            if hasattr(self.machine, "request_models"):
-                self.machine.request_models(self.process.now())
+            if self.state.mode.workers_hold_model:
+                self.state.mode.model.request(self.process.now())
             self.process.world.at(self.process.now() + 5.0, self._save_regularly)
 
     def perform(self, effects: Any) -> None:
@@ -185,15 +187,15 @@ class Host(Actor):
 
     def check_model(self) -> None:
         """All parameters of `Slope` get the same gradients, so a part of a message would make them differ."""
-        is_whole = self.machine.running and getattr(self.machine.admission.method, "fragments", 1) == 1
+        is_whole = self.state.running and getattr(self.state.admission.method, "fragments", 1) == 1
         if is_whole and self.has_equal_weights:
-            x = dense(self.machine.x())
+            x = dense(self.state.mode.model.x())
             self.is_torn = self.is_torn or not torch.allclose(x, x[0], rtol=1e-12, atol=0)
 
     def _save(self) -> None:
         self.check_model()
-        if self.machine.running and not self.disk_full:
-            self.snapshot = {**self.machine.snapshot(), "seconds": self.machine.seconds} | self.machine.content()()
+        if self.state.running and not self.disk_full:
+            self.snapshot = self.state.metadata() | self.state.mode.model.lazy_state_dict()()
             self.snapshot["trace"] = list(self.entries)
 
     def perform_other(self, effect: Any) -> None:
@@ -282,7 +284,7 @@ class Run:
             self.faulty.add(0)
         if isinstance(self.method, ob.ServerMethod | ob.Automatic) and Random(f"{self.seed}, handler").random() < 0.1:
             self.faulty.add(SERVER)
-            self.host.machine.handler = lambda method: failing(transaction(method))
+            self.host.state.mode.model.handler = lambda method: failing(transaction(method))
         self.disasters = self.rng.choice([0, 1, 1, 2, 3, 5, 8])
         for _ in range(self.disasters):
             when, disaster = self.rng.random(), self.rng.choice(self._disasters())
@@ -307,7 +309,7 @@ class Run:
 
     def _is_member(self, worker: int, incarnation: int) -> bool:
         """Whether the host still has this incarnation of a worker."""
-        session = self.host.machine.sessions.get(worker)
+        session = self.host.state.sessions.get(worker)
         return session is not None and session.incarnation == incarnation
 
     def _over(self) -> bool:
@@ -317,16 +319,16 @@ class Run:
         """
         if not self.scripts or not all(process.ended for process in self.scripts.values()):
             return False
-        if not self.host.machine.over and self.world.now > self.last_restart + 100.0:
+        if not self.host.state.over and self.world.now > self.last_restart + 100.0:
             self.last_restart = self.world.now
             self._start_worker(0)
-        return bool(self.host.machine.over)
+        return bool(self.host.state.over)
 
     def _status(self) -> str:
-        machine = self.host.machine
-        sessions = {s.worker: s.state.name for s in machine.links.values()}
+        state = self.host.state
+        sessions = {s.worker: s.state.name for s in state.links.values()}
         ended = {worker: repr(p.result) for worker, p in self.scripts.items() if p.ended}
-        return f"sessions {sessions}, ended {ended}, minibatches {machine.leases.used} of {self.gradients}"
+        return f"sessions {sessions}, ended {ended}, minibatches {state.leases.used} of {self.gradients}"
 
     def _check_result(self, over: bool) -> None:
         """Check how the workers have ended, and that each minibatch was used once."""
@@ -340,8 +342,8 @@ class Run:
         self.host.check_model()
         if any(host.is_torn for host in self.hosts):
             self.violations.append("the host's model has taken a part of a message")
-        machine = self.host.machine
-        used = machine.leases.used
+        state = self.host.state
+        used = state.leases.used
         if over and used + (unused := self.host.close()) != self.gradients:
             self.violations.append(
                 f"{used} of {self.gradients} minibatches were used, and {unused} are reported unused"
@@ -349,11 +351,11 @@ class Run:
         if over and used < self.gradients and not (self.disasters or self.faulty):
             self.violations.append(f"{used} of {self.gradients} minibatches were used, although nothing has failed")
         # a minibatch that was never leased must have been reserved: at most one of each pass for each other worker
-        unleased = max((pass_.new for pass_ in machine.leases.passes.values()), default=0)
-        if over and self.passes and not self.host_crashed and unleased >= len(machine.joins):
+        unleased = max((pass_.new for pass_ in state.leases.passes.values()), default=0)
+        if over and self.passes and not self.host_crashed and unleased >= len(state.run.joins):
             self.violations.append(f"{unleased} minibatches of a pass were never leased")
         self.violations += [f"the host has raised {host.process.error!r}" for host in self.hosts if host.process.error]
-        if not self.host_crashed and (unknown := self.done - machine.finished):
+        if not self.host_crashed and (unknown := self.done - state.lifecycle.finished):
             self.violations.append(f"the host does not know that workers {sorted(unknown)} have ended their loops")
         if over and not self.host_crashed and self.host.gradients != used:
             self.violations.append(f"{self.host.gradients} gradients were recorded of {used} minibatches")
@@ -410,7 +412,7 @@ class Run:
         process.sleep(self.evaluation)
         done = not stopped()
         driver.leave(done)
-        if done and not stopped() and not self.host.machine.over:  # once asked to stop, it does not dial again
+        if done and not stopped() and not self.host.state.over:  # once asked to stop, it does not dial again
             self.done.add(worker)
 
     def _minibatches(self, driver: Driver, process: Process) -> Iterator[Ticket]:
@@ -494,7 +496,7 @@ class Run:
 
     def _crash_host(self) -> None:
         """Kill the host, and resume it later from its last snapshot."""
-        if self.host.process.alive and not self.host.machine.over:
+        if self.host.process.alive and not self.host.state.over:
             self.host_crashed = True
             snapshot = self._lose_disk() if self.loses_disk else self.host.snapshot
             self.host.process.kill()

@@ -28,7 +28,7 @@ from .collectives import Collectives
 from .network import ProcessNetwork
 
 
-class StateMachine(Protocol):
+class EventHandler(Protocol):
     """A state machine of the protocol: see `HostMachine` and `PeerMachine`."""
 
     @property
@@ -39,10 +39,10 @@ class StateMachine(Protocol):
     def admit(self, link: Link, frame: Frame, length: int) -> None: ...
 
 
-class Actor[M: StateMachine]:
+class Actor[P: EventHandler]:
     """Owns the connections of a machine. All methods are called under the network's lock."""
 
-    machine: M | None = None
+    protocol: P | None = None
     collectives: Collectives | None = None
     """The process groups of a peer that takes its averages in them."""
 
@@ -52,15 +52,15 @@ class Actor[M: StateMachine]:
 
     @property
     def deadline(self) -> float:
-        return float("inf") if self.machine is None else self.machine.deadline
+        return float("inf") if self.protocol is None else self.protocol.deadline
 
     def handle(self, event: Event) -> None:
         """Pass an event to the machine, and carry out its effects."""
-        if self.machine is None:  # before this process has joined, and after the end of an incarnation
+        if self.protocol is None:  # before this process has joined, and after the end of an incarnation
             if isinstance(event, Opened | Received):
                 event.link.close()
             return
-        self.act(partial(self.machine.handle, event))
+        self.act(partial(self.protocol.handle, event))
 
     def act(self, decide: Callable[[float], list[Effect]]) -> None:
         """Carry out the effects that ``decide``, a method of the machine, returns for the present time."""
@@ -70,9 +70,9 @@ class Actor[M: StateMachine]:
 
     def admit(self, link: Link, frame: Frame, length: int) -> None:
         """Raise `Corrupt` unless ``frame`` is due with a payload of ``length`` bytes."""
-        if self.machine is None:
+        if self.protocol is None:
             raise Corrupt("a frame for a process that is not in the run")
-        self.machine.admit(link, frame, length)
+        self.protocol.admit(link, frame, length)
 
     def perform(self, effects: Iterable[Effect]) -> None:
         """Carry out the effects of a machine, in their order."""

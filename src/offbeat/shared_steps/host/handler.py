@@ -1,11 +1,11 @@
 """`StepFrameHandler`: handles the frames of shared steps, and moves workers out of the method's server.
 
 A helper's `AskJob` is answered when there is something to do. The main worker *leads* from its `Lead` on: it then owns
-the model, and its moves reach the helpers by the `MoveRelay`. The host's own copy follows afterwards.
+the model, and its moves reach the helpers by the `DeltaRelay`. The host's own copy follows afterwards.
 """
 
 import math
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from dataclasses import dataclass, field
 from functools import cached_property
 from typing import Any, NamedTuple, cast
@@ -18,11 +18,9 @@ from ...core.method import Message
 from ...core.server import ParameterServer
 from ...runtime.protocol.accounts.jobs import Role
 from ...runtime.protocol.accounts.requests import AddPart, Announce, AskJob, AskMove, Assignment, DeclareSharing, Lead
-from ...runtime.protocol.hosting.admission import Admission
-from ...runtime.protocol.hosting.records import Records
+from ...runtime.protocol.hosting.mode import HostedRun
 from ...runtime.protocol.hosting.sessions import Session, State, is_near
 from ...runtime.protocol.wire import frames as f
-from ...runtime.protocol.wire.events import Effect, Transmit
 from ...storage.outlines import OLD_COPY
 from ...tensors.description import STATE_DTYPES
 from ...tensors.parcel import Payload
@@ -30,14 +28,14 @@ from ..buckets import BucketLayout
 from ..codings import PackerPair
 from ..plan import MAIN
 from ..times import TransitMeter
-from .relay import FollowingHelper, RelayedMove
+from .relay import FollowingHelper, RelayedDelta
 from .roles import HostedHelper, JobBroker
 
 HOLD = 0.5
 """The most seconds for which an `AskJob` waits. Its helper can then see whether it was asked to stop."""
 
 
-class CompleteMove(NamedTuple):
+class CompleteDelta(NamedTuple):
     """A move whose last piece has reached the host, which the host's own model is to follow."""
 
     publish: f.Publish
@@ -52,7 +50,7 @@ class MethodServer(NamedTuple):
     server: Callable[[], ParameterServer]
     leave: Callable[[Any, bool], None]  # with whether it keeps what compression has held back
     send_reply: Callable[[Any, Message], None]
-    adopt: Callable[[Any, CompleteMove], None]
+    apply_delta: Callable[[Any, CompleteDelta], None]
     send_outline: Callable[[Any], None]  # if one is due
 
 
@@ -65,12 +63,12 @@ class HeldJobRequest(NamedTuple):
 
 
 @dataclass
-class PartialMove:
+class PartialDelta:
     """The move that a `Publish` has announced, until its last piece has arrived."""
 
     publish: f.Publish
     report: f.Progress
-    move: RelayedMove
+    delta: RelayedDelta
     meter: TransitMeter = field(default_factory=TransitMeter)
 
 
@@ -89,32 +87,18 @@ class StepFrameHandler:
     `AskJob` is then answered within `HOLD` seconds. The host's model takes a move only once that is complete.
     """
 
-    def __init__(
-        self,
-        records: Records,
-        sessions: Mapping[int, Session],
-        admission: Admission,
-        method: MethodServer,
-        emit: Callable[[Effect], None],
-        now: Callable[[], float],
-    ) -> None:
-        self.broker = JobBroker(records, sessions, emit, now)
-        self._moves = self.broker.moves
-        self._records = records
-        self._sessions = sessions
-        self._admission = admission
-        self._method = method
-        self._emit = emit
-        self._now = now
+    def __init__(self, run: HostedRun[Any], method: MethodServer) -> None:
+        self.broker = JobBroker(run.records, run.sessions, run.emit, lambda: run.now)
+        self._deltas = self.broker.deltas
+        self._run, self._records, self._sessions, self._method = run, run.records, run.sessions, method
         self._asking: dict[Session, HeldJobRequest] = {}
-        self._arriving: PartialMove | None = None
-        records.dispatcher.role_of = self.broker.role
-        records.leases.helpers = self.broker.helpers.keys()
+        self._arriving: PartialDelta | None = None
+        run.leases.helpers = self.broker.helpers.keys()
 
     @cached_property
     def packers(self) -> PackerPair:
         """Those of the run's model, once a worker has described it."""
-        admission = self._admission
+        admission = self._run.admission
         return packers_for(admission.layout, admission.description.dtypes, admission.dtype)
 
     @property
@@ -129,12 +113,12 @@ class StepFrameHandler:
 
     # roles
 
-    def admits_as_helper(self, session: Session) -> bool:
+    def try_add_helper(self, session: Session) -> bool:
         """Whether a worker that joins is a helper from the start."""
         if self.broker.role(session.worker) is not Role.CALLED:
             return False
         self.broker.helpers[session.worker] = HostedHelper()
-        self._moves.followers[session.worker] = FollowingHelper(self._version)
+        self._deltas.followers[session.worker] = FollowingHelper(self._version)
         return True
 
     def remove(self, session: Session) -> None:
@@ -149,7 +133,7 @@ class StepFrameHandler:
         self.broker.helpers[session.worker] = HostedHelper()
 
     def _on_declare_sharing(self, request: DeclareSharing) -> None:
-        self.broker.choose_way(request, self._admission.automatic is not None)
+        self.broker.choose_way(request, self._run.admission.automatic is not None)
         for worker, session in self._sessions.items():
             has_begun = session.moments or self._records.leases.roster.stay(worker).current is not None
             if self.broker.role(worker) is Role.CALLED and not has_begun:
@@ -162,7 +146,7 @@ class StepFrameHandler:
             reply = self._method.server().model_since(request.version)
             for other, asking in list(self._asking.items()):  # while the method still has the updates that they lack
                 is_helper = other.worker in self.broker.helpers
-                if is_helper and self._moves.followers[other.worker].version != self._version:
+                if is_helper and self._deltas.followers[other.worker].version != self._version:
                     self._answer(other, asking.answer, needs_model=True)
         self._send(session, answer, reply)
 
@@ -176,7 +160,7 @@ class StepFrameHandler:
         packer = self.packers.moves if isinstance(frame, f.MovePiece) else self.packers.gradients
         return packer.bytes(frame.bits, frame.bucket)
 
-    def handles(self, session: Session, frame: f.Frame, payload: Payload) -> bool:
+    def handle(self, session: Session, frame: f.Frame, payload: Payload) -> bool:
         """Handle a frame, as far as it concerns shared steps. Returns whether that is all of it."""
         is_main = session.worker == MAIN
         match frame:
@@ -198,13 +182,13 @@ class StepFrameHandler:
                 session.require(not is_main, "sends AskJob")
                 self._on_ask_job(session, request)
             case f.AskHost(AskMove() as request):
-                self._on_ask_move(session, request)
+                self._on_ask_delta(session, request)
             case f.Publish():
                 self._on_publish(session, frame)
             case f.MovePiece():
-                self._on_move_piece(session, frame, cast(Tensor, payload))
+                self._on_delta_piece(session, frame, cast(Tensor, payload))
             case f.PieceTaken():
-                self._moves.confirm(session.worker)
+                self._deltas.confirm(session.worker)
             case f.Jobs():
                 session.require(is_main and self.is_leading, "sends Jobs")
                 self.broker.offer(frame)
@@ -217,43 +201,43 @@ class StepFrameHandler:
                 return False
         return True
 
-    # moves
+    # weight deltas
 
     def _on_publish(self, session: Session, publish: f.Publish) -> None:
         is_due = session.worker == MAIN and self.is_leading
         session.require(is_due and publish.step == self._records.steps.get(MAIN, 0), "sends Publish")
-        self._arriving = PartialMove(publish, session.take_report(), RelayedMove(self._version + 1, publish.bits))
-        self._moves.begin(self._arriving.move, len(self.packers.buckets), publish.audience)
-        self.broker.drop_offers(self._arriving.move.version)
+        self._arriving = PartialDelta(publish, session.take_report(), RelayedDelta(self._version + 1, publish.bits))
+        self._deltas.begin(self._arriving.delta, len(self.packers.buckets), publish.audience)
+        self.broker.drop_offers(self._arriving.delta.version)
         session.state = State.PUBLISHING
 
-    def _on_move_piece(self, session: Session, frame: f.MovePiece, piece: Tensor) -> None:
+    def _on_delta_piece(self, session: Session, frame: f.MovePiece, piece: Tensor) -> None:
         arriving, packer = self._arriving, self.packers.moves
         assert arriving is not None
-        move = arriving.move
-        due = move.version, len(move.pieces), move.bits
+        delta = arriving.delta
+        due = delta.version, len(delta.pieces), delta.bits
         session.require((frame.version, frame.bucket, frame.bits) == due, "sends a MovePiece out of turn")
         if not frame.is_finite:
-            self._method.adopt(session, CompleteMove(arriving.publish, arriving.report, None, 0))
-        arriving.meter.add(frame.sent, self._now(), session.wire, len(piece))
-        self._moves.add(piece)
-        if len(move.pieces) < len(packer.buckets):
+            self._method.apply_delta(session, CompleteDelta(arriving.publish, arriving.report, None, 0))
+        arriving.meter.add(frame.sent, self._run.now, session.wire, len(piece))
+        self._deltas.add(piece)
+        if len(delta.pieces) < len(packer.buckets):
             return
         self._arriving = None
         session.state = State.COMPUTING
         self.broker.main_out = arriving.meter.take()
-        x = packer.moved(self._method.server().x(), move.bits, move.pieces)
-        self._method.adopt(session, CompleteMove(arriving.publish, arriving.report, x, packer.bytes(move.bits)))
-        self._moves.trim(x.nbytes)
-        self._emit(Transmit(session.link, f.HostAnswer(self._records.answer(session, arriving.publish.leases))))
+        x = packer.moved(self._method.server().x(), delta.bits, delta.pieces)
+        self._method.apply_delta(session, CompleteDelta(arriving.publish, arriving.report, x, packer.bytes(delta.bits)))
+        self._deltas.trim(x.nbytes)
+        self._run.send(session, f.HostAnswer(self._records.answer(session, arriving.publish.leases)))
 
-    def _on_ask_move(self, session: Session, request: AskMove) -> None:
+    def _on_ask_delta(self, session: Session, request: AskMove) -> None:
         answer = self._records.answer(session, request)
-        is_follower = session.worker in self.broker.helpers and session.worker in self._moves.followers
+        is_follower = session.worker in self.broker.helpers and session.worker in self._deltas.followers
         if is_follower:
-            self._moves.flush(session.worker)
-        answer.is_over = not (is_follower and self.is_leading and self._moves.will_update(session.worker))
-        self._emit(Transmit(session.link, f.HostAnswer(answer)))
+            self._deltas.flush(session.worker)
+        answer.is_over = not (is_follower and self.is_leading and self._deltas.will_update(session.worker))
+        self._run.send(session, f.HostAnswer(answer))
 
     # jobs
 
@@ -268,16 +252,16 @@ class StepFrameHandler:
             return
         if self.broker.role(session.worker) is Role.CALLED:
             self._make_helper(session)
-        self._moves.followers.setdefault(session.worker, FollowingHelper(request.version))
+        self._deltas.followers.setdefault(session.worker, FollowingHelper(request.version))
         session.state = State.WAITING
-        self._asking[session] = HeldJobRequest(request, answer, self._now() + HOLD)
+        self._asking[session] = HeldJobRequest(request, answer, self._run.now + HOLD)
 
     @property
     def deadline(self) -> float:
         return min((asking.until for asking in self._asking.values()), default=math.inf)
 
     def after_event(self) -> None:
-        self.broker.watch_main(self._now())
+        self.broker.watch_main(self._run.now)
         self._records.leases.shares_steps = self.broker.is_on and MAIN not in self._records.lifecycle.finished
         for session, asking in list(self._asking.items()):
             self._answer_if_due(session, asking)
@@ -304,25 +288,25 @@ class StepFrameHandler:
         answer.is_led = not answer.is_over and broker.is_led_in(key)
         if answer.job is not None and not answer.job.is_evaluation:
             self._records.dispatcher.sums.note_taker(key, worker)
-        if answer.job is not None or answer.is_over or self._now() >= until:
-            has_old_copy = session.keeps_copy and self._now() > session.outlined_at + OLD_COPY
+        if answer.job is not None or answer.is_over or self._run.now >= until:
+            has_old_copy = session.keeps_copy and self._run.now > session.outlined_at + OLD_COPY
             self._answer(session, answer, answer.job is not None or answer.is_over or has_old_copy)
 
     def _answer(self, session: Session, answer: Assignment, needs_model: bool) -> None:
         """Answer an `AskJob`. If the helper ``needs_model``, the moves that it lacks follow, or else the model does."""
         worker, reply = session.worker, None
-        follower = self._moves.followers[worker]
+        follower = self._deltas.followers[worker]
         if needs_model:
             if answer.job is None:  # it takes what has arrived before the answer
-                self._moves.flush(worker)
-            will_catch_up = answer.job is not None and self._moves.can_update(worker)
+                self._deltas.flush(worker)
+            will_catch_up = answer.job is not None and self._deltas.can_update(worker)
             if follower.version != self._version and not will_catch_up:
                 reply = self._method.server().model_since(follower.version)
-                follower.version, follower.move = self._version, None
+                follower.version, follower.delta = self._version, None
             self._method.send_outline(session)
         self._send(session, answer, reply)
         if answer.job is not None:
-            self._moves.flush(worker)
+            self._deltas.flush(worker)
 
     def _send(self, session: Session, answer: Assignment, reply: Message) -> None:
         """Send an ``answer``, and the ``reply`` with a model unless that is None."""
@@ -331,6 +315,6 @@ class StepFrameHandler:
         session.last_active = self._records.seconds
         answer.has_model = reply is not None
         self._records.dispatcher.complete(answer.bulletin, session.worker)
-        self._emit(Transmit(session.link, f.HostAnswer(answer)))
+        self._run.send(session, f.HostAnswer(answer))
         if reply is not None:
             self._method.send_reply(session, reply)

@@ -23,7 +23,7 @@ from ...runtime.protocol.wire import frames as f
 from ...runtime.protocol.wire.events import Effect, Transmit
 from ..plan import MAIN
 from ..times import TransitMeter
-from .relay import MoveRelay
+from .relay import DeltaRelay
 
 AWAY, AWAY_UNLAUNCHED = 86400.0, 600.0
 """Seconds for which helpers wait for a main worker that is away, before the run ends: with a launcher, which restarts that
@@ -69,7 +69,7 @@ class JobBroker:
         now: Callable[[], float],
     ) -> None:
         self.helpers: dict[int, HostedHelper] = {}
-        self.moves = MoveRelay(lambda worker, frame, piece: emit(Transmit(sessions[worker].link, frame, piece)), now)
+        self.deltas = DeltaRelay(lambda worker, frame, piece: emit(Transmit(sessions[worker].link, frame, piece)), now)
         self.main_out = Transit()
         """How the last move has reached the host."""
         self._records = records
@@ -195,9 +195,9 @@ class JobBroker:
             self._is_led = False
             self._summed = None
             self.helpers.update({other: HostedHelper() for other in self.helpers})
-            self.moves.abort()
+            self.deltas.abort()
             return
-        self.moves.followers.pop(worker, None)
+        self.deltas.followers.pop(worker, None)
         helper = self.helpers.pop(worker, None)
         if helper is not None and helper.is_introduced:
             self._tell_main(f.HelperLeft(worker))
@@ -249,10 +249,10 @@ class JobBroker:
             if len(helper.taken) != 1 or not helper.offered or self._now() > helper.asked_at + UNASKED:
                 continue
             job = helper.offered[0]
-            if job.is_early and job.lease.key == helper.taken[0].lease.key and self.moves.will_update(worker):
+            if job.is_early and job.lease.key == helper.taken[0].lease.key and self.deltas.will_update(worker):
                 helper.taken.append(helper.offered.pop(0))
                 self._emit(Transmit(self._sessions[worker].link, f.EarlyJob(job)))
-                self.moves.flush(worker)
+                self.deltas.flush(worker)
 
     def note_sum(self, key: PassKey) -> None:
         """Record that the main worker waits for a sum over a pass, which it may have left early."""

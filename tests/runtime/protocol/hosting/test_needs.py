@@ -7,13 +7,12 @@ import pytest
 import torch
 
 import offbeat as ob
-from offbeat.host.host import machine_kind
-from offbeat.names import read
 from offbeat.runtime.protocol.config import RunConfig
 from offbeat.runtime.protocol.hosting.needs import MIN_STAGING, PROCESS, Needs
 from offbeat.runtime.protocol.wire import frames as f
 from offbeat.runtime.protocol.wire.events import Effect, Log, Opened, Received, Transmit
 from offbeat.runtime.protocol.wire.framing import DTYPES
+from tests.support.host_machine import new_state
 from tests.support.runs import Processes, ServerThread, connect_worker, run_workers
 
 pytestmark = pytest.mark.quick
@@ -23,11 +22,11 @@ PROBLEM, DANA = ob.tasks.Quadratic(), ob.methods.DanaZero()
 
 def greeted(method: ob.Method, parameters: int, workers: int, limit: float) -> list[Effect]:
     """What a host with ``limit`` bytes does when the first worker names its model."""
-    machine = machine_kind(method)(RunConfig(method, workers=workers), read, 0.0)
-    machine.memory_limit = limit
-    machine.handle(Opened("link"), 0.0)
+    state = new_state(RunConfig(method, workers=workers))
+    state.joining.memory_limit = limit
+    state.handle(Opened("link"), 0.0)
     hello = f.Hello("process", parameters, DTYPES.index(torch.float32), address="127.0.0.1:1")
-    return machine.handle(Received("link", hello, torch.empty(0, dtype=torch.uint8)), 0.0)
+    return state.handle(Received("link", hello, torch.empty(0, dtype=torch.uint8)), 0.0)
 
 
 def frames(effects: list[Effect]) -> list[f.Frame]:

@@ -7,7 +7,7 @@ import torch
 
 from offbeat.core.clocked import Extent
 from offbeat.kernels.vector import Vector
-from offbeat.parameter_server.screen import DOUBT, HOUR, KNOWN, STRIKES, Screen, Verdict, length_of
+from offbeat.parameter_server.screen import DOUBT, HOUR, KNOWN, STRIKES, Screen, Verdict, norm_of
 from offbeat.runtime.protocol.wire.frames import Progress
 
 pytestmark = pytest.mark.quick
@@ -89,10 +89,10 @@ def test_what_a_lone_worker_repeats_after_a_reload_is_the_runs_fault(between: in
 
 
 @pytest.mark.parametrize("place", [torch.clone, Vector.of], ids=["small", "in blocks"])
-def test_the_length_of_a_message_shows_garbage_and_a_single_flipped_bit(place) -> None:
+def test_the_norm_of_a_message_shows_garbage_and_a_single_flipped_bit(place) -> None:
     x = torch.randn(300_000, generator=torch.Generator().manual_seed(0))
-    assert length_of((place(x), torch.tensor(1e9))) == pytest.approx(float(x.norm()), rel=0.1)
+    assert norm_of((place(x), torch.tensor(1e9))) == pytest.approx(float(x.norm()), rel=0.1)
     x[7] = 3e36
-    assert length_of(place(x)) >= 2.9e36
+    assert norm_of(place(x)) >= 2.9e36
     x[7] = math.nan
-    assert math.isnan(length_of(place(x)))
+    assert math.isnan(norm_of(place(x)))

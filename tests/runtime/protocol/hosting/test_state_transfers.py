@@ -62,12 +62,12 @@ def same_frozen(a: nn.Module, b: nn.Module) -> bool:
 
 
 class Run(HostHarness):
-    """A server's machine with a vault in ``folder``. Its workers are `FrozenState` objects, named by their links."""
+    """A server's state with a vault in ``folder``. Its workers are `FrozenState` objects, named by their links."""
 
     def __init__(self, folder: Path, **config: Any) -> None:
         super().__init__(SERVER, timeout=TIMEOUT, beat=1.0, **config)
         self.archive = Archive(folder, make_logger(self.log))
-        self.machine.transfers.vault = self.archive.vault
+        self.state.transfers.vault = self.archive.vault
         self.workers: dict[str, FrozenState] = {}
         self.welcomes: dict[str, f.Welcome] = {}
 

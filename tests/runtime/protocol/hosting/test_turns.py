@@ -10,7 +10,7 @@ import torch
 import offbeat as ob
 from offbeat.runtime.protocol.config import RunConfig
 from offbeat.simulator.replay import replay
-from offbeat.whole_steps.host import ClockedServerMachine
+from offbeat.whole_steps.host import RoundReplies
 from offbeat.whole_steps.turns import LARGE, TRIAL, Turns
 from tests.support.runs import connect_worker
 
@@ -52,13 +52,13 @@ def test_one_guest_or_a_short_reply_never_waits():
 
 def test_a_host_sends_each_reply_at_its_turn_and_the_result_is_that_of_its_trace(serve, monkeypatch):
     monkeypatch.setattr(Turns, "pause", lambda turns, guests, size: 0.02)
-    send, waits = ClockedServerMachine._send_reply, []
+    send, waits = RoundReplies.send, []
 
-    def timed(machine, session, reply, known=()):
-        waits.append(machine.seconds - machine.started.state.timetable.began)
-        send(machine, session, reply, known)
+    def timed(replies, session, reply, known=()):
+        waits.append(replies._run.seconds - replies._model.started.state.timetable.began)
+        send(replies, session, reply, known)
 
-    monkeypatch.setattr(ClockedServerMachine, "_send_reply", timed)
+    monkeypatch.setattr(RoundReplies, "send", timed)
     method, problem = ob.AddedMoves(ob.SGD(0.02), bits=2, seconds=0.1, use_all=True), ob.tasks.Quadratic(d=400)
     run, joined = serve(RunConfig(method, workers=3, beat=0.05, transport="tcp")), threading.Barrier(3)
 

@@ -43,27 +43,40 @@ class NumberInUse(Refusal):
     """Whether an earlier attempt of the same process is in the log."""
 
 
-class OtherKind(ValueError):
-    """The run's method needs another kind of host, or of worker, than this process is."""
+class NotFiniteRefusal(Refusal):
+    """A worker's message is not finite, or would make the model non-finite."""
 
-    def __init__(self, method: Method, first: bool = False) -> None:
-        """``first``: the run's first worker has just named the method, so the host has to change."""
+    code = "diverged"
+
+
+class RestartRefusal(Refusal):
+    """The main worker's script is ahead of the checkpoint to which the run has gone back."""
+
+    code = "restart"
+
+
+class OtherKind(ValueError):
+    """The run's method needs another kind of worker than this process is, such as a peer."""
+
+    def __init__(self, method: Method) -> None:
         super().__init__(f"the run's method is {method!r}, which is of another kind than this process can run")
-        self.method, self.first = method, first
+        self.method = method
 
 
 class Admission:
     """What all workers of a run have in common: method, problem and model."""
 
-    def __init__(self, config: RunConfig, parse: Parse, kind: type[Method]) -> None:
-        """``parse`` makes an object from its ``repr``. ``kind`` is the base class of methods that the host can run."""
-        self.config, self.parse, self.kind = config, parse, kind
+    def __init__(self, config: RunConfig, parse: Parse) -> None:
+        """``parse`` makes an object from its ``repr``."""
+        self.config, self.parse = config, parse
+        self.seed = config.seed  # a resumed run keeps its own, because the order of the data follows from it
+        self._fixed_method = config.method  # the one that `reset` keeps
         self.logged_refusals: set[tuple[int, str]] = set()  # (number, process) of each `NumberInUse` that is in the log
         self.reset()
 
     def reset(self) -> None:
         """Reset to the launcher's settings. The next worker to join determines the rest."""
-        self.method = self.config.method
+        self.method = self._fixed_method
         self.optimizer: Rule | None = None  # the settings of the scripts' optimizer, if the server steps by them
         self.automatic: Automatic | None = None  # if it was named: `method` is then what it stands for
         self.optimizer_name = ""  # see `Hello.optimizer_name`; of the first worker
@@ -91,7 +104,7 @@ class Admission:
 
     @property
     def is_clocked(self) -> bool:
-        """Whether the run needs an `AutomaticServerMachine`."""
+        """Whether workers end their rounds by their own clocks, as they do in the automatic mode."""
         return isinstance(self.method, ClockedMethod)
 
     def optimizer_header(self) -> dict[str, Any]:
@@ -154,7 +167,7 @@ class Admission:
         self.optimizer_name = self.optimizer_name or hello.optimizer_name
         if self.layout_open:
             self.layout, self.layout_open = layout, False
-        if not self.description.dtypes or (description.names and not self.description.names):  # see `resume`
+        if not self.description.dtypes or (description.names and not self.description.names):  # see `load_state_dict`
             self.description = description._replace(dtypes=self.description.dtypes or description.dtypes)
         if self.default_expected and hello.default and not (hello.method or is_default):
             return (
@@ -195,8 +208,8 @@ class Admission:
             raise Refusal(str(error)) from None
         if not isinstance(method, Method):
             raise Refusal(f"{text[:200]} is not a method")
-        if not isinstance(method, self.kind | Automatic):
-            raise OtherKind(method, first=True)
+        if not isinstance(method, ServerMethod | Automatic):  # the worker may have to connect again, as a peer
+            self._fixed_method = method
         self.method = method
 
     def _agree_on_optimizer(self, hello: Hello) -> None:
@@ -243,7 +256,7 @@ class Admission:
         taken = {*alive, *joining, *finished}
         return next(i for i in range(len(taken) + 1) if i not in taken)
 
-    def content(self) -> dict[str, Any]:
+    def state_dict(self) -> dict[str, Any]:
         """What the workers have in common, as entries of a snapshot."""
         return {
             "method": repr(self.method),
@@ -258,6 +271,7 @@ class Admission:
             "dtype": DTYPES.index(self.dtype),
             "shard": list(self.config.shard),
             "description": self.description.content(),
+            "seed": self.seed,
         }
 
     def _is_stored_as(self, text: str) -> bool:
@@ -269,27 +283,26 @@ class Admission:
         except ValueError:
             return False
 
-    def resume(self, content: dict[str, Any], where: str) -> Method:
-        """Restore what the workers had in common from a snapshot's ``content``, and return the method. ``where`` names
-        the snapshot in messages. Raises ``ValueError`` if it is of another run."""
-        text = content["method"]
+    def load_state_dict(self, saved: dict[str, Any], where: str) -> None:
+        """Take what the workers had in common from a snapshot, which ``where`` names in messages.
+
+        Raises ``ValueError`` if the snapshot is of another run.
+        """
+        text = saved["method"]
         if self.method is not None and not self._is_stored_as(text):
             raise ValueError(f"{where} is of {text}, and the run of {self.method!r}: resume with the same method")
-        if tuple(content["shard"]) != self.config.shard:
-            raise ValueError(f"{where} is of shard {content['shard']}, not of {list(self.config.shard)}")
-        if self.config.seed not in (0, content["seed"]):  # 0: the launcher names none
-            raise ValueError(f"{where} is of seed {content['seed']}, not of {self.config.seed}: leave out --seed")
-        method = self.parse(text)
-        if not isinstance(method, self.kind):
-            raise ValueError(f"{where} is of {text}, a method of another kind: name it with --method")
-        self.method, self.problem, self.default, self.resumed = method, content["problem"], content["default"], True
-        self.optimizer = self.parse(rule) if (rule := content["optimizer"]) else None
-        self.optimizer_name = content["optimizer_name"]
-        if automatic := content["automatic"]:
+        if tuple(saved["shard"]) != self.config.shard:
+            raise ValueError(f"{where} is of shard {saved['shard']}, not of {list(self.config.shard)}")
+        if self.config.seed not in (0, saved["seed"]):  # 0: the launcher names none
+            raise ValueError(f"{where} is of seed {saved['seed']}, not of {self.config.seed}: leave out --seed")
+        self.method, self.problem, self.default = self.parse(text), saved["problem"], saved["default"]
+        self.seed, self.resumed = saved["seed"], True
+        self.optimizer = self.parse(rule) if (rule := saved["optimizer"]) else None
+        self.optimizer_name = saved["optimizer_name"]
+        if automatic := saved["automatic"]:
             self.automatic = self.parse(automatic["method"])
-        self.layout = [ParameterEntry(name, tuple(shape)) for name, shape in content["layout"] or ()]
-        self.layout_open = content["layout"] is None
-        self.parameters, self.whole = content["parameters"], content["whole"]
-        self.dtype = DTYPES[content["dtype"]]
-        self.description = ModelDescription.restored(content["description"], self.layout)
-        return method
+        self.layout = [ParameterEntry(name, tuple(shape)) for name, shape in saved["layout"] or ()]
+        self.layout_open = saved["layout"] is None
+        self.parameters, self.whole = saved["parameters"], saved["whole"]
+        self.dtype = DTYPES[saved["dtype"]]
+        self.description = ModelDescription.restored(saved["description"], self.layout)

@@ -4,14 +4,12 @@ The *caller* dials the coordinator and sends `AskRelay`. The *callee* gets a `Ca
 The coordinator then splices the two connections. It dials nobody itself.
 """
 
-from collections.abc import Callable, Mapping
 from dataclasses import dataclass
-from typing import Any
 
 from ..wire import frames as f
-from ..wire.events import Effect, Link, Splice, Transmit, Unsplice
+from ..wire.events import Splice, Transmit, Unsplice
 from .admission import Refusal
-from .records import Records
+from .mode import HostedRun
 from .sessions import DUE, Session, State
 
 CALLABLE = frozenset(state for state in State if DUE[state] & {f.BeginRound, f.Averaged})
@@ -33,26 +31,17 @@ class PendingCall:
 class Calls:
     """The calls between the peers of a run, at most one from each to each other one.
 
-    ``links`` and ``sessions`` are those of the host. ``refuse`` ends a connection with a reason. A call waits for at
-    most ``timeout`` seconds.
+    A call waits for at most the time-out of the ``run``.
     """
 
-    def __init__(
-        self,
-        links: dict[Link, Any],
-        sessions: Mapping[int, Session],
-        records: Records,
-        emit: Callable[[Effect], None],
-        refuse: Callable[[Any, str], None],
-        timeout: float,
-    ) -> None:
-        self.links, self.sessions, self.records, self.timeout = links, sessions, records, timeout
-        self._emit, self._refuse = emit, refuse
+    def __init__(self, run: HostedRun[Session]) -> None:
+        self._run = run
+        self.links, self.sessions, self.records, self.timeout = run.links, run.sessions, run.records, run.config.timeout
         self.waiting: dict[tuple[int, int], PendingCall] = {}  # by caller and callee
         self._number = 0  # of the last call
         self._spliced: set[int] = set()  # workers that may have relayed connections
 
-    def on_ask(self, connection: Session, ask: f.AskRelay, now: float) -> None:
+    def on_ask(self, connection: Session, ask: f.AskRelay) -> None:
         """Call the peer that ``ask`` names. Raises `Refusal` if the sender is no peer of the run."""
         caller, callee = self._peer(connection, ask.worker, ask.process), self.sessions.get(ask.callee)
         if callee is None or callee is caller or callee.incarnation != ask.incarnation or callee.state not in CALLABLE:
@@ -62,7 +51,7 @@ class Calls:
             self._give_up(self.waiting[ask.worker, ask.callee], "a later call replaces this one")
         self._number += 1
         connection.state = State.CALLING
-        call = PendingCall(self._number, connection, caller, callee, ask.failure, now + self.timeout)
+        call = PendingCall(self._number, connection, caller, callee, ask.failure, self._run.now + self.timeout)
         self.waiting[ask.worker, ask.callee] = call
         self._ring(call)
 
@@ -77,8 +66,8 @@ class Calls:
         for end in call.connection, connection:
             end.state = State.GONE
             del self.links[end.link]
-            self._emit(Transmit(end.link, f.Relayed()))
-        self._emit(Splice((call.connection.link, connection.link), workers))
+            self._run.emit(Transmit(end.link, f.Relayed()))
+        self._run.emit(Splice((call.connection.link, connection.link), workers))
         self._spliced.update(workers)
         if call.failure:
             self.records.warn(detour(*workers, call.failure[:300]))
@@ -90,12 +79,12 @@ class Calls:
                 self._give_up(call, f"{session.name} has left")
         if session.worker in self._spliced and self.sessions.get(session.worker) is session:
             self._spliced.remove(session.worker)
-            self._emit(Unsplice(session.worker))
+            self._run.emit(Unsplice(session.worker))
 
-    def on_beat(self, now: float) -> None:
+    def on_beat(self) -> None:
         """Give up calls that have waited for too long, and repeat the others: a callee's dial may have failed."""
         for call in list(self.waiting.values()):
-            if now < call.deadline:
+            if self._run.now < call.deadline:
                 self._ring(call)
             else:
                 reason = f"{call.callee.name} has not taken the call of {call.caller.name} within {self.timeout:g} s"
@@ -109,8 +98,11 @@ class Calls:
             raise Refusal(f"{connection.name} is not peer {worker} of this run, and only peers are relayed")
         return session
 
+    def _refuse(self, connection: Session, reason: str) -> None:
+        self._run.dismiss(connection, reason, "lost")
+
     def _ring(self, call: PendingCall) -> None:
-        self._emit(Transmit(call.callee.link, f.Call(call.caller.worker, call.number)))
+        self._run.emit(Transmit(call.callee.link, f.Call(call.caller.worker, call.number)))
 
     def _give_up(self, call: PendingCall, reason: str) -> None:
         del self.waiting[call.caller.worker, call.callee.worker]

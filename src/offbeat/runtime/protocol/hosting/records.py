@@ -89,13 +89,18 @@ class Records:
         self.checks = Checks(lifecycle, dispatcher.notes)
         self.stopped: set[int] = set()  # workers that have left because they were asked to, and have not come back
         self.sent_away: set[int] = set()  # likewise for too many bad updates
-        self.is_suspect: Callable[[int], bool] = lambda worker: False  # see `Screen.is_suspect`
+        self.is_suspect: Callable[[int], bool] = lambda worker: False  # see `HostMode.is_suspect`
         self._duplicates = DuplicateDetector()
 
     @property
     def seconds(self) -> float:
         """Of the run so far."""
         return self._clock()
+
+    @property
+    def gradients(self) -> int:
+        """The number of gradients that all workers together have delivered so far."""
+        return sum(self.steps.values())
 
     @property
     def interval(self) -> float:
@@ -198,7 +203,7 @@ class Records:
         """That of the run, once it has recorded a ``report`` that covers ``steps`` steps."""
         held = self.leases.roster.stay(worker).held
         used = self.leases.used + sum(lease in held for lease in report.used)
-        return Usage(Minibatches(used), Steps(sum(self.steps.values()) + steps))
+        return Usage(Minibatches(used), Steps(self.gradients + steps))
 
     def add_gradients(
         self,
@@ -230,7 +235,7 @@ class Records:
             self._find_duplicates(session.worker, step, losses, first)
         self.dispatcher.tallies.add(session.worker, Tally.of(losses, *map(sum, zip(*report.work, strict=True))))
         if warning := self.checks.observe(session.worker, report):
-            self.announce(Notice(now, sum(self.steps.values()), "alarm", warning))
+            self.announce(Notice(now, self.gradients, "alarm", warning))
         usage = self.usage_with(session.worker, report, count)
         total = round(usage.steps_for(self.leases.foreseen))
         in_pass = round(usage.steps_for(self.leases.pass_length))
@@ -277,12 +282,12 @@ class Records:
     def announce_once(self, text: str) -> None:
         if text not in self.told and len(self.told) < MAX_NOTICES:
             self.told.add(text)
-            self.announce(Notice(self._clock(), sum(self.steps.values()), "warning", text))
+            self.announce(Notice(self._clock(), self.gradients, "warning", text))
 
     def announce_choice(self, text: str) -> None:
         """`announce` what the run has chosen, unless ``text`` is empty."""
         if text:
-            self.announce(Notice(self._clock(), sum(self.steps.values()), "choice", printable(text)))
+            self.announce(Notice(self._clock(), self.gradients, "choice", printable(text)))
 
     def announce(self, notice: Notice) -> None:
         """Put a notice into the trace and the log."""

@@ -99,7 +99,6 @@ class Session:
     link: Link
     is_local: bool  # see `Opened.is_local`
     last_received: float  # time of the last frame, or part of one
-    reported_at: float = field(default=0.0, init=False)  # and of the last `Progress`
     state: State = State.CONNECTED
     wire: float = 0.0  # `Received.wire` of its last frame
     worker: int = -1  # -1 before its `Hello` is accepted

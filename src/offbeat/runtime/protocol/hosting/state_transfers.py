@@ -13,7 +13,7 @@ parcel would not do here, because the state machine receives it only when it is 
 
 import math
 from collections import deque
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from dataclasses import dataclass
 
 import torch
@@ -22,14 +22,12 @@ from torch import Tensor
 from ...._base.formats import Corrupt
 from ....tensors.description import StateAccount
 from ....tensors.digests import Digest
-from ....tensors.model_state import Changed, ModelState, Vault
-from ....tensors.parcel import Payload
+from ....tensors.model_state import Changed, Vault
 from ....tensors.tensor_bytes import offsets, part_size, parts
-from ..config import RunConfig
 from ..wire import frames as f
-from ..wire.events import INFO, Effect, Link, Save, Transmit
+from ..wire.events import INFO, Save
 from ..wire.progress import TransferProgress
-from .records import Records
+from .mode import HostedRun
 from .sessions import ArrivingTensor, Session, State
 
 WINDOW = 8
@@ -60,43 +58,24 @@ def _base_of(hello: f.Hello, account: StateAccount) -> set[int]:
 class StateTransfers[S: Session]:
     """The transfers of frozen parameters and buffers between a host and its workers.
 
-    It reads the host's open ``links`` and joined ``sessions``, and its time by ``clock``. ``emit`` takes effects. The
-    last three arguments let a worker take part unless something is still to be sent, end a session in good order, and
-    refuse a process with a reason.
+    ``complete_joining`` lets a worker take part in the ``run``, unless something is still to be sent.
     """
 
-    def __init__(
-        self,
-        config: RunConfig,
-        links: Mapping[Link, S],
-        sessions: Mapping[int, S],
-        records: Records,
-        emit: Callable[[Effect], None],
-        clock: Callable[[], float],
-        *,
-        complete_joining: Callable[[S], None],
-        end: Callable[[S], None],
-        refuse: Callable[[S, str], None],
-    ) -> None:
-        self.config, self.links, self.sessions, self.records = config, links, sessions, records
-        self._emit, self._clock = emit, clock
-        self._complete_joining, self._end, self._refuse = complete_joining, end, refuse
-        self.model_state = ModelState()
+    def __init__(self, run: HostedRun[S], complete_joining: Callable[[S], None]) -> None:
+        self._run, self._complete_joining = run, complete_joining
+        self.config, self.links, self.sessions, self.records = run.config, run.links, run.sessions, run.records
         self.vault: Vault | None = None
-        """Where large entries are kept. A driver sets it; without one they stay in memory."""
+        """Where large entries are kept. The process that runs the host sets it; without one they stay in memory."""
         self._vault_error = ""  # why an entry could not be kept
         self._supply: Supply | None = None
         self._hopeless_at = math.inf  # when newcomers are refused, unless a supplier has joined by then
-
-    def _send(self, session: S, frame: f.Frame, payload: Payload | None = None) -> None:
-        self._emit(Transmit(session.link, frame, payload))
 
     # joining
 
     def agree(self, session: S, hello: f.Hello) -> tuple[list[int], list[int]]:
         """Returns the entries that a worker that joins must send, and those that it receives. Raises ``ValueError`` if
         it has another model."""
-        state, account = self.model_state, hello.state if hello.state.valid else StateAccount()
+        state, account = self._run.model_state, hello.state if hello.state.valid else StateAccount()
         provided, self._vault_error = state.compare(account), ""  # there may be room by now
         kept = {*account.sealed, *state.converted(account)}  # it can send none of them
         lacking = set(range(len(state.entries))) - set(state.data) - {*provided, *kept, *self._awaited_entries()}
@@ -118,7 +97,7 @@ class StateTransfers[S: Session]:
         """Whether the vault can take these entries, and leave room for the model's file, which has them too."""
         if self.vault is None or not entries:
             return True
-        size, free = self.model_state.size(entries), self.vault.free()
+        size, free = self._run.model_state.size(entries), self.vault.free()
         if free < 2 * size:
             self.records.warn(
                 f"the host keeps no copy of the frozen parameters: that and the model's file need {2 * size / 1e6:,.0f}"
@@ -130,7 +109,7 @@ class StateTransfers[S: Session]:
 
     def payload_size(self, session: S, frame: f.StateTensor) -> int:
         """The number of bytes that the payload of ``frame`` must have. Raises `Corrupt` if it is not due."""
-        entries, k, arrival = self.model_state.entries, frame.number, session.arrival
+        entries, k, arrival = self._run.model_state.entries, frame.number, session.arrival
         due = (
             session.missing_entries
             if session.buffers is None
@@ -150,7 +129,7 @@ class StateTransfers[S: Session]:
         return part_size((entries[k] if change is None else change.entry).bytes, offset)
 
     def on_tensor(self, session: S, frame: f.StateTensor, payload: Tensor) -> None:
-        state, k = self.model_state, frame.number
+        state, k = self._run.model_state, frame.number
         arrival = session.arrival = session.arrival or ArrivingTensor(k, Digest(), frame.change)
         requested = k in session.missing_entries
         vault = self.vault if requested and k not in state.small else None
@@ -172,7 +151,7 @@ class StateTransfers[S: Session]:
             entry, keys, done, age = frame.change
             steps = self.records.steps.get(session.worker, 0) - session.first_step if done else 0
             if session.state == State.ENDING:  # they belong to the weights that the main worker has chosen
-                age = sum(self.records.steps.values())
+                age = self.records.gradients
             state.offer(Changed.of(entry, keys, torch.cat(arrival.parts), age or steps))
         elif requested:
             self._keep(session, arrival, vault)
@@ -182,7 +161,7 @@ class StateTransfers[S: Session]:
 
     def _keep(self, session: S, arrival: ArrivingTensor, vault: Vault | None) -> None:
         """Keep a requested entry that is complete. Raises `Corrupt` if it contradicts the worker's account."""
-        state, k, actual = self.model_state, arrival.number, arrival.digest.value
+        state, k, actual = self._run.model_state, arrival.number, arrival.digest.value
         if session.hello is not None and session.hello.state.digests[k] not in (None, actual):
             raise Corrupt(f"{session.name} sent {state.entries[k]}, which does not match its digest")
         if session.state == State.SUPPLYING and state.digests[k] not in (None, actual):
@@ -199,25 +178,27 @@ class StateTransfers[S: Session]:
         if session.state == State.JOINING:
             self._complete_joining(session)
         elif not session.missing_entries:
-            self._emit(Save())  # from now on the run survives the loss of all workers
-            self._end(session)
+            self._run.emit(Save())  # from now on the run survives the loss of all workers
+            self._run.end_session(session, True)
         self.pass_on()
 
     def _lose(self, arrival: ArrivingTensor, error: OSError) -> None:
         """Give up an entry that the vault cannot take. Its other parts are dropped."""
         if not self._vault_error:
-            self.records.warn(f"{self.model_state.entries[arrival.number]} cannot be written to the disk ({error})")
+            self.records.warn(
+                f"{self._run.model_state.entries[arrival.number]} cannot be written to the disk ({error})"
+            )
         arrival.lost, self._vault_error = True, str(error)
 
     def _log_transfer(self, session: S, size: int) -> None:
         """Count ``size`` bytes that a process has sent on request, and log how far a long transfer has come."""
         if session.transfer is None:
-            total = self.model_state.size(session.missing_entries)
+            total = self._run.model_state.size(session.missing_entries)
             session.transfer = TransferProgress(
-                f"receiving frozen parameters from {session.name}", total, self._clock()
+                f"receiving frozen parameters from {session.name}", total, self._run.now
             )
         session.transferred += size
-        if line := session.transfer.line(session.transferred, self._clock()):
+        if line := session.transfer.line(session.transferred, self._run.now):
             self.records.log(line, INFO)
 
     # to newcomers
@@ -230,7 +211,7 @@ class StateTransfers[S: Session]:
 
     def _send_parts(self, session: S) -> None:
         """Send a newcomer the next parts that the host has, as far as `WINDOW` allows."""
-        state = self.model_state
+        state = self._run.model_state
         while session.unsent and session.untaken < WINDOW:
             k, offset = session.unsent[0]
             if (data := session.inherited.get(k, state.data.get(k))) is None:
@@ -248,13 +229,13 @@ class StateTransfers[S: Session]:
                 return
             session.unsent.popleft()
             session.untaken += 1
-            self._send(session, f.StateTensor(k, offset=offset), part)
+            self._run.send(session, f.StateTensor(k, offset=offset), part)
         if not session.unsent:
             session.inherited = {}
 
     def pass_on(self) -> None:
         """Send newcomers what the host has. Ask a supplier for the rest, or refuse them if there is no hope for one."""
-        state, waiting = self.model_state, dict[S, set[int]]()
+        state, waiting = self._run.model_state, dict[S, set[int]]()
         for session in self.links.values():
             self._send_parts(session)
             if lacking := {k for k, _ in session.unsent if k not in state.data and k not in session.inherited}:
@@ -272,14 +253,14 @@ class StateTransfers[S: Session]:
             self.records.warn(
                 f"{need} differ from the run's, and {supplier.name} is asked for them; a seed avoids this"
             )
-            self._supply, self._hopeless_at = Supply(supplier, entries, self._clock() + self.config.timeout), math.inf
-            self._send(supplier, f.AskState(entries))
+            self._supply, self._hopeless_at = Supply(supplier, entries, self._run.now + self.config.timeout), math.inf
+            self._run.send(supplier, f.AskState(entries))
         elif self._hopeless_at == math.inf:  # workers that have lost their connection may be about to join again
             self.records.warn(
                 f"{need} differ from the run's; waiting {self.config.timeout:g} s for a worker that has them"
             )
-            self._hopeless_at = self._clock() + self.config.timeout
-        elif self._clock() >= self._hopeless_at:
+            self._hopeless_at = self._run.now + self.config.timeout
+        elif self._run.now >= self._hopeless_at:
             self._refuse_waiting(waiting, "no worker that has the run's is left to send it:")
 
     def _next_supplier(self, entries: list[int]) -> S | None:
@@ -295,7 +276,7 @@ class StateTransfers[S: Session]:
             if supply.connection.state != State.GONE:
                 return
             failure = "has not sent all of them" if supply.connection.missing_entries else ""
-        elif self._clock() >= supply.deadline:
+        elif self._run.now >= supply.deadline:
             failure = f"has not connected within {self.config.timeout:g} s"
         elif (
             supply.supplier.state == State.GONE and self._next_supplier(supply.entries) is not None
@@ -318,7 +299,7 @@ class StateTransfers[S: Session]:
 
     def _refuse_waiting(self, waiting: dict[S, set[int]], why: str) -> None:
         """Refuse the newcomers that are ``waiting`` for entries. The next ones get a new attempt."""
-        entries, self._hopeless_at = self.model_state.entries, math.inf
+        entries, self._hopeless_at = self._run.model_state.entries, math.inf
         for session in self.sessions.values():
             session.failed_supplies = 0
         for session, lacking in waiting.items():
@@ -327,12 +308,12 @@ class StateTransfers[S: Session]:
                 f"{why} let the script load it from the same file, or create it with the same seed, at all workers"
             )
             self.records.log_refusal(f"{session.name}: {reason}")
-            self._refuse(session, reason)
+            self._run.dismiss(session, reason, "refused")
 
     # buffers after a pass
 
     def on_ask_buffers(self, session: S, ask: f.AskBuffers, has_joined: bool) -> None:
-        entries, known = self.model_state.entries, has_joined and ask.rule in ("average", "first")
+        entries, known = self._run.model_state.entries, has_joined and ask.rule in ("average", "first")
         valid = known and session.arrival is None and all(k < len(entries) and entries[k].buffer for k in ask.entries)
         session.require(valid, "sends an invalid AskBuffers")
         session.buffers = ask, {}
@@ -345,10 +326,10 @@ class StateTransfers[S: Session]:
         if len(arrived) < len(set(ask.entries)):
             return
         hello = self.sessions[ask.worker].hello if ask.worker in self.sessions else None
-        converted = self.model_state.converted(hello.state) if hello is not None and hello.state.valid else {}
-        merged = self.model_state.combine_buffers(ask.worker, ask.rule, arrived, converted)
-        self._send(session, f.BufferAnswer(list(merged)))
+        converted = self._run.model_state.converted(hello.state) if hello is not None and hello.state.valid else {}
+        merged = self._run.model_state.combine_buffers(ask.worker, ask.rule, arrived, converted)
+        self._run.send(session, f.BufferAnswer(list(merged)))
         for k, data in merged.items():
             for offset, part in parts(data):
-                self._send(session, f.StateTensor(k, offset=offset), part)
-        self._end(session)
+                self._run.send(session, f.StateTensor(k, offset=offset), part)
+        self._run.end_session(session, True)

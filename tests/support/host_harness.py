@@ -1,4 +1,4 @@
-"""A host's state machine without process, socket or clock. Tests send it single frames and read its answers."""
+"""A `HostState` without process, socket or clock. Tests send it single frames and read its answers."""
 
 from collections import deque
 from collections.abc import Iterable, Iterator
@@ -10,10 +10,10 @@ from torch import Tensor
 import offbeat as ob
 from offbeat._base.formats import Corrupt
 from offbeat.core.tree import leaves
-from offbeat.host.host import machine_kind
+from offbeat.host.modes import mode_for
 from offbeat.names import read
 from offbeat.runtime.protocol.config import RunConfig
-from offbeat.runtime.protocol.host import HostMachine
+from offbeat.runtime.protocol.host import HostState
 from offbeat.runtime.protocol.wire import frames as f
 from offbeat.runtime.protocol.wire.events import (
     Close,
@@ -56,14 +56,19 @@ def decode_frames(decoder: Decoder, data: bytes, chunk: int = 1 << 30) -> Iterat
         yield from decoder.received(count)
 
 
+def new_state(config: RunConfig, now: float = 0.0, incarnation_base: int = 0, resumed: bool = False) -> HostState:
+    """The state of a host that no worker has joined."""
+    return HostState(config, read, mode_for, now, incarnation_base, resumed)
+
+
 class HostHarness:
-    """A host's state machine with a virtual clock. It records what the machine sends, logs and adds to the trace.
+    """A `HostState` with a virtual clock. It records what the state sends, logs and adds to the trace.
 
     A link is any value by which a test identifies a connection. ``config`` are fields of `RunConfig`.
     """
 
-    def __init__(self, method: ob.Method | None, machine: HostMachine | None = None, **config: Any) -> None:
-        self.machine: Any = machine or machine_kind(method)(RunConfig(method, **config), read, 0.0)
+    def __init__(self, method: ob.Method | None, **config: Any) -> None:
+        self.state: Any = new_state(RunConfig(method, **config))
         self.now = 0.0
         self.sent: dict[Any, deque[tuple[f.Frame, Tensor]]] = {}  # for each link, frames that no test has taken yet
         self.open_links: dict[Any, Decoder] = {}
@@ -72,14 +77,11 @@ class HostHarness:
         self.splices: list[Splice | Unsplice] = []
 
     def handle(self, event: Event) -> None:
-        """Pass an event to the machine, and record the effects."""
-        self.record(self.machine.handle(event, self.now))
-        while (old := self.machine).needs_successor:
-            self.machine = machine_kind(old.admission.method)(old.config, read, self.now)
-            self.record(self.machine.succeed(old, self.now))
+        """Pass an event to the state, and record the effects."""
+        self.record(self.state.handle(event, self.now))
 
     def record(self, effects: list[Effect]) -> None:
-        """Record the effects of a call of the machine."""
+        """Record the effects of a call of the state."""
         for effect in effects:
             match effect:
                 case Transmit(link, frame, payload):
@@ -96,7 +98,7 @@ class HostHarness:
 
     def connect(self, link: Any, is_local: bool = False) -> None:
         """Open a connection, as after a successful handshake."""
-        self.open_links[link] = Decoder(lambda frame, length: self.machine.admit(link, frame, length))
+        self.open_links[link] = Decoder(lambda frame, length: self.state.admit(link, frame, length))
         self.sent[link] = deque()
         self.handle(Opened(link, is_local=is_local))
 
@@ -123,9 +125,9 @@ class HostHarness:
             self.handle(Closed(link, reason, error=error))
 
     def advance(self, seconds: float) -> None:
-        """Move the clock forward, and report each deadline that passes to the machine."""
+        """Move the clock forward, and report each deadline that passes to the state."""
         end = self.now + seconds
-        while (deadline := self.machine.deadline) <= end:
+        while (deadline := self.state.deadline) <= end:
             self.now = max(self.now, deadline)
             self.handle(DeadlinePassed())
         self.now = end

@@ -17,11 +17,10 @@ from torch import Tensor
 
 import offbeat as ob
 from offbeat._base.formats import Corrupt
-from offbeat.names import read
-from offbeat.peers.host.coordinator import CoordinatorMachine
 from offbeat.peers.protocol.machine import PeerMachine, PeerState
 from offbeat.runtime.protocol.accounts.requests import LeaseRequest
 from offbeat.runtime.protocol.config import RunConfig
+from offbeat.runtime.protocol.host import HostState
 from offbeat.runtime.protocol.wire import frames as f
 from offbeat.runtime.protocol.wire.events import (
     Close,
@@ -39,6 +38,7 @@ from offbeat.runtime.protocol.wire.events import (
 )
 from offbeat.runtime.protocol.wire.form import Form
 from offbeat.trace import Event as Gradient
+from tests.support.host_machine import new_state
 
 TIMEOUT, BEAT = 12.0, 4.0
 GRADIENT_SECONDS = 0.01
@@ -50,7 +50,7 @@ X0 = PROBLEM.x0()
 
 @dataclass(eq=False)
 class End:
-    """One end of a connection. It is the *link* in the events and effects of the machine at this end."""
+    """One end of a connection. It is the *link* in the events and effects of the protocol at this end."""
 
     owner: Any  # `Host` or `Peer`
     key: Any = None  # of the `Connect` that has opened it
@@ -99,22 +99,22 @@ class Host:
     """The coordinator's process."""
 
     world: World
-    machine: CoordinatorMachine
+    protocol: HostState
 
     def handle(self, event: Event) -> None:
-        self.world.perform(self, self.machine.handle(event, self.world.now))
+        self.world.perform(self, self.protocol.handle(event, self.world.now))
 
     def admit(self, link: End, frame: f.Frame, length: int) -> None:
-        self.machine.admit(link, frame, length)
+        self.protocol.admit(link, frame, length)
 
 
 @dataclass(eq=False)
 class Peer:
-    """A worker's process: its machine and its training loop. If its connection is lost, it joins again."""
+    """A worker's process: its protocol and its training loop. If its connection is lost, it joins again."""
 
     world: World
     worker: int
-    machine: Any = None  # a `PeerMachine`; None while the peer joins
+    protocol: Any = None  # a `PeerMachine`; None while the peer joins
     host: Any = None  # the peer's end of its connection to the coordinator
     incarnations: int = 0
     steps: int = 0  # gradients of all incarnations
@@ -128,13 +128,13 @@ class Peer:
 
     def join(self) -> None:
         """Connect to the coordinator, as a new incarnation."""
-        self.machine, self.incarnation_steps = None, 0
+        self.protocol, self.incarnation_steps = None, 0
         self.incarnations += 1
         self.host = self.world.connect(self, self.world.host)
 
     def handle(self, event: Event) -> None:
-        if self.machine is not None:
-            self.apply(lambda now: self.machine.handle(event, now))
+        if self.protocol is not None:
+            self.apply(lambda now: self.protocol.handle(event, now))
             return
         if event.link is not self.host:
             if isinstance(event, Opened | Received):
@@ -147,48 +147,48 @@ class Peer:
             case Received(_, f.Welcome() as welcome):
                 if welcome.first:
                     self.host.send(f.Model(), Form.of(X0).pack(X0))
-                self.machine = PeerMachine(self.host, welcome, self.world.method, X0, self.world.now)
-                self.apply(lambda now: self.machine.enter(welcome.round, now))
+                self.protocol = PeerMachine(self.host, welcome, self.world.method, X0, self.world.now)
+                self.apply(lambda now: self.protocol.enter(welcome.round, now))
             case Received(_, f.Refused(why, "refused")):
                 raise AssertionError(why)
             case Closed():
                 self.join()
 
     def admit(self, link: End, frame: f.Frame, length: int) -> None:
-        if self.machine is not None:
-            self.machine.admit(link, frame, length)
+        if self.protocol is not None:
+            self.protocol.admit(link, frame, length)
 
     def apply(self, action: Callable[[float], list[Effect]]) -> None:
-        """Carry out the effects of ``action(now)``, which calls the machine.
+        """Carry out the effects of ``action(now)``, which calls the protocol.
 
         Afterwards, a peer that has lost its connection joins again, and one that has left or failed is removed. Raises
-        the exception with which its machine has failed.
+        the exception with which its protocol has failed.
         """
-        machine = self.machine
+        protocol = self.protocol
         self.world.perform(self, action(self.world.now))
-        if machine.state == PeerState.GONE:
-            if machine.end_reason and machine.failure is None and not machine.diverged:
+        if protocol.state == PeerState.GONE:
+            if protocol.end_reason and protocol.failure is None and not protocol.diverged:
                 self.join()
             else:
                 self.world.ended.append(self)
                 self.world.kill(self.worker)
-                if machine.failure is not None:
-                    raise machine.failure
+                if protocol.failure is not None:
+                    raise protocol.failure
 
     @property
     def computes(self) -> bool:
         """Whether the peer computes a gradient, which `step` can complete."""
-        return self.machine is not None and self.machine.state == PeerState.COMPUTING and not self.stuck
+        return self.protocol is not None and self.protocol.state == PeerState.COMPUTING and not self.stuck
 
     @property
     def may_leave(self) -> bool:
         """Whether the method's loop allows the peer to leave now."""
-        return self.computes and self.machine.request.free
+        return self.computes and self.protocol.request.free
 
     @property
     def completed_rounds(self) -> float:
         """The number of complete rounds; infinite for a method without rounds, and 0 unless the peer computes."""
-        return 0 if not self.computes else self.machine.node.step if self.machine.has_rounds else math.inf
+        return 0 if not self.computes else self.protocol.node.step if self.protocol.has_rounds else math.inf
 
     def step(self, g: Tensor | None = None) -> None:
         """Complete the current gradient: ``g``, or that of the problem."""
@@ -197,13 +197,13 @@ class Peer:
             self.incarnation_steps + 1,
             self.world.now + GRADIENT_SECONDS,
         )
-        computed, loss = PROBLEM.grad(self.machine.request.x, self.worker, self.machine.node.step)
-        self.machine.set_report(f.Progress(losses=[float(loss)], compute=[1.0], waited=[0.0]), LeaseRequest())
-        self.apply(lambda now: self.machine.step(computed if g is None else g, now))
+        computed, loss = PROBLEM.grad(self.protocol.request.x, self.worker, self.protocol.node.step)
+        self.protocol.set_report(f.Progress(losses=[float(loss)], compute=[1.0], waited=[0.0]), LeaseRequest())
+        self.apply(lambda now: self.protocol.step(computed if g is None else g, now))
 
     def leave(self, done: bool) -> None:
         """Leave the run, at the end of the training loop (``done``) or earlier."""
-        self.apply(lambda now: self.machine.leave(done, now))
+        self.apply(lambda now: self.protocol.leave(done, now))
 
 
 Action = Callable[[], object]
@@ -215,7 +215,7 @@ class World:
     def __init__(self, method: ob.Method, workers: int, **config: Any) -> None:
         self.method, self.now = method, 0.0
         settings = {"seed": 1, "timeout": TIMEOUT, "beat": BEAT, "transport": "tcp"} | config
-        self.host = Host(self, CoordinatorMachine(RunConfig(method, None, workers, **settings), read, 0.0))
+        self.host = Host(self, new_state(RunConfig(method, None, workers, **settings)))
         self.peers: dict[int, Peer] = {}
         self.ended: list[Peer] = []  # peers that have left or failed
         self.connection_ends: list[End] = []
@@ -227,9 +227,9 @@ class World:
         self.saves = 0  # snapshots that the coordinator has requested
 
     @property
-    def coordinator(self) -> CoordinatorMachine:
-        """The coordinator's machine."""
-        return self.host.machine
+    def coordinator(self) -> HostState:
+        """The coordinator's state."""
+        return self.host.protocol
 
     # the network
 
@@ -253,7 +253,7 @@ class World:
             self.connect(peer, to, request.key)
 
     def perform(self, owner: Host | Peer, effects: list[Effect]) -> None:
-        """Carry out the effects that a machine has returned."""
+        """Carry out the effects that a protocol has returned."""
         for effect in effects:
             match effect:
                 case Transmit(link, frame, payload):
@@ -320,17 +320,17 @@ class World:
 
     @property
     def owners(self) -> list[Any]:
-        """The processes that have a machine."""
-        return [self.host, *(peer for peer in self.peers.values() if peer.machine is not None)]
+        """The processes that have a protocol."""
+        return [self.host, *(peer for peer in self.peers.values() if peer.protocol is not None)]
 
     @property
     def next_deadline(self) -> float:
         """The earliest deadline of all machines."""
-        return min(owner.machine.deadline for owner in self.owners)
+        return min(owner.protocol.deadline for owner in self.owners)
 
     def pass_time(self) -> None:
         """Move the clock to the next deadline, and report it to the machines whose deadline has passed."""
         self.now = max(self.now, self.next_deadline)
         for owner in self.owners:
-            if owner.machine is not None and owner.machine.deadline <= self.now:
+            if owner.protocol is not None and owner.protocol.deadline <= self.now:
                 owner.handle(DeadlinePassed())
