@@ -339,7 +339,7 @@ class AnyOrder(RuleBasedStateMachine):
         for peer in run.sessions.values():
             if peer.state == State.AVERAGING:
                 round, others = peer.average.turn[0], set(peer.average.members) - peer.average.asked
-                participants = run.membership.participants
+                participants = run.mode.membership.participants
                 assert any(
                     m in participants and participants[m].first_round < round and run.sessions[m].last_begin[1] < round
                     for m in others

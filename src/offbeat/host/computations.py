@@ -17,7 +17,9 @@ from ..tensors.parcel import Parcel, Payload
 
 
 class Computations:
-    """Messages are unpacked while they arrive, and new states are computed while the replies leave. The state changes in
+    """The work that other threads do for a host, so that its own thread stays free to serve connections.
+
+    Messages are unpacked while they arrive, and new states are computed while the replies leave. The state changes in
     between, at once, and only for a message that is complete.
 
     All methods are called under the network's lock. ``wake`` is called from other threads as they get on.
@@ -29,7 +31,7 @@ class Computations:
         self._storing: list[background.BackgroundJob] = []
         self._is_prepared = False
         self.seconds = 0.0
-        """Of the computations that have ended: see `collect`."""
+        """The seconds that the computations which have ended have taken: see `collect`."""
 
     def unpack(self, link: Link, form: Form, unpack: Callable[[Message], Message]) -> None:
         """Begin with the message that is about to arrive at ``link``."""
@@ -37,7 +39,8 @@ class Computations:
         link.sinks[f.Push] = incoming.receive
 
     def prepare(self, state: Any) -> None:
-        """Get the memory for a server's ``state``, once. Its vectors of zeros would take theirs during the first rounds."""
+        """Get the memory for a server's ``state``, once. Its vectors of zeros would take theirs during the first
+        rounds."""
         if not self._is_prepared and (floats := [v for v in vectors(state) if v.is_floating_point()]):
             background.warm(sum(map(len, floats)), floats[0].dtype)
         self._is_prepared = True

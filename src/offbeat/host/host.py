@@ -50,8 +50,8 @@ MODEL_PATIENCE = 2.0
 class Host(Actor[HostState]):
     """The host of one run. It listens at once, and serves workers from `run` on.
 
-    Its `state` makes all decisions. The `recorder` writes the trace, `persistence` saves the run, `recovery` continues it
-    from what was saved, and the `finalizer` writes and judges its result.
+    Its `state` makes all decisions. The `recorder` writes the trace, `persistence` saves the run, `recovery` continues
+    it from what was saved, and the `finalizer` writes and judges its result.
 
     Args:
         config: The run's settings.
@@ -111,7 +111,8 @@ class Host(Actor[HostState]):
 
     @property
     def state(self) -> HostState:
-        """The present state of the run. A new one replaces it when the run is resumed, or goes back to an earlier model."""
+        """The present state of the run. A new one replaces it when the run is resumed, or goes back to an earlier
+        model."""
         assert self.protocol is not None
         return self.protocol
 
@@ -126,8 +127,8 @@ class Host(Actor[HostState]):
         return self.network.lock
 
     def invite(self, resident: Guest | None = None) -> Reception:
-        """Take only the workers of machines that have introduced themselves, and of the ``resident``, which is this one.
-        Call it before `run`."""
+        """Take only the workers of machines that have introduced themselves, and of the ``resident``, which is this
+        one. Call it before `run`."""
         reception = Reception(self.network, self, self.status, self.folder, self.config.timeout, self.log, resident)
         self.reception = self.listener.owner = reception
         self.network.owners.append(reception)
@@ -215,7 +216,8 @@ class Host(Actor[HostState]):
             self.system.sleep(0.02)
 
     def close(self, watch: Callable[[], None] = lambda: None, evaluator: Evaluator | None = None) -> bool:
-        """Close the connections, write the last snapshot and the model, and evaluate it. Returns whether all is written."""
+        """Close the connections, write the last snapshot and the model, and evaluate it. Returns whether all is
+        written."""
         state, reception, finalizer, stop = self.state, self.reception, self.finalizer, self.stop_request
         with self.network.locked():
             stop.is_final = reception is not None and (stop.is_final or state.over) and not self.persistence.is_torn
@@ -408,8 +410,8 @@ class Host(Actor[HostState]):
         self.stop_request.ask(grace)
 
     def stop(self, grace: float = 0.0) -> None:
-        """As `ask_to_stop`, for a signal. A second call, more than `SAME_SIGNAL` seconds later, waits for no worker, and
-        gives up files that cannot be written."""
+        """As `ask_to_stop`, for a signal. A second call, more than `SAME_SIGNAL` seconds later, waits for no worker,
+        and gives up files that cannot be written."""
         self.ask_to_stop(grace)
         self.stop_request.count_signal()
 

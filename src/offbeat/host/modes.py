@@ -44,9 +44,9 @@ def mode_for(method: Method | None) -> type[HostMode[Any]]:
 class AutomaticMode(HostMode[WorkerSession]):
     """The mode of a run that names no method, or a `ClockedMethod`. Its steps are `whole` or `shared`.
 
-    Every run begins with the parameter server of whole steps. If the main worker then shares its steps, all workers leave
-    that server. The main worker owns the model from then on, and the server's is a copy that takes each complete weight
-    delta. So snapshots, newcomers and the result get the model in the same way with either kind of step.
+    Every run begins with the parameter server of whole steps. If the main worker then shares its steps, all workers
+    leave that server. The main worker owns the model from then on, and the server's is a copy that takes each complete
+    weight delta. So snapshots, newcomers and the result get the model in the same way with either kind of step.
     """
 
     session_class = WorkerSession

@@ -11,7 +11,13 @@ from ..run_folder.archive import Archive
 from ..run_folder.checkpoint_store import CheckpointStore
 from ..runtime.net.network import ProcessNetwork
 from ..runtime.protocol.host import HostState
-from ..runtime.protocol.hosting.save_schedule import COPY_RATE, SHORTEST, SNAPSHOT_COST, SaveSchedule, daily_use
+from ..runtime.protocol.hosting.save_schedule import (
+    COPY_BYTES_PER_SECOND,
+    SHORTEST,
+    SNAPSHOT_COST,
+    SaveSchedule,
+    daily_use,
+)
 from ..runtime.protocol.hosting.sessions import State
 from ..runtime.protocol.wire.events import Effect, Transmit
 from ..storage.lineage import place_of
@@ -72,12 +78,13 @@ class Persistence:
         self._schedule.plan(self._now(), self._state().config.every or SHORTEST)
 
     def is_snapshot_due(self) -> bool:
-        """Whether to write a snapshot now. Before a regular one, a coordinator first asks its peers for their models."""
+        """Whether to write a snapshot now. Before a regular one, a coordinator first asks its peers for their
+        models."""
         return (self.is_requested or self._is_time_to_save(self._schedule.due)) and not self._expects_end()
 
     def _is_time_to_save(self, due: float) -> bool:
-        """Whether to write the snapshot that is ``due``. A large one keeps messages waiting, so it waits for the start of
-        a round, when none is under way."""
+        """Whether to write the snapshot that is ``due``. A large one keeps messages waiting, so it waits for the start
+        of a round, when none is under way."""
         if (now := self._now()) < due:
             return False
         with self._network.lock:
@@ -91,14 +98,14 @@ class Persistence:
     @property
     def is_slow(self) -> bool:
         """Whether a snapshot is so large that it takes longer than `BRIEF`."""
-        return self._state().mode.model.state_bytes > BRIEF * COPY_RATE
+        return self._state().mode.model.state_bytes > BRIEF * COPY_BYTES_PER_SECOND
 
     def _expects_end(self) -> bool:
         """Whether a snapshot that is due should wait, because the workers are leaving and the last one will follow. It
         would hold up their last messages, and the end."""
         with self._network.lock:
             state = self._state()
-            now, duration = self._now(), state.mode.model.state_bytes / COPY_RATE
+            now, duration = self._now(), state.mode.model.state_bytes / COPY_BYTES_PER_SECOND
             self._ending_since = min(self._ending_since, now) if state.is_done else math.inf
         return duration > BRIEF and 0 <= now - self._ending_since < min(SHORTEST, ENDING_FACTOR * duration)
 
@@ -138,7 +145,7 @@ class Persistence:
                 state.offer_snapshot(archive.number + 1)
                 metadata, model = state.metadata(), state.mode.model.lazy_state_dict()
                 entries = len(archive.trace.pending)
-                staging.exit.close(state.mode.model.state_bytes / COPY_RATE)
+                staging.exit.close(state.mode.model.state_bytes / COPY_BYTES_PER_SECOND)
             try:
                 return archive.trace.flush(entries) and archive.save(
                     metadata, model, state.model_state, staging.exit.open
@@ -155,7 +162,7 @@ class Persistence:
             return
         self._schedule.note_saved(self._now() - began + uploads)
         with self._network.lock:  # the first snapshot is quicker than the next, because most of it is zeros
-            least, expected = state.records.interval, state.mode.model.state_bytes / COPY_RATE + uploads
+            least, expected = state.records.interval, state.mode.model.state_bytes / COPY_BYTES_PER_SECOND + uploads
             if not (state.dispatcher.line.number and self._newest_checkpoint):  # else a crash goes back to that
                 self.note_saved()
         self._schedule.plan(self._now(), least, state.config.every is not None, expected)

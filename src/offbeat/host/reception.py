@@ -1,7 +1,8 @@
 """`Reception`: the part of a host that receives the machines which join by an invitation, its *guests*.
 
-It has each connection until the first frame. That of a guest stays here, and all others go on to the host, so the state
-machines of a run know nothing of guests.
+A guest's launcher has a connection of its own, beside those of its workers. The reception has every connection until
+the first frame. That of a launcher stays here, and all others go on to the host, so `HostState` knows nothing of
+guests.
 """
 
 import contextlib
@@ -47,10 +48,18 @@ PART = 1 << 19
 
 
 class Reception:
-    """The guests of the run in ``folder``, whose workers join the ``host``. ``status`` returns that of the run.
+    """Checks that each guest has the run's program, numbers its workers, and gives it the status and the result.
 
-    ``resident`` is the host's own machine, if that has workers. A guest counts as gone after ``timeout`` seconds of
-    silence. All methods but `hand_out` are called under the network's lock.
+    All methods but `hand_out` are called under the network's lock.
+
+    Args:
+        network: The host's connections.
+        host: Gets the connections of workers that have a seat.
+        status: Returns the status of the run.
+        folder: The run's folder, in which the seats and the program are kept for a resume.
+        timeout: Seconds of silence after which a guest counts as gone.
+        log: The host's log.
+        resident: The host's own machine, if that has workers.
     """
 
     def __init__(
@@ -109,7 +118,8 @@ class Reception:
             raise Corrupt(f"{link.name} sends {type(frame).__name__} with a payload")
 
     def _takes(self, link: Link, hello: f.Hello) -> bool:
-        """Whether a worker has a seat and the run's files. Those of the first machine's first worker become the run's."""
+        """Whether a worker has a seat and the run's files. Those of the first machine's first worker become the
+        run's."""
         if hello.worker is None or (seat := self._seats.seat_of(hello.worker)) is None:
             return False
         self._workers[hello.worker] = link, hello.files
@@ -123,7 +133,8 @@ class Reception:
         return not self._other_files(hello.worker, hello.files)
 
     def _is_first(self, seat: Seat) -> bool:
-        """Whether the files of this machine count. A host without one of its own keeps those with which the run has begun."""
+        """Whether the files of this machine count. A host without one of its own keeps those with which the run has
+        begun."""
         if self.resident is not None:
             return seat.name == self.resident.name
         return seat is self._first_seat and not (self._files and self.status()["gradients"])
@@ -264,8 +275,8 @@ class Reception:
         return [seat.name for seat in self._seats.seats.values() if seat.seen is not None and seat.seen > since]
 
     def machines(self, status: dict[str, Any], carried: Counter[int]) -> list[dict[str, Any]]:
-        """The figures of each machine, from those of the workers in the run's ``status``, and the bytes that each worker's
-        connections have ``carried``."""
+        """The figures of each machine, from those of the workers in the run's ``status``, and the bytes that each
+        worker's connections have ``carried``."""
         speeds, present, machines = {w["worker"]: w["rate"] for w in status["workers"]}, self.present(), []
         for name, seat in self._seats.seats.items():
             is_here = self.resident is not None and name == self.resident.name

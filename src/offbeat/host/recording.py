@@ -115,7 +115,10 @@ class TraceRecorder:
 
 
 class NoticeBoard(logging.Handler):
-    """The newest notices. Each line that is written to `log` becomes one, and goes on to the host's own ``log``."""
+    """Keeps the host's newest messages, so that its status can carry them to the terminals of all machines.
+
+    Each line that is written to `log` becomes a notice, and goes on to the host's own ``log``.
+    """
 
     def __init__(self, log: logging.Logger) -> None:
         super().__init__()
@@ -129,6 +132,7 @@ class NoticeBoard(logging.Handler):
         self._own.log(record.levelno, record.getMessage())
 
     def post(self, text: str) -> None:
+        """Add a notice without logging it."""
         self._notices.append((next(self._names), time.perf_counter(), without_secrets(text)))
 
     def notices(self) -> list[tuple[str, float, str]]:
@@ -138,14 +142,17 @@ class NoticeBoard(logging.Handler):
 
 
 class TrafficCounter:
-    """The bytes since the last `take`. All methods are called under the network's lock."""
+    """Counts the bytes on a host's connections that are in no gradient's `Event.sent`, by worker and purpose.
+
+    All methods are called under the network's lock.
+    """
 
     def __init__(self) -> None:
         self._up, self._down = Counter[tuple[int, str]](), Counter[tuple[int, str]]()
 
     def received(self, worker: int, frame: f.Frame, size: int, has_added_steps: bool = False) -> None:
-        """Count a payload of ``size`` bytes from ``worker``. A message that ``has_added_steps`` to the run is counted in
-        their events instead."""
+        """Count a payload of ``size`` bytes from ``worker``. A message that ``has_added_steps`` to the run is counted
+        in their events instead."""
         subject = _subject(frame)
         if not (has_added_steps and subject == MESSAGES):
             self._up[worker, subject] += size

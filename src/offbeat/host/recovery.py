@@ -174,7 +174,8 @@ class Recovery:
     # going back to a checkpoint
 
     def admit_waiting_main(self) -> bool:
-        """If the main worker waits for that, go back to its newest checkpoint and let it join. Returns whether it did."""
+        """If the main worker waits for that, go back to its newest checkpoint and let it join. Returns whether it
+        did."""
         with self._network.lock:
             if not self._state.joining.awaits_checkpoint:
                 return False
@@ -253,7 +254,8 @@ class Recovery:
     # rolling back
 
     def roll_back_if_diverged(self) -> None:
-        """Carry out the pilot's change: to the model of the best snapshot, or back to the one that this has replaced."""
+        """Carry out the pilot's change: to the model of the best snapshot, or back to the one that this has
+        replaced."""
         old = self._state
         with self._network.lock:
             change, pilot = old.run.change, old.records.pilot
@@ -276,7 +278,8 @@ class Recovery:
                 self._actor.act(lambda now: self._replace_state(config, FromEarlierModel(old, x)))
 
     def _good_model(self) -> Tensor | None:
-        """The model [d] of the best snapshot, or until there is one the earliest that is kept. None if it is damaged."""
+        """The model [d] of the best snapshot, or until there is one the earliest that is kept. None if it is
+        damaged."""
         state = self._state
         number, paths = state.records.kept.best, snapshot.list_snapshots(self._archive.snapshots)
         if not number and state.mode.model.first is not None:

@@ -1,6 +1,7 @@
 """What the host of a parameter server keeps: the model with the method's state, and a session for each worker.
 
-A large model is kept in blocks. A visit then only checks its new states, and the effect `Store` computes them afterwards.
+A large model is kept in blocks. A visit then only checks its new states, and the effect `Store` computes them
+afterwards.
 """
 
 import sys
@@ -37,7 +38,7 @@ WHOLE: slice = slice(0, sys.maxsize)
 
 
 class VisitForms(NamedTuple):
-    """The forms of the messages between a worker and its server."""
+    """The shapes and dtypes of the messages between a worker and its server, by which the host reads their bytes."""
 
     push: list[Form]
     """The form of a worker's message, for each fragment. If messages have lengths, it is the largest one."""
@@ -85,6 +86,7 @@ class WorkerSession(Session):
 
     @property
     def undelivered(self) -> int:
+        """How many gradients the worker may have computed for its next message."""
         return self.due_gradients or self.last_gradients or 1
 
 
@@ -133,10 +135,11 @@ class ServerModel(HostModel):
         self.first_blocks: list[int] | None = None
         """The digests of version 0, if the method replies with differences."""
         self.unmerged_bytes = 0.0
-        """Bytes of the messages since the last `Store`; infinite after a reply. While workers wait for the end of a round,
-        short messages are kept, and then merged in one pass."""
+        """Bytes of the messages since the last `Store`; infinite after a reply. While workers wait for the end of a
+        round, short messages are kept, and then merged in one pass."""
         self.lazy_replies: list[Message] = []
-        """The replies of the present event that still refer to several vectors of the state, until they are computed."""
+        """The replies of the present event that still refer to several vectors of the state, until they are
+        computed."""
 
     @property
     def exists(self) -> bool:
@@ -188,7 +191,8 @@ class ServerModel(HostModel):
             compiler.prepare(with_codecs=True)
 
     def is_measured(self, session: WorkerSession) -> bool:
-        """Whether the trace gets figures of a worker's next visit: of each one for a small model, else of every tenth."""
+        """Whether the trace gets figures of a worker's next visit: of each one for a small model, else of every
+        tenth."""
         return self._admission.parameters <= 100_000 or not session.visits % 10
 
     def store(self, is_led: bool = False) -> None:

@@ -1,7 +1,7 @@
 """`Screen`: keeps the updates of a faulty GPU or memory out of a run's model, and tells them from a run that diverges.
 
-An update is *absurd* if it is far longer than its worker's usual ones, and also longer than the model. Neither sign is
-enough alone: a warm-up makes updates jump, but they stay short beside the model, and so do edits such as pruning.
+An update is *absurd* if its norm is far above its worker's usual ones, and also above that of the model. Neither sign
+is enough alone: a warm-up makes updates jump, but they stay small beside the model, and so do edits such as pruning.
 
 A fault of hardware is one worker's. Whatever comes back after a reload, and at all workers, is the run's.
 """
@@ -19,20 +19,21 @@ from ..kernels.vector import Vector, measure, sample
 from ..runtime.protocol.wire.frames import Progress
 
 OVER_USUAL, OVER_MODEL = 100.0, 3.0
-"""An absurd update is longer than these multiples of its worker's longest recent one, and of the model."""
+"""An absurd update's norm exceeds these multiples of its worker's largest recent one, and of the model's."""
 FAR_OVER_MODEL = 1000.0
 """The second multiple for a script that has edited its weights, and where no update is known, as after a resume."""
 HUGE = 1e12
-"""A length that is absurd beside any model, even in the first steps of a run."""
+"""A norm that is absurd beside any model, even in the first steps of a run."""
 KNOWN, KEPT = 3, 20
-"""Updates of a worker from which on its usual length is known, and how many are remembered."""
+"""After how many updates a worker's usual norm is known, and how many are remembered."""
 DOUBT = 10
 """Accepted updates after which a worker's last bad one no longer counts as recent."""
 STRIKES, HOUR = 5, 3600.0
-"""A worker is sent away at this number of bad updates within these seconds, between which others have sent good ones."""
+"""A worker is sent away at this number of bad updates within these seconds, between which others have sent good
+ones."""
 OVER_LOSS = 1000.0
-"""A worker has strayed if its loss exceeds this multiple of any earlier one, while its weights are `OVER_MODEL` times as
-large as before. Its further steps may have hidden that in its update."""
+"""A worker has strayed if its loss exceeds this multiple of any earlier one, while its weights are `OVER_MODEL` times
+as large as before. Its further steps may have hidden that in its update."""
 
 
 class Verdict(Enum):
@@ -56,7 +57,7 @@ class _Record:
 
 
 class Screen:
-    """Judges the updates of a run's workers."""
+    """Remembers the norms of each worker's updates, says which update is absurd, and whose fault a bad one is."""
 
     def __init__(self) -> None:
         self._records = defaultdict[int, _Record](_Record)
@@ -64,8 +65,9 @@ class Screen:
         self._loss = self._weights = 0.0  # the largest in any accepted report
 
     def is_absurd(self, worker: int, extent: Extent, model: Callable[[], float], is_trained: bool) -> bool:
-        """Whether an update of this ``extent`` is absurd. ``model`` computes the model's length. A model that
-        ``is_trained`` has left its first weights behind, which may have been tiny."""
+        """Whether an update of this ``extent`` is absurd. ``model`` computes the norm of the model. A model that
+        ``is_trained`` has left its first weights behind, which may have been tiny.
+        """
         own = self._records[worker].extents
         if own and extent.length <= OVER_USUAL * own[-1].length:  # as nearly always
             return False
@@ -83,6 +85,7 @@ class Screen:
         return loss > OVER_LOSS * self._loss > 0 and weights > OVER_MODEL * self._weights > 0
 
     def accept_report(self, report: Progress) -> None:
+        """Remember the largest loss and weights in the report of an accepted update, for `has_strayed`."""
         loss, weights = _peaks(report)
         self._loss, self._weights = max(self._loss, loss), max(self._weights, weights)
 
@@ -90,7 +93,7 @@ class Screen:
         return [each for record in self._records.values() if len(record.extents) >= KNOWN for each in record.extents]
 
     def accept(self, worker: int, extent: Extent) -> None:
-        """Record an update that the model has taken. One without steps or a length shows nothing."""
+        """Record an update that the model has taken. One without steps or a norm shows nothing."""
         if extent.steps > 0 and 0 < extent.length < math.inf:
             record = self._records[worker]
             record.extents.append(extent)
@@ -129,8 +132,9 @@ def _peaks(report: Progress) -> tuple[float, float]:
 
 
 def norm_of(message: Message) -> float:
-    """The length of the longest vector in a ``message`` without a codec; nan if it is not finite. That of a vector in
-    blocks is estimated from a sample and its largest number, which takes no further pass over it."""
+    """The largest norm of a vector in a ``message`` without a codec; nan if it is not finite. That of a vector in
+    blocks is estimated from a sample and its largest number, which takes no further pass over it.
+    """
     norms = [0.0]
     for t in leaves(message):
         if isinstance(t, Vector) and len(t) and t.is_floating_point():

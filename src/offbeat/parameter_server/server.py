@@ -132,7 +132,7 @@ class ServerMode(HostMode[WorkerSession]):
         Either way, the caller must send the worker a new first reply.
 
         Returns:
-            True if the run has begun again, so that the method's server has no workers. False if the weights are ignored.
+            True if the run has begun again, with no worker in the server. False if the weights are ignored.
         """
         run, server, worker = self.run, self.model.started, session.worker
         x = run.model_form.unpack(payload, self.model.device)
@@ -256,7 +256,8 @@ class ServerMode(HostMode[WorkerSession]):
         return self.model.started.sums(session.worker, visit.message)
 
     def _answer_askers(self) -> None:
-        """Send the next worker its sums, unless the totals of another one are due. These are awaited for one time-out."""
+        """Send the next worker its sums, unless the totals of another one are due. These are awaited for one
+        time-out."""
         run = self.run
         while self._askers:
             if self._summing is not None and self._summing[0].state == State.SUMMING:
@@ -336,7 +337,8 @@ class Inspector:
         return visit.message, extent
 
     def _refuse_if_absurd(self, session: WorkerSession, extent: Extent) -> bool:
-        """`refuse` an update of an absurd ``extent``. Returns True if it is absurd, and is to be served all the same."""
+        """`refuse` an update of an absurd ``extent``. Returns True if it is absurd, and is to be served all the
+        same."""
         is_trained = self._run.records.gradients >= TRAINED
         if not self.screen.is_absurd(
             session.worker, extent, lambda: float(sketch(self._model.started.x()).norm()), is_trained
@@ -458,7 +460,8 @@ class ReplySender:
             self._model.lazy_replies += replies.values()
 
     def send_difference(self, session: WorkerSession, history: tuple[int, int], version: int) -> None:
-        """Answer the `AskModel` of a worker that has this ``version``: with the updates since, or else with the model."""
+        """Answer the `AskModel` of a worker that has this ``version``: with the updates since, or else with the
+        model."""
         model, server, admission = self._model, self._model.started, self._run.admission
         reply = server.model_since(version if history == model.history else None)
         lengths = vector_lengths(reply)

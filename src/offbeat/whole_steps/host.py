@@ -44,7 +44,8 @@ FORCING = "To use it anyway, add --use-all to offbeat join, or set OFFBEAT_USE_A
 
 
 class WholeSteps:
-    """The host's side of whole steps: a `server` with the parts of this module, and the workers that take such steps."""
+    """The host's side of whole steps: a `server` with the parts of this module, and the workers that take such
+    steps."""
 
     def __init__(self, run: HostedRun[WorkerSession]) -> None:
         self._run, turns = run, Turns()
@@ -54,7 +55,8 @@ class WholeSteps:
         self.server = ServerMode(run, (self.model, RoundInspector(run, self.model, turns), self.replies))
 
     def join(self, session: WorkerSession, version: int | None) -> Message:
-        """Add a worker that has this ``version`` of the model, or None, to the method's server. Returns its first reply."""
+        """Add a worker that has this ``version`` of the model, or None, to the method's server. Returns its first
+        reply."""
         near, invites = is_near(session, self._run.config), self._run.config.has_invitation
         if near:
             operations = [["near"], ["invites"]] if invites else [["near"]]
@@ -66,7 +68,8 @@ class WholeSteps:
     def leave(self, session: WorkerSession, keeps_residual: bool) -> None:
         """Take a worker out of the method's server, if it is in.
 
-        If it ``keeps_residual``, it will still send what compression has held back. Otherwise the run says that this is lost.
+        If it ``keeps_residual``, it will still send what compression has held back. Otherwise the run says that this is
+        lost.
         """
         run, own = self._run, self.model.started.own
         if session.worker not in own:
@@ -145,8 +148,8 @@ class StandbyDesk:
     def update_roster(self) -> None:
         """Tell the leases who stands by.
 
-        Otherwise the others would hurry ahead through the data, and through a schedule of learning rates that follows it.
-        Newcomers for which the run is too short count as standing by before a plan has them do so.
+        Otherwise the others would hurry ahead through the data, and through a schedule of learning rates that follows
+        it. Newcomers for which the run is too short count as standing by before a plan has them do so.
         """
         server, method, leases = self._model.started, self._model.method, self._run.leases
         spares = {worker for worker, own in server.own.items() if method.standby(server.state, own)}
@@ -337,7 +340,8 @@ class RoundReplies(ReplySender):
     # outlines
 
     def prepare_outline(self, newcomer: WorkerSession) -> None:
-        """Have the last round outlined again for a ``newcomer`` that needs it: it has an outline only if one was needed."""
+        """Have the last round outlined again for a ``newcomer`` that needs it: it has an outline only if one was
+        needed."""
         if newcomer.keeps_copy and self._model.started.due == math.inf:
             self._round_version, self._outlined = -1, -math.inf
 

@@ -1,9 +1,9 @@
 """`Turns`: lets the guests of a round take turns at the host's link. No input or output.
 
-If k replies share the link, all of them arrive after k times the time of one. The next messages then leave together too,
-so an exchange takes 2 k such times. In turns, the first guests upload while the last ones download, and it takes k + 1.
-That holds only if the host's link is the narrow one. If each guest has a slow link of its own, turns only add waiting.
-So now and then, one round goes without turns and the next one with them, and their downloads are compared.
+If k replies share the link, all of them arrive after k times the time of one. The next messages then leave together
+too, so an exchange takes 2 k such times. In turns, the first guests upload while the last ones download, and it takes k
++ 1. That holds only if the host's link is the narrow one. If each guest has a slow link of its own, turns only add
+waiting. So now and then, one round goes without turns and the next one with them, and their downloads are compared.
 """
 
 from statistics import median
@@ -15,7 +15,14 @@ TRIAL = 64
 
 
 class Turns:
-    """The spacing of a round's replies."""
+    """Spaces the replies of a round, so that guests take turns at the host's link.
+
+    If k replies share the link, all of them arrive after k times the time of one. The next messages then leave together
+    too, so an exchange takes 2 k such times. In turns, the first guests upload while the last ones download, and it
+    takes k + 1. That holds only if the host's link is the narrow one. If each guest has a slow link of its own, turns
+    only add waiting. So now and then, one round goes without turns and the next one with them, and their downloads are
+    compared.
+    """
 
     def __init__(self) -> None:
         self._guests = 0  # that got a reply in the last round
@@ -29,7 +36,8 @@ class Turns:
             self._downloads = [*self._downloads[-self._guests :], seconds / size]
 
     def pause(self, guests: int, size: int) -> float:
-        """The seconds between two replies of a round that ends now, with ``size`` bytes for each of this many ``guests``."""
+        """The seconds between two replies of a round that ends now, with ``size`` bytes for each of this many
+        ``guests``."""
         downloads, self._downloads = self._downloads, []
         if guests < 2 or size < LARGE:
             return 0.0

@@ -1,1 +1,2 @@
-"""The `coordinator`'s machine, and its parts: the peers' `averages`, their `calls`, and the mean of their models."""
+"""The host's side of a run without a server. The `coordinator` decides who takes part, and `peer_models` has the
+model."""

@@ -52,7 +52,13 @@ class Average:
 
 
 class Averages:
-    """The averages that peers have asked for. ``membership`` lists the peers that take part in the run."""
+    """Forms new groups for the averages that peers cannot take in their present ones.
+
+    Normally the members of an average use the group that they have from the last one, and the coordinator is not
+    involved. A member without a usable group, because the membership has changed or a connection broke, asks here. The
+    members take that average in a new group as soon as all living ones have asked. If a member already has the average,
+    the others get it from there. ``membership`` lists the peers that take part in the run.
+    """
 
     def __init__(self, membership: Membership[KnownPeer]) -> None:
         self.membership = membership

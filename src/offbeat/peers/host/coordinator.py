@@ -1,6 +1,7 @@
-"""The host of a run without a server. It decides which peers take part in which round; the peers hold the model.
+"""`CoordinatorMode`: the host of a run without a server. It decides which peers take part in which round.
 
-A *span* is the sequence of rounds that a peer may take before it has to ask the coordinator again.
+The peers hold the model, and exchange it with each other. A *span* is the sequence of rounds that a peer may take
+before it has to ask the coordinator again. *Founders* are the peers that begin together when no other one trains.
 
 States of a peer:
 
@@ -50,7 +51,7 @@ busy, so that each question to the coordinator waits in a queue."""
 
 @dataclass(eq=False, repr=False)
 class PeerSession(Session):
-    """A worker of a run without a server."""
+    """What the coordinator knows of one peer."""
 
     member: KnownPeer = field(init=False)  # from its `Welcome` on
     donor: tuple[int, int] | None = None  # the worker that sends it its first state, and that worker's incarnation

@@ -1,4 +1,5 @@
-"""What a coordinator keeps of the model: the mean of the models that its peers have sent, for snapshots and the result."""
+"""What a coordinator keeps of the model: the mean of the models that its peers have sent, for snapshots and the
+result."""
 
 import math
 from collections.abc import Callable, Collection, Sequence
@@ -69,7 +70,8 @@ class CoordinatorModel(HostModel):
     def send_start(self, founders: Sequence[Session], step: int, is_new_run: bool) -> None:
         """Send the ``founders`` the model and the state with which they begin round ``step``.
 
-        If it ``is_new_run``, no peer that has ended its loop is still there, and the models of those no longer count apart.
+        If it ``is_new_run``, no peer that has ended its loop is still there, and the models of those no longer count
+        apart.
         """
         run, start = self._run, self.x()
         self._started.restart(start, is_new_run)
@@ -118,7 +120,8 @@ class CoordinatorModel(HostModel):
         return True
 
     def on_model(self, peer: Session, step: int, x: Tensor, common: Common | None) -> None:
-        """Take a peer's model ``x`` [d], and the ``common`` state if it has sent one. Raises `Refusal` unless it is finite.
+        """Take a peer's model ``x`` [d], and the ``common`` state if it has sent one. Raises `Refusal` unless it is
+        finite.
 
         The model was requested, or else it comes before the peer's `Leaving`, and is kept apart until then.
         """
@@ -178,7 +181,8 @@ class CoordinatorModel(HostModel):
         self._asked.pop(worker, None)
 
     def leave_out(self, worker: int) -> bool:
-        """Drop the last model of a peer that is late. Returns whether a model that it was asked for is still missing."""
+        """Drop the last model of a peer that is late. Returns whether a model that it was asked for is still
+        missing."""
         self._parting.pop(worker, None)
         return worker in self._asked
 

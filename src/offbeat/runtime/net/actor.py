@@ -1,4 +1,4 @@
-"""Runs a machine of the protocol on a network: passes events to it, and carries out its effects."""
+"""`Actor`: connects protocol code, which has no I/O, to a network. It passes events in, and carries the effects out."""
 
 import logging
 from collections.abc import Callable, Iterable
@@ -29,7 +29,7 @@ from .network import ProcessNetwork
 
 
 class EventHandler(Protocol):
-    """A state machine of the protocol: see `HostMachine` and `PeerMachine`."""
+    """What an `Actor` needs of the protocol code that it runs: see `HostState` and `PeerProtocol`."""
 
     @property
     def deadline(self) -> float: ...
@@ -40,7 +40,10 @@ class EventHandler(Protocol):
 
 
 class Actor[P: EventHandler]:
-    """Owns the connections of a machine. All methods are called under the network's lock."""
+    """Owns the connections of a host or a peer, and lets its `protocol` decide what happens on them.
+
+    All methods are called under the network's lock.
+    """
 
     protocol: P | None = None
     collectives: Collectives | None = None
@@ -55,7 +58,7 @@ class Actor[P: EventHandler]:
         return float("inf") if self.protocol is None else self.protocol.deadline
 
     def handle(self, event: Event) -> None:
-        """Pass an event to the machine, and carry out its effects."""
+        """Pass an event to the `protocol`, and carry out its effects."""
         if self.protocol is None:  # before this process has joined, and after the end of an incarnation
             if isinstance(event, Opened | Received):
                 event.link.close()
@@ -63,7 +66,7 @@ class Actor[P: EventHandler]:
         self.act(partial(self.protocol.handle, event))
 
     def act(self, decide: Callable[[float], list[Effect]]) -> None:
-        """Carry out the effects that ``decide``, a method of the machine, returns for the present time."""
+        """Carry out the effects that ``decide``, a method of the `protocol`, returns for the present time."""
         with self.network.computing:
             effects = decide(self.network.now())
         self.perform(effects)
@@ -75,7 +78,7 @@ class Actor[P: EventHandler]:
         self.protocol.admit(link, frame, length)
 
     def perform(self, effects: Iterable[Effect]) -> None:
-        """Carry out the effects of a machine, in their order."""
+        """Carry out effects, in their order."""
         for effect in effects:
             match effect:
                 case Transmit(link, frame, payload):
@@ -103,5 +106,5 @@ class Actor[P: EventHandler]:
             evaluate(states)
 
     def perform_other(self, effect: Effect) -> None:
-        """Carry out an effect that only some machines have."""
+        """Carry out an effect that only a host, or only a peer, has."""
         raise TypeError(f"{type(self).__name__} cannot carry out {effect!r}")

@@ -48,7 +48,8 @@ class RunConfig:
     has_launcher: bool = False
     """Whether a launcher looks after worker 0, and ends the run if that cannot come. So the run waits for it."""
     is_exact: bool | None = None
-    """Whether all steps are shared, in lockstep and with dense messages. No other worker than the main one takes a step."""
+    """Whether all steps are shared, in lockstep and with dense messages. No other worker than the main one takes a
+    step."""
     gain: float | None = None
     """A factor for the learning rates of the workers' scripts."""
     adapts: bool | None = None
@@ -56,15 +57,18 @@ class RunConfig:
 
     @property
     def adaptation(self) -> bool | None:
-        """The user's wish for `core.adaptation`. One who gives a gain has tuned the rate, and needs no default."""
+        """Whether the user wants optimizers adapted (`core.adaptation`); None: the default. Somebody who gives a gain
+        has tuned the learning rate, so that turns the default off.
+        """
         return False if self.adapts is None and self.gain is not None else self.adapts
 
     def choices(self) -> dict[str, Any]:
-        """The `CHOICES`, for a snapshot."""
+        """The values of the `CHOICES`, for a snapshot."""
         return {name: getattr(self, name) for name in CHOICES}
 
     def continuing(self, choices: Mapping[str, Any]) -> RunConfig:
-        """These settings for a run that has had those ``choices``."""
+        """These settings for a resumed run: those that were not given again are taken from the snapshot's
+        ``choices``."""
         return replace(self, **{name: choices[name] for name in CHOICES if getattr(self, name) is None})
 
     def __post_init__(self) -> None:

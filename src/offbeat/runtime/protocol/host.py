@@ -1,8 +1,8 @@
 """`HostState`: all that a host knows and decides, without I/O.
 
 `HostState.handle` takes an event and the time, and returns effects in the order in which they are to be carried out. It
-has no socket, thread, lock, file or clock: `offbeat.host.host.Host` runs it on a network. What depends on the run's method
-is left to its mode: see `hosting.mode`.
+has no socket, thread, lock, file or clock: `offbeat.host.host.Host` runs it on a network. What depends on the run's
+method is left to its mode: see `hosting.mode`.
 """
 
 from collections.abc import Callable
@@ -28,7 +28,7 @@ from .config import RunConfig
 from .hosting.admission import Parse
 from .hosting.calls import Calls
 from .hosting.checkpoint_transport import CheckpointTransport
-from .hosting.joining import JoinHandler, new_pilot
+from .hosting.join_handler import JoinHandler, new_pilot
 from .hosting.mode import HostedRun, HostMode
 from .hosting.sessions import DUE, Session, State
 from .hosting.state_transfers import StateTransfers
@@ -90,9 +90,9 @@ type Restoration = FromSnapshot | FromCheckpoint | FromEarlierModel
 class HostState:
     """The state of a run at its host. It handles what all runs share, and passes the rest on to the run's `mode`.
 
-    Workers join through `joining`, and wait for the result through `ending`. The mode is chosen as soon as the method is
-    known: from ``config``, from a snapshot, or from the first worker. It stays from the moment that the run has a model.
-    A run that goes back to an earlier model gets a new `HostState`: see `restore`.
+    Workers join through `joining`, and wait for the result through `ending`. The mode is chosen as soon as the method
+    is known: from ``config``, from a snapshot, or from the first worker. It stays from the moment that the run has a
+    model. A run that goes back to an earlier model gets a new `HostState`: see `restore`.
 
     Args:
         config: The run's settings.
@@ -189,7 +189,8 @@ class HostState:
 
     @property
     def _has_begun(self) -> bool:
-        """Whether training has begun. In a loop without passes, another worker's gradient may precede the main one's."""
+        """Whether training has begun. In a loop without passes, another worker's gradient may precede the main
+        one's."""
         return self.lifecycle.has_begun or self.gradients > 0
 
     # events
@@ -222,7 +223,8 @@ class HostState:
         )
 
     def handle(self, event: Event, now: float) -> list[Effect]:
-        """Handle an event at the time ``now``, and return its effects in the order in which they are to be carried out."""
+        """Handle an event at the time ``now``, and return its effects in the order in which they are to be carried
+        out."""
         run, had_begun = self.run, self._has_begun
         run.now, run.effects = now, []
         match event:
@@ -417,7 +419,8 @@ class HostState:
         }
 
     def outline(self) -> dict[str, Any]:
-        """What a worker needs beside the model and its buffers to make a snapshot. It refers to no file of this host."""
+        """What a worker needs beside the model and its buffers to make a snapshot. It refers to no file of this
+        host."""
         without_files = {"changed": [], "values": {}, "kept": asdict(BestModel(0)), "trace": 0}
         counts = {"inherited": dict(self.records.steps), "helped": {}}
         return self.metadata() | without_files | counts | self.mode.model.outline()

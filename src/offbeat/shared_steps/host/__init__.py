@@ -1,6 +1,5 @@
-"""Shared steps at the host. These are parts of its state machine, and have no I/O.
+"""The host's side of shared steps. These are parts of `AutomaticMode`, and do no I/O.
 
-handler.py  handles their frames, and moves workers out of the method's server and back
-roles.py    who leads and who helps; passes jobs and gradients on
-relay.py    passes the main worker's moves on
+handler.py  handles their frames, and takes workers out of the method's server
+roles.py    who leads and who helps; passes jobs, gradients and weight deltas on
 """

@@ -1,7 +1,8 @@
-"""`StepFrameHandler`: handles the frames of shared steps, and moves workers out of the method's server.
+"""`StepFrameHandler`: handles the frames of shared steps at the host.
 
 A helper's `AskJob` is answered when there is something to do. The main worker *leads* from its `Lead` on: it then owns
-the model, and its moves reach the helpers by the `DeltaRelay`. The host's own copy follows afterwards.
+the model, and its weight deltas reach the helpers by the `DeltaRelay`. The host's own copy follows afterwards. Neither
+the main worker nor a helper is in the server of whole steps.
 """
 
 import math
@@ -36,7 +37,7 @@ HOLD = 0.5
 
 
 class CompleteDelta(NamedTuple):
-    """A move whose last piece has reached the host, which the host's own model is to follow."""
+    """A weight delta whose last piece has reached the host, and which the host's own model is to take."""
 
     publish: f.Publish
     report: f.Progress
@@ -45,7 +46,8 @@ class CompleteDelta(NamedTuple):
 
 
 class MethodServer(NamedTuple):
-    """What shared steps need of the rest of their host. The first arguments are sessions."""
+    """What shared steps need of the server of whole steps, which has the host's model. The first arguments are
+    sessions."""
 
     server: Callable[[], ParameterServer]
     leave: Callable[[Any, bool], None]  # with whether it keeps what compression has held back
@@ -64,7 +66,7 @@ class HeldJobRequest(NamedTuple):
 
 @dataclass
 class PartialDelta:
-    """The move that a `Publish` has announced, until its last piece has arrived."""
+    """The weight delta that a `Publish` has announced, until its last piece has arrived."""
 
     publish: f.Publish
     report: f.Progress
@@ -73,18 +75,21 @@ class PartialDelta:
 
 
 def packers_for(layout: Any, dtypes: Any, dtype: torch.dtype) -> PackerPair:
-    """Those of a model with this ``layout``. Its tensors have the ``dtypes`` of its description, or else ``dtype``."""
+    """The packers for the weight deltas and the gradients of a model with this ``layout``.
+
+    Its tensors have the ``dtypes`` of its description, or ``dtype`` if that names none.
+    """
     return PackerPair.of(
         BucketLayout([shape for _, shape in layout], [STATE_DTYPES[name] for name in dtypes] or [dtype] * len(layout))
     )
 
 
 class StepFrameHandler:
-    """Handles the frames of shared steps for a run with these ``records``, ``sessions`` and ``admission``.
+    """Handles the frames of shared steps for a ``run``, whose model is in the ``method``'s server.
 
-    It is a part of the host's state machine, and has no I/O: ``emit`` takes effects, and ``now`` returns the time. The
-    machine offers it each frame by `handles`, and calls `after_event` after every event and at the `deadline`. Each
-    `AskJob` is then answered within `HOLD` seconds. The host's model takes a move only once that is complete.
+    The run's mode offers it each frame by `handle`, and calls `after_event` after every event and at the `deadline`.
+    Each `AskJob` is then answered within `HOLD` seconds. The host's model takes a weight delta only once that is
+    complete.
     """
 
     def __init__(self, run: HostedRun[Any], method: MethodServer) -> None:
@@ -97,7 +102,7 @@ class StepFrameHandler:
 
     @cached_property
     def packers(self) -> PackerPair:
-        """Those of the run's model, once a worker has described it."""
+        """The packers of the run's model. They can be made only once a worker has described it."""
         admission = self._run.admission
         return packers_for(admission.layout, admission.description.dtypes, admission.dtype)
 
@@ -114,7 +119,7 @@ class StepFrameHandler:
     # roles
 
     def try_add_helper(self, session: Session) -> bool:
-        """Whether a worker that joins is a helper from the start."""
+        """Make a worker that joins a helper, if the run shares its steps already. Returns whether it is one."""
         if self.broker.role(session.worker) is not Role.CALLED:
             return False
         self.broker.helpers[session.worker] = HostedHelper()
@@ -258,9 +263,11 @@ class StepFrameHandler:
 
     @property
     def deadline(self) -> float:
+        """When the next waiting `AskJob` must be answered."""
         return min((asking.until for asking in self._asking.values()), default=math.inf)
 
     def after_event(self) -> None:
+        """Answer the helpers for which there is something to do now, or which have waited long enough."""
         self.broker.watch_main(self._run.now)
         self._records.leases.shares_steps = self.broker.is_on and MAIN not in self._records.lifecycle.finished
         for session, asking in list(self._asking.items()):
@@ -293,7 +300,8 @@ class StepFrameHandler:
             self._answer(session, answer, answer.job is not None or answer.is_over or has_old_copy)
 
     def _answer(self, session: Session, answer: Assignment, needs_model: bool) -> None:
-        """Answer an `AskJob`. If the helper ``needs_model``, the moves that it lacks follow, or else the model does."""
+        """Answer an `AskJob`. If the helper ``needs_model``, the deltas that it lacks follow, or else the model
+        does."""
         worker, reply = session.worker, None
         follower = self._deltas.followers[worker]
         if needs_model:

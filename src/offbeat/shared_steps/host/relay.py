@@ -19,7 +19,7 @@ WINDOW = 2
 
 @dataclass
 class RelayedDelta:
-    """The pieces of a delta that have reached the host so far, in their order."""
+    """The pieces of a weight delta that have reached the host so far, in their order."""
 
     version: int  # of the model after it
     bits: Bits
@@ -28,7 +28,7 @@ class RelayedDelta:
 
 @dataclass
 class FollowingHelper:
-    """Which deltas and pieces the host has sent to a helper, and which it is to send."""
+    """Which weight deltas and pieces the host has sent to a helper, and which it is to send."""
 
     version: int | None  # of its model once it has all that; None: it has none of the host's
     goal: int = -1  # the version up to which it is to get deltas
@@ -38,7 +38,12 @@ class FollowingHelper:
 
 
 class DeltaRelay:
-    """Passes the main worker's deltas on to its `followers`, as a part of the host's state machine.
+    """Passes the main worker's weight deltas on to the helpers, its `followers`, piece by piece and without decoding
+    them.
+
+    A helper's job comes after the delta, but must not wait behind it, or the helper could not begin before the delta's
+    end. So until it has its job, a helper has only a few pieces under way, each of which it confirms. A helper that has
+    missed some deltas gets them with its next job, as long as they are smaller than the model.
 
     ``send`` takes a helper's number, a frame and a piece, and ``now`` returns the time. A helper gets the pieces of a
     delta in their order, and a delta only if it can apply it: if it has the version before, or the delta is dense. If
@@ -62,6 +67,7 @@ class DeltaRelay:
             self.followers[worker].goal = delta.version
 
     def add(self, piece: Tensor) -> None:
+        """Keep the next piece of the delta that is arriving, and pass it on."""
         self._deltas[-1].pieces.append(piece)
         for worker in self.followers:
             self._pump(worker, is_paced=True)
@@ -84,6 +90,7 @@ class DeltaRelay:
             del self._deltas[0]
 
     def confirm(self, worker: int) -> None:
+        """Record that a helper has taken a piece, and send it the next."""
         if (follower := self.followers.get(worker)) is not None:
             follower.unconfirmed = max(0, follower.unconfirmed - 1)
             self._pump(worker, is_paced=True)

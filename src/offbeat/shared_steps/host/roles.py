@@ -1,8 +1,9 @@
-"""`JobBroker`: the host's part in shared steps. It knows each worker's `Role`, and passes jobs and gradients on.
+"""The host as a go-between in shared steps: it knows who leads and who helps, and passes their messages on.
 
-The way of a run is fixed when its main worker first offers its steps. That worker makes all plans: see `shared_steps`. The host guarantees it one answer
-to each job: the helper's `JobDone`, or a `JobDropped`, or a `HelperLeft`. No job is in the run's accounts, since the
-lease of its step stays with the main worker.
+Whether a run takes shared or whole steps, its *way*, is fixed when its main worker first offers its steps. That worker
+makes all plans: see `shared_steps`. The `JobBroker` guarantees it one answer to each job: the helper's `JobDone`, or a
+`JobDropped`, or a `HelperLeft`. No job is in the run's accounts, since the lease of its step stays with the main
+worker. The `DeltaRelay` passes its weight deltas on to the helpers.
 """
 
 import math
@@ -26,12 +27,13 @@ from ..times import TransitMeter
 from .relay import DeltaRelay
 
 AWAY, AWAY_UNLAUNCHED = 86400.0, 600.0
-"""Seconds for which helpers wait for a main worker that is away, before the run ends: with a launcher, which restarts that
-worker, and without one."""
+"""Seconds for which helpers wait for a main worker that is away, before the run ends: with a launcher, which restarts
+that worker, and without one."""
 NOTICEABLE = 5.0
 """Seconds after which the terminal says that they wait."""
 UNASKED = 20.0
-"""Seconds for which a helper gets early jobs without asking. Then it asks once, to get the run's news and its outline."""
+"""Seconds for which a helper gets early jobs without asking. Then it asks once, to get the run's news and its
+outline."""
 WHOLE = "the workers take whole steps (local SGD), since {}"
 STAYS_SHARED = (
     "--share-steps never has no effect, since the run has begun with shared steps. For whole steps, start a new run"
@@ -56,9 +58,8 @@ class HostedHelper:
 class JobBroker:
     """Knows each worker's `Role` in a run with these ``records`` and ``sessions``, and passes jobs and gradients on.
 
-    Only the `StepFrameHandler` calls it, inside of the host's state machine. ``emit`` takes effects, and ``now``
-    returns the time. While the main worker is connected, it gets one answer to each job. When it leaves, all jobs are
-    forgotten, and the helpers are introduced anew after its return.
+    ``emit`` takes effects, and ``now`` returns the time. While the main worker is connected, it gets one answer to each
+    job. When it leaves, all jobs are forgotten, and the helpers are introduced anew after its return.
     """
 
     def __init__(
@@ -71,7 +72,7 @@ class JobBroker:
         self.helpers: dict[int, HostedHelper] = {}
         self.deltas = DeltaRelay(lambda worker, frame, piece: emit(Transmit(sessions[worker].link, frame, piece)), now)
         self.main_out = Transit()
-        """How the last move has reached the host."""
+        """How the last weight delta has reached the host."""
         self._records = records
         self._sessions = sessions
         self._emit = emit
@@ -87,6 +88,7 @@ class JobBroker:
 
     @property
     def is_on(self) -> bool:
+        """Whether the run shares its steps."""
         return self._is_exact or isinstance(self._notes.value(SHARING), int)
 
     @property
@@ -109,8 +111,9 @@ class JobBroker:
         return Role.LEADS if worker == MAIN else Role.CALLED
 
     def keep_way(self) -> None:
-        """Note the way of a stored run whose accounts have just been loaded, so that it holds in later launches too. One that
-        has taken no step, or has only had one worker, may still take either."""
+        """Note whether a stored run, whose accounts have just been loaded, has shared its steps, so that later launches
+        do the same. One that has taken no step, or has only had one worker, may still take either way.
+        """
         steps = self._records.steps
         if self._notes.value(HAS_SHARED) is not None or not any(steps.values()):
             return
@@ -122,7 +125,8 @@ class JobBroker:
             self._notes.set(HAS_SHARED, False)
 
     def choose_way(self, request: DeclareSharing, is_automatic: bool) -> None:
-        """Fix the way of the run, unless it has one. Refuse the run if it is to share steps that cannot be shared."""
+        """Decide between shared and whole steps, unless the run has done so. Refuse it if it is to share steps, and
+        cannot."""
         notes, wish = self._notes, request.wish
         is_wanted = wish == "always" or (is_automatic and wish == "auto")
         way = notes.value(HAS_SHARED) if notes.value(SHARING) is None else not self.takes_whole_steps
@@ -239,12 +243,13 @@ class JobBroker:
             self._emit(Transmit(self._sessions[frame.worker].link, replace(frame, serial=serial)))
 
     def drop_offers(self, version: int) -> None:
-        """Drop the jobs that nobody has taken, and that the move to this ``version`` makes out of date."""
+        """Drop the jobs that nobody has taken, and that the weight delta to this ``version`` makes out of date."""
         for worker, helper in self.helpers.items():
             self._drop_offers(worker, [job for job in helper.offered if job.step_version < version])
 
     def push_early(self) -> None:
-        """Give each helper that computes its early job, and the moves that this needs."""
+        """Give each helper that is still computing its next job ahead of time, and the weight deltas that this
+        needs."""
         for worker, helper in self.helpers.items():
             if len(helper.taken) != 1 or not helper.offered or self._now() > helper.asked_at + UNASKED:
                 continue
@@ -276,7 +281,8 @@ class JobBroker:
         return next(iter(helper.taken), None)
 
     def pass_on(self, session: Session, frame: f.GradientPiece | f.JobDone | f.JobClaim, piece: Tensor) -> None:
-        """Send a claim, or a part of a helper's answer, to the main worker, unless that has left since it gave the job."""
+        """Send a claim, or a part of a helper's answer, to the main worker, unless that has left since it gave the
+        job."""
         helper, worker = self.helpers.get(session.worker), session.worker
         if helper is None or not any(job.number == frame.number for job in helper.taken):
             return

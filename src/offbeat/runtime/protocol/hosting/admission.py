@@ -64,7 +64,8 @@ class OtherKind(ValueError):
 
 
 class Admission:
-    """What all workers of a run have in common: method, problem and model."""
+    """Remembers the method, the task and the model that all workers of a run must have, and compares newcomers with
+    them."""
 
     def __init__(self, config: RunConfig, parse: Parse) -> None:
         """``parse`` makes an object from its ``repr``."""
@@ -99,7 +100,8 @@ class Admission:
 
     @property
     def named(self) -> Method | None:
-        """The method as launcher and scripts name it."""
+        """The method as the launcher and the scripts name it. For an automatic run that is `Automatic`, not what it
+        runs."""
         return self.automatic or self.method
 
     @property

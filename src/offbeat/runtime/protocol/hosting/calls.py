@@ -1,4 +1,4 @@
-"""`Calls`: a coordinator brings two peers together that do not dial each other.
+"""`Calls`: the coordinator connects two peers that cannot dial each other, as behind a NAT.
 
 The *caller* dials the coordinator and sends `AskRelay`. The *callee* gets a `Call`, dials too, and sends `TakeCall`.
 The coordinator then splices the two connections. It dials nobody itself.

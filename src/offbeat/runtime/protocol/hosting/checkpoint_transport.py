@@ -1,7 +1,7 @@
 """`CheckpointTransport`: when a host sends which part of a checkpoint to the guests that keep a copy of the run.
 
 A checkpoint must not delay a step. So parts leave only while the helpers compute, when the links are idle. Each guest
-has one part under way, which is so small that a move behind it would hardly wait.
+has one part under way, which is so small that a weight delta behind it would hardly wait.
 """
 
 import math
@@ -81,7 +81,8 @@ class CheckpointTransport:
     def due(
         self, sessions: Iterable[Session], newest: str, size: int, now: float
     ) -> Iterator[tuple[Session, f.CheckpointPart, int]]:
-        """The parts to send now, each with its bytes. The ``newest`` checkpoint has this ``size``; empty: there is none."""
+        """The parts to send now, each with its bytes. The ``newest`` checkpoint has this ``size``; empty: there is
+        none."""
         for session in (session for session in sessions if session.keeps_copy):
             delivery = self._deliveries.setdefault(session, GuestDelivery(now))
             if delivery.sent_at is not None or now < self._busy_until:

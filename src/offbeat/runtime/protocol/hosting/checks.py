@@ -1,4 +1,5 @@
-"""What a host checks of its run: all minibatches are used, peers have one model, and no worker misses a part of the result.
+"""What a host checks of its run: all minibatches are used, peers have one model, and no worker misses a part of the
+result.
 
 The other checks are made at once, where they apply: `samples` compares the workers' data, and `model_state` follows the
 tensors that are not trained.
@@ -18,19 +19,19 @@ UNUSED = 0.01
 APART = 0.1
 """Models differ if their distance exceeds this fraction of how far they have moved. Processors of different kinds round
 differently, so equal steps need not give equal bits."""
-KEPT = 16
+KEPT_MARKS = 16
 """Marks that wait for those of other peers."""
 
 
 class Shortfall(NamedTuple):
-    """A check that does not hold."""
+    """A final check that a run has not passed, with the message for the user."""
 
     text: str
     is_failure: bool  # else the model is sound, and the result lacks something
 
 
 class Checks:
-    """Of one run."""
+    """Collects what is wrong with a run while it trains, and lists its `shortfalls` at the end."""
 
     def __init__(self, lifecycle: RunLifecycle, notes: Notes) -> None:
         self.notes = notes
@@ -43,11 +44,13 @@ class Checks:
         self._parted = ""
 
     def observe(self, worker: int, report: Progress) -> str:
-        """Take note of a report about gradients. Returns a warning if it is the first to show that models differ."""
+        """Compare the marks of the model in a peer's report with those of other peers. Returns a warning the first time
+        that they differ, and otherwise an empty text.
+        """
         for round, mark in report.marks if not self._parted else ():
             other, theirs = self._marks.setdefault(round, (worker, mark))
             self._origin = self._origin or mark
-            if len(self._marks) > KEPT:
+            if len(self._marks) > KEPT_MARKS:
                 self._marks.popitem(last=False)
             if other != worker and _differ(mark, theirs, self._origin):
                 self._parted = (

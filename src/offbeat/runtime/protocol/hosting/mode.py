@@ -1,8 +1,8 @@
 """The interface between the host that all runs share and the mode of one run.
 
-`HostState` admits workers, times them out and decides when the run is over. All else depends on the run's method, and is
-the job of its *mode*: a parameter server, the automatic mode, or a coordinator of peers. A mode implements `HostMode`,
-keeps the model in a `HostModel`, and works on the `HostedRun` that it is given. None of them does any I/O.
+`HostState` admits workers, times them out and decides when the run is over. All else depends on the run's method, and
+is the job of its *mode*: a parameter server, the automatic mode, or a coordinator of peers. A mode implements
+`HostMode`, keeps the model in a `HostModel`, and works on the `HostedRun` that it is given. None of them does any I/O.
 """
 
 import math
@@ -37,7 +37,8 @@ OUTLINE_INTERVAL = 30.0
 
 
 class HostedRun[S: Session]:
-    """What the parts of a host share: the run's accounts, its connections, the time, and the effects of the present event.
+    """What the parts of a host share: the run's accounts, its connections, the time, and the effects of the present
+    event.
 
     Args:
         config: The run's settings.
@@ -114,12 +115,14 @@ class HostedRun[S: Session]:
         self.records.announce(Notice(self.seconds, self.records.gradients, kind, text))
 
     def send_outline(self, session: S, entries: Entries, version: int | None = None) -> None:
-        """Send a worker the entries of an outline that differ from its last one. They go with this model ``version``."""
+        """Send a worker the entries of an outline that differ from its last one. They go with this model
+        ``version``."""
         self.send(session, f.Outline(encode_changes(session.outline, entries), version))
         session.outline, session.outlined_at = entries, self.now
 
     def send_rough_outline(self, session: S) -> None:
-        """Send an outline that goes with the worker's own model, if the worker keeps a copy of the run and one is due."""
+        """Send an outline that goes with the worker's own model, if the worker keeps a copy of the run and one is
+        due."""
         if session.keeps_copy and self.now >= session.outlined_at + OUTLINE_INTERVAL:
             self.send_outline(session, entries_of(self.outline()))
 
@@ -176,7 +179,8 @@ class HostedRun[S: Session]:
 
     @property
     def change(self) -> Change | None:
-        """The rollback that is due, with its new method. There is none once a worker is done: it could not take part."""
+        """The rollback that is due, with its new method. There is none once a worker is done: it could not take
+        part."""
         pilot = self.records.pilot
         return None if pilot is None or self.lifecycle.finished or self.enders else pilot.change
 
@@ -238,7 +242,8 @@ class HostModel:
 
     @property
     def updated_state(self) -> Any:
-        """The state that the host updates with each message, whose memory is worth getting early; None if it has none."""
+        """The state that the host updates with each message, whose memory is worth getting early; None if it has
+        none."""
         return None
 
     # snapshots
@@ -256,7 +261,8 @@ class HostModel:
         return True
 
     def lazy_state_dict(self) -> Callable[[], dict[str, Any]]:
-        """A function that returns the model's entries of a snapshot as of now. It may be called while the run goes on."""
+        """A function that returns the model's entries of a snapshot as of now. It may be called while the run goes
+        on."""
         raise NotImplementedError
 
     def outline(self) -> dict[str, Any]:
@@ -286,7 +292,8 @@ class HostMode[S: Session]:
         self.model = HostModel()
 
     def on_start(self) -> None:
-        """Prepare for workers. The run has just got its model: from the first worker, or with the accounts of a saved run."""
+        """Prepare for workers. The run has just got its model: from the first worker, or with the accounts of a saved
+        run."""
 
     # joining and leaving
 
@@ -318,7 +325,8 @@ class HostMode[S: Session]:
         return math.inf
 
     def after_event(self) -> None:
-        """Do what the last event has made possible, or the time has made due. It is called only once there is a model."""
+        """Do what the last event has made possible, or the time has made due. It is called only once there is a
+        model."""
 
     # what the run's accounts ask
 
@@ -339,7 +347,8 @@ class HostMode[S: Session]:
 
     @property
     def expects_messages(self) -> bool:
-        """Whether workers that train in timed rounds may send their messages soon, which a large snapshot would delay."""
+        """Whether workers that train in timed rounds may send their messages soon, which a large snapshot would
+        delay."""
         return False
 
     def unpacking(self, link: Link, push: f.Push) -> tuple[Form, Callable[[Message], Message]] | None:

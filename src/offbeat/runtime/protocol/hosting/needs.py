@@ -24,7 +24,7 @@ MANY_COPIES = 8
 
 
 class Needs(NamedTuple):
-    """The memory of a host, in bytes."""
+    """The main memory that a host needs for a model and a method, in bytes and by purpose."""
 
     model: int
     """One vector of the model, or of the host's part of it."""

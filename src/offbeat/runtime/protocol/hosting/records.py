@@ -1,4 +1,10 @@
-"""What a host records about its workers: gradients, incidents such as crashes, and the use of minibatches."""
+"""What a host records about its workers, and the checks that it makes when the run ends.
+
+`Records` turns the workers' reports into counts, entries of the trace, and notices for the terminals. `Checks` then
+says whether all minibatches were used, whether peers had one model, and whether the result lacks something. Other
+checks are made at once, where they apply: `samples` compares the workers' data, and `model_state` follows the tensors
+that are not trained.
+"""
 
 import math
 from collections import OrderedDict, defaultdict
@@ -57,7 +63,10 @@ AHEAD = (
 
 
 class Records:
-    """The counts, the trace and the log of a run. ``emit`` takes effects, and ``clock`` returns the run's seconds."""
+    """Books what workers report and request in the run's accounts, and writes the trace and the log as effects.
+
+    ``emit`` takes those effects, and ``clock`` returns the seconds since the run began.
+    """
 
     def __init__(
         self,
@@ -81,8 +90,8 @@ class Records:
         self.refused = 0  # frames and workers
         self.last_gradient_at = 0.0  # in seconds of the run
         self.trained = 0.0
-        """The seconds for which the run has trained. A pause or an evaluation counts as one interval between checkpoints
-        at most, so it does not make a checkpoint look old."""
+        """The seconds for which the run has trained. A pause or an evaluation counts as one interval between
+        checkpoints at most, so it does not make a checkpoint look old."""
         self.pilot: Pilot | None = None  # once the run has begun
         self.kept = BestModel(0)  # by the number of its snapshot; 0: none
         self.told: set[str] = set()  # see `tell`
@@ -94,7 +103,7 @@ class Records:
 
     @property
     def seconds(self) -> float:
-        """Of the run so far."""
+        """How long the run has lasted, in seconds."""
         return self._clock()
 
     @property
@@ -161,7 +170,7 @@ class Records:
         return answer
 
     def respond(self, session: Session, frame: f.AskHost) -> f.HostAnswer:
-        """`answer` a request that has a frame of its own."""
+        """Carry out a request that has come in a frame of its own, and return the frame with the answer."""
         request: HostRequest[Any] = frame.request
         return f.HostAnswer(self.answer(session, request))
 
@@ -200,7 +209,8 @@ class Records:
             self.warn(f"set aside, because its gradient was not finite twice: {', '.join(map(str, aside))}")
 
     def usage_with(self, worker: int, report: f.Progress, steps: int) -> Usage:
-        """That of the run, once it has recorded a ``report`` that covers ``steps`` steps."""
+        """The minibatches and steps that the run will have used, once it has recorded a ``report`` of this many
+        ``steps``."""
         held = self.leases.roster.stay(worker).held
         used = self.leases.used + sum(lease in held for lease in report.used)
         return Usage(Minibatches(used), Steps(self.gradients + steps))
@@ -295,8 +305,8 @@ class Records:
         self.warn(notice.text)
 
     def log_quiet(self, session: Session) -> None:
-        """Log that a living worker has taken no step for much longer than usual, and again when the time has
-        doubled. Nothing else shows that its script hangs, and other workers may wait for it. A transfer is no such time."""
+        """Log that a living worker has taken no step for much longer than usual, and again when the time has doubled.
+        Nothing else shows that its script hangs, and other workers may wait for it. A transfer is no such time."""
         if len(session.moments) < 2 or not (session.computing or session.state == State.COMPUTING):
             return
         (began, before) = session.moments[0]
@@ -313,7 +323,8 @@ class Records:
             )
 
     def _find_duplicates(self, worker: int, step: int, losses: list[float], first: Tensor | None) -> None:
-        """Refuse the run if another worker computes the same gradients, since the model would see only a part of its data.
+        """Refuse the run if another worker computes the same gradients, since the model would see only a part of its
+        data.
 
         Losses are compared. A message without a finite loss is compared by ``first``, a tensor of it.
         """

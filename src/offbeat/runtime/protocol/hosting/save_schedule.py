@@ -12,13 +12,13 @@ SNAPSHOT_COST, CHECKPOINT_COST, AVERAGE_COST = 20.0, 50.0, 100.0
 """Saves are this many times as far apart as one takes. The latter two can hold up a script."""
 WRITES = 5
 """How many of the last writes count for the median duration."""
-COPY_RATE = 5e8
+COPY_BYTES_PER_SECOND = 5e8
 """Bytes per second at which a file is expected to enter the file system's cache."""
 RETRY_PAUSE = 5.0
 """The pause after a failed write. It doubles with each further failure, up to the interval."""
 COPY_INTERVAL = 540.0
 """The age at which a guest's copy is replaced. That leaves a minute of `USUAL` to write the next one."""
-DOWNLOAD_RATE = 2e6
+DOWNLOAD_BYTES_PER_SECOND = 2e6
 """Bytes per second at which a guest gets checkpoints on average, which spares the processors and its disk."""
 NOTABLE_WRITES = 20.0
 """Gigabytes a day from which a user is told. Fewer would take decades to wear out an SSD."""
@@ -31,7 +31,7 @@ def usual_interval(age: float) -> float:
 
 def download_interval(size: float) -> float:
     """The least time between the starts of two checkpoints of ``size`` bytes on their way to a guest."""
-    return min(size / DOWNLOAD_RATE, COPY_INTERVAL)
+    return min(size / DOWNLOAD_BYTES_PER_SECOND, COPY_INTERVAL)
 
 
 class SaveSchedule:
@@ -53,8 +53,8 @@ class SaveSchedule:
         self._longest = math.inf  # see `plan_restart`
 
     def plan(self, now: float, least: float, is_fixed: bool = False, expected: float = 0.0) -> None:
-        """Make the next save due at ``least`` this long after ``now``, or exactly if the interval ``is_fixed``. A write is
-        ``expected`` to take at least that long."""
+        """Make the next save due at ``least`` this long after ``now``, or exactly if the interval ``is_fixed``. A write
+        is ``expected`` to take at least that long."""
         self.interval = least
         if not is_fixed:
             duration = max(expected, median(self._durations))
@@ -66,8 +66,8 @@ class SaveSchedule:
     def plan_restart(self, now: float, interval: float, restarts: int) -> None:
         """`plan` for a process that continues from a save, whose successor was due after this ``interval``.
 
-        None of the processes so far has lived that long. So each of the ``restarts`` from that save halves the interval, and
-        each further save only doubles it again.
+        None of the processes so far has lived that long. So each of the ``restarts`` from that save halves the
+        interval, and each further save only doubles it again.
         """
         self.interval = self._longest = interval * 0.5**restarts
         self.due = now + self.interval
@@ -101,7 +101,7 @@ def daily_use(snapshot: float, weights: float, checkpoint: float, every: float |
 
     def interval(size: float, cost_factor: float) -> float:
         schedule = SaveSchedule(cost_factor)
-        schedule.plan(0.0, every or USUAL, every is not None, size / COPY_RATE)
+        schedule.plan(0.0, every or USUAL, every is not None, size / COPY_BYTES_PER_SECOND)
         return schedule.interval
 
     def daily(size: float, seconds: float) -> float:

@@ -5,10 +5,10 @@ model under adapters. If a newcomer needs another one, the host asks a worker th
 It sends them over a separate connection while it trains. The host keeps them, because they have proven to
 differ between processes: no script could make them again.
 
-These tensors can be far larger than the memory of the host, as with LoRA. So they travel one at a time, with a frame for
-each part. The host writes the parts of a large one to disk as they arrive, and reads them back only as fast as a newcomer
-takes them. The trainable parameters travel as one `Parcel` instead, which leaves out the blocks that the receiver has. A
-parcel would not do here, because the state machine receives it only when it is complete.
+These tensors can be far larger than the memory of the host, as with LoRA. So they travel one at a time, with a frame
+for each part. The host writes the parts of a large one to disk as they arrive, and reads them back only as fast as a
+newcomer takes them. The trainable parameters travel as one `Parcel` instead, which leaves out the blocks that the
+receiver has. A parcel would not do here, because `HostState` receives it only when it is complete.
 """
 
 import math
@@ -38,7 +38,7 @@ ATTEMPTS = 2
 
 @dataclass(eq=False)
 class Supply:
-    """Entries that a worker was asked for."""
+    """Frozen parameters that the host has asked a worker to send, because a newcomer needs them."""
 
     supplier: Session
     entries: list[int]

@@ -1,8 +1,8 @@
 """How a process becomes a worker of a run, from its `Hello` until it takes part.
 
-`Admission` checks that the process fits the run, and the host answers with `Welcome`. The process then sends and receives
-the tensors that this names, and the run's first worker also sends the model. Until the run has a model, processes join
-one at a time, and the others are queued.
+`Admission` checks that the process fits the run, and the host answers with `Welcome`. The process then sends and
+receives the tensors that this names, and the run's first worker also sends the model. Until the run has a model,
+processes join one at a time, and the others are queued.
 """
 
 import math
@@ -262,8 +262,8 @@ class JoinHandler:
         return max(0.0, self.memory_limit - self._needs().total(max(len(workers), self._run.config.workers))) / 2
 
     def require_memory(self, workers: int, begins: bool) -> None:
-        """Raise `Refusal` if the host has too little memory for this many ``workers``. If it ``begins`` to host the run,
-        log how much it needs."""
+        """Raise `Refusal` if the host has too little memory for this many ``workers``. If it ``begins`` to host the
+        run, log how much it needs."""
         needs, method = self._needs(), self._run.admission.served
         may_shard = isinstance(method, ServerMethod) and method.divisible and not self._run.config.has_invitation
         shortage = needs.shortage(workers, self.memory_limit, may_shard)

@@ -1,21 +1,21 @@
-"""`MoveRelay`: which pieces a helper gets, and when."""
+"""`DeltaRelay`: which pieces a helper gets, and when."""
 
 import torch
 
 from offbeat.core.tiles import Bits
-from offbeat.shared_steps.host.relay import WINDOW, FollowingHelper, MoveRelay, RelayedMove
+from offbeat.shared_steps.host.relay import WINDOW, FollowingHelper, DeltaRelay, RelayedDelta
 
 PIECES = 5
 
 
-class Relay(MoveRelay):
+class Relay(DeltaRelay):
     def __init__(self, **versions):
         self.sent = {name: [] for name in versions}
         super().__init__(lambda name, frame, _: self.sent[name].append((frame.version, frame.bucket)), lambda: 0.0)
         self.followers.update({name: FollowingHelper(version) for name, version in versions.items()})
 
     def publish(self, version, audience=(), bits=Bits.FOUR, pieces=PIECES, most_bytes=1000):
-        self.begin(RelayedMove(version, bits), PIECES, audience)
+        self.begin(RelayedDelta(version, bits), PIECES, audience)
         for _ in range(pieces):
             self.add(torch.zeros(10, dtype=torch.uint8))
         if pieces == PIECES:
