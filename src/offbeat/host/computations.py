@@ -4,6 +4,7 @@ import contextlib
 from collections.abc import Callable
 from typing import Any
 
+from .._base.formats import Corrupt
 from ..core.compression import Malformed
 from ..core.method import Message
 from ..kernels import background
@@ -16,7 +17,9 @@ from ..tensors.parcel import Parcel, Payload
 
 
 class Computations:
-    """Messages are unpacked while they arrive, and new states are computed while the replies leave. The state changes in
+    """The work that other threads do for a host, so that its own thread stays free to serve connections.
+
+    Messages are unpacked while they arrive, and new states are computed while the replies leave. The state changes in
     between, at once, and only for a message that is complete.
 
     All methods are called under the network's lock. ``wake`` is called from other threads as they get on.
@@ -28,7 +31,7 @@ class Computations:
         self._storing: list[background.BackgroundJob] = []
         self._is_prepared = False
         self.seconds = 0.0
-        """Of the computations that have ended: see `collect`."""
+        """The seconds that the computations which have ended have taken: see `collect`."""
 
     def unpack(self, link: Link, form: Form, unpack: Callable[[Message], Message]) -> None:
         """Begin with the message that is about to arrive at ``link``."""
@@ -36,7 +39,8 @@ class Computations:
         link.sinks[f.Push] = incoming.receive
 
     def prepare(self, state: Any) -> None:
-        """Get the memory for a server's ``state``, once. Its vectors of zeros would take theirs during the first rounds."""
+        """Get the memory for a server's ``state``, once. Its vectors of zeros would take theirs during the first
+        rounds."""
         if not self._is_prepared and (floats := [v for v in vectors(state) if v.is_floating_point()]):
             background.warm(sum(map(len, floats)), floats[0].dtype)
         self._is_prepared = True
@@ -64,7 +68,9 @@ class Computations:
             del link.sinks[f.Push]
             if isinstance(payload, Parcel):
                 self.seconds += incoming.seconds
-                with contextlib.suppress(f.Corrupt, Malformed):  # the machine finds that itself, and refuses the worker
+                with contextlib.suppress(
+                    Corrupt, Malformed
+                ):  # the run's mode finds that itself, and refuses the worker
                     if (message := incoming.result()) is not None:
                         payload.set_unpacked(message)
             incoming.close()

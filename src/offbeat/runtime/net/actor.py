@@ -1,4 +1,4 @@
-"""Runs a machine of the protocol on a network: passes events to it, and carries out its effects."""
+"""`Actor`: connects protocol code, which has no I/O, to a network. It passes events in, and carries the effects out."""
 
 import logging
 from collections.abc import Callable, Iterable
@@ -28,8 +28,8 @@ from .collectives import Collectives
 from .network import ProcessNetwork
 
 
-class StateMachine(Protocol):
-    """A state machine of the protocol: see `HostMachine` and `PeerMachine`."""
+class EventHandler(Protocol):
+    """What an `Actor` needs of the protocol code that it runs: see `HostState` and `PeerProtocol`."""
 
     @property
     def deadline(self) -> float: ...
@@ -39,10 +39,13 @@ class StateMachine(Protocol):
     def admit(self, link: Link, frame: Frame, length: int) -> None: ...
 
 
-class Actor[M: StateMachine]:
-    """Owns the connections of a machine. All methods are called under the network's lock."""
+class Actor[P: EventHandler]:
+    """Owns the connections of a host or a peer, and lets its `protocol` decide what happens on them.
 
-    machine: M | None = None
+    All methods are called under the network's lock.
+    """
+
+    protocol: P | None = None
     collectives: Collectives | None = None
     """The process groups of a peer that takes its averages in them."""
 
@@ -52,30 +55,30 @@ class Actor[M: StateMachine]:
 
     @property
     def deadline(self) -> float:
-        return float("inf") if self.machine is None else self.machine.deadline
+        return float("inf") if self.protocol is None else self.protocol.deadline
 
     def handle(self, event: Event) -> None:
-        """Pass an event to the machine, and carry out its effects."""
-        if self.machine is None:  # before this process has joined, and after the end of an incarnation
+        """Pass an event to the `protocol`, and carry out its effects."""
+        if self.protocol is None:  # before this process has joined, and after the end of an incarnation
             if isinstance(event, Opened | Received):
                 event.link.close()
             return
-        self.act(partial(self.machine.handle, event))
+        self.act(partial(self.protocol.handle, event))
 
     def act(self, decide: Callable[[float], list[Effect]]) -> None:
-        """Carry out the effects that ``decide``, a method of the machine, returns for the present time."""
+        """Carry out the effects that ``decide``, a method of the `protocol`, returns for the present time."""
         with self.network.computing:
             effects = decide(self.network.now())
         self.perform(effects)
 
     def admit(self, link: Link, frame: Frame, length: int) -> None:
         """Raise `Corrupt` unless ``frame`` is due with a payload of ``length`` bytes."""
-        if self.machine is None:
+        if self.protocol is None:
             raise Corrupt("a frame for a process that is not in the run")
-        self.machine.admit(link, frame, length)
+        self.protocol.admit(link, frame, length)
 
     def perform(self, effects: Iterable[Effect]) -> None:
-        """Carry out the effects of a machine, in their order."""
+        """Carry out effects, in their order."""
         for effect in effects:
             match effect:
                 case Transmit(link, frame, payload):
@@ -103,5 +106,5 @@ class Actor[M: StateMachine]:
             evaluate(states)
 
     def perform_other(self, effect: Effect) -> None:
-        """Carry out an effect that only some machines have."""
+        """Carry out an effect that only a host, or only a peer, has."""
         raise TypeError(f"{type(self).__name__} cannot carry out {effect!r}")
