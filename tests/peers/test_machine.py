@@ -277,14 +277,14 @@ def test_a_leaving_peer_does_not_wait_for_a_newcomer_without_a_state(method: ob.
 def test_a_report_of_several_gradients_has_their_vitals_and_their_objective() -> None:
     """Also after the report with which the peer leaves, which is about no gradient."""
     machine = founded(ob.methods.LocalSGD(period=50), 2).peers[0].machine
-    machine.report = f.Progress()
+    machine.uplink.report = f.Progress()
     for vitals in ({}, {0: (1.0, 2.0)}, {0: (3.0, 4.0)}):
-        machine.set_report(f.Progress(losses=[1.0], vitals=vitals, objective="unknown"), LeaseRequest())
-        machine._add_report()
-    machine.set_report(f.Progress(), LeaseRequest())
-    machine._add_report()
-    assert machine.report.vitals == {1: (1.0, 2.0), 2: (3.0, 4.0)}
-    assert machine.report.objective == "unknown"
+        machine.uplink.set_report(f.Progress(losses=[1.0], vitals=vitals, objective="unknown"), LeaseRequest())
+        machine.uplink.add_report()
+    machine.uplink.set_report(f.Progress(), LeaseRequest())
+    machine.uplink.add_report()
+    assert machine.uplink.report.vitals == {1: (1.0, 2.0), 2: (3.0, 4.0)}
+    assert machine.uplink.report.objective == "unknown"
 
 
 def test_a_gradient_is_reported_after_the_beginning_of_its_round() -> None:
@@ -451,7 +451,7 @@ def test_a_peer_goes_on_after_many_visits_during_one_gradient(visits: int) -> No
             else:
                 assert len(effect.frame.operations) <= MAX_OPERATIONS
                 world.perform(visited, [effect])
-        assert len(machine.operations) <= MAX_OPERATIONS
+        assert len(machine.uplink.operations) <= MAX_OPERATIONS
     assert answers == visits
     visited.stuck = visitor.stuck = False
     finish(world, max(visited.steps, visitor.steps) + 2)

@@ -8,8 +8,8 @@ method. Under the other two, the worker is *detached*: it has dropped the method
 import logging
 import math
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager, nullcontext
+from collections.abc import Callable, Sequence
+from contextlib import nullcontext
 
 from torch import Tensor
 
@@ -20,13 +20,12 @@ from ..core.method import Message, Method
 from ..core.tree import leaves
 from ..errors import Diverged, LinkLost, MessageRejected, MustRestart, UpdateRefused
 from ..kernels import pages
-from ..runtime.protocol.accounts.jobs import Role
-from ..runtime.protocol.accounts.minibatches import Opening
-from ..runtime.protocol.accounts.requests import AskCheckpoint, Bulletin, CheckpointTerms, Grant, LeaseRequest
+from ..runtime.protocol.accounts.minibatches import Opening, RunRound
+from ..runtime.protocol.accounts.requests import AskCheckpoint, CheckpointTerms, Grant, LeaseRequest
 from ..runtime.protocol.wire.frames import Progress
 from ..runtime.worker.driver import Conduct, Driver, Farewell, Terms
 from ..runtime.worker.host_link import HostLink
-from ..runtime.worker.lease_book import Stage, Ticket
+from ..runtime.worker.lease_book import LeaseBook, Stage, Ticket
 from .exchange import Exchange, RemoteServer, own_copy
 from .worker import Worker
 
@@ -100,12 +99,49 @@ class Engine(ABC):
         return
 
 
+class LeasePlanner:
+    """Works out how many minibatches a worker must lease in advance, so that it never waits for one during a round.
+
+    An `Engine` says in an `Ahead` how many *steps* are coming. This converts steps into minibatches.
+    """
+
+    def __init__(self, book: LeaseBook) -> None:
+        self._book = book
+        self._per_step = 1  # minibatches in the last step
+        self.has_plan = False
+        """Whether the server has replied in this incarnation. Before that, `Ahead.pace` is far too small."""
+
+    def note_step(self) -> None:
+        """Record how many minibatches the last step has used. The next steps are expected to use as many."""
+        self._per_step = max(1, len(self._book.stepped))
+
+    def minibatches_in(self, steps: int) -> float:
+        """Return how many of the run's minibatches this worker uses in this many ``steps``."""
+        return steps * (self._book.per_step or self._per_step)
+
+    def request(self, minibatches: int, ahead: Ahead, opening: Opening | None = None) -> LeaseRequest:
+        """Return a request for this many ``minibatches`` in advance, within this worker's share of its pass."""
+        pace = ahead.pace * (self._book.per_step or 1) if self.has_plan else 0.0  # else the leases would lie far ahead
+        return LeaseRequest(opening, minibatches, this_pass_only=True, ahead=True, pace=pace)
+
+    def horizon(self, ahead: Ahead, run_round: RunRound) -> float:
+        """Estimate `Driver.horizon`.
+
+        The other workers may have been a round ahead of the run's model, and have trained on as this worker has. Its
+        pace may be a poor guess, so the estimate that follows from the pace is believed only within another round.
+        """
+        (workers, last_round), own = run_round, self._book.uncommitted + 1
+        pace = min(1.0, ahead.pace * (self._book.per_step or 1))
+        return last_round + min(own / pace, own * max(1, workers) + last_round)
+
+
 class ClockedWorker(Worker):
     """Runs a `ClockedMethod` with an `Engine`. Each incarnation begins with one that ``first_engine`` makes, which runs the
     method's loop. That loop has no state, so it can be replaced at any gradient."""
 
     method: ClockedMethod
     engine: Engine
+    is_clocked = True
 
     def __init__(
         self,
@@ -116,35 +152,16 @@ class ClockedWorker(Worker):
         conduct: Conduct,
         first_engine: Callable[[ClockedWorker], Engine],
     ) -> None:
-        self.role = Role.STEPS
-        """The last `Bulletin.role`, by which the script's loop and the engine are chosen. A helper stays one."""
-        self.wants_checkpoint = False  # and its `Bulletin.wants_checkpoint`
         self._first_engine = first_engine
-        self._per_step = 1  # minibatches in the last step
-        self._answered = 0  # the last incarnation that has had a reply to a message, by its `joins`
         self._lone_tempo = Tempo()  # while the worker is detached
         self.engine = first_engine(self)
-        super().__init__(exchange, terms, log, adapt, conduct)
+        # the worker of a task hands in too, because its run is simulated with the last messages
+        super().__init__(exchange, terms, log, adapt, conduct._replace(hands_in=True))
+        self.planner = LeasePlanner(self.book)
 
     def _begin_incarnation(self, terms: Terms) -> None:
         self._reset_engine()
         super()._begin_incarnation(terms)
-
-    def learn(self, bulletin: Bulletin) -> None:
-        super().learn(bulletin)
-        is_helper = self.role in (Role.CALLED, Role.HELPS)
-        # a host that has been restarted says `Role.STEPS` until it hears from the main worker
-        if bulletin.role is not None and not (is_helper and bulletin.role is Role.STEPS):
-            self.role = bulletin.role
-            self.wants_checkpoint = bulletin.wants_checkpoint
-
-    @property
-    def adds_to_model(self) -> bool:
-        return self.role is not Role.HELPS
-
-    @property
-    def owns_run(self) -> bool:
-        return self.role is Role.LEADS
 
     # changing the engine
 
@@ -176,26 +193,10 @@ class ClockedWorker(Worker):
         assert held is not None
         return held
 
-    # what the engine of whole steps uses
-
     def use_early_reply(self) -> None:
         """Add a reply that has arrived before the loop has asked for it."""
         if self._early_reply is not None:
             self.node.state, self._early_reply = self.method.arrived(self.node.state, self._early_reply), None
-
-    def send_last_messages(self) -> None:
-        """Send the method's `last_messages`, unless the server has no state for this worker."""
-        if self.adds_to_model:
-            self.use_early_reply()
-            super()._hand_in()
-
-    def copy_of_state(self, version: int | None) -> Tensor | None:
-        """`copy_of`, from the method's state."""
-        return super().copy_of(version)
-
-    def recover_from(self, lost: LinkLost) -> None:
-        """Join again after a lost connection. That also replaces the engine."""
-        self._rejoin(lost)
 
     # what the engines of shared steps use
 
@@ -203,29 +204,9 @@ class ClockedWorker(Worker):
     def host(self) -> HostLink:
         return self.remote.host
 
-    @property
-    def unsent(self) -> int:
-        """The number of steps since the last message."""
-        return len(self.report.losses)
-
-    def take_steps(self) -> tuple[int, Progress]:
-        """The steps before the `unsent` ones, and the report on those, for a message whose `grant` is then awaited."""
-        report = self.take_report()
-        report.load = self.meter.read(self.node.step)
-        self.unanswered = len(report.losses)
-        return self.node.step - self.unanswered, report
-
     def grant(self) -> Grant:
         """Wait for the answer to that message."""
         return self.remote.grant()
-
-    def note_sending(self, what: str) -> None:
-        """Set `sending`."""
-        self.sending = what
-
-    def minibatches_in(self, steps: int) -> float:
-        """How many of the run's minibatches this worker uses in this many ``steps``."""
-        return steps * (self.book.per_step or self._per_step)
 
     @property
     def can_share(self) -> bool:
@@ -241,12 +222,12 @@ class ClockedWorker(Worker):
 
     def _use_gradient(self, g: Tensor, is_finite: bool) -> None:
         try:
-            g = self._finite_or_zero(g, is_finite)
+            g = self.faults.screen_gradient(g, is_finite, self.terms.worker, self.node.gradient)
         except Diverged as diverged:
             if not self._reload_after(diverged):
                 raise
             return
-        self._per_step = max(1, len(self.book.stepped))
+        self.planner.note_step()
         engine = self.engine
         engine.before_step()
         self._run_to_gradient(self._send(g))
@@ -257,12 +238,12 @@ class ClockedWorker(Worker):
         """Let the server decide on a divergence. Returns whether the worker has joined again."""
         try:
             self.await_reply()
-            problem = f"{self.nonfinite} gradients in a row were not finite"
+            problem = f"{self.faults.nonfinite} gradients in a row were not finite"
             self.exchange.report_divergence(problem, diverged.step, Progress(failed=self.book.take(Stage.FAILED)))
             return False
         except LinkLost as lost:
-            self._rejoin(lost)
-        self.nonfinite = 0
+            self.rejoin(lost)
+        self.faults.nonfinite = 0
         return True
 
     def _push(self, msg: Message, request: LeaseRequest) -> None:
@@ -270,7 +251,7 @@ class ClockedWorker(Worker):
         super()._push(msg, request)
 
     def _take_reply(self) -> Message:
-        self._answered = self.joins
+        self.planner.has_plan = True
         reply, grant = self.engine.take_reply()
         self.commit(grant)
         return reply
@@ -295,15 +276,15 @@ class ClockedWorker(Worker):
     def master(self) -> Tensor:
         if self.left:
             return super().master()
-        with self.waiting():  # a download would lack the steps of this round
+        with self.reporter.waiting():  # a download would lack the steps of this round
             self.engine.update()
         return self.x
 
     def accept_edit(self, x: Tensor, before: Tensor | None) -> bool:
         self.engine.note_edit()
-        if self.engine.owns_model or self.owns_run:
+        if self.engine.owns_model or self.status.owns_run:
             return Driver.accept_edit(self, x, before)
-        if self.adds_to_model:
+        if self.status.adds_to_model:
             return super().accept_edit(x, before)
         self.move_to(x)  # it lasts until the next job
         return True
@@ -313,7 +294,7 @@ class ClockedWorker(Worker):
 
     def flush(self, is_read: bool) -> None:
         if self.would_flush(is_read):
-            with self.waiting():
+            with self.reporter.waiting():
                 self.engine.flush(is_read)
 
     def held(self) -> tuple[int, Tensor] | None:
@@ -330,47 +311,33 @@ class ClockedWorker(Worker):
     # leases
 
     def _fetch_leases(self, request: LeaseRequest) -> Grant:
+        """Ask for the minibatches of the rest of the round in one round trip, or failing that for just ``request``."""
         ahead = self.engine.ahead()
-        rest = max(
-            1, math.ceil(self.minibatches_in(max(ahead.rest, ahead.round // 4)))
-        )  # it may be faster than planned
-        grant = self.ask_now(self._reserve(rest, request.opening))  # those of the round, in one round trip
+        steps = max(ahead.rest, ahead.round // 4)  # the worker may be faster than planned
+        count = max(1, math.ceil(self.planner.minibatches_in(steps)))
+        grant = self.ask_now(self.planner.request(count, ahead, request.opening))
         return grant if grant.leases or grant.bulletin.refused else self.ask_now(request)
 
     def _next_leases(self) -> LeaseRequest:
-        """The request for the leases that last until the reply after the next one.
+        """Return the request for the leases that last until the reply after the next one.
 
         No lease can arrive between a message and its reply. So those for these steps are fetched before the message.
         """
         if not self.book.wants_reserve:
             return super()._next_leases()
-        ahead, book = self.engine.ahead(), self.book
-        exchange = math.ceil(self.minibatches_in(ahead.exchange))
+        ahead, book, planner = self.engine.ahead(), self.book, self.planner
+        exchange = math.ceil(planner.minibatches_in(ahead.exchange))
         if 3 * book.undrawn < 2 * exchange:
-            self._add_grant(self.exchange.ask(self._reserve(exchange - book.undrawn)))
+            self._add_grant(self.exchange.ask(planner.request(exchange - book.undrawn, ahead)))
         # after a short round the others would go stale, and keep it behind the run's place
         book.move(book.at(Stage.QUEUED)[exchange:], Stage.VOID)
-        return self._reserve(math.ceil(self.minibatches_in(ahead.round)) + exchange - book.undrawn)
+        return planner.request(math.ceil(planner.minibatches_in(ahead.round)) + exchange - book.undrawn, ahead)
 
     @property
     def horizon(self) -> float:
-        """The others may have been a round ahead of the run's model, and have trained on as this worker has. Its pace
-        may be a poor guess, so it is believed only within another round."""
-        (workers, last_round), own = self.run_round, self.book.uncommitted + 1
-        pace = min(1.0, self.engine.ahead().pace * (self.book.per_step or 1))
-        return last_round + min(own / pace, own * max(1, workers) + last_round)
-
-    def _reserve(self, minibatches: int, opening: Opening | None = None) -> LeaseRequest:
-        """A request for this many ``minibatches`` in advance, within this worker's share of its pass."""
-        is_planned = self._answered == self.joins  # else its pace seems tiny, and its reserve would lie far ahead
-        pace = self.engine.ahead().pace * (self.book.per_step or 1) if is_planned else 0.0
-        return LeaseRequest(opening, minibatches, this_pass_only=True, ahead=True, pace=pace)
+        return self.planner.horizon(self.engine.ahead(), self.status.run_round)
 
     # leaving
-
-    @property
-    def _hands_in(self) -> bool:
-        return True  # the run of a task too, because it is simulated with its last messages
 
     def _leave(self, farewell: Farewell) -> None:
         try:
@@ -388,10 +355,6 @@ class ClockedWorker(Worker):
 
     # checkpoints, and going back
 
-    def note_shared_step(self) -> None:
-        """Record that the script has begun a shared step. From now on it cannot follow a run that goes back."""
-        self.remote.applicant.standing = "cut off"
-
     def ask_checkpoint(self, spent: Sequence[Ticket], is_last: bool = False) -> CheckpointTerms:
         """Send `AskCheckpoint`, once the host has all steps. ``spent`` are the tickets that the last step has postponed.
         Unless it ``is_last``, the worker joins again if it must, and then gets no checkpoint."""
@@ -402,33 +365,21 @@ class ClockedWorker(Worker):
             return self.ask_now(request) if joins == self.joins else CheckpointTerms()
 
         terms = ask() if is_last else self.after_reply(ask)
-        self.learn(terms.bulletin)
+        self.status.learn(terms.bulletin)
         self.book.move(spent if terms.name else (), Stage.COMMITTED)
         return terms
 
     def start_again(self, reason: str) -> None:
-        with self._going_on():
+        with self.exchange.going_on():
             super().start_again(reason)
 
-    def _rejoin(self, lost: LinkLost) -> None:
+    def rejoin(self, lost: LinkLost) -> None:
         try:
-            with self._going_on() if isinstance(lost, MessageRejected | UpdateRefused) else nullcontext():
-                super()._rejoin(lost)
+            with self.exchange.going_on() if isinstance(lost, MessageRejected | UpdateRefused) else nullcontext():
+                super().rejoin(lost)
+            self.planner.has_plan = False
         except MustRestart as restart:
             self.log.warning(restart.reason)
             self.left = True
             self._reset_engine()
             raise
-
-    @contextmanager
-    def _going_on(self) -> Iterator[None]:
-        """Inside of ``with``, the worker joins again for a fault of its own. From a checkpoint, it would meet that again."""
-        if not self.can_share:
-            yield
-            return
-        applicant = self.remote.applicant
-        standing, applicant.standing = applicant.standing, "goes on"
-        try:
-            yield
-        finally:
-            applicant.standing = standing

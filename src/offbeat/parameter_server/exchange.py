@@ -112,6 +112,13 @@ class Exchange(Protocol):
         """See `Driver.exclusive`."""
         return contextlib.nullcontext()
 
+    def going_on(self) -> AbstractContextManager[None]:
+        """Inside of ``with``, `join` asks to continue from the run's current model, and not from a checkpoint.
+
+        A worker does that after a fault of its own, which it would meet again if the run went back.
+        """
+        return contextlib.nullcontext()
+
     def leave(self, done: bool, report: f.Progress, values: Values | None = None) -> None:
         """Leave the run cleanly. Raises `LinkLost` if a worker that is ``done``, or has sent last messages, cannot
         report this."""
@@ -438,6 +445,14 @@ class RemoteServer(Exchange):
 
     def exclusive(self) -> AbstractContextManager[None]:
         return exclusive(self.network)
+
+    @contextlib.contextmanager
+    def going_on(self) -> Iterator[None]:
+        standing, self.applicant.standing = self.applicant.standing, "goes on"
+        try:
+            yield
+        finally:
+            self.applicant.standing = standing
 
     def leave(self, done: bool, report: f.Progress, values: Values | None = None) -> None:
         report.is_stopped = self.applicant.stopped()

@@ -93,9 +93,12 @@ class Standalone(Driver):
         self.dispatcher.join(0)
 
     def _account(self, g: Tensor, is_finite: bool) -> Tensor:
-        """Commit the minibatches of a step. Returns its gradient ``g`` [d], or 0: see `_finite_or_zero`."""
+        """Commit the minibatches of a step. Returns its gradient ``g`` [d], or 0: see `FaultPolicy`."""
         self.book.step()
-        g, leases = self._finite_or_zero(g, is_finite), self.dispatcher.leases
+        g, leases = (
+            self.faults.screen_gradient(g, is_finite, self.terms.worker, self.node.gradient),
+            self.dispatcher.leases,
+        )
         leases.use(0, self.book.advance(Stage.STEPPED, Stage.COMMITTED))
         if aside := leases.fail(0, self.book.take(Stage.FAILED)):
             self.log.warning(f"set aside, because its gradient was not finite twice: {', '.join(map(str, aside))}")

@@ -23,7 +23,7 @@ from ..runtime.protocol.accounts.requests import (
     WriteNote,
 )
 from ..runtime.protocol.wire.frames import Progress
-from ..runtime.worker.driver import NO_REMARKS, PLAIN, Conduct, Driver, Farewell, Remarks, Terms
+from ..runtime.worker.driver import NO_REMARKS, PLAIN, Conduct, Driver, Farewell, Remarks, Terms, lasting_copy
 from ..runtime.worker.host_link import HostLink
 from ..runtime.worker.lease_book import Stage
 from .exchange import Exchange, own_copy
@@ -52,7 +52,7 @@ class Worker(Driver):
         except ValueError:  # the script's optimizer does not fit the run's method
             exchange.leave(False, Progress())
             raise
-        self._phase_start = self.now()
+        self.reporter.start_clock()
 
     def _begin_incarnation(self, terms: Terms) -> None:
         """Start the loop at the first reply, which is in ``terms``."""
@@ -60,14 +60,10 @@ class Worker(Driver):
         self.terms = terms._replace(reply=None)
         method = self.adapt(terms.method)
         assert isinstance(method, ServerMethod)
-        self.method = method
+        self.method, self.may_pause = method, not method.gated
         self._start_loop(terms.reply)
         self._begin_anew()
         self.unanswered = self._early_reply = None
-
-    @property
-    def may_pause(self) -> bool:
-        return not self.method.gated
 
     def _start_loop(self, reply: Message) -> None:
         """Start the method's loop at the server's first ``reply``, and run it up to the first gradient."""
@@ -88,7 +84,7 @@ class Worker(Driver):
 
     @property
     def needs_step_for_edit(self) -> bool:
-        return self.free
+        return self.request.free
 
     @property
     def may_leave(self) -> bool:
@@ -123,7 +119,7 @@ class Worker(Driver):
             self.await_reply()
             return call()
 
-        with self.waiting():
+        with self.reporter.waiting():
             return self._retry(attempt)
 
     def exclusive(self) -> AbstractContextManager[None]:
@@ -146,15 +142,15 @@ class Worker(Driver):
 
     def commit(self, grant: Grant) -> None:
         """Record that the host has the last message, and has answered it with this ``grant``."""
-        self.unanswered, self.failures = None, 0
+        self.unanswered, self.faults.lost_connections = None, 0
         self.book.advance(Stage.SENT, Stage.COMMITTED)
         if isinstance(self.method, GradientServer):
-            self.nonfinite = 0
+            self.faults.nonfinite = 0
         self._add_grant(grant)
 
     def step(self, g: Tensor, loss: SupportsFloat, remarks: Remarks = NO_REMARKS) -> None:
         is_finite = isinstance(self.method, GradientServer) or finite(g)
-        self._end_gradient(loss, remarks)
+        self.reporter.end_gradient(loss, remarks)
         self.exchange.note_step()
         self.book.step()
         self._use_gradient(g, is_finite)
@@ -163,7 +159,7 @@ class Worker(Driver):
     def _use_gradient(self, g: Tensor, is_finite: bool) -> None:
         """Give the loop the gradient ``g`` [d], and run it up to the next one."""
         if not isinstance(self.method, GradientServer):  # else the server checks the gradient
-            g = self._finite_or_zero(g, is_finite)
+            g = self.faults.screen_gradient(g, is_finite, self.terms.worker, self.node.gradient)
         self._run_to_gradient(self._send(g))
 
     def _run_to_gradient(self, request: Request) -> None:
@@ -172,9 +168,9 @@ class Worker(Driver):
             while not isinstance(request, Gradient):
                 request = self._send(self._answer(request))
         except LinkLost as lost:
-            self._rejoin(lost)
+            self.rejoin(lost)
         except Malformed as error:
-            self._rejoin(LinkLost(f"the server sends {error}"))
+            self.rejoin(LinkLost(f"the server sends {error}"))
         else:
             self.request = request
 
@@ -182,14 +178,14 @@ class Worker(Driver):
         """The loop's next request. The time that it takes to make a message counts as `Progress.coding`."""
         began = self.now()
         request = self.loop.send(answer)
-        self.report.coding += self.now() - began if isinstance(request, Post) else 0.0
+        self.reporter.report.coding += self.now() - began if isinstance(request, Post) else 0.0
         return request
 
     def _answer(self, request: Request) -> Message:
         """The answer to a request of the loop other than `Gradient`."""
         if isinstance(request, Collect):
             if not request.wait and self.unanswered is not None and self.exchange.would_wait():
-                self.report.overdue.append(len(self.report.losses) - 1)
+                self.reporter.report.overdue.append(self.reporter.unsent - 1)
                 return None
             self.await_reply()
             reply, self._early_reply, self.exchanges = self._early_reply, None, self.exchanges + 1
@@ -201,10 +197,19 @@ class Worker(Driver):
 
     def _push(self, msg: Message, request: LeaseRequest) -> None:
         """Send a message, with the report on its gradients and a ``request`` for the next leases."""
-        report = self.take_report()
-        report.load = self.meter.read(self.node.step)
-        self.unanswered = len(report.losses)
+        _, report = self.take_steps()
         self.exchange.push(msg, report, request.carrying(Handback(self.book.take(Stage.VOID))))
+
+    def take_steps(self) -> tuple[int, Progress]:
+        """Take the unsent steps for a message, whose answer is awaited from now on.
+
+        Returns:
+            The number of the worker's steps before these, and the report on these.
+        """
+        report = self.reporter.take_report()
+        report.load = self.reporter.meter.read(self.node.step)
+        self.unanswered = len(report.losses)
+        return self.node.step - self.unanswered, report
 
     def _next_leases(self) -> LeaseRequest:
         """The request that goes with the next message."""
@@ -219,7 +224,7 @@ class Worker(Driver):
         Leases arrive with replies, so those for one exchange come with the reply before. They are requested at once
         if most are missing, as in the first exchange of a pass, in which the worker would otherwise wait.
         """
-        method, used, steps = self.method, max(1, len(self.book.at(Stage.STEPPED))), len(self.report.losses)
+        method, used, steps = self.method, max(1, len(self.book.at(Stage.STEPPED))), self.reporter.unsent
         if not method.late:
             return used
         reserve = math.ceil(used / steps) * (min(method.late, steps) + method.overtime)
@@ -236,6 +241,21 @@ class Worker(Driver):
 
         return self._retry(call)
 
+    def held(self) -> tuple[int, Tensor] | None:
+        """Return the version of the server's model that this worker has, and its vector [d]; None if it has none.
+
+        The server can then send only the changes since that version: see `ServerMethod.held`.
+        """
+        return self.method.held(self.node.state)
+
+    def copy_of(self, version: int | None) -> Tensor | None:
+        if version is None:
+            return super().copy_of(None)
+        if (held := self.held()) is None or held[0] != version:
+            return None
+        with self.exclusive():
+            return lasting_copy(held[1])
+
     def caught_up(self, host: HostLink) -> Tensor | None:
         held = self.held()
         x = None if held is None else self.exchange.caught_up(host, *held)
@@ -245,19 +265,21 @@ class Worker(Driver):
         """Leave cleanly. If the connection is lost before the server knows that this worker is done, join again
         to report it."""
         done, sends = farewell.done, farewell.sends
-        acknowledged = self.node.step - len(self.report.losses) - (self.unanswered or 0)  # gradients at the server
+        acknowledged = self.node.step - self.reporter.unsent - (self.unanswered or 0)  # gradients at the server
         while True:
             try:
                 if sends:  # else an exception may have ended the wait for it
                     self.await_reply()
                 # a skipped step is complete; one that has raised `Diverged`, or that a server has refused, is not
                 allowed = 0 if isinstance(self.method, GradientServer) else self.conduct.max_nonfinite
-                if sends and self.nonfinite <= allowed:
+                if sends and self.faults.nonfinite <= allowed:
                     self._hand_in()
                     farewell.after_hand_in()
-                last = Progress(warnings=self.report.warnings)
-                last.used = self.take_report().used if done and sends else []
-                self.exchange.leave(done, self._add_rest(last, farewell._replace(done=done)), farewell.values)
+                last = Progress(warnings=self.reporter.report.warnings)
+                last.used = self.reporter.take_report().used if done and sends else []
+                self.exchange.leave(
+                    done, self.reporter.complete_last_report(last, farewell._replace(done=done)), farewell.values
+                )
                 return
             except LinkLost as lost:
                 # a `MessageRejected` would be counted as a failed step
@@ -268,17 +290,16 @@ class Worker(Driver):
                 self.exchange.leave(False, Progress())
                 return
 
-    @property
-    def _hands_in(self) -> bool:
-        """Whether the worker sends last messages, if its method has any."""
-        return self.conduct.hands_in
-
     def _hand_in(self) -> None:
+        """Before leaving, send all that the run lacks of this worker. A `ClockedWorker` lets its engine do that."""
+        self.send_last_messages()
+
+    def send_last_messages(self) -> None:
         """Send the steps that the server does not have yet, and what compression has held back."""
         method, node = self.method, self.node
-        hands_in = self._hands_in and method.hands_in and node.step > self.terms.step
-        for msg in unsent_messages(method, node, self.free, hands_in):
-            report = self.take_report()
+        hands_in = self.conduct.hands_in and method.hands_in and node.step > self.terms.step
+        for msg in unsent_messages(method, node, self.request.free, hands_in):
+            report = self.reporter.take_report()
             report.handed_in = hands_in
             self.sending = "its last steps" if report.losses else "the rest of its updates"
             self._push_last(msg, report)
@@ -290,12 +311,12 @@ class Worker(Driver):
         """Send a message that gets no reply."""
         self.exchange.push(msg, report, None)
 
-    def _rejoin(self, lost: LinkLost) -> None:
+    def rejoin(self, lost: LinkLost) -> None:
         """Join again, as a new incarnation that starts from the server's model."""
-        count, self.unanswered = len(self.report.losses) + (self.unanswered or 0), None
+        count, self.unanswered = self.reporter.unsent + (self.unanswered or 0), None
         try:
             cost = f" (this worker loses {count} step{'s' * (count > 1)})" if count else ""
-            self._prepare_rejoin(lost, f"reconnecting{cost}")
+            self.faults.prepare_rejoin(lost, self.terms.worker, f"reconnecting{cost}")
         except LinkLost:
             self.exchange.leave(False, Progress())
             raise

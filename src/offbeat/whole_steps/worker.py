@@ -11,6 +11,7 @@ from ..core.method import Message
 from ..errors import LinkLost
 from ..parameter_server.clocked import ClockedWorker, Engine
 from ..parameter_server.standalone import StandaloneServer
+from ..parameter_server.worker import Worker
 from ..runtime.protocol.accounts.requests import AskStandby, Grant, Noted
 from ..runtime.worker.lease_book import Stage
 
@@ -24,13 +25,17 @@ class Rounds(Engine):
 
     def before_step(self) -> None:
         worker = self.worker
-        state = worker.method.spent(worker.node.state, worker.report.compute[-1], worker.report.waited[-1])
+        state = worker.method.spent(
+            worker.node.state, worker.reporter.report.compute[-1], worker.reporter.report.waited[-1]
+        )
         worker.node.state = worker.method.insisting(state, self._must_take_part)
 
     def after_step(self, is_finite: bool) -> None:
         worker = self.worker
         # the server sees whether the parameters are to blame for such a gradient, before the minibatch is
-        is_doubtful = not is_finite and worker.nonfinite == 1 and not isinstance(worker.exchange, StandaloneServer)
+        is_doubtful = (
+            not is_finite and worker.faults.nonfinite == 1 and not isinstance(worker.exchange, StandaloneServer)
+        )
         if is_doubtful or self._is_hurried:
             self.update()
         if worker.engine is self and worker.unanswered is None and worker.method.may_stand_by(worker.node.state):
@@ -47,10 +52,13 @@ class Rounds(Engine):
         return self.worker.method.held(self.worker.node.state)
 
     def copy_of(self, version: int | None) -> Tensor | None:
-        return self.worker.copy_of_state(version)
+        return Worker.copy_of(self.worker, version)  # from the method's state
 
     def hand_in(self) -> None:
-        self.worker.send_last_messages()
+        worker = self.worker
+        if worker.status.adds_to_model:  # else the server has no state for this worker
+            worker.use_early_reply()
+            worker.send_last_messages()
 
     def take_reply(self) -> tuple[Message, Grant]:
         return self.worker.exchange.reply()
@@ -90,7 +98,7 @@ class Rounds(Engine):
             worker.book.void()
             worker.patiently(lambda: Noted() if worker.conduct.is_stopped() else worker.ask_now(AskStandby()))
         except LinkLost as lost:
-            worker.recover_from(lost)
+            worker.rejoin(lost)
         else:
-            worker.report.is_back = True
+            worker.reporter.report.is_back = True
             worker.run_loop(returning_loop(worker.method, worker.node))

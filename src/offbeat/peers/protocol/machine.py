@@ -87,6 +87,187 @@ class PeerState(Enum):
     GONE = "is gone"
 
 
+class Uplink:
+    """Sends a peer's frames to the coordinator, over ``link``, and keeps the peer's report until it goes with one.
+
+    The report has the figures of the peer's gradients, and the *operations* from which a run can be replayed.
+    ``delivery`` has the time, and counts the bytes that were sent to other peers. ``emit`` takes effects.
+    """
+
+    def __init__(self, link: Link, delivery: Delivery, emit: Callable[[Effect], None], now: float) -> None:
+        self._link, self._delivery, self._emit = link, delivery, emit
+        self.report = f.Progress()
+        self.operations: list[list[Any]] = []  # for the next report
+        self.lease_request = LeaseRequest()  # for the next `BeginRound`
+        self._last_report = now  # when the coordinator was last sent a report
+        self._next_report: tuple[f.Progress, LeaseRequest] | None = None  # see `set_report`
+
+    @property
+    def is_overdue(self) -> bool:
+        """Whether the report is too old or too long to wait for the next frame, as in a long span of rounds."""
+        is_old = bool(self.report.losses) and self._delivery.now - self._last_report > 1.0
+        return is_old or len(self.operations) > MAX_OPERATIONS
+
+    def set_report(self, report: f.Progress, request: LeaseRequest) -> None:
+        """Set what to report of the next gradient, and which minibatches to request after it."""
+        self._next_report = report, request
+
+    def add_report(self) -> None:
+        """Add what `set_report` has set to the next report.
+
+        The peer does this only when the gradient's round has begun, because the coordinator refuses gradients of
+        later rounds. A round begins when other peers have taken the messages of the previous one. The gradient may be
+        ready before that.
+        """
+        if self._next_report is None:
+            return
+        (report, request), self._next_report = self._next_report, None
+        report.sent, self._delivery.sent = [self._delivery.sent], 0
+        self.report.extend(report)
+        returned = [*self.lease_request.handback.returned, *request.handback.returned]
+        self.lease_request = request.carrying(Handback(returned))
+
+    def send_report(self, frame: f.Frame | None = None) -> None:
+        """Send the coordinator what was done since the last report, and then ``frame``."""
+        self._last_report = self._delivery.now
+        while len(self.operations) > MAX_OPERATIONS:
+            self.transmit(f.Progress(operations=self.operations[:MAX_OPERATIONS]))
+            self.operations = self.operations[MAX_OPERATIONS:]
+        report, self.report = self.report, f.Progress()
+        report.operations, self.operations = self.operations, []
+        if isinstance(frame, f.Leaving) and self._delivery.sent:  # no gradient follows with which to report these bytes
+            report.sent, self._delivery.sent = [*report.sent, self._delivery.sent], 0
+        if report != f.Progress():
+            self.transmit(report)
+        if frame is not None:
+            self.transmit(frame)
+
+    def log_operation(self, *operation: object) -> None:
+        """Record an operation for a replay: see `simulator.replay`."""
+        self.operations.append(list(operation))
+
+    def transmit(self, frame: f.Frame, payload: Payload | None = None) -> None:
+        self._emit(Transmit(self._link, frame, payload))
+
+
+class RequestHandler:
+    """Answers the requests of the method's loop in a peer, apart from those for a gradient.
+
+    Gossip goes through the ``mailbox``, and averages through the ``reducer``. A method that returns `Steps` is a
+    generator, which yields whenever it has to wait for an event.
+
+    If the worker has several ranks, ``cut`` returns this rank's part of a message that all ranks have. This rank's part
+    of an average then waits in `average_part` until `joined_average` is set. Likewise, an answer that depends on a
+    clock waits in `proposal` until `decision` is set.
+    """
+
+    def __init__(
+        self,
+        mailbox: Mailbox,
+        reducer: Reducer,
+        uplink: Uplink,
+        lockstep: Lockstep | None,
+        cut: Callable[[Message], Message] | None,
+        now: float,
+    ) -> None:
+        self._mailbox, self._reducer, self._uplink, self._lockstep, self._cut = mailbox, reducer, uplink, lockstep, cut
+        self.known_finite: Callable[[], Tensor | None] = lambda: None  # the last gradient, as long as it exists
+        # for a worker of several ranks
+        self.average_part: Message | None = None  # this rank's part of an average, until the whole is known
+        self.joined_average: Message | None = None  # the whole average, once the driver has joined the parts
+        self.proposal: tuple[Any] | None = None  # this rank's answer to a request, until the first rank's is known
+        self.decision: tuple[Any] | None = None  # the first rank's answer
+        # for timed rounds
+        self._step_times = StepTimes()
+        self.step_began = self.round_began = now  # when the current gradient was requested, and `BeginRound` sent
+        self.round_seconds: float | None = None  # `Proceed.seconds`
+        self.round_over: f.RoundOver | None = None
+
+    @property
+    def is_left_out(self) -> bool:
+        """Whether the peer has missed its round. The others then do not list it, and answer none of its frames."""
+        return self.round_over is not None and not self.round_over.members
+
+    def run_to_gradient(self, request: Request, loop: Loop) -> Steps[Gradient | Begin]:
+        """Answer ``request`` and the following ones. Returns the first that is a `Gradient` or a `Begin`."""
+        while not isinstance(request, Gradient | Begin):
+            request = loop.send((yield from self._answer_request(request)))
+        return request
+
+    def _answer_request(self, request: Request) -> Steps[Any]:
+        """Carry out a request of the method's loop. Returns the answer."""
+        match request:
+            case Send(to, msg, round):
+                self._check_finite(msg, f"its message to worker {to}")
+                return self._mailbox.send(to, msg, round)
+            case Ask(to, msg):
+                self._check_finite(msg, f"its message to worker {to}")
+                return (yield from self._mailbox.visit(to, msg))
+            case Recv(sources, round):
+                return (yield from self._mailbox.receive(sources, round))
+            case Inbox():
+                return self._mailbox.take_all()
+            case Reduce(msg, members, round):
+                if self._lockstep is None:
+                    return (yield from self._average(msg, members, round))
+                mean, settings = yield from self._average(
+                    (msg, self._lockstep.settings(leaves(msg)[0])), members, round
+                )
+                self._lockstep.agree(settings)
+                return mean
+            case StepFits():
+                self._step_times.add(self._mailbox.delivery.now - self.step_began)
+                rest = self.round_began + (self.round_seconds or 0.0) - self._mailbox.delivery.now
+                return (yield from self._agreed(self.round_over is None and self._step_times.fits(rest)))
+            case EndRound():
+                return (yield from self._end_round())
+        raise TypeError(f"{request!r} cannot be answered")
+
+    def _average(self, msg: Message, members: tuple[int, ...], round: int | None) -> Steps[Message]:
+        """Returns the mean of ``msg`` over the ``members``."""
+        part = msg if self._cut is None else self._cut(msg)
+        self._check_finite(part, "its contribution to an average")
+        mean = yield from self._reducer.mean(part, members, round or 0)
+        self._uplink.log_operation("averaged", mean.group, mean.workers)
+        if self._cut is None:
+            return mean.message
+        self.average_part = mean.message
+        while self.joined_average is None:
+            yield
+        whole, self.joined_average, self.average_part = self.joined_average, None, None
+        return whole
+
+    def _agreed[T](self, answer: T) -> Steps[T]:
+        """Returns the ``answer`` of the worker's first rank."""
+        if self._cut is None:
+            return answer
+        self.proposal = (answer,)
+        while self.decision is None:
+            yield
+        (answer,), self.decision, self.proposal = self.decision, None, None
+        return answer
+
+    def _end_round(self) -> Steps[tuple[int, ...]]:
+        """Wait for the end of a round by the clock, and return the members that were in time. Raises `LeftOut`."""
+        round, usual = self._mailbox.node.step, self._step_times.usual
+        if has_clock := self.round_seconds is not None:  # else the coordinator of the first rank has it
+            self._uplink.send_report(f.StepsEnded(round, usual))
+            while self.round_over is None:
+                yield
+        over, self.round_over = self.round_over, None
+        members = yield from self._agreed(() if over is None else tuple(over.members))
+        if not has_clock:
+            self._uplink.send_report(f.StepsEnded(round, usual, missed=not members))
+        if not members:
+            raise LeftOut
+        self._uplink.log_operation("ended", list(members))
+        return members
+
+    def _check_finite(self, msg: Message, name: str) -> None:
+        if not finite([t for t in leaves(msg) if t is not self.known_finite()]):
+            raise PeerDiverged(f"{name} is not finite")
+
+
 class PeerMachine:
     """One incarnation of a peer. ``link`` is its connection to the coordinator, which has sent ``welcome``.
 
@@ -107,17 +288,19 @@ class PeerMachine:
         cut: Callable[[Message], Message] | None = None,
         lockstep: Lockstep | None = None,
     ) -> None:
-        self.worker, self.incarnation, self.method, self.cut = welcome.worker, welcome.incarnation, method, cut
+        self.worker, self.incarnation, self.method = welcome.worker, welcome.incarnation, method
         self.device = None if isinstance(x0, Vector) else x0.device  # of the state; None: it is in blocks
         self.lockstep = lockstep if method.has_one_model else None
         self.forms = Forms.of(method, x0, self.lockstep)
         self._effects: list[Effect] = []
         emit = self._effects.append
         self.delivery = Delivery(self.worker, self.incarnation, emit, welcome.timeout)
-        self.reducer = Reducer(self.delivery, self.device, self._send_report)
+        self.uplink = Uplink(link, self.delivery, emit, now)
+        self.reducer = Reducer(self.delivery, self.device, self.uplink.send_report)
         self.mailbox = Mailbox(
-            welcome, method, self.forms, self.device, self.delivery, self.reducer, emit, self._log_operation
+            welcome, method, self.forms, self.device, self.delivery, self.reducer, emit, self.uplink.log_operation
         )
+        self.requests = RequestHandler(self.mailbox, self.reducer, self.uplink, self.lockstep, cut, now)
         self.has_rounds = self.mailbox.has_rounds
         self.link, self.welcome, self.now = link, welcome, now
         self.model_form = Form.of(x0)
@@ -131,19 +314,7 @@ class PeerMachine:
         self.node: Node  # these three exist once it has its first state
         self.loop: Loop
         self.request: Gradient | Begin
-        self.report = f.Progress()
-        self.operations: list[list[Any]] = []  # for the next report
         self.members: tuple[int, ...] = ()  # the workers that take part in the current span
-        self.average_part: Message | None = None  # this rank's part of an average, until the whole is known
-        self._joined_average: Message | None = None  # the whole average, once the driver has joined the parts
-        self.proposal: tuple[Any] | None = None  # this rank's answer to a request, until the first rank's is known
-        self._decision: tuple[Any] | None = None  # that of the first rank
-        self._step_times = StepTimes()  # this and the next three serve rounds by the clock
-        self._step_began = self._round_began = now  # when the present gradient was requested, and `BeginRound` sent
-        self._round_seconds: float | None = None  # `Proceed.seconds`
-        self._round_over: f.RoundOver | None = None
-        self._known_finite: Callable[[], Tensor | None] = lambda: None  # the last gradient, as long as it exists
-        self.lease_request = LeaseRequest()  # for the next `BeginRound`
         self.new_leases: list[Lease] = []  # minibatches that have arrived and that the driver has not taken yet
         self.shared_rates: SharedRates | None = None  # those of the last `Proceed`
         self.answer: Response | None = None  # to the last `ask`
@@ -152,10 +323,8 @@ class PeerMachine:
         self.first_round: int | None = None  # the first round in which it takes part
         self.begin_round_count = 0  # `BeginRound` frames so far, including one that is due
         self.nonfinite_leases: list[Lease] = []  # the minibatches behind values that are not finite
-        self._last_report = now  # when the coordinator was last sent a report
         self._begin_due = self._proceed_awaited = False  # whether a `BeginRound` is to be sent, or is not answered yet
         self._proceed: f.Proceed | None = None  # that answer, until the span begins
-        self._next_report: tuple[f.Progress, LeaseRequest] | None = None  # see `set_report`
         self._gradient: Tensor | None = None
         self._exit: Exit | None = None  # None: it stays
         self.may_leave = False  # whether the coordinator knows that its loop has ended, and all others have, too
@@ -166,7 +335,7 @@ class PeerMachine:
 
     def enter(self, round: int, now: float) -> list[Effect]:
         """Ask the coordinator to take part from ``round`` on. `first_round` is the answer."""
-        return self._perform(now, lambda: self._send_report(f.Enter(round)))
+        return self._perform(now, lambda: self.uplink.send_report(f.Enter(round)))
 
     def step(self, g: Tensor, now: float) -> list[Effect]:
         """Continue with the finite gradient ``g`` [d] at `request.x`. The next is due when `state` is COMPUTING."""
@@ -184,16 +353,16 @@ class PeerMachine:
     def ask(self, request: HostRequest[Any], now: float) -> list[Effect]:
         """Send the coordinator a request, whose `answer` follows."""
         self.answer = None
-        return self._perform(now, lambda: self._send_report(f.AskHost.of(request)))
+        return self._perform(now, lambda: self.uplink.send_report(f.AskHost.of(request)))
 
     def continue_with_average(self, message: Message, now: float) -> list[Effect]:
         """Continue with the average ``message``, which is joined from the `average_part` of each rank."""
-        self._joined_average = message
+        self.requests.joined_average = message
         return self._perform(now)
 
     def decide(self, proposal: tuple[Any], now: float) -> list[Effect]:
         """Continue with the `proposal` of the worker's first rank."""
-        self._decision = proposal
+        self.requests.decision = proposal
         return self._perform(now)
 
     def leave(self, done: bool, now: float) -> list[Effect]:
@@ -222,30 +391,6 @@ class PeerMachine:
             self._end(reason)
         effects, self._effects[:] = self._effects[:], []
         return effects
-
-    def set_report(self, report: f.Progress, request: LeaseRequest) -> None:
-        """Set what to report of the next gradient, and which minibatches to request after it."""
-        self._next_report = report, request
-
-    def _add_report(self) -> None:
-        """Add what `set_report` has set to the next report.
-
-        `_begin_span` does this only when the gradient's round has begun, because the coordinator refuses gradients of
-        later rounds. A round begins when other peers have taken the messages of the previous one. The gradient may be
-        ready before that.
-        """
-        if self._next_report is None:
-            return
-        (report, request), self._next_report = self._next_report, None
-        report.sent, self.delivery.sent = [self.delivery.sent], 0
-        self.report.extend(report)
-        returned = [*self.lease_request.handback.returned, *request.handback.returned]
-        self.lease_request = request.carrying(Handback(returned))
-
-    def replace_request(self, request: Gradient | Begin) -> None:
-        """Replace the request for the next gradient, after the script has set the model."""
-        self.request = request
-        self._log_operation("moved")
 
     @property
     def may_proceed(self) -> bool:
@@ -276,10 +421,10 @@ class PeerMachine:
                 self._end(str(lost))
             except PeerDiverged as diverged:
                 self.diverged = str(diverged)
-                self._add_report()
-                self.nonfinite_leases = self.report.used + self.report.failed
-                self._transmit(f.Progress(failed=self.nonfinite_leases))
-                self._transmit(f.Leaving(False, self.diverged, self.node.gradient))
+                self.uplink.add_report()
+                self.nonfinite_leases = self.uplink.report.used + self.uplink.report.failed
+                self.uplink.transmit(f.Progress(failed=self.nonfinite_leases))
+                self.uplink.transmit(f.Leaving(False, self.diverged, self.node.gradient))
                 self._end(self.diverged)
             except Exception as error:  # raised by the method: a new incarnation would not cure it
                 error.add_note(f"raised in worker {self.worker}, which cannot continue")
@@ -293,24 +438,20 @@ class PeerMachine:
         """Send what is due by now, and continue `_run` as far as possible."""
         if self.now >= self._next_heartbeat:
             self._next_heartbeat = self.now + self.welcome.beat
-            self._transmit(f.Heartbeat(self.state == PeerState.COMPUTING))
-        overdue = bool(self.report.losses) and self.now - self._last_report > 1.0  # in the middle of a long span
-        if self.state == PeerState.COMPUTING and (overdue or len(self.operations) > MAX_OPERATIONS):
-            self._send_report()
+            self.uplink.transmit(f.Heartbeat(self.state == PeerState.COMPUTING))
+        if self.state == PeerState.COMPUTING and self.uplink.is_overdue:
+            self.uplink.send_report()
         self.delivery.redial(self.now)
         if next(self._steps, self) is self:  # `_run` has returned
-            self.state = PeerState.GONE
-            self._close_all()
+            self._end("")
         if self._begin_due and not (self.has_rounds and self.delivery.pending_count):
-            self._begin_due, self._proceed_awaited, self._round_began = False, True, self.now
-            request, self.lease_request = self.lease_request, LeaseRequest()
-            self._send_report(f.BeginRound(self.node.step, request))
+            self._begin_due, self._proceed_awaited, self.requests.round_began = False, True, self.now
+            request, self.uplink.lease_request = self.uplink.lease_request, LeaseRequest()
+            self.uplink.send_report(f.BeginRound(self.node.step, request))
 
     def _end(self, reason: str) -> None:
+        """End the incarnation, and close its connections. The ``reason`` is empty if it has left cleanly."""
         self.end_reason, self.state = reason, PeerState.GONE
-        self._close_all()
-
-    def _close_all(self) -> None:
         self.delivery.close()
         self._effects.append(Close(self.link))
 
@@ -337,7 +478,7 @@ class PeerMachine:
         self.state, self.next_begin = PeerState.ENTERING, 0
         self.first_round = self.mailbox.first_state = self.mailbox.donor = None
         self.reducer.forget()
-        self._send_report(f.Enter(0))
+        self.uplink.send_report(f.Enter(0))
 
     def _take_part(self) -> Steps[None]:
         """Take part from the first round on, until the peer leaves. Raises `LeftOut`."""
@@ -346,11 +487,11 @@ class PeerMachine:
         self.state = PeerState.STARTING
         while self.mailbox.first_state is None:
             yield
-        self.request = yield from self._run_to_gradient(self._start_loop())
+        self.request = yield from self.requests.run_to_gradient(self._start_loop(), self.loop)
         while True:
             if self.node.step >= self.next_begin:
                 self._begin_due, self.begin_round_count = True, self.begin_round_count + 1
-            self.state, self._step_began = PeerState.COMPUTING, self.now
+            self.state, self.requests.step_began = PeerState.COMPUTING, self.now
             if isinstance(self.request, Begin):
                 yield from self._overlap()
             yield from self._await_driver()
@@ -358,8 +499,8 @@ class PeerMachine:
                 yield from self._leave(self._exit is Exit.DONE)
                 return
             yield from self._begin_span()
-            self._log_operation("step", self.node.gradient)
-            self.request = yield from self._run_to_gradient(self._pass_gradient())
+            self.uplink.log_operation("step", self.node.gradient)
+            self.request = yield from self.requests.run_to_gradient(self._pass_gradient(), self.loop)
 
     def _start_loop(self) -> Request:
         """Start the method's loop at the first state. Returns its first request."""
@@ -378,7 +519,7 @@ class PeerMachine:
         """Give the loop its gradient. Returns its next request."""
         g, self._gradient = self._gradient, None
         assert g is not None
-        self._known_finite = weakref.ref(g)
+        self.requests.known_finite = weakref.ref(g)
         return self.loop.send(g)
 
     def _await_driver(self) -> Steps[None]:
@@ -393,8 +534,8 @@ class PeerMachine:
         self.mailbox.is_about_to_pull = not self.forms.message.bytes
         yield from self._begin_span()
         if self._exit is None:
-            self._log_operation("went")
-            yield from self._run_to_gradient(self.loop.send(None))
+            self.uplink.log_operation("went")
+            yield from self.requests.run_to_gradient(self.loop.send(None), self.loop)
             if self.forms.answer.is_large and self._gradient is None:  # the state takes the memory of the answer
                 self._effects.append(Store(self.node.state))
         self.mailbox.answer_visits()
@@ -406,23 +547,25 @@ class PeerMachine:
         self._send_requested_model()
         if self._proceed is not None:
             proceed, self._proceed = self._proceed, None
-            self.next_begin, self._round_seconds = proceed.end, proceed.seconds
+            self.next_begin, self.requests.round_seconds = proceed.end, proceed.seconds
             if self.has_rounds:
                 self._set_members(tuple(proceed.members))
             self.newcomers += proceed.newcomers
         newcomers, self.newcomers = self.newcomers, []
-        for worker, incarnation in newcomers if self._round_over is None else ():  # else they have another donor
+        for worker, incarnation in (
+            newcomers if self.requests.round_over is None else ()
+        ):  # else they have another donor
             self.mailbox.send_first_state(worker, incarnation, self.lockstep)
-        self._add_report()
+        self.uplink.add_report()
 
     def _leave(self, done: bool) -> Steps[None]:
         """Leave cleanly. ``done``: see `leave`."""
         self.state = PeerState.LEAVING
         yield from self._begin_span()
         # one that is done stays, and can send others the average
-        if not done and self.request.free and not self._is_left_out:
+        if not done and self.request.free and not self.requests.is_left_out:
             self.reducer.confirm_last()
-        while self.delivery.pending_count and not self._is_left_out:
+        while self.delivery.pending_count and not self.requests.is_left_out:
             yield
         self.reducer.groups = {}
         if not done:
@@ -430,95 +573,13 @@ class PeerMachine:
             self.keeps_state = self.has_rounds and self.request.free and not has_handed_over
         self._send_model(self._is_first_member)  # it declines all that would change its state
         if done:
-            self._log_operation("done")
-            self._send_report(f.Leaving(True))
+            self.uplink.log_operation("done")
+            self.uplink.send_report(f.Leaving(True))
             while not self.may_leave:
                 yield
-        self._send_report(f.Leaving(done, keeps_state=self.keeps_state))
+        self.uplink.send_report(f.Leaving(done, keeps_state=self.keeps_state))
 
-    @property
-    def _is_left_out(self) -> bool:
-        """Whether the peer has missed its round. The others then do not list it, and answer none of its frames."""
-        return self._round_over is not None and not self._round_over.members
-
-    # requests of the loop
-
-    def _run_to_gradient(self, request: Request) -> Steps[Gradient | Begin]:
-        """Answer ``request`` and the following ones. Returns the first that is a `Gradient` or a `Begin`."""
-        while not isinstance(request, Gradient | Begin):
-            request = self.loop.send((yield from self._answer_request(request)))
-        return request
-
-    def _answer_request(self, request: Request) -> Steps[Any]:
-        """Carry out a request of the method's loop. Returns the answer."""
-        match request:
-            case Send(to, msg, round):
-                self._check_finite(msg, f"its message to worker {to}")
-                return self.mailbox.send(to, msg, round)
-            case Ask(to, msg):
-                self._check_finite(msg, f"its message to worker {to}")
-                return (yield from self.mailbox.visit(to, msg))
-            case Recv(sources, round):
-                return (yield from self.mailbox.receive(sources, round))
-            case Inbox():
-                return self.mailbox.take_all()
-            case Reduce(msg, members, round):
-                if self.lockstep is None:
-                    return (yield from self._average(msg, members, round))
-                mean, settings = yield from self._average((msg, self.lockstep.settings(leaves(msg)[0])), members, round)
-                self.lockstep.agree(settings)
-                return mean
-            case StepFits():
-                self._step_times.add(self.now - self._step_began)
-                rest = self._round_began + (self._round_seconds or 0.0) - self.now
-                return (yield from self._agreed(self._round_over is None and self._step_times.fits(rest)))
-            case EndRound():
-                return (yield from self._end_round())
-        raise TypeError(f"{request!r} cannot be answered")
-
-    def _average(self, msg: Message, members: tuple[int, ...], round: int | None) -> Steps[Message]:
-        """Returns the mean of ``msg`` over the ``members``."""
-        part = msg if self.cut is None else self.cut(msg)
-        self._check_finite(part, "its contribution to an average")
-        mean = yield from self.reducer.mean(part, members, round or 0)
-        self._log_operation("averaged", mean.group, mean.workers)
-        if self.cut is None:
-            return mean.message
-        self.average_part = mean.message
-        while self._joined_average is None:
-            yield
-        whole, self._joined_average, self.average_part = self._joined_average, None, None
-        return whole
-
-    def _agreed[T](self, answer: T) -> Steps[T]:
-        """Returns the ``answer`` of the worker's first rank."""
-        if self.cut is None:
-            return answer
-        self.proposal = (answer,)
-        while self._decision is None:
-            yield
-        (answer,), self._decision, self.proposal = self._decision, None, None
-        return answer
-
-    def _end_round(self) -> Steps[tuple[int, ...]]:
-        """Wait for the end of a round by the clock, and return the members that were in time. Raises `LeftOut`."""
-        round, usual = self.node.step, self._step_times.usual
-        if has_clock := self._round_seconds is not None:  # else the coordinator of the first rank has it
-            self._send_report(f.StepsEnded(round, usual))
-            while self._round_over is None:
-                yield
-        over, self._round_over = self._round_over, None
-        members = yield from self._agreed(() if over is None else tuple(over.members))
-        if not has_clock:
-            self._send_report(f.StepsEnded(round, usual, missed=not members))
-        if not members:
-            raise LeftOut
-        self._log_operation("ended", list(members))
-        return members
-
-    def _check_finite(self, msg: Message, name: str) -> None:
-        if not finite([t for t in leaves(msg) if t is not self._known_finite()]):
-            raise PeerDiverged(f"{name} is not finite")
+    # the members of a round
 
     def _view(self, step: int) -> tuple[int, ...]:
         """The members that take part in round ``step`` of the current span."""
@@ -529,7 +590,7 @@ class PeerMachine:
     def _set_members(self, members: tuple[int, ...]) -> None:
         if members != self.members:
             self.members = members
-            self._log_operation("view", -1, list(members))
+            self.uplink.log_operation("view", -1, list(members))
 
     # events and frames
 
@@ -633,13 +694,13 @@ class PeerMachine:
             case f.Group():
                 self.reducer.coordinator_answer = frame
             case f.RoundOver(members):
-                self._round_over = frame
+                self.requests.round_over = frame
                 if not members:
-                    self._log_operation("left out")
+                    self.uplink.log_operation("left out")
             case f.GroupLeft(worker, round, index, members):
                 self.reducer.dissolve(worker, tuple(members))
                 if self.reducer.last is not None and self.reducer.last.turn >= (round, index):
-                    self._transmit(f.Averaged(round, index))
+                    self.uplink.transmit(f.Averaged(round, index))
             case f.MayLeave():
                 self.may_leave = True
             case f.Refused(reason, code):
@@ -651,7 +712,7 @@ class PeerMachine:
         (common, self.own_incarnation), self._common = self._common, ({}, 0)
         self.mailbox.first_state = founded(self.method, x, common), step
         self.mailbox.optimizer_state = common.get(OPTIMIZER)
-        self._log_operation("begin", step, *(["common"] if common else []))
+        self.uplink.log_operation("begin", step, *(["common"] if common else []))
 
     def _check_donor(self) -> None:
         """Report a donor that has left before its state arrived."""
@@ -659,7 +720,7 @@ class PeerMachine:
             remote = self.delivery.find(self.mailbox.donor)
             if remote is None or remote.info.status != "in":
                 donor, self.mailbox.donor, self.mailbox.donor_lost = self.mailbox.donor, None, True
-                self._send_report(f.DonorLost(*donor))
+                self.uplink.send_report(f.DonorLost(*donor))
 
     # to the coordinator
 
@@ -680,31 +741,9 @@ class PeerMachine:
             tensors = {name: t for name, t in common_part(self.method, self.node.state).items() if name in places}
             if self.lockstep is not None and len(optimizer := self.lockstep.state()):
                 tensors[OPTIMIZER] = optimizer
-            self._transmit(*Common(self.node.step, tensors).pack())
+            self.uplink.transmit(*Common(self.node.step, tensors).pack())
         x = self.method.params(self.node.state)
-        self._transmit(f.Model(self.node.step), self.model_form.pack(x))
-
-    def _send_report(self, frame: f.Frame | None = None) -> None:
-        """Send the coordinator what was done since the last report, and then ``frame``."""
-        self._last_report = self.now
-        while len(self.operations) > MAX_OPERATIONS:
-            self._transmit(f.Progress(operations=self.operations[:MAX_OPERATIONS]))
-            self.operations = self.operations[MAX_OPERATIONS:]
-        report, self.report = self.report, f.Progress()
-        report.operations, self.operations = self.operations, []
-        if isinstance(frame, f.Leaving) and self.delivery.sent:  # no gradient follows with which to report these bytes
-            report.sent, self.delivery.sent = [*report.sent, self.delivery.sent], 0
-        if report != f.Progress():
-            self._transmit(report)
-        if frame is not None:
-            self._transmit(frame)
-
-    def _log_operation(self, *operation: object) -> None:
-        """Record an operation for a replay: see `simulator.replay`."""
-        self.operations.append(list(operation))
-
-    def _transmit(self, frame: f.Frame, payload: Payload | None = None) -> None:
-        self._effects.append(Transmit(self.link, frame, payload))
+        self.uplink.transmit(f.Model(self.node.step), self.model_form.pack(x))
 
 
 def spent(request: Gradient | Begin) -> Gradient | Begin:

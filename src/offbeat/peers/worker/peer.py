@@ -117,8 +117,8 @@ class Peer(Driver):
             gain=welcome.gain,
             adapts=welcome.adapts,
         )
-        self.joins += 1
-        self._phase_start = self.now()
+        self.joins, self.may_pause = self.joins + 1, not machine.has_rounds
+        self.reporter.start_clock()
 
     def _restore_own_state(self) -> None:
         """Go on with what this worker has kept when the run was stopped, if the coordinator says that it fits."""
@@ -225,18 +225,22 @@ class Peer(Driver):
         machine = self.machine
         self._wait(
             lambda: (
-                machine.state == PeerState.COMPUTING or machine.average_part is not None or machine.proposal is not None
+                machine.state == PeerState.COMPUTING
+                or machine.requests.average_part is not None
+                or machine.requests.proposal is not None
             )
         )
 
     def _finish_exchange(self) -> None:
         """After `_await_machine`, serve the machine with the help of the other ranks until it needs a gradient."""
         machine = self.machine
-        while machine.proposal is not None or machine.average_part is not None:
-            if machine.proposal is not None:
-                act = partial(machine.decide, self.ranks.broadcast(machine.proposal))
+        while machine.requests.proposal is not None or machine.requests.average_part is not None:
+            if machine.requests.proposal is not None:
+                act = partial(machine.decide, self.ranks.broadcast(machine.requests.proposal))
             else:
-                act = partial(machine.continue_with_average, self.ranks.join(machine.average_part, self.model.size))
+                act = partial(
+                    machine.continue_with_average, self.ranks.join(machine.requests.average_part, self.model.size)
+                )
             with self.ranks:
                 self._perform(act)
                 del act
@@ -262,12 +266,14 @@ class Peer(Driver):
 
     def step(self, g: Tensor, loss: SupportsFloat, remarks: Remarks = NO_REMARKS) -> None:
         is_finite = finite(g)
-        self._end_gradient(loss, remarks)
+        self.reporter.end_gradient(loss, remarks)
         if self.machine.method.has_one_model and not self.node.step % MARK_EVERY:
-            self.report.marks.append((self.node.step, sample(self.x, MARK_SIZE).tolist()))
+            self.reporter.report.marks.append((self.node.step, sample(self.x, MARK_SIZE).tolist()))
         self.book.step()
         self.span_minibatches += len(self.book.stepped)
-        g = self._finite_or_zero(g, is_finite)
+        if not is_finite and self.faults.nonfinite >= self.conduct.max_nonfinite:
+            self._give_up()
+        g = self.faults.screen_gradient(g, is_finite, self.terms.worker, self.node.gradient)
         machine, self.request = self.machine, spent(self.request)
         if machine.lockstep is not None:
             machine.lockstep.begin_step()
@@ -281,10 +287,10 @@ class Peer(Driver):
                     self.actor.act(partial(machine.step, g))
                 self._await_machine()
             self._finish_exchange()
-            self.failures = 0
+            self.faults.lost_connections = 0
             self._share_leases()
         except LinkLost as lost:
-            self._rejoin(lost)
+            self.rejoin(lost)
         finally:
             if machine.lockstep is not None:
                 machine.lockstep.end_step()
@@ -300,8 +306,10 @@ class Peer(Driver):
     def _submit_report(self, farewell: Farewell | None = None) -> None:
         """Give the machine the next report, and a request for as many leases as this span of rounds has used."""
         self.book.advance(Stage.SENT, Stage.COMMITTED)  # no reply says so
-        report = self.take_report() if farewell is None else self._add_rest(self.take_report(), farewell)
-        report.load = self.meter.read(self.node.gradient)
+        report = self.reporter.take_report()
+        if farewell is not None:
+            self.reporter.complete_last_report(report, farewell)
+        report.load = self.reporter.meter.read(self.node.gradient)
         if self.ranks.rank:
             report.used, report.failed = [], []  # the first rank reports the worker's minibatches
         count = 0
@@ -311,7 +319,7 @@ class Peer(Driver):
             request = LeaseRequest(
                 minibatches=count, this_pass_only=True, handback=Handback(self.book.take(Stage.VOID))
             )
-            self.machine.set_report(report, request)
+            self.machine.uplink.set_report(report, request)
 
     def _share_leases(self) -> None:
         """Store the leases that the first rank has received, at all ranks."""
@@ -327,7 +335,8 @@ class Peer(Driver):
         with self.exclusive():
             accepted = super().accept_edit(x, before)
             if accepted:
-                self.machine.replace_request(self.request)
+                self.machine.request = self.request
+                self.machine.uplink.log_operation("moved")
             return accepted
 
     def exclusive(self) -> AbstractContextManager[None]:
@@ -339,13 +348,13 @@ class Peer(Driver):
             self.machine.request = self.request
         return replaced
 
-    def _skip_gradient(self, problem: str, step: int) -> None:
-        if self.nonfinite >= self.conduct.max_nonfinite:
-            self.report.failed = self.book.take(Stage.FAILED)
-            self._submit_report()  # with the minibatches of this gradient
-            self._perform(lambda now: self.machine.diverge("its gradient is not finite", now))
-            self._raise_diverged("its gradient is not finite")
-        super()._skip_gradient(problem, step)
+    def _give_up(self) -> None:
+        """Tell the coordinator that too many gradients in a row were not finite, and raise `Diverged`."""
+        self.book.move(self.book.stepped, Stage.FAILED)
+        self.reporter.report.failed = self.book.take(Stage.FAILED)
+        self._submit_report()  # with the minibatches of this gradient
+        self._perform(lambda now: self.machine.diverge("its gradient is not finite", now))
+        self._raise_diverged("its gradient is not finite")
 
     def _raise_diverged(self, reason: str) -> None:
         """End this incarnation and raise `Diverged`, before numbers that are not finite reach another peer."""
@@ -370,10 +379,6 @@ class Peer(Driver):
                 self._wait(lambda: machine.answer is not None)
                 answer = checked_answer(request, machine.answer or answer, "the coordinator")
         return self.ranks.broadcast(answer)
-
-    @property
-    def may_pause(self) -> bool:
-        return not self.machine.has_rounds
 
     def offer_initial(self, x: Tensor) -> bool:
         # if the run has begun, this peer has received its model; otherwise each peer begins with weights of its own
@@ -407,7 +412,7 @@ class Peer(Driver):
 
     def _submit_last_report(self, farewell: Farewell) -> None:
         """Give the machine the last report, and send the tensors that the script has changed."""
-        done, self.report.is_stopped = farewell.done, self.applicant.stopped()
+        done, self.reporter.report.is_stopped = farewell.done, self.applicant.stopped()
         with self.network.locked():
             for entry, data in self.applicant.changes(done):
                 self.machine.link.send(entry, data)
@@ -415,7 +420,7 @@ class Peer(Driver):
                 self.machine.link.send(f.SetValues(values.is_load), Form.of(values.x).pack(values.x))
         self._submit_report(farewell)
 
-    def _rejoin(self, lost: LinkLost) -> None:
+    def rejoin(self, lost: LinkLost) -> None:
         self._disconnect()
-        self._prepare_rejoin(lost, "reconnecting to the run")
+        self.faults.prepare_rejoin(lost, self.terms.worker, "reconnecting to the run")
         self._join()

@@ -15,7 +15,7 @@ from ...auto.watchdog import Objective
 from ...core.clocked import ClockedMethod
 from ...core.descent import Tempo
 from ...core.loops import Begin, Gradient, Node
-from ...core.method import Message, Method, ServerMethod
+from ...core.method import Message, Method
 from ...core.tree import leaves, rebuild
 from ...errors import Diverged, LinkLost, MessageRejected, RunRefused, UpdateRefused
 from ...kernels.vector import Vector
@@ -23,6 +23,7 @@ from ...tensors.values import Values
 from ...trace import Trace
 from ..net.system import SYSTEM, System
 from ..protocol.accounts.done import Tally
+from ..protocol.accounts.jobs import Role
 from ..protocol.accounts.minibatches import TASK, Lease, Opening, RunRound, remedy
 from ..protocol.accounts.requests import Bulletin, CheckIn, Grant, HostRequest, LeaseRequest, Response
 from ..protocol.accounts.shared_rates import SharedRates, newer
@@ -91,7 +92,7 @@ class Conduct(NamedTuple):
 class Remarks(NamedTuple):
     """What a training loop says about a step, beside its gradient and its loss. See the fields of `Progress`."""
 
-    rate: float | None = None
+    lr: float | None = None
     scheduled: bool = False
     settings: Sequence[list[float]] = ()
     objective: Objective = "fixed"
@@ -119,6 +120,233 @@ PLAIN: Conduct = Conduct()
 NO_REMARKS: Remarks = Remarks()
 
 
+class ReportedStatus:
+    """What the host's answers have told a worker about the run, and about its own part in it.
+
+    Each answer comes with a `Bulletin`, which documents most of these attributes. A bulletin may leave things out, so
+    this keeps the latest value of each.
+    """
+
+    def __init__(self) -> None:
+        self.role = Role.STEPS  # chooses the script's loop and the worker's engine
+        self.wants_checkpoint = False
+        self.wants_sample = False  # stays set until the worker has sent a sample
+        self.refusal = ""  # why the worker must stop; `Driver.draw` raises it
+        self.others = Tally()
+        self.front: Lease | None = None
+        self.run_round = RunRound()  # the `Bulletin.round` that came with `front`
+        self.has_other_data = False  # whether its training data are known to differ from the main worker's
+        self.minibatches_left: int | None = None  # `Bulletin.left`
+        self.slips = 0  # the highest `Bulletin.slips` in this incarnation
+        self.shared_rates: SharedRates | None = None
+
+    @property
+    def adds_to_model(self) -> bool:
+        """Whether this worker's weights reach the run. Those of a helper in shared steps are only a copy."""
+        return self.role is not Role.HELPS
+
+    @property
+    def owns_run(self) -> bool:
+        """Whether this worker leads shared steps. No other takes steps then, so its script gets its usual result."""
+        return self.role is Role.LEADS
+
+    def learn(self, bulletin: Bulletin) -> None:
+        """Record what the ``bulletin`` of an answer says."""
+        self.learn_lrs(bulletin.shared_rates)
+        self.minibatches_left = self.minibatches_left if bulletin.left is None else bulletin.left
+        self.slips = max(self.slips, bulletin.slips)
+        self.wants_sample |= bulletin.wants_sample
+        self.has_other_data |= bulletin.has_other_data
+        if bulletin.front is not None:
+            self.front, self.run_round = bulletin.front, bulletin.round
+        if bulletin.others.steps:  # not each answer comes from the first host
+            self.others = bulletin.others
+        # A helper stays one. A host that has been restarted says `Role.STEPS` until it hears from the main worker.
+        is_helper = self.role in (Role.CALLED, Role.HELPS)
+        if bulletin.role is not None and not (is_helper and bulletin.role is Role.STEPS):
+            self.role = bulletin.role
+            self.wants_checkpoint = bulletin.wants_checkpoint
+
+    def learn_lrs(self, lrs: SharedRates | None) -> None:
+        """Record learning rates that a script has set, here or at another worker, unless newer ones are known."""
+        self.shared_rates = newer(self.shared_rates, lrs)
+
+    def begin_incarnation(self) -> None:
+        """Forget what was true only until the worker had to join again."""
+        self.slips, self.front = 0, None
+
+
+class StepReporter:
+    """Times a worker's steps, and collects their losses and other figures in the report for its next message.
+
+    A worker alternates between two phases: it computes a gradient, and then exchanges messages. `end_gradient` and
+    `end_exchange` mark the boundaries. The time of an exchange is reported as a wait before the next gradient.
+    """
+
+    def __init__(self, book: LeaseBook, status: ReportedStatus, system: System) -> None:
+        self._book, self._status, self._now = book, status, system.now
+        self.report = Progress()  # covers the steps since the last message
+        self.meter = system.meter()
+        self._phase_start = self._now()  # when the current gradient or exchange began
+        self._waited = 0.0  # seconds for which the worker waited before the current gradient
+        self._joined_at = self._now()
+
+    @property
+    def unsent(self) -> int:
+        """The number of steps since the last message."""
+        return len(self.report.losses)
+
+    def begin_incarnation(self) -> None:
+        """Drop the report, because the worker has joined again and its unsent steps are lost."""
+        self.report, self._joined_at = Progress(), self._now()
+
+    def start_clock(self) -> None:
+        """Time the next gradient from now on, so that it does not include the time that joining took."""
+        self._phase_start = self._now()
+
+    @contextmanager
+    def waiting(self) -> Iterator[None]:
+        """Count the time inside of ``with`` as a wait before the current gradient, and not as a part of it."""
+        began, waited, start = self._now(), self._waited, self._phase_start
+        yield
+        seconds = self._now() - began
+        self._waited, self._phase_start = waited + seconds, start + seconds
+
+    def end_gradient(self, loss: SupportsFloat, remarks: Remarks) -> None:
+        """Add the gradient that was just computed to the report, and begin to time its exchange.
+
+        Check first whether the gradient is finite, if that is needed: the check waits until a GPU has finished it.
+        """
+        loss, now = float(loss), self._now()
+        self.meter.begin_exchange()
+        report = self.report
+        report.losses.append(loss)
+        report.compute.append(now - self._phase_start)
+        # before it has joined again it was away, perhaps asleep, and has waited for nobody
+        report.waited.append(min(self._waited, now - self._joined_at))
+        report.rates.append(remarks.lr)
+        report.scheduled, report.settings = remarks.scheduled, [*remarks.settings]
+        report.shared_rates = self._status.shared_rates
+        report.absent = [*remarks.absent]
+        report.objective = remarks.objective
+        if remarks.vitals is not None:
+            report.vitals[len(report.losses) - 1] = float(remarks.vitals[0]), float(remarks.vitals[1])
+        if shared := remarks.shared():
+            report.shared[len(report.losses) - 1] = shared
+        self._waited, self._phase_start = 0.0, now
+
+    def end_exchange(self) -> None:
+        """Record that the exchange is over, and begin to time the next gradient."""
+        self.meter.end_exchange()
+        now = self._now()
+        self._waited, self._phase_start = now - self._phase_start, now
+
+    def take_report(self) -> Progress:
+        """Return the report for a message, and begin a new one. The minibatches of its steps now count as sent."""
+        report, self.report = self.report, Progress()
+        report.used = self._book.advance(Stage.STEPPED, Stage.SENT)
+        return report
+
+    def complete_last_report(self, report: Progress, farewell: Farewell) -> Progress:
+        """Add to the ``report`` of a worker that leaves what the host does not know of its minibatches, and return it.
+
+        Those that it has begun count as used if it is done. Otherwise other workers get them.
+        """
+        book = self._book
+        if farewell.done and farewell.sends:
+            report.used += book.advance(Stage.BEGUN, Stage.SENT)
+        report.skipped, report.failed = book.take(Stage.SKIPPED), book.take(Stage.FAILED)
+        report.trained, report.may_return = book.trained, farewell.may_return
+        return report
+
+
+class FaultPolicy:
+    """Decides how long a worker carries on when gradients are not finite or connections are lost.
+
+    It counts the faults of each kind that occur in a row. The driver resets a count after a success.
+    """
+
+    def __init__(self, book: LeaseBook, log: logging.Logger, conduct: Conduct) -> None:
+        self._book, self._log, self._conduct = book, log, conduct
+        self.nonfinite = 0  # gradients in a row that were not finite
+        self.lost_connections = 0  # incarnations in a row that ended before a message was accepted
+
+    def screen_gradient(self, g: Tensor, is_finite: bool, worker: int, step: int) -> Tensor:
+        """Return the gradient ``g`` [d] if it ``is_finite``. Otherwise mark its minibatches as failed, and return 0.
+
+        The step is taken anyway, because other workers may be waiting for its exchange.
+
+        Raises:
+            Diverged: Too many gradients in a row were not finite. The error names the ``worker`` and its ``step``.
+        """
+        if is_finite:
+            self.nonfinite = 0
+            return g
+        self._book.move(self._book.stepped, Stage.FAILED)
+        advice = remedy(ticket.lease for ticket in self._book.stepped)
+        self._skip_gradient(f"worker {worker}, step {step}: its gradient is not finite; {advice}", worker, step)
+        return torch.zeros_like(g)
+
+    def _skip_gradient(self, problem: str, worker: int, step: int) -> None:
+        """Log that a gradient is skipped, because it is not finite. Raises `Diverged` after too many in a row."""
+        self.nonfinite += 1
+        problem += self._book.describe_step()
+        if self.nonfinite > self._conduct.max_nonfinite:
+            several = f"; {self.nonfinite} gradients in a row were not finite" if self._conduct.max_nonfinite else ""
+            raise Diverged(problem + several, Trace(), worker, step)
+        self._log.warning(f"{problem}; this gradient is skipped")
+
+    def prepare_rejoin(self, lost: LinkLost, worker: int, action: str) -> None:
+        """Log why an incarnation of the ``worker`` has ended, and which ``action`` follows.
+
+        From the second lost connection in a row on, this also sleeps. If the host has closed the connection because
+        it refuses a gradient or an update, that does not count as a lost connection.
+
+        Raises:
+            LinkLost: `MAX_FAILURES` connections in a row were lost.
+            Diverged: The host has refused too many gradients in a row that were not finite.
+        """
+        if isinstance(lost, MessageRejected):
+            self._skip_gradient(str(lost), worker, lost.step)
+            return
+        if isinstance(lost, UpdateRefused):
+            self._log.warning(str(lost))
+            self.nonfinite = 0
+            self._conduct.on_spoilt()
+            return
+        self.lost_connections += 1
+        if self.lost_connections >= MAX_FAILURES:
+            problem = (
+                f"{MAX_FAILURES} connections in a row ended before a message was accepted: see the log of the other end"
+            )
+            raise LinkLost(f"{lost}; {problem}") from None
+        self._log.warning(f"{lost}; {action}")
+        if self.lost_connections > 1:
+            self._conduct.system.sleep(min(0.05 * 2**self.lost_connections, 1.0))
+
+
+class ScriptObserver:
+    """Is told what a script does between its steps. Only a simulated run needs that, so this class ignores it all."""
+
+    def end_pass(self) -> None:
+        """Is called after a pass, before `Driver.master`. It may change `Driver.x`."""
+
+    def note_shareable(self) -> None:
+        """Record that the script's steps could be shared, although its driver does not do that."""
+
+    def note_evaluation(self, figures: Mapping[str, float], score: str, is_higher_better: bool) -> None:
+        """Record a library's evaluation of the run's model. ``score`` is the figure by which the program judges it."""
+
+    def note_kept_model(self, score: str, value: float, is_higher_better: bool) -> None:
+        """Record that the program keeps the model whose evaluation had this ``value`` as its figure ``score``."""
+
+    def note_result(self) -> None:
+        """Record that the script's model is the run's result, now that the worker has left."""
+
+
+IGNORING = ScriptObserver()
+
+
 class Driver(ABC):
     """Runs the loop of a method. A training loop repeats two steps: take a gradient at `x`, and pass it to `step`."""
 
@@ -127,31 +355,23 @@ class Driver(ABC):
     request: Gradient | Begin
     is_simulated = False
     """Whether this driver stands for all workers of a simulated run, which take turns in one script."""
+    is_clocked = False
+    """Whether this is a `ClockedWorker`. Its own parameters are then the run's model, plus its steps of this round."""
+    may_pause = True
+    """Whether this worker can pause between two steps without delaying others. The run's method decides that."""
 
     def __init__(self, log: logging.Logger, conduct: Conduct) -> None:
         self.log, self.conduct = log, conduct
         self.now, self.sleep = conduct.system.now, conduct.system.sleep
         self.lock = threading.RLock()  # held while the driver is in use, because another thread may call `leave`
-        self.left = False
+        self.left = False  # whether the worker has left the run
         self.book = LeaseBook()
-        self.report = Progress()  # sent to the host with the next message
-        self.sending = ""  # what a worker that leaves is sending now
-        self.wants_sample, self.refusal = False, ""  # of the last answers: see `Bulletin`
-        self.others = Tally()  # the last `Bulletin.others`
-        self.front: Lease | None = None  # the last `Bulletin.front`
-        self.run_round = RunRound()  # and its `Bulletin.round`
-        self.has_other_data = False  # whether its training data are known to differ from the main worker's
-        self.minibatches_left: int | None = None  # the last `Bulletin.left`
-        self.slips = 0  # the most `Bulletin.slips` in this incarnation
-        self.shared_rates: SharedRates | None = None  # see `Progress.shared_rates`
-        self.nonfinite = 0  # how many gradients in a row were not finite
+        self.status = ReportedStatus()
+        self.reporter = StepReporter(self.book, self.status, conduct.system)
+        self.faults = FaultPolicy(self.book, log, conduct)
+        self.sending = ""  # while the worker leaves: what it is sending, for messages to the user
         self.joins = 0  # how often the worker has joined, each time as a new incarnation
-        self.exchanges = 0  # a number that grows whenever a server's worker has sent a message or used a reply
-        self.failures = 0  # incarnations in a row that ended before a message was accepted
-        # when the current gradient or exchange began, and how many seconds the exchange before the gradient took
-        self._phase_start, self._waited = self.now(), 0.0
-        self._joined_at = self.now()
-        self.meter = conduct.system.meter()
+        self.exchanges = 0  # grows whenever the worker of a server has sent a message or used a reply
 
     @property
     def x(self) -> Tensor:
@@ -161,7 +381,7 @@ class Driver(ABC):
     @property
     def size(self) -> int:
         """The number of workers with which the run was launched, or with an invitation those that take part now."""
-        return (self.terms.has_invitation and self.run_round.workers) or self.terms.workers
+        return (self.terms.has_invitation and self.status.run_round.workers) or self.terms.workers
 
     @property
     def incarnation(self) -> Hashable:
@@ -174,19 +394,9 @@ class Driver(ABC):
         return self.node.gradient
 
     @property
-    def is_clocked(self) -> bool:
-        """Whether this is a `ClockedWorker`. Its own parameters are then the run's model, with the steps of its round."""
-        return self.terms.is_clocked
-
-    @property
-    def adds_to_model(self) -> bool:
-        """Whether this worker's weights reach the run. Otherwise they are only a copy of the run's."""
-        return True
-
-    @property
-    def owns_run(self) -> bool:
-        """Whether the run promises this worker's script the result that it has alone. No other worker takes steps then."""
-        return False
+    def observer(self) -> ScriptObserver:
+        """The object to which a `Replica` reports what its script does between steps."""
+        return IGNORING
 
     def tempo(self, keeps_momentum: bool) -> Tempo:
         """The tempo of the next step of a script's optimizer. ``keeps_momentum``: it may not follow `Tempo.size`."""
@@ -214,24 +424,9 @@ class Driver(ABC):
         return False
 
     @property
-    def may_pause(self) -> bool:
-        """Whether this worker can pause between two steps without delaying other workers."""
-        return True
-
-    @property
-    def free(self) -> bool:
-        """Whether all gradients are delivered, so that nothing is lost if the worker leaves now."""
-        return self.request.free
-
-    @property
     def may_leave(self) -> bool:
         """Whether nothing is lost if the worker leaves now: it is `free`, or can send its steps as it leaves."""
-        return self.free
-
-    @property
-    def may_be_last(self) -> bool:
-        """Whether the last step may turn out to be this worker's last one of its pass."""
-        return self.book.current_pass is not None and not self.book.undrawn
+        return self.request.free
 
     @property
     def horizon(self) -> float:
@@ -252,7 +447,7 @@ class Driver(ABC):
         with self.lock:
             (book := self.book).open_pass(opening)
             book.drawn_order, book.may_get_more = opening.order, False
-            raise_refusal(self.refusal)
+            raise_refusal(self.status.refusal)
             if book.undrawn and book.at(Stage.SKIPPED) and not self.left:  # at once, before others end their loops
                 self.ask(CheckIn())
             if not book.undrawn and not self.left:
@@ -266,10 +461,6 @@ class Driver(ABC):
             book.empty, book.has_run_out = None if served or book.undrawn else opening, not book.undrawn
             return None if self.left else book.draw()
 
-    def use(self, ticket: Ticket) -> None:
-        """Let the next step use a minibatch that was drawn."""
-        self.book.begin(ticket)
-
     def patiently[A: Response](self, ask: Callable[[], A]) -> A:
         """The first answer of ``ask`` that does not say `Bulletin.waits`. Raises `LinkLost` if the worker is asked to
         stop before."""
@@ -277,113 +468,37 @@ class Driver(ABC):
         while (answer := ask()).bulletin.waits:
             if self.conduct.is_stopped():
                 raise LinkLost(f"worker {self.terms.worker} is asked to stop while it waits for other workers")
-            with self.waiting():
+            with self.reporter.waiting():
                 self.sleep(pause)
             pause = min(2 * pause, LONGEST_PAUSE)
-        self.learn(answer.bulletin)
+        self.status.learn(answer.bulletin)
         return answer
 
     def warn(self, text: str) -> None:
         """Log a warning about this worker, which ``text`` calls "it", and show it on the host's terminal."""
-        self.report.warnings.append(text)
+        self.reporter.report.warnings.append(text)
         self.log.warning(f"worker {self.terms.worker}: {text}")
-
-    def learn_rates(self, rates: SharedRates | None) -> None:
-        """Keep learning rates that a script has set, here or at another worker, unless newer ones are known."""
-        self.shared_rates = newer(self.shared_rates, rates)
 
     def _add_grant(self, grant: Grant) -> None:
         """Store the leases and the learning rates that came with a reply."""
         self.book.add(grant.leases)
-        self.learn(grant.bulletin)
-        self.refusal = self.refusal or grant.bulletin.refused
-
-    def learn(self, bulletin: Bulletin) -> None:
-        """Keep what an answer says about the run."""
-        self.learn_rates(bulletin.shared_rates)
-        self.minibatches_left = self.minibatches_left if bulletin.left is None else bulletin.left
-        self.slips = max(self.slips, bulletin.slips)
-        self.wants_sample |= bulletin.wants_sample
-        self.has_other_data |= bulletin.has_other_data
-        if bulletin.front is not None:
-            self.front, self.run_round = bulletin.front, bulletin.round
-        if bulletin.others.steps:  # not each answer comes from the first host
-            self.others = bulletin.others
+        self.status.learn(grant.bulletin)
+        self.status.refusal = self.status.refusal or grant.bulletin.refused
 
     def _begin_anew(self) -> None:
         """Forget the leases and the report of the previous incarnation."""
         self.book.rejoin()
-        self._joined_at = self.now()
-        self.slips = 0
-        self.report, self.front = Progress(), None
+        self.reporter.begin_incarnation()
+        self.status.begin_incarnation()
 
-    def _skip_gradient(self, problem: str, step: int) -> None:
-        """Log that a gradient is skipped, because it is not finite. Raises `Diverged` after too many in a row."""
-        self.nonfinite += 1
-        problem += self.book.describe_step()
-        if self.nonfinite > self.conduct.max_nonfinite:
-            several = f"; {self.nonfinite} gradients in a row were not finite" if self.conduct.max_nonfinite else ""
-            raise Diverged(problem + several, Trace(), self.terms.worker, step)
-        self.log.warning(f"{problem}; this gradient is skipped")
-
-    def _finite_or_zero(self, g: Tensor, is_finite: bool) -> Tensor:
-        """``g`` [d] if it ``is_finite``, else 0. The step is taken anyway, because others may wait for its exchange."""
-        if is_finite:
-            self.nonfinite = 0
-            return g
-        self.book.move(self.book.stepped, Stage.FAILED)
-        advice = remedy(ticket.lease for ticket in self.book.stepped)
-        problem = f"worker {self.terms.worker}, step {self.node.gradient}: its gradient is not finite; {advice}"
-        self._skip_gradient(problem, self.node.gradient)
-        return torch.zeros_like(g)
-
-    def take_report(self) -> Progress:
-        """The report for a message, with the minibatches of its steps."""
-        report, self.report = self.report, Progress()
-        report.used = self.book.advance(Stage.STEPPED, Stage.SENT)
-        return report
-
-    def _add_rest(self, report: Progress, farewell: Farewell) -> Progress:
-        """The last ``report`` of a worker. Unless it is done, other workers get the minibatches that it has begun."""
-        book = self.book
-        if farewell.done and farewell.sends:
-            report.used += book.advance(Stage.BEGUN, Stage.SENT)
-        report.skipped, report.failed = book.take(Stage.SKIPPED), book.take(Stage.FAILED)
-        report.trained, report.may_return = book.trained, farewell.may_return
-        return report
-
-    def _prepare_rejoin(self, lost: LinkLost, action: str) -> None:
-        """Log why an incarnation has ended, and which ``action`` follows.
-
-        From the second failure in a row on, this also sleeps. After `MAX_FAILURES` it raises `LinkLost`. If
-        the host has refused a gradient that is not finite, the gradient is skipped instead, which may raise `Diverged`.
-        """
-        if isinstance(lost, MessageRejected):
-            self._skip_gradient(str(lost), lost.step)
-            return
-        if isinstance(lost, UpdateRefused):
-            self.log.warning(str(lost))
-            self.nonfinite = 0
-            self.conduct.on_spoilt()
-            return
-        self.failures += 1
-        if self.failures >= MAX_FAILURES:
-            problem = (
-                f"{MAX_FAILURES} connections in a row ended before a message was accepted: see the log of the other end"
-            )
-            raise LinkLost(f"{lost}; {problem}") from None
-        self.log.warning(f"{lost}; {action}")
-        if self.failures > 1:
-            self.sleep(min(0.05 * 2**self.failures, 1.0))
-
-    def _rejoin(self, lost: LinkLost) -> None:
+    def rejoin(self, lost: LinkLost) -> None:
         """After a lost connection, join again as a new incarnation. A driver without a connection raises ``lost``."""
         raise lost
 
     def _rejoin_to_leave(self, lost: LinkLost) -> bool:
-        """`_rejoin`, and return whether that has succeeded."""
+        """`rejoin`, and return whether that has succeeded."""
         try:
-            self._rejoin(lost)
+            self.rejoin(lost)
         except LinkLost, ValueError:
             return False
         return True
@@ -394,46 +509,12 @@ class Driver(ABC):
             try:
                 return call()
             except LinkLost as lost:
-                self._rejoin(lost)
-
-    @contextmanager
-    def waiting(self) -> Iterator[None]:
-        """Count the time inside of ``with`` as a wait before the present gradient, and not as a part of it."""
-        began, waited, start = self.now(), self._waited, self._phase_start
-        yield
-        seconds = self.now() - began
-        self._waited, self._phase_start = waited + seconds, start + seconds
-
-    def _end_gradient(self, loss: SupportsFloat, remarks: Remarks) -> None:
-        """Report the gradient that was just computed. Its exchange begins. A device has finished the gradient if that
-        was checked."""
-        loss, now = float(loss), self.now()
-        self.meter.begin_exchange()
-        report = self.report
-        report.losses.append(loss)
-        report.compute.append(now - self._phase_start)
-        # before it has joined again it was away, perhaps asleep, and has waited for nobody
-        report.waited.append(min(self._waited, now - self._joined_at))
-        report.rates.append(remarks.rate)
-        report.scheduled, report.settings, report.shared_rates = (
-            remarks.scheduled,
-            [*remarks.settings],
-            self.shared_rates,
-        )
-        report.absent = [*remarks.absent]
-        report.objective = remarks.objective
-        if remarks.vitals is not None:
-            report.vitals[len(report.losses) - 1] = float(remarks.vitals[0]), float(remarks.vitals[1])
-        if shared := remarks.shared():
-            report.shared[len(report.losses) - 1] = shared
-        self._waited, self._phase_start = 0.0, now
+                self.rejoin(lost)
 
     def begin_gradient(self) -> None:
         """Record that the exchange is over and the next gradient begins."""
         self.conduct.after_step(self)
-        self.meter.end_exchange()
-        now = self.now()
-        self._waited, self._phase_start = now - self._phase_start, now
+        self.reporter.end_exchange()
 
     @abstractmethod
     def step(self, g: Tensor, loss: SupportsFloat, remarks: Remarks = NO_REMARKS) -> None:
@@ -482,26 +563,6 @@ class Driver(ABC):
     def master(self) -> Tensor:
         """The model that the run would ship now, as far as this worker knows it. [d]"""
 
-    def end_pass(self) -> None:
-        """Is called after a pass, before `master`. It may change `x`."""
-        return
-
-    def note_shareable(self) -> None:
-        """Record that the script's steps could be shared, although this driver does not do that."""
-        return
-
-    def note_evaluation(self, figures: Mapping[str, float], score: str, is_higher_better: bool) -> None:
-        """Record a library's evaluation of the run's model. ``score`` is the figure by which the program judges it."""
-        return
-
-    def note_kept_model(self, score: str, value: float, is_higher_better: bool) -> None:
-        """Record that the program keeps the model whose evaluation had this ``value`` as its figure ``score``."""
-        return
-
-    def note_result(self) -> None:
-        """Record that the script's model is the run's result, now that the worker has left."""
-        return
-
     def would_flush(self, is_read: bool) -> bool:
         """Whether `flush` would exchange anything."""
         return False
@@ -510,18 +571,12 @@ class Driver(ABC):
         """After a pass and `master`, exchange what compression has held back: see `ClockedMethod.flushing`."""
         return
 
-    def held(self) -> tuple[int, Tensor] | None:
-        """See `ServerMethod.held`."""
-        method = self.node.method
-        return method.held(self.node.state) if isinstance(method, ServerMethod) else None
-
     def copy_of(self, version: int | None) -> Tensor | None:
         """The `held` model [d] if it has this ``version``, or for None the worker's own. It never changes."""
-        held = (None, self.x) if version is None else self.held()
-        if held is None or held[0] != version:
+        if version is not None:  # only the worker of a server holds a version of the host's model
             return None
         with self.exclusive():
-            return held[1].alias() if isinstance(held[1], Vector) else held[1].to("cpu", copy=True)
+            return lasting_copy(self.x)
 
     def caught_up(self, host: HostLink) -> Tensor | None:
         """The model [d] that ``host`` would ship now, if the method gets it as a difference from what this worker holds.
@@ -530,7 +585,7 @@ class Driver(ABC):
 
     def start_again(self, reason: str) -> None:
         """Continue from the run's model, because an exception has left the loop or the state in doubt."""
-        self._rejoin(LinkLost(reason))
+        self.rejoin(LinkLost(reason))
         self.begin_gradient()
 
     def leave(
@@ -550,6 +605,11 @@ class Driver(ABC):
     @abstractmethod
     def _leave(self, farewell: Farewell) -> None:
         """See `leave`."""
+
+
+def lasting_copy(x: Tensor) -> Tensor:
+    """Return a copy of ``x`` [d] that later steps do not change. Call it inside of `Driver.exclusive`."""
+    return x.alias() if isinstance(x, Vector) else x.to("cpu", copy=True)
 
 
 def raise_refusal(reason: str) -> None:

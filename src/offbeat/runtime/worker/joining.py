@@ -89,6 +89,10 @@ class Applicant:
         # not their sum, because the script may have its gradients and its optimizer's state already
         return max(torch.mps.driver_allocated_memory(), copies * sum(t.nbytes for t in home.parts(0, home.size)))
 
+    def note_shared_step(self) -> None:
+        """Record that the script has begun a shared step. From now on it cannot follow a run that goes back."""
+        self.standing = "cut off"
+
     def changes(self, done: bool) -> Iterable[tuple[f.StateTensor, Tensor]]:
         """What to send before leaving: see `FrozenState.changed`."""
         return () if self.frozen is None else self.frozen.changed(done)

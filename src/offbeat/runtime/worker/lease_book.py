@@ -124,6 +124,11 @@ class LeaseBook:
         """Whether a loop would draw leases that arrive now. One that reads ahead takes steps after its last draw."""
         return self.current_pass is not None and not self.has_run_out
 
+    @property
+    def may_be_last(self) -> bool:
+        """Whether the last step may turn out to be this worker's last one of its pass."""
+        return self.current_pass is not None and not self.undrawn
+
     def open_pass(self, opening: Opening | None) -> None:
         """Draw from this pass from now on."""
         if opening != self.current_pass:
