@@ -1,4 +1,13 @@
-"""How a process joins a run: as a worker of a server, as a peer, or alone."""
+"""How a process enters a run: `enter` joins it, and returns the `Driver` that the run's method needs.
+
+    the method                          with a host                      without one
+    has a server                        `Worker` over a `RemoteServer`   `Worker` over a `StandaloneServer`
+    is that of the automatic mode       `ClockedWorker`, likewise        `ClockedWorker`, likewise
+    has no server                       `Peer`                           `StandalonePeer`
+
+A worker that does not know the method yet first tries to join as the worker of a server. If the host answers that its
+method has none, it joins as a peer.
+"""
 
 import contextlib
 import logging
@@ -52,21 +61,25 @@ def enter(
     copy: RunCopy | None = None,
     conduct: Conduct = PLAIN,
 ) -> Driver:
-    """Join the run that ``run`` describes, or run alone if it names no server. Returns the worker's driver.
+    """Join the run that ``run`` describes, or run alone if it names no host. Returns the worker's driver.
 
-    - ``x0``: the model's parameters: a vector [d], or their `Home`, for which the worker's state is in blocks.
-    - ``method``: the run's method; None if the host is to name it.
-    - ``hello``: describes the model and the task.
-    - ``parse``: makes a method from its ``repr``.
-    - ``stopped``: returns whether the worker is asked to stop. It then makes no more attempts to connect.
-    - ``adapt``: puts this worker's own optimizer into the run's method. Raises ``ValueError`` if that is impossible.
-    - ``ranks``: the ranks that form this worker; None: this process alone.
-    - ``frozen``: the frozen parameters and buffers of the model; None: there are none to compare.
-    - ``copy``: a copy of the run to keep up to date; None: one that is written to `Rendezvous.copy_to`, if that is set.
-    - ``conduct``: that of a script; by default that of a task.
+    Args:
+        run: Where the run is, and how to join it.
+        x0: The model's parameters: a vector [d], or their `Home`, for which the worker's state is in blocks.
+        method: The run's method; None if the host is to name it.
+        hello: Describes the model and the task.
+        parse: Makes a method from its ``repr``.
+        log: The worker's log.
+        stopped: Returns whether the worker is asked to stop. It then makes no more attempts to connect.
+        adapt: Puts this worker's own optimizer into the run's method. Raises ``ValueError`` if that is impossible.
+        ranks: The ranks that form this worker; None: this process alone.
+        frozen: The frozen parameters and buffers of the model; None: there are none to compare.
+        copy: A copy of the run to keep up to date; None: one that is written to `Rendezvous.copy_to`, if that is set.
+        conduct: The options of a script's driver. The default suits a task.
 
-    Raises ``ValueError`` if the method, the ranks and the servers do not fit together, and the exceptions of
-    `Applicant.join_with_retries`.
+    Raises:
+        ValueError: The method, the ranks and the servers do not fit together, or the host refuses this worker.
+        LinkLost: The host cannot be reached: see `Applicant.join_with_retries`.
     """
     model, conduct = OwnModel(x0), conduct._replace(system=run.system)
     shapes, d = dict(hello.get("layout", ())), model.size
@@ -165,7 +178,7 @@ def join_server(
 
 
 def _copying(driver: Driver, copy: RunCopy | None) -> Driver:
-    """``driver``, which keeps ``copy`` up to date from now on."""
+    """Let ``driver`` keep ``copy`` up to date from now on, and return it."""
     if copy is not None:
         copy.attach(driver)
     return driver

@@ -35,13 +35,13 @@ def weights():
     return [torch.randn(7, 33).bfloat16(), last, torch.randn(()), torch.zeros(0), torch.randn(9, 4).t()]
 
 
-def write(folder, line=5, steps=3, draft=None, meanwhile=lambda: None, name=None):
+def write(folder, lineage=5, steps=3, draft=None, meanwhile=lambda: None, name=None):
     draft = draft or CheckpointDraft(weights())
     draft.seal()
     meanwhile()
     folder.mkdir(parents=True, exist_ok=True)
-    outline = encode_changes({}, entries_of({"leases": {"line": (line, "")}}))
-    draft.write(path := path_of(folder, name or name_of(line, steps)), outline, steps, lambda: None)
+    outline = encode_changes({}, entries_of({"leases": {"line": (lineage, "")}}))
+    draft.write(path := path_of(folder, name or name_of(lineage, steps)), outline, steps, lambda: None)
     return path
 
 
@@ -135,8 +135,8 @@ def test_a_damaged_file_is_refused(tmp_path, damage):
 
 def test_a_host_takes_the_newest_intact_one_of_its_line(tmp_path):
     folder, log = tmp_path / OF_RUN, []
-    for line, steps in (5, 3), (5, 10), (6, 40):
-        write(folder, line, steps)
+    for lineage, steps in (5, 3), (5, 10), (6, 40):
+        write(folder, lineage, steps)
     write(folder, 6, 30, name=name_of(5, 30))
     write(folder, 5, 20).write_bytes(b"cut")
     (folder / "mine.checkpoint").touch()

@@ -1,8 +1,11 @@
-"""The worker of a `ClockedMethod`, and the interface of its engines.
+"""The worker of the automatic mode, whose method is a `ClockedMethod`, and the interface of its engines.
 
-The worker has the connection, the leases, and the point of the next gradient. Its *engine* decides how steps reach the
-run: there is one for whole steps, one that leads shared steps, and one that helps with them. Only the first runs the
-method. Under the other two, the worker is *detached*: it has dropped the method's state, and steps as it would alone.
+The worker has the connection, the leases, and the parameters for the next gradient. Its *engine* decides how steps
+reach the run: there is one for whole steps, one that leads shared steps, and one that helps with them. So `whole_steps`
+and `shared_steps` meet here, and neither imports the other.
+
+Only the engine of whole steps runs the method. Under the other two, the worker is *detached*: it has dropped the
+method's state, and steps as it would alone.
 """
 
 import logging
@@ -30,56 +33,59 @@ from .exchange import Exchange, RemoteServer, own_copy
 from .worker import Worker
 
 LONG = 1_000_000
-"""Bytes of a last message from which the log announces it."""
+"""The size in bytes from which the log announces a worker's last message."""
 WITHOUT_ROUNDS = Ahead(rest=0, exchange=0, round=32, pace=1.0)
-"""A worker whose steps no round interrupts leases the minibatches for a part of such a round at once."""
+"""The forecast of an engine that has no rounds. It leases minibatches in batches, as if a round had 32 steps."""
 
 
 class Engine(ABC):
-    """One way in which a worker takes part in its run. Only that worker calls these methods, in the script's thread,
-    and any of them may raise `LinkLost`. An engine does not keep its worker alive."""
+    """One way in which a `ClockedWorker` takes part in its run: by whole steps, or by leading or helping shared ones.
+
+    Only that worker calls these methods, in the script's thread, and any of them may raise `LinkLost`. An engine does
+    not keep its worker alive.
+    """
 
     owns_model = False
-    """Whether the run's model is this worker's, so that any edit of it counts."""
+    """Whether this worker's model is the run's, so that any edit by the script counts."""
 
     def before_step(self) -> None:
         """Is called before the worker's loop gets a gradient."""
         return
 
     def after_step(self, is_finite: bool) -> None:
-        """Is called once the loop has used that gradient, which was 0 unless the script's ``is_finite``."""
+        """Is called once the loop has used that gradient. Unless it ``is_finite``, the loop got 0 in its place."""
         return
 
     @abstractmethod
     def update(self) -> None:
-        """Make the worker's parameters the model that the run would ship now."""
+        """Exchange whatever is needed to make the worker's parameters the run's current global model."""
 
     @abstractmethod
     def held(self) -> tuple[int, Tensor] | None:
-        """The version of the host's model that this worker has, and its vector [d]; None if it has none."""
+        """Return the version of the host's model that this worker has, and its vector [d]; None if it has none."""
 
     @abstractmethod
     def copy_of(self, version: int | None) -> Tensor | None:
-        """See `Driver.copy_of`."""
+        """Return a lasting copy [d] of that ``version`` of the host's model, if there is one: see `Driver.copy_of`."""
 
     @abstractmethod
     def hand_in(self) -> None:
-        """Send all that the run lacks of this worker."""
+        """Send the steps of this worker that the run does not have yet, and what compression has held back."""
 
     def take_reply(self) -> tuple[Message, Grant]:
-        """Wait for the answer to the engine's last message: the method's reply if it has one, and further leases."""
+        """Wait for the answer to the engine's last message. Returns the method's reply, if any, and further leases."""
         return None, Grant()
 
     def ahead(self) -> Ahead:
-        """The steps for which the worker needs minibatches."""
+        """Return how many steps the worker expects to take next, so that it can lease their minibatches in advance."""
         return WITHOUT_ROUNDS
 
     def deferred(self) -> list[Tensor]:
-        """See `Driver.deferred`."""
+        """Return the vectors that can be computed during the next step: see `Driver.deferred`."""
         return []
 
     def kept(self, x: Tensor) -> Tensor:
-        """``x`` [d], which was computed from the `held` model, in a form that no longer changes."""
+        """Return ``x`` [d], which was computed from the `held` model, in a form that later steps do not change."""
         return own_copy(x)
 
     def note_edit(self) -> None:
@@ -87,11 +93,11 @@ class Engine(ABC):
         return
 
     def would_flush(self, is_read: bool) -> bool:
-        """See `Driver.would_flush`."""
+        """Whether `flush` would exchange anything."""
         return False
 
     def flush(self, is_read: bool) -> None:
-        """See `Driver.flush`."""
+        """After a pass, exchange what compression has held back: see `Driver.flush`."""
         return
 
     def close(self) -> None:
@@ -136,8 +142,12 @@ class LeasePlanner:
 
 
 class ClockedWorker(Worker):
-    """Runs a `ClockedMethod` with an `Engine`. Each incarnation begins with one that ``first_engine`` makes, which runs the
-    method's loop. That loop has no state, so it can be replaced at any gradient."""
+    """The worker of a `ClockedMethod`. It leaves it to an `Engine` when and how its steps are sent.
+
+    Each incarnation begins with the engine that ``first_engine`` makes, which runs the method's loop. `detach` replaces
+    it if the run shares its steps. The loop keeps no state of its own, so it can be replaced whenever it waits for a
+    gradient.
+    """
 
     method: ClockedMethod
     engine: Engine
@@ -160,13 +170,17 @@ class ClockedWorker(Worker):
         self.planner = LeasePlanner(self.book)
 
     def _begin_incarnation(self, terms: Terms) -> None:
+        """Start afresh after joining, with the first engine."""
         self._reset_engine()
         super()._begin_incarnation(terms)
 
     # changing the engine
 
     def detach(self, engine: Callable[[], Engine]) -> None:
-        """Drop the method's state, and take the ``engine``. That is made last, when the state's memory is free."""
+        """Drop the method's state, so that the worker steps as it would alone, and switch to another engine.
+
+        ``engine`` makes that one. It is called last, when the memory of the state is free.
+        """
         state = self.method.detached(self.node.state)
         self._lone_tempo = self.method.tempo(state)
         self.node.method, self.node.state = self.method.alone(state)
@@ -175,11 +189,12 @@ class ClockedWorker(Worker):
         self.engine = engine()
 
     def _reset_engine(self) -> None:
+        """Close the current engine, and go back to the first one."""
         self.engine.close()
         self.engine = self._first_engine(self)
 
     def run_loop(self, new: Loop) -> None:
-        """Replace the loop, which waits for a gradient, and run the new one until it does."""
+        """Replace the current loop, which waits for a gradient, and run the ``new`` one until it needs a gradient."""
         self.loop = new
         self._run_to_gradient(next(new))
 
@@ -188,13 +203,13 @@ class ClockedWorker(Worker):
         Driver.accept_edit(self, x, None)
 
     def model_in(self, reply: Message) -> tuple[int, Tensor]:
-        """The version and the vector [d] of the model in a server's first ``reply``."""
+        """Return the version and the vector [d] of the model in a server's first ``reply``."""
         held = self.method.held(self.method.following(self.node.state, reply))
         assert held is not None
         return held
 
     def use_early_reply(self) -> None:
-        """Add a reply that has arrived before the loop has asked for it."""
+        """Apply a reply to the method's state, if one has arrived before the loop has asked for it."""
         if self._early_reply is not None:
             self.node.state, self._early_reply = self.method.arrived(self.node.state, self._early_reply), None
 
@@ -202,25 +217,28 @@ class ClockedWorker(Worker):
 
     @property
     def host(self) -> HostLink:
+        """The connection to the host. Raises `LinkLost` if there is none."""
         return self.remote.host
 
     def grant(self) -> Grant:
-        """Wait for the answer to that message."""
+        """Wait for the host's answer to a weight delta, which has further leases."""
         return self.remote.grant()
 
     @property
     def can_share(self) -> bool:
-        """Whether its host is another process."""
+        """Whether the host is another process, which shared steps need."""
         return isinstance(self.exchange, RemoteServer)
 
     @property
     def remote(self) -> RemoteServer:
+        """The worker's exchange, which must be one over the network: see `can_share`."""
         assert isinstance(self.exchange, RemoteServer)
         return self.exchange
 
     # steps
 
     def _use_gradient(self, g: Tensor, is_finite: bool) -> None:
+        """Give the loop the gradient ``g`` [d], and let the engine act before and after that."""
         try:
             g = self.faults.screen_gradient(g, is_finite, self.terms.worker, self.node.gradient)
         except Diverged as diverged:
@@ -235,7 +253,11 @@ class ClockedWorker(Worker):
             engine.after_step(is_finite)
 
     def _reload_after(self, diverged: Diverged) -> bool:
-        """Let the server decide on a divergence. Returns whether the worker has joined again."""
+        """Tell the server that this worker has ``diverged``, so that it can decide whether a fresh model would help.
+
+        Returns:
+            Whether the worker has joined again, and can go on.
+        """
         try:
             self.await_reply()
             problem = f"{self.faults.nonfinite} gradients in a row were not finite"
@@ -247,10 +269,12 @@ class ClockedWorker(Worker):
         return True
 
     def _push(self, msg: Message, request: LeaseRequest) -> None:
+        """Send a message, and let another thread decode its reply as that arrives."""
         self.exchange.unpack_next(self.method.reply_unpacker(self.node.state, msg))
         super()._push(msg, request)
 
     def _take_reply(self) -> Message:
+        """Wait for the answer to the engine's last message, `commit` that message, and return the reply."""
         self.planner.has_plan = True
         reply, grant = self.engine.take_reply()
         self.commit(grant)
@@ -259,6 +283,7 @@ class ClockedWorker(Worker):
     # the script's optimizer and model
 
     def tempo(self, keeps_momentum: bool) -> Tempo:
+        """See `Driver.tempo`. A detached worker keeps the tempo that it had when it dropped the method's state."""
         if self.node.method is not self.method:
             return self._lone_tempo
         tempo = self.method.tempo(self.node.state)
@@ -271,9 +296,11 @@ class ClockedWorker(Worker):
 
     @property
     def needs_step_for_edit(self) -> bool:
+        """Never, because the engines send an edit even if no step follows."""
         return False
 
     def master(self) -> Tensor:
+        """Let the engine bring the worker's own parameters up to the run's global model, and return them."""
         if self.left:
             return super().master()
         with self.reporter.waiting():  # a download would lack the steps of this round
@@ -281,6 +308,7 @@ class ClockedWorker(Worker):
         return self.x
 
     def accept_edit(self, x: Tensor, before: Tensor | None) -> bool:
+        """See `Driver.accept_edit`. The edit of a helper does not reach the run."""
         self.engine.note_edit()
         if self.engine.owns_model or self.status.owns_run:
             return Driver.accept_edit(self, x, before)
@@ -340,6 +368,7 @@ class ClockedWorker(Worker):
     # leaving
 
     def _leave(self, farewell: Farewell) -> None:
+        """Leave as any `Worker` does, and end the engine's threads."""
         try:
             super()._leave(farewell)
         finally:
@@ -349,6 +378,7 @@ class ClockedWorker(Worker):
         self.engine.hand_in()
 
     def _push_last(self, msg: Message, report: Progress) -> None:
+        """Send a last message. The log announces a large one that has no steps, since the user waits for it."""
         if not report.losses and (size := sum(t.nbytes for t in leaves(msg))) >= LONG:
             self.log.info(f"worker {self.terms.worker} sends its error-feedback residual: {size / 1e6:,.0f} MB")
         super()._push_last(msg, report)
@@ -356,8 +386,14 @@ class ClockedWorker(Worker):
     # checkpoints, and going back
 
     def ask_checkpoint(self, spent: Sequence[Ticket], is_last: bool = False) -> CheckpointTerms:
-        """Send `AskCheckpoint`, once the host has all steps. ``spent`` are the tickets that the last step has postponed.
-        Unless it ``is_last``, the worker joins again if it must, and then gets no checkpoint."""
+        """Ask the host for its part of a checkpoint, once it has all steps.
+
+        Args:
+            spent: The tickets that the last step has postponed. They count as committed if the host grants the
+                checkpoint.
+            is_last: Whether this is the checkpoint of a worker that leaves. Otherwise the worker joins again if the
+                connection is lost, and then gets no checkpoint.
+        """
         spent, joins = [ticket for ticket in spent if ticket.stage is Stage.BEGUN], self.joins
         request = AskCheckpoint([ticket.lease for ticket in spent], is_last)
 
@@ -370,10 +406,16 @@ class ClockedWorker(Worker):
         return terms
 
     def start_again(self, reason: str) -> None:
+        """See `Driver.start_again`. The run does not go back to a checkpoint for that."""
         with self.exchange.going_on():
             super().start_again(reason)
 
     def rejoin(self, lost: LinkLost) -> None:
+        """Join again, which also brings back the first engine.
+
+        Raises:
+            MustRestart: Only a new process of this worker can follow the run. This one counts as having left.
+        """
         try:
             with self.exchange.going_on() if isinstance(lost, MessageRejected | UpdateRefused) else nullcontext():
                 super().rejoin(lost)

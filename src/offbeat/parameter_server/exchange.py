@@ -1,4 +1,8 @@
-"""A worker's exchange with its server, or with all servers if each has a share of the model."""
+"""How a `Worker`'s messages reach its server, and the replies come back.
+
+`Exchange` is the interface. `RemoteServer` implements it over the network, also for several servers that each have a
+share of the model. `RankExchange` does so for a worker of several ranks. `standalone` has one without a network.
+"""
 
 import contextlib
 from collections.abc import Callable, Iterator
@@ -34,14 +38,18 @@ from .server import VisitForms, forms, vector_lengths
 
 
 class Exchange(Protocol):
-    """A worker's access to its server."""
+    """A worker's access to its server.
+
+    After `join`, the worker alternates between `push` and `reply`. It may `ask` the host something while no reply is
+    outstanding. The methods that have a default here are optional.
+    """
 
     def join(self) -> Terms:
         """Join the run, for the first time or again."""
         ...
 
     def hold(self, held: tuple[int, Tensor] | None) -> None:
-        """Let the next `join` or `master` build on what the worker has of the server's point: see `ServerMethod.held`."""
+        """Note which version of the server's model the worker has, so that the next `join` or `master` fetches only changes."""
         return
 
     def note_step(self) -> None:
@@ -90,14 +98,14 @@ class Exchange(Protocol):
         ...
 
     def master(self) -> Tensor:
-        """The model that the run would ship now. [d]"""
+        """Return the run's global model [d], which would be its result if it ended now."""
         ...
 
     def caught_up(self, host: HostLink, version: int, x: Tensor) -> Tensor | None:
-        """The point [d] of the server at ``host``, from the changes since ``x`` [d], which is this ``version``: see
-        `ServerMethod.held`. It may refer to ``x``. The worker may have left. None: this exchange has no differences.
+        """Fetch the changes since ``x`` [d], which is this ``version`` of the server's model, and return its current model.
 
-        Raises `LinkLost` and `Corrupt`.
+        The result may refer to ``x``. It comes over the connection ``host``, so the worker may have left. Returns None
+        if this exchange sends no differences. Raises `LinkLost` and `Corrupt`.
         """
         return None
 
@@ -127,7 +135,7 @@ class Exchange(Protocol):
 
 @dataclass(eq=False)
 class _ServerLink:
-    """One server, and its share of the model."""
+    """The connection to one server, with the formats and the step count of that server's share of the model."""
 
     host: HostLink
     share: tuple[int, int]  # the index of its share of the worker's vector, and the number of shares
@@ -137,7 +145,11 @@ class _ServerLink:
 
 
 class RemoteServer(Exchange):
-    """The exchange with one or several servers over the network."""
+    """Exchanges a worker's messages with its servers over the network.
+
+    Usually there is one server. If there are several, each has a share of the model: a message is cut into one part for
+    each, and their replies are joined.
+    """
 
     method: ServerMethod  # the run's, once the worker has joined
     fragments: Fragments  # of the model
@@ -329,7 +341,7 @@ class RemoteServer(Exchange):
             server.host.send(f.Sums(totals.tolist()))
 
     def _reply_home(self) -> Home | None:
-        """The script's parameters, if the chunks of a reply go straight into them.
+        """Return the script's parameters if a reply is to be written straight into them as it arrives; else None.
 
         A reply that breaks off leaves a mixture there. The worker then joins again, and gets a whole model.
         """
@@ -516,7 +528,10 @@ def _evaluated(unpack: Callable[[Message], Message], reply: Message) -> Message:
 
 
 class RankExchange(Exchange):
-    """The exchange of a worker of several ranks: each rank exchanges its part with a server of its own."""
+    """The exchange of a worker of several ranks. Each rank exchanges its part of a message with a server of its own.
+
+    The ranks then join the parts of the reply. All ranks must call the same methods in the same order.
+    """
 
     def __init__(self, remote: RemoteServer, ranks: RankGroup) -> None:
         """``remote`` takes this rank's part of the model."""

@@ -1,4 +1,4 @@
-"""A run inside its only worker, for a script that was started without a launcher."""
+"""A run inside its only worker, for a script that was started without a launcher. Nothing here uses the network."""
 
 import logging
 import time
@@ -29,7 +29,7 @@ from .server import set_numbers
 
 
 class StandaloneServer(Exchange):
-    """A server inside its only worker."""
+    """A parameter server inside its only worker. `push` serves a message at once, and `reply` returns the result."""
 
     def __init__(self, method: ServerMethod, x0: Tensor, shapes: Shapes) -> None:
         self.method, self.shapes, self.leases = method, shapes, Leases()
@@ -85,7 +85,7 @@ class StandaloneServer(Exchange):
 
 
 class Standalone(Driver):
-    """A driver without a host, which keeps the accounts of its minibatches in its own ``leases``."""
+    """The base of drivers that have no host, and therefore lease their minibatches to themselves from ``leases``."""
 
     def __init__(self, log: logging.Logger, conduct: Conduct, leases: Leases) -> None:
         super().__init__(log, conduct)
@@ -95,10 +95,8 @@ class Standalone(Driver):
     def _account(self, g: Tensor, is_finite: bool) -> Tensor:
         """Commit the minibatches of a step. Returns its gradient ``g`` [d], or 0: see `FaultPolicy`."""
         self.book.step()
-        g, leases = (
-            self.faults.screen_gradient(g, is_finite, self.terms.worker, self.node.gradient),
-            self.dispatcher.leases,
-        )
+        g = self.faults.screen_gradient(g, is_finite, self.terms.worker, self.node.gradient)
+        leases = self.dispatcher.leases
         leases.use(0, self.book.advance(Stage.STEPPED, Stage.COMMITTED))
         if aside := leases.fail(0, self.book.take(Stage.FAILED)):
             self.log.warning(f"set aside, because its gradient was not finite twice: {', '.join(map(str, aside))}")

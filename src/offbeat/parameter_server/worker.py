@@ -1,4 +1,7 @@
-"""The worker of a method with a server: it runs the method's loop, and exchanges messages with the server."""
+"""The worker of a method with a server: it runs the method's loop, and exchanges messages with the server.
+
+The package's docstring follows one gradient through this module. Begin with `Worker.step`.
+"""
 
 import logging
 import math
@@ -31,7 +34,12 @@ from .standalone import StandaloneServer
 
 
 class Worker(Driver):
-    """Runs the loop of a method with a server."""
+    """Runs the loop of a `ServerMethod`, and answers its requests through an `Exchange`.
+
+    The loop sends a message in one of two ways. With `Ask` it waits for the reply. With `Post` it trains on, and gets
+    the reply by a later `Collect`. At most one message is unanswered, and a request to the host waits for its reply
+    first.
+    """
 
     def __init__(
         self,
@@ -41,11 +49,19 @@ class Worker(Driver):
         adapt: Callable[[Method], Method] = lambda method: method,
         conduct: Conduct = PLAIN,
     ) -> None:
-        """``exchange`` has joined on these ``terms``. ``adapt`` puts this worker's own optimizer into the run's method."""
+        """Start the method's loop, and run it up to its first gradient.
+
+        Args:
+            exchange: The way to the server. It has joined already.
+            terms: What its `Exchange.join` has returned.
+            log: The worker's log.
+            adapt: Puts this worker's own optimizer into the run's method. Raises ``ValueError`` if that is impossible.
+            conduct: The caller's options and callbacks.
+        """
         super().__init__(log, conduct)
         self.exchange, self.adapt = exchange, adapt
-        self.unanswered: int | None = None  # gradients in the message whose reply has not arrived yet
-        self._notes: list[WriteNote] = []  # that were set during an exchange, in which none can be sent
+        self.unanswered: int | None = None  # gradients in the message whose reply is awaited; None: there is none
+        self._notes: list[WriteNote] = []  # notes that wait until the exchange is over
         self._early_reply: Message = None  # a reply that has arrived before the loop asked for it
         try:
             self._begin_incarnation(terms)
@@ -55,7 +71,7 @@ class Worker(Driver):
         self.reporter.start_clock()
 
     def _begin_incarnation(self, terms: Terms) -> None:
-        """Start the loop at the first reply, which is in ``terms``."""
+        """Start afresh after joining, from the server's first reply, which is in ``terms``."""
         self.joins += 1
         self.terms = terms._replace(reply=None)
         method = self.adapt(terms.method)
@@ -75,6 +91,7 @@ class Worker(Driver):
         self.request = request
 
     def accept_edit(self, x: Tensor, before: Tensor | None) -> bool:
+        """See `Driver.accept_edit`. Before the first step, only a worker with a server of its own can accept an edit."""
         if self.node.step:
             return super().accept_edit(x, before)
         if not isinstance(self.exchange, StandaloneServer):
@@ -84,36 +101,48 @@ class Worker(Driver):
 
     @property
     def needs_step_for_edit(self) -> bool:
+        """True if all steps are sent. Otherwise an edit travels with the message that is still to come."""
         return self.request.free
 
     @property
     def may_leave(self) -> bool:
+        """Always true, because the worker can send an unfinished round as it leaves."""
         return True
 
     def offer_initial(self, x: Tensor) -> bool:
+        """See `Driver.offer_initial`. The server answers with a new first reply, from which the loop starts again."""
         reply = self._retry(lambda: self.exchange.offer_initial(x))
         if reply is not None:
             self._start_loop(reply)
         return reply is not None
 
     def ask[A: Response](self, request: HostRequest[A]) -> A:
+        """See `Driver.ask`. It waits for an outstanding reply first, except that a note is queued until that has arrived."""
         if isinstance(request, WriteNote) and not request.keeps_earlier and self.unanswered is not None:
             self._notes.append(request)  # the worker is to compute during the exchange, and needs no answer
             return cast(A, NoteText(request.text))
         return self.after_reply(lambda: self.ask_now(request))
 
     def _lease(self, request: LeaseRequest) -> Grant:
+        """Ask for minibatches, unless the outstanding reply brings some."""
         return self.after_reply(lambda: Grant() if self.book.undrawn else self._fetch_leases(request))
 
     def _fetch_leases(self, request: LeaseRequest) -> Grant:
-        """`_lease`, once it is certain that none is on its way."""
+        """Ask for minibatches, now that it is certain that none is on its way."""
         return self.ask_now(request)
 
     def ask_now[A: Response](self, request: HostRequest[A]) -> A:
+        """Send a request with the worker's `Handback`, and return the answer. No reply may be outstanding.
+
+        Unlike `ask`, this raises `LinkLost`, and does not join again.
+        """
         return self.exchange.ask(request.carrying(self.book.take_handback()))
 
     def after_reply[T](self, call: Callable[[], T]) -> T:
-        """The result of ``call``, once no reply is awaited. See `_retry`."""
+        """Wait for an outstanding reply, and then return the result of ``call``. The time counts as waiting.
+
+        If the connection is lost, the worker joins again and repeats the call.
+        """
 
         def attempt() -> T:
             self.await_reply()
@@ -123,10 +152,14 @@ class Worker(Driver):
             return self._retry(attempt)
 
     def exclusive(self) -> AbstractContextManager[None]:
+        """See `Driver.exclusive`. It keeps the network's threads out."""
         return self.exchange.exclusive()
 
     def await_reply(self) -> None:
-        """Wait for the reply to the last message, if the worker has continued without it. Then send its notes."""
+        """Wait for the reply to the last message, if the worker has continued without it. Then send the queued notes.
+
+        The reply is kept until the loop asks for it.
+        """
         if self.unanswered is not None:
             self._early_reply = self._take_reply()
         while self._notes:
@@ -135,20 +168,22 @@ class Worker(Driver):
             del self._notes[0]
 
     def _take_reply(self) -> Message:
-        """The reply to the last message. Its leases are stored."""
+        """Wait for the reply to the last message, `commit` that message, and return the reply."""
         reply, grant = self.exchange.reply()
         self.commit(grant)
         return reply
 
     def commit(self, grant: Grant) -> None:
-        """Record that the host has the last message, and has answered it with this ``grant``."""
-        self.unanswered, self.faults.lost_connections = None, 0
+        """Record that the server has accepted the last message, and queue the leases of the ``grant`` in its answer."""
+        self.unanswered = None
+        self.faults.lost_connections = 0
         self.book.advance(Stage.SENT, Stage.COMMITTED)
         if isinstance(self.method, GradientServer):
             self.faults.nonfinite = 0
         self._add_grant(grant)
 
     def step(self, g: Tensor, loss: SupportsFloat, remarks: Remarks = NO_REMARKS) -> None:
+        """See `Driver.step`. A `GradientServer` checks each gradient at the server, so its worker does not."""
         is_finite = isinstance(self.method, GradientServer) or finite(g)
         self.reporter.end_gradient(loss, remarks)
         self.exchange.note_step()
@@ -163,7 +198,10 @@ class Worker(Driver):
         self._run_to_gradient(self._send(g))
 
     def _run_to_gradient(self, request: Request) -> None:
-        """Answer ``request`` and the following ones, until the loop needs a gradient."""
+        """Answer ``request`` and the following ones, until the loop needs a gradient.
+
+        If the connection is lost meanwhile, the worker joins again, with a new loop that waits for its first gradient.
+        """
         try:
             while not isinstance(request, Gradient):
                 request = self._send(self._answer(request))
@@ -175,14 +213,17 @@ class Worker(Driver):
             self.request = request
 
     def _send(self, answer: Message) -> Request:
-        """The loop's next request. The time that it takes to make a message counts as `Progress.coding`."""
+        """Give the loop the ``answer`` to its last request, and return its next one.
+
+        If that is a `Post`, the time went into encoding a message, and is reported as `Progress.coding`.
+        """
         began = self.now()
         request = self.loop.send(answer)
         self.reporter.report.coding += self.now() - began if isinstance(request, Post) else 0.0
         return request
 
     def _answer(self, request: Request) -> Message:
-        """The answer to a request of the loop other than `Gradient`."""
+        """Carry out an `Ask`, a `Post` or a `Collect` of the loop. Returns the server's reply, if there is one yet."""
         if isinstance(request, Collect):
             if not request.wait and self.unanswered is not None and self.exchange.would_wait():
                 self.reporter.report.overdue.append(self.reporter.unsent - 1)
@@ -212,7 +253,7 @@ class Worker(Driver):
         return self.node.step - self.unanswered, report
 
     def _next_leases(self) -> LeaseRequest:
-        """The request that goes with the next message."""
+        """Return the request for further minibatches that goes with the next message."""
         count = self._reserve_leases() if self.book.wants_reserve else 0
         return LeaseRequest(
             minibatches=count, this_pass_only=True, ahead=self.method.late > 0 and self.method.overtime > 0
@@ -234,6 +275,8 @@ class Worker(Driver):
         return max(0, used + reserve - self.book.undrawn)
 
     def master(self) -> Tensor:
+        """Download the run's global model [d] from the server."""
+
         def call() -> Tensor:
             self.await_reply()
             self.exchange.hold(self.held())
@@ -249,6 +292,7 @@ class Worker(Driver):
         return self.method.held(self.node.state)
 
     def copy_of(self, version: int | None) -> Tensor | None:
+        """See `Driver.copy_of`. The only version of the server's model that is available is the `held` one."""
         if version is None:
             return super().copy_of(None)
         if (held := self.held()) is None or held[0] != version:
@@ -257,13 +301,16 @@ class Worker(Driver):
             return lasting_copy(held[1])
 
     def caught_up(self, host: HostLink) -> Tensor | None:
+        """See `Driver.caught_up`."""
         held = self.held()
         x = None if held is None else self.exchange.caught_up(host, *held)
         return None if x is None else own_copy(x)
 
     def _leave(self, farewell: Farewell) -> None:
-        """Leave cleanly. If the connection is lost before the server knows that this worker is done, join again
-        to report it."""
+        """Send the last steps and leave.
+
+        If the connection is lost before the server knows that this worker is done, it joins again to report that.
+        """
         done, sends = farewell.done, farewell.sends
         acknowledged = self.node.step - self.reporter.unsent - (self.unanswered or 0)  # gradients at the server
         while True:
@@ -277,9 +324,8 @@ class Worker(Driver):
                     farewell.after_hand_in()
                 last = Progress(warnings=self.reporter.report.warnings)
                 last.used = self.reporter.take_report().used if done and sends else []
-                self.exchange.leave(
-                    done, self.reporter.complete_last_report(last, farewell._replace(done=done)), farewell.values
-                )
+                self.reporter.complete_last_report(last, farewell._replace(done=done))
+                self.exchange.leave(done, last, farewell.values)
                 return
             except LinkLost as lost:
                 # a `MessageRejected` would be counted as a failed step
@@ -308,7 +354,7 @@ class Worker(Driver):
         self.sending = ""
 
     def _push_last(self, msg: Message, report: Progress) -> None:
-        """Send a message that gets no reply."""
+        """Send one of the worker's last messages, which get no reply."""
         self.exchange.push(msg, report, None)
 
     def rejoin(self, lost: LinkLost) -> None:

@@ -1,17 +1,14 @@
-"""When a run saves, and where it continues after a stop, a crash or a takeover.
+"""Writes and reads the files in a run's folder. `storage` has the formats of snapshots and checkpoints.
 
-A run can have two saved states. The host's *snapshot* has its model and the run's accounts. With shared steps, the main
-worker also writes *checkpoints*, which add its optimizer and its script's state. Only a checkpoint lets the run continue
-exactly, but it may be older than the host's model.
+    in the folder              what it is                                     module
+    trace.jsonl                the record of each gradient and incident       `trace_writer`
+    snapshots/, frozen/        the host's state, from which a run resumes     `archive`
+    workers/0/checkpoints/     the main worker's state in shared steps        `checkpoint_store` reads them for the host
+    model.pt                   the result, as a ``state_dict``                `model_file`
+    *.safetensors, *.json      the result, for transformers or PEFT           `export`
 
-Two modules hold the policy, and have no I/O:
+On a guest, `copy_writer` keeps a folder of the same kind up to date, so that the guest can take the run over. `weights`
+reads a pretrained model that the host has on its own disk.
 
-- `schedule` says when anything is saved.
-- `restore_point` says how far a run goes back to its checkpoint.
-
-The others carry it out:
-
-- `file` has the format of checkpoints. `replica.checkpoints` writes and restores them in the main worker's script.
-- `line` is the host's account of the checkpoints to which the run may go back, and `store` reads them for the host.
-- `transport` paces them to the guests. There `run_copy` makes snapshots, and `copy_writer` writes both to the disk.
+A write of the trace, a snapshot or a copy that fails is logged and retried, and does not stop the training.
 """

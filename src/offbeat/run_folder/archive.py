@@ -1,4 +1,7 @@
-"""The trace and the snapshots of a run, as its host writes them. Failed writes are retried and do not stop training."""
+"""The files from which a run resumes, as its host writes them: the trace, the snapshots, and the frozen tensors.
+
+A write that fails is retried, and does not stop the training.
+"""
 
 import logging
 import pickle
@@ -28,7 +31,7 @@ FROZEN = "frozen"
 
 
 class Archive:
-    """The files of one run in ``folder``."""
+    """Writes and reads the trace and the snapshots of one run in ``folder``, and keeps the two consistent with each other."""
 
     def __init__(self, folder: Path, log: logging.Logger) -> None:
         folder.mkdir(parents=True, exist_ok=True)
@@ -106,7 +109,7 @@ class Archive:
         """Write the run's frozen parameters and buffers, unless the file has all that the host has."""
         if not state.entries:
             return
-        content, written = state.content(), self._state_written
+        content, written = state.state_dict(), self._state_written
         if _summary(content) != written:
             self.vault.sync(set(content["vault"]).difference(written[1] if written else ()))
             self.snapshots.mkdir(parents=True, exist_ok=True)
@@ -118,9 +121,9 @@ class Archive:
         own."""
         try:
             content = unnumbered.model_state(torch.load(self.snapshots / STATE, weights_only=True), digest)
-            state = ModelState.restored(content)
+            state = ModelState.from_state_dict(content)
             self._map_vault(state, content["vault"])
-            self._state_written = _summary(state.content())
+            self._state_written = _summary(state.state_dict())
             return state
         except FileNotFoundError:
             pass
@@ -148,5 +151,5 @@ class Archive:
 
 
 def _summary(content: dict[str, Any]) -> tuple[list[int], list[int], list[int]]:
-    """What can change in a `ModelState.content`: the entries with data, those in the vault, and those with sums."""
+    """What can change in a `ModelState.state_dict`: the entries with data, those in the vault, and those with sums."""
     return list(content["data"]), content["vault"], list(content["sums"])

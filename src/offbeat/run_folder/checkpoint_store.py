@@ -1,4 +1,4 @@
-"""`CheckpointStore`: the main worker's checkpoints, as its host goes back to them, and reads them for its guests."""
+"""How a host reads the main worker's checkpoints: to take the run back to one, and to pass them on to its guests."""
 
 import logging
 from collections.abc import Collection
@@ -32,12 +32,12 @@ class CheckpointStore:
         self.folder, self.log = folder / OF_RUN, log
         self._open: dict[str, BinaryIO] = {}  # so that the main worker may delete one that is under way
 
-    def newest(self, line: int) -> Checkpoint | None:
-        """The newest intact one of a ``line``. Damaged ones are logged. Raises `OtherVersion` as `snapshot.newest`."""
-        for name in names_in(self.folder, line):
+    def newest(self, lineage: int) -> Checkpoint | None:
+        """Return the newest intact checkpoint of a ``lineage``, and log damaged ones. Raises as `snapshot.newest`."""
+        for name in names_in(self.folder, lineage):
             try:
                 checkpoint = Checkpoint(path_of(self.folder, name))
-                if line_of(checkpoint.outline).number != line:
+                if line_of(checkpoint.outline).number != lineage:
                     raise Damaged(f"{checkpoint.path} is of another run")
                 return checkpoint
             except Damaged as damaged:
@@ -47,14 +47,14 @@ class CheckpointStore:
         return None
 
     def for_run(self, present: dict[str, Any]) -> Checkpoint | None:
-        """The one from which a run continues whose snapshot has the ``present`` content; None if there is none."""
-        line = line_of(present).number
-        return self.newest(line) if line else None
+        """Return the checkpoint from which a run continues, given its snapshot's ``present`` content; None if there is none."""
+        lineage = line_of(present).number
+        return self.newest(lineage) if lineage else None
 
-    def latest(self, line: int) -> tuple[str, int]:
-        """The name and the size of the newest one of a ``line``, which is not read; no name if there is none."""
+    def latest(self, lineage: int) -> tuple[str, int]:
+        """Return the name and the size of a ``lineage``'s newest checkpoint, without reading it; no name if there is none."""
         with suppress(OSError):
-            for name in names_in(self.folder, line):
+            for name in names_in(self.folder, lineage):
                 return name, path_of(self.folder, name).stat().st_size
         return "", 0
 
@@ -80,13 +80,15 @@ def is_copy(content: dict[str, Any]) -> bool:
 
 
 def line_of(content: dict[str, Any]) -> CheckpointLine:
-    """That of a snapshot's ``content``."""
+    """Return the lineage of checkpoints that a snapshot's ``content`` names."""
     return CheckpointLine(*content["leases"]["line"])
 
 
 def gone_back(present: dict[str, Any], checkpoint: Checkpoint, x: Tensor) -> dict[str, Any]:
-    """The content of a snapshot for the run at a ``checkpoint`` with the weights ``x`` [d]. Its ``present`` one is of
-    the same line."""
+    """Return the content of a snapshot that takes the run back to a ``checkpoint``, whose weights are ``x`` [d].
+
+    ``present`` is the content of the run's current snapshot, which must be of the same lineage.
+    """
     content = checkpoint.outline | {name: present[name] for name in OF_HOST if name in present}
     content |= {"x": x, "seconds": max(content["seconds"], present["seconds"])}
     if present["inherited"] != content["inherited"]:  # this machine has taken the run over since
@@ -112,8 +114,8 @@ def setback_to(checkpoint: Checkpoint, present: dict[str, Any]) -> Setback:
 
 
 def described(checkpoint: Checkpoint, repeated: int | None) -> str:
-    """The end of a sentence about a run that continues from a ``checkpoint``. The run has had ``repeated`` steps after it.
-    Pass None for a guest's copy, which cannot know how far the run has come."""
+    """The end of a sentence about a run that continues from a ``checkpoint``. The run has had ``repeated`` steps after
+    it. Pass None for a guest's copy, which cannot know how far the run has come."""
     named = {None: "all later steps", 0: "no step", 1: "1 step"}
     steps = named.get(repeated) or f"{repeated:,} steps"
     return f"the checkpoint of step {checkpoint.position:,}, and repeats {steps}"

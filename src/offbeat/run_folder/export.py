@@ -1,6 +1,10 @@
-"""The result of a run as the files that ``from_pretrained``, PEFT or ``safetensors.torch.load_model`` load.
+"""Writes the result of a run as the files that ``from_pretrained``, PEFT or ``safetensors.torch.load_model`` load.
 
-The worker has described them (`describe`), so the host imports none of these libraries.
+The worker has described these files (`runtime.worker.describe`), so the host imports none of those libraries.
+
+The tensors go into one file of safetensors, or into shards with an index as Hugging Face names them. The writer of the
+package safetensors needs all tensors of a file at once, so a host would need memory for all that it converts. This
+module therefore writes the format itself: the length of a header, the header in JSON, and the bytes of the tensors.
 """
 
 import logging

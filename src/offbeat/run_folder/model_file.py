@@ -1,7 +1,8 @@
-"""The model as a host writes it, and the whole model of a run in which each host has a part of it.
+"""Writes a run's result as ``model.pt``, and joins the parts of a run in which each host has a part of the model.
 
-A host's vector is read a slice at a time, and a large model is put together in a file (`spool`). So neither a host nor
-the launcher needs memory for a copy of the model.
+Neither a host nor the launcher needs memory for a copy of the model. ``torch.save`` needs all tensors at once, so a
+large model is read a slice at a time, put together in a temporary file, and mapped from there (see `assemble`). The
+system keeps only as many of its pages in memory as it has room for.
 """
 
 import json
@@ -44,7 +45,9 @@ def state_dict(
     """The module's ``state_dict`` with the parameters ``x``, each in its own dtype. ``spool``: see `assemble`."""
     kinds = [STATE_DTYPES[name] for name in dtypes] or [x[0].vector.dtype] * len(layout)
     parts = zip(layout, kinds, split(x, [math.prod(shape) for _, shape in layout]), strict=True)
-    return state.state_dict(assemble({name: Planned(shape, kind, part) for (name, shape), kind, part in parts}, spool))
+    return state.module_state_dict(
+        assemble({name: Planned(shape, kind, part) for (name, shape), kind, part in parts}, spool)
+    )
 
 
 def file_content(
@@ -69,7 +72,7 @@ def file_content(
         return vector
     entries, rest = (
         [tuple(entry) for entry in layout],
-        ModelState(state.account, state.data).content() | state.changes(),
+        ModelState(state.account, state.data).state_dict() | state.changes(),
     )
     pieces = fragments and [[tuple(piece) for piece in pieces] for pieces in fragments.pieces]
     return {"part": vector | {"fragments": pieces, "layout": entries, "state": rest, "dtypes": list(dtypes)}}
@@ -100,7 +103,7 @@ def write_model(folder: Path, x: Tensor, admission: Admission, state: ModelState
         export(folder, content, description, log)
     else:
         with whole_file(folder / DESCRIPTION) as file:
-            file.write(dumps(description.content()).encode())
+            file.write(dumps(description.state_dict()).encode())
 
 
 def unite_parts(parts: Sequence[dict[str, Any]], spool: Path | None = None) -> dict[str, Tensor]:
@@ -113,7 +116,7 @@ def unite_parts(parts: Sequence[dict[str, Any]], spool: Path | None = None) -> d
     shares = [part["part"]["x"] for part in parts]
     layout = [ParameterEntry(name, tuple(shape)) for name, shape in first["layout"]]
     x = _unite_shares(shares, Fragments.of(first["fragments"])) if first["fragments"] else all_of(shares)
-    state = ModelState.restored(first["state"])
+    state = ModelState.from_state_dict(first["state"])
     state.restore_changes(first["state"])
     return state_dict(x, layout, state, first["dtypes"], spool)
 
@@ -127,7 +130,7 @@ def unite_files(folder: Path, hosts: int, log: logging.Logger = LAUNCH) -> None:
     if (averaged := folder / "shard-0" / AVERAGED_MODEL).exists():
         shutil.copyfile(averaged, folder / AVERAGED_MODEL)
     if (described := folder / "shard-0" / DESCRIPTION).exists():  # a host of the whole model writes none
-        export(folder, model, ModelDescription.restored(json.loads(described.read_bytes())), log)
+        export(folder, model, ModelDescription.from_state_dict(json.loads(described.read_bytes())), log)
 
 
 def export_file(folder: Path, description: ModelDescription, log: logging.Logger) -> None:

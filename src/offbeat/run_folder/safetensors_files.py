@@ -1,7 +1,7 @@
 """Writes the safetensors format: in one file, or in shards with an index as Hugging Face names them.
 
-The package of that name only reads them here. Its writer needs all tensors of a file at once, so a host would need memory
-for all that it converts. A file is the length of a header, the header in JSON, and the bytes of the tensors.
+The package of that name only reads them here. Its writer needs all tensors of a file at once, so a host would need
+memory for all that it converts. A file is the length of a header, the header in JSON, and the bytes of the tensors.
 """
 
 import json

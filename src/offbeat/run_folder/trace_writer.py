@@ -1,4 +1,4 @@
-"""The trace of a real run while it is written. Entries wait in memory, so that recording does not delay training."""
+"""Writes the trace of a real run. Entries wait in memory, so that recording does not delay the training."""
 
 import contextlib
 import json
@@ -39,7 +39,7 @@ class WriteReporter:
 
 
 class TraceWriter:
-    """A trace file of which the first ``size`` bytes are kept; they must be whole lines, see `intact_length`.
+    """Appends to a trace file, after its first ``size`` bytes. These must be whole lines: see `intact_length`.
 
     New entries wait in memory until `flush`. The host flushes five times a second and before each snapshot, so a host
     that is killed loses only the lines of its last moment. While the disk is full or does not respond, up to

@@ -16,7 +16,7 @@ UNDESCRIBED = ModelDescription()
 
 
 class Weights:
-    """The tensors in a file of safetensors or of ``torch.save``, or in all safetensors of a folder.
+    """Pretrained weights on the host's disk: a file of safetensors or of ``torch.save``, or all safetensors of a folder.
 
     They are mapped, not read. Raises ``ValueError`` if there are none.
     """

@@ -1,15 +1,20 @@
-"""The engine that runs methods on real processes. ``docs/protocol.md`` specifies what they send each other.
+"""What all modes of a real run have in common. ``docs/protocol.md`` specifies what its processes send each other.
+
+A run has one *host*, which hands out minibatches and writes the results, and *workers*, which compute gradients. The
+modes (`parameter_server`, `whole_steps`, `shared_steps` and `peers`) build on this package, which imports none of them.
+`host` and `entry` put a run together from both.
 
 Code that uses sockets, threads and clocks can only be tested with real processes. That is slow, and cannot reproduce a
 rare order of events. The runtime therefore has three layers:
 
-- The *drivers* in `worker` and `host` wait, run the method's loop and write files.
-- The *state machines* in `protocol` make all decisions. They take an event and the time, and return effects.
-- The *reactor* in `io` reads and writes all connections of a process, in one loop under one lock.
+    worker/      *Drivers* wait, and run the method's loop. The host's counterpart is the package `host`.
+    protocol/    *State machines* make all decisions, without I/O. They take an event and the time, and return effects.
+    net/         The *reactor* reads and writes all connections of a process, in one loop under one lock.
 
-`peers` has the parts of all three layers that only runs without a server need.
+Beside them, `rendezvous` says how a process finds its run, `shutdown` has the time limits for its end, and `meter`
+measures its processor time.
 
-A slow handler delays every connection of its process, so evaluations and file writes run in other threads. A checkpoint
+A slow handler delays every connection of its process, so evaluations and file writes run in other threads. A snapshot
 is written from references to the state, which never changes.
 
 ``tests/system/disaster`` replaces the lowest layer with a simulated network, on which the state machines and the

@@ -29,7 +29,7 @@ JOB_IDS = ("SLURM_JOB_ID", "PBS_JOBID", "LSB_JOBID", "JOB_ID")
 
 
 class Job(NamedTuple):
-    """A job, as one of its processes sees it."""
+    """A group of processes that a launcher such as torchrun has started together, as one of them sees it."""
 
     rank: int
     """The number of this process in the job, from 0 on."""

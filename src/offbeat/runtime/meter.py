@@ -36,8 +36,10 @@ class Growth:
 
 
 class Meter:
-    """Measures the processor time of this process, and its part in exchanges: between `begin_exchange` and
-    `end_exchange`."""
+    """Measures the processor time of this process, and how much of it goes into exchanging messages.
+
+    An exchange lasts from `begin_exchange` to `end_exchange`.
+    """
 
     def __init__(self) -> None:
         self.exchange = self._from = 0.0

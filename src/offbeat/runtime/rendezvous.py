@@ -1,4 +1,12 @@
-"""How a worker finds its run, from environment variables that ``offbeat launch`` or another launcher sets."""
+"""How a process finds its run, from the environment variables that its launcher has set.
+
+``offbeat launch`` sets ``OFFBEAT_SERVER`` and others, which `Rendezvous.read` reads. Other launchers, such as torchrun
+or SLURM, start several processes as a *job*, whose rank 0 then hosts the run.
+
+`find_job` recognises them, with one function for each launcher. That returns None if its launcher has not started this
+process. It raises ``ValueError`` if the job has other processes, but they could not find each other. Otherwise each of
+them would silently train a model of its own.
+"""
 
 import contextlib
 import hashlib
@@ -79,8 +87,8 @@ class Rendezvous:
     data_may_differ: bool = False
     """At worker 0, whether it continues a run although it has prepared other training data than the run has had."""
     ahead: Wish | None = None
-    """At worker 0, whether the helpers of shared steps work one step ahead: "auto", "always" or "never"; None if the user
-    has not said."""
+    """At worker 0, whether the helpers of shared steps work one step ahead: "auto", "always" or "never"; None if the
+    user has not said."""
     typed: tuple[str, ...] = ()
     """The settings of an optimizer, such as ``lr``, that the user has given `method` on the command line."""
     simulation: str = ""
@@ -132,9 +140,9 @@ class Rendezvous:
         ``OFFBEAT_SERVER=file:PATH`` names the file with address and token of ``offbeat server --address-file PATH``.
         This method waits until the file exists. The address is read again each time the server is dialled.
 
-        Without ``OFFBEAT_SERVER``, all processes of a job join one run, which rank 0 of the job hosts. The module
-        `jobs` lists the supported launchers. ``launchers=False`` ignores them, for example if all processes of the job
-        are one worker.
+        Without ``OFFBEAT_SERVER``, all processes of a job join one run, which rank 0 of the job hosts. The function
+        `find_job` has the supported launchers. ``launchers=False`` ignores them, for example if all processes of the
+        job are one worker.
 
         Raises ``ValueError`` if a variable is not a number, if the other processes of a job cannot be found, and if
         they are on other machines and the token is short. Raises `LinkLost` if the file does not appear within
@@ -245,8 +253,11 @@ class AddressFile:
 
 
 class Waiting:
-    """The time for which a process has tried to reach another one. On Windows the clock runs on while the machine
-    sleeps, so an attempt that seems to take more than ``longest`` seconds counts as a quarter of that."""
+    """Measures for how long a process has been trying to reach another one.
+
+    On Windows the clock runs on while the machine sleeps. So an attempt that seems to take more than ``longest``
+    seconds counts as a quarter of that.
+    """
 
     def __init__(self, now: float, longest: float) -> None:
         self._last, self._longest, self._seconds = now, longest, 0.0

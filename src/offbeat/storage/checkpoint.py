@@ -1,14 +1,14 @@
-"""The file of a checkpoint: the main worker's state at one step, with the run's accounts of that step.
+"""Writes and reads checkpoints: the main worker's state at one shared step, with the run's accounts of that step.
 
-The main worker writes it as a `container`, and its host reads it. The first tensors are the weights. The description has the
-host's outline, and the script's states by name, of which the host reads only two small ones.
+The main worker writes the file as a `container`, and its host reads it too. The first tensors are the weights. The
+description has the host's outline, and the script's states by name, of which the host reads only two small ones.
 
-A `CheckpointDraft` copies no tensor. It is written while the step is computed, in which the weights and the optimizer's
-state stay as they are. A checksum of each tensor shows if they have not.
+A `CheckpointDraft` copies no tensor. It is written while the step is computed, during which the weights and the
+optimizer's state stay as they are. A checksum of each tensor shows if they have not.
 
 The *paged* state of an optimizer of bitsandbytes looks like main memory, but reading it pulls it off the card. Only the
-optimizer's step changes it, so it has no checksum, and is read once. Each tensor is sent back as soon as it is written, so
-main memory need not have room for the whole state.
+optimizer's step changes it, so it has no checksum, and is read once. Each tensor is sent back as soon as it is written,
+so main memory need not have room for the whole state.
 """
 
 import io
@@ -63,7 +63,7 @@ class TornWrite(Exception):
 
 
 class StoredTensor(NamedTuple):
-    """A tensor in a description. The file has its elements in row-major order."""
+    """Describes a tensor of a checkpoint. The file has its elements in row-major order."""
 
     dtype: str
     shape: tuple[int, ...]
@@ -79,14 +79,14 @@ def path_of(folder: Path, name: str) -> Path:
     return folder / f"{name}{SUFFIX}"
 
 
-def names_in(folder: Path, line: int | None = None) -> list[str]:
-    """Those of the complete checkpoints in a folder, or only of one ``line``, the newest first."""
+def names_in(folder: Path, lineage: int | None = None) -> list[str]:
+    """Return the names of the complete checkpoints in a folder, newest first; with a ``lineage``, only those of it."""
     places = {}
     for path in folder.glob(f"*{SUFFIX}"):
         with suppress(ValueError):
             places[path.stem] = place_of(path.stem)
     names = sorted(places, key=places.__getitem__, reverse=True)
-    return names if line is None else [name for name in names if places[name][0] == line]
+    return names if lineage is None else [name for name in names if places[name][0] == lineage]
 
 
 def prune(folder: Path, kept: Collection[str] = ()) -> None:
@@ -161,8 +161,8 @@ class CheckpointDraft:
         return {k: int(total) for k, total in sums.items()}
 
     def write(self, path: Path, outline: bytes, position: int, on_read: Callable[[], None]) -> None:
-        """Write the file, for the step after ``position``. ``on_read`` is called when the tensors may change again, before
-        anything waits for the disk. Raises `TornWrite` and ``OSError``, and then leaves nothing behind."""
+        """Write the file, for the step after ``position``. ``on_read`` is called when the tensors may change again,
+        before anything waits for the disk. Raises `TornWrite` and ``OSError``, and then leaves nothing behind."""
         stored = [
             (str(t.dtype), tuple(t.shape), torch.empty_like(t, device="meta").stride(), str(t.device))
             for t in self._tensors
@@ -312,7 +312,7 @@ def _is_long(value: Any) -> bool:
 
 
 class _ListPickler(pickle.Pickler):
-    """Writes numbers, texts and Python's own containers. It does not ask `reducer_override` about those."""
+    """Pickles a list that has only numbers, texts and Python's own containers. `reducer_override` refuses all else."""
 
     def reducer_override(self, value: Any) -> Any:
         if any(value is kind for kind in NUMBERS.values()):

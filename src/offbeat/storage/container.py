@@ -1,9 +1,8 @@
-"""The container of snapshots and checkpoints: a file that is written completely or not at all, and is read only if its
-hash is right.
+"""The file format of snapshots and checkpoints. A file is written completely or not at all, and is checked by a hash.
 
 It has a line with the name of its format, a line with the 128-bit XXH3 of the rest, the length of a description in 8
-bytes, the description as ``torch.save`` writes it, and then the bytes of large tensors. These are written and read piece
-by piece, so that neither takes memory for a copy of them.
+bytes, the description as ``torch.save`` writes it, and then the bytes of large tensors. These are written and read
+piece by piece, so that neither takes memory for a copy of them.
 """
 
 import hashlib

@@ -1,6 +1,7 @@
-"""Outlines: snapshots without their vectors. With the model that it holds anyway, a worker makes a snapshot of one.
+"""Outlines: snapshots without their vectors, which are small enough to be sent to guests again and again.
 
-An outline is sent again and again, so it travels as the entries that differ from those of the last one.
+A guest's worker makes a snapshot from an outline and the model that it holds anyway. An outline travels as the entries
+that differ from those of the last one.
 """
 
 import io

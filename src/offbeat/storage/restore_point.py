@@ -1,7 +1,7 @@
 """Where a run with shared steps continues when its main worker starts again: after a stop, a crash or a takeover.
 
-That is the newest intact checkpoint, however old, since only a checkpoint has the optimizer's state. Without any, it is the
-host's model.
+That is the newest intact checkpoint, however old, since only a checkpoint has the optimizer's state. Without any, it is
+the host's model.
 """
 
 from collections.abc import Mapping
@@ -20,7 +20,7 @@ class SavedState(NamedTuple):
 
 
 def saved_state(content: Mapping[str, Any]) -> SavedState:
-    """That of a snapshot's ``content``, or of a checkpoint's outline."""
+    """Return how far the run had come, from a snapshot's ``content`` or a checkpoint's outline."""
     return SavedState(sum(content["steps"].values()), content["trained"])
 
 
@@ -34,6 +34,9 @@ class Setback(NamedTuple):
 
 
 def setback(model: SavedState, checkpoint: SavedState, interval: float) -> Setback:
-    """That from the host's ``model`` to a ``checkpoint``, whose successor was due ``interval`` seconds after it."""
+    """Return what it costs to go back from the host's ``model`` to a ``checkpoint``.
+
+    ``interval`` is the time in seconds after which the next checkpoint was due.
+    """
     steps = max(0, model.steps - checkpoint.steps)
     return Setback(steps, steps > FEW and model.trained - checkpoint.trained > FEW * interval)

@@ -1,7 +1,8 @@
-"""Snapshots: the model and the accounts of a run, in a `container`.
+"""Writes and reads snapshots: the files with the model and the accounts of a run, from which it can resume.
 
-The description is the content with a tensor on the meta device in the place of each large vector. A guest's copy has the
-model and some numbers in the place of a server's state: see `RunCopy`.
+A snapshot's *content* is a dictionary. It is stored as the description of a `container`, with a tensor on the meta
+device in the place of each large vector, and the bytes of those vectors follow. A guest's copy has the model and some
+numbers in the place of a server's state: see `RunCopy`.
 """
 
 import io
@@ -32,7 +33,7 @@ Check = Callable[[Path, dict[str, Any]], None]
 
 
 class _WatchedFile:
-    """Remembers the error of a write, of which torch would make another exception."""
+    """Wraps a file to remember the ``OSError`` of a write, which ``torch.save`` would turn into another exception."""
 
     def __init__(self, file: BinaryIO) -> None:
         self.file = file
@@ -60,9 +61,9 @@ def write(
     """Write ``content`` (tensors, numbers, text, and lists and dicts of them) as the snapshot ``number`` of ``folder``.
 
     Each `Vector` in it gives up its blocks as they are written, and cannot be used afterwards. ``written`` is called
-    then, before anything waits for the disk. The newest ``keep`` snapshots are kept, those numbered in ``spare``, and the
-    newest of an earlier format, from which its release can still resume. Raises ``OSError``, and leaves nothing behind, if
-    writing fails.
+    then, before anything waits for the disk. The newest ``keep`` snapshots are kept, those numbered in ``spare``, and
+    the newest of an earlier format, from which its release can still resume. Raises ``OSError``, and leaves nothing
+    behind, if writing fails.
     """
     folder.mkdir(parents=True, exist_ok=True)
     path, large = path_of(folder, number), list[list[Block]]()
@@ -173,7 +174,8 @@ def newest(
 ) -> tuple[Path, dict[str, Any]] | None:
     """The path and the content of the newest intact snapshot, or None. Damaged ones are logged.
 
-    Raises `OtherVersion` for a snapshot of an unknown version: to take an older one instead would lose a part of the run.
+    Raises `OtherVersion` for a snapshot of an unknown version: to take an older one instead would lose a part of the
+    run.
     """
     for path in list_snapshots(folder):
         try:

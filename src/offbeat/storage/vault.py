@@ -14,7 +14,10 @@ from ..tensors.tensor_bytes import view
 
 
 class FileVault:
-    """A `protocol.tensors.model_state.Vault` with one file for each entry, in ``folder``. The file has the entry's bytes."""
+    """Keeps a host's large frozen parameters and buffers on the disk, so that they need none of its memory.
+
+    It is a `Vault` with one file in ``folder`` for each entry, which has the entry's bytes.
+    """
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder

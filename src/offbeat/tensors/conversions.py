@@ -13,7 +13,7 @@ from torch import Tensor
 
 
 class StridedView(NamedTuple):
-    """Elements of the contiguous tensor ``source``, as for ``Tensor.as_strided``."""
+    """Selects elements of the contiguous tensor with the name ``source``, by the arguments of ``Tensor.as_strided``."""
 
     source: str  # a key of the model's ``state_dict``, or the name of an earlier `Conversion`
     shape: tuple[int, ...]
@@ -30,7 +30,7 @@ class StridedView(NamedTuple):
 
 
 class Conversion(NamedTuple):
-    """The tensor ``name`` consists of the ``views``, joined along ``dim``."""
+    """Says how to make the tensor ``name`` of a library's files: join the ``views`` along ``dim``."""
 
     name: str
     views: Sequence[StridedView]
@@ -52,8 +52,10 @@ class Conversion(NamedTuple):
 
 
 class Converted:
-    """The tensors of a ``state_dict``, ``model``, and those that ``conversions`` make of them. These are computed when
-    they are read, so that they need not be in memory all at once."""
+    """Reads tensors by name: those of the ``state_dict`` ``model``, and those that the ``conversions`` make of them.
+
+    Converted tensors are computed when they are read, so that they need not be in memory all at once.
+    """
 
     def __init__(self, model: Mapping[str, Tensor], conversions: Sequence[Conversion]) -> None:
         self._model, self._conversions = model, {conversion.name: conversion for conversion in conversions}

@@ -1,4 +1,12 @@
-"""Descriptions of a worker's model. By them a host checks that all workers have the same one, and writes its files."""
+"""How a worker's model is described to the host, which checks that all workers have the same one and writes its files.
+
+A `StateAccount` describes the frozen parameters and buffers. A `ModelDescription` describes the files that a library
+such as transformers would save.
+
+The tensors in those files may follow from the model's by cutting, permuting and joining. A worker learns these
+`Conversion` steps from the library (`runtime.worker.describe`). A host takes them forwards to write a result, and
+backwards to read pretrained weights. So it needs neither the library nor the model's class.
+"""
 
 import contextlib
 import math
@@ -32,7 +40,7 @@ ADAPTER_SCALE = "lora_alpha", "alpha", "alpha_pattern", "use_rslora"
 
 
 class StateEntry(NamedTuple):
-    """A frozen parameter or a buffer."""
+    """Describes one frozen parameter or buffer."""
 
     name: str
     shape: tuple[int, ...]
@@ -86,7 +94,7 @@ class StateAccount(NamedTuple):
     """The entries that the worker can neither send nor overwrite. A quantized one has the digest of its codes, and an
     offloaded one has none."""
     likenesses: Sequence[bytes] = ()
-    """The `likeness.likeness` of each entry, for a run that has it in the other half precision; empty: not known."""
+    """The `digests.likeness` of each entry, for a run that has it in the other half precision; empty: not known."""
 
     @property
     def small(self) -> set[int]:
@@ -115,8 +123,8 @@ class ModelDescription(NamedTuple):
     library: Literal["torch", "transformers", "peft"] = "torch"
     """The library that is to load the safetensors."""
     names: Sequence[tuple[str, str]] = ()
-    """The name of each tensor in the safetensors, and its key in the ``state_dict`` or the name of its conversion. Empty:
-    all, under their keys."""
+    """The name of each tensor in the safetensors, and its key in the ``state_dict`` or the name of its conversion.
+    Empty: all, under their keys."""
     config: str = ""
     """The JSON of the model's configuration, or of the adapter's; empty: it has none."""
     generation_config: str = ""
@@ -142,8 +150,8 @@ class ModelDescription(NamedTuple):
         return ""
 
     def difference(self, run: ModelDescription, layout: Layout, alike: Set[str] = frozenset()) -> str:
-        """The first parameter whose dtype differs from the ``run``'s, for a message; empty if there is none. Dtypes that
-        are ``alike`` do not count."""
+        """The first parameter whose dtype differs from the ``run``'s, for a message; empty if there is none. Dtypes
+        that are ``alike`` do not count."""
         for entry, ours, theirs in zip(layout, self.dtypes, run.dtypes, strict=False):
             if ours != theirs and not {ours, theirs} <= alike:
                 return f"parameter {entry} is of {ours} in the worker's model and of {theirs} in the run's"
@@ -164,16 +172,19 @@ class ModelDescription(NamedTuple):
                 return msgspec.json.decode(self.config, type=dict[str, Any])
         return {}
 
-    def content(self) -> dict[str, Any]:
-        """The fields as plain values, to be saved in a file for `restored`."""
+    def state_dict(self) -> dict[str, Any]:
+        """The fields as plain values, to be saved in a file for `from_state_dict`."""
         return dict(zip(self._fields, msgspec.to_builtins(self), strict=True))
 
     @classmethod
-    def restored(cls, content: dict[str, Any], layout: Layout | None = None) -> ModelDescription:
-        """The description whose `content` this is. A file may come from another machine: for one with a `defect` the
-        result is empty, so that the next worker tells it. Without a ``layout``, the dtypes are not checked."""
+    def from_state_dict(cls, saved: dict[str, Any], layout: Layout | None = None) -> ModelDescription:
+        """Return the description that `state_dict` has ``saved``.
+
+        A file may come from another machine. If it has a `defect`, the result is empty, so that the next worker's
+        description is used. Without a ``layout``, the dtypes are not checked.
+        """
         with contextlib.suppress(TypeError, msgspec.ValidationError):
-            read = msgspec.convert(list(cls(**content)), cls)
+            read = msgspec.convert(list(cls(**saved)), cls)
             return cls() if (read._replace(dtypes=()) if layout is None else read).defect(layout or []) else read
         return cls()
 

@@ -1,7 +1,15 @@
 """The digests by which processes compare tensors without sending them.
 
-Trainable parameters in half precision are hashed as float32, because that is how the host stores them. A frozen tensor is
-hashed as it is. Snapshots store its digest, so that definition cannot change.
+Trainable parameters in half precision are hashed as float32, because that is how the host stores them. A frozen tensor
+is hashed as it is. Snapshots store its digest, so that definition cannot change.
+
+A *likeness* tells whether a tensor in float16 and one in bfloat16 are roundings of the same numbers. No digest of their
+values can: from a checkpoint in float32, the two are rounded in different places. But rounding keeps each sign, even
+that of a number that becomes zero. So a likeness has a digest of all signs, and a few elements.
+
+Sums with random signs would need a tolerance that hides a light fine-tuning, which flips the signs of small weights. A
+likeness does miss a change of a few elements that keeps their signs. A worker whose likeness differs is refused, and
+does not get the tensor of the run.
 """
 
 import hashlib

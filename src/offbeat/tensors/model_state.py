@@ -3,8 +3,8 @@
 A script that sets no seed creates different ones in each process, so all workers receive those of the first one. Each
 worker describes its own when it joins: names, shapes, dtypes and digests. `state_transfers` decides which data travel.
 
-A script may change these tensors, such as running statistics, or an average of the weights. Each worker then has its own,
-and sends them when it leaves. The host keeps one `Changed` version of each, for the result and for newcomers.
+A script may change these tensors, such as running statistics, or an average of the weights. Each worker then has its
+own, and sends them when it leaves. The host keeps one `Changed` version of each, for the result and for newcomers.
 """
 
 from collections.abc import Iterable, Mapping, Sequence
@@ -37,10 +37,10 @@ class Vault(Protocol):
 
 
 class Changed(NamedTuple):
-    """A tensor as a script has left it."""
+    """A frozen parameter or a buffer that a script has changed or added, as its worker has sent it when it left."""
 
     entry: StateEntry
-    keys: Sequence[str]  # in the module's ``state_dict``
+    keys: Sequence[str]  # in the module's ``module_state_dict``
     data: Tensor  # uint8 [bytes]
     digest: int | None  # None if it has a NaN, so that no newcomer is to get it
     steps: int  # that its process has taken, if that has ended its loop; else 0
@@ -53,8 +53,12 @@ class Changed(NamedTuple):
 
 
 class ModelState:
-    """The frozen parameters and buffers of one run. ``account`` is the first worker's, and ``data`` has the bytes of
-    the entries that the host has, ``uint8 Tensor[bytes]``, by index."""
+    """Keeps the frozen parameters and buffers of one run at its host, and compares those of each new worker with them.
+
+    Args:
+        account: The first worker's description of them; None until one has joined.
+        data: The bytes of the entries that the host has, ``uint8 Tensor[bytes]``, by index.
+    """
 
     def __init__(self, account: StateAccount | None = None, data: dict[int, Tensor] | None = None) -> None:
         self.account, self.data = account, data or {}
@@ -79,13 +83,13 @@ class ModelState:
 
     @property
     def keys(self) -> dict[str, str]:
-        """Each key of the module's ``state_dict``, with the name of its tensor."""
+        """Each key of the module's ``module_state_dict``, with the name of its tensor."""
         keys = {} if self.account is None else dict(self.account.keys)
         added = {key: name for name, changed in self.changed.items() for key in changed.keys}
         return keys | {key: name for key, name in added.items() if not key.startswith(AVERAGE)}
 
     def averaged(self) -> dict[str, Tensor]:
-        """The ``state_dict`` of a script's moving average; empty if there is none."""
+        """The ``module_state_dict`` of a script's moving average; empty if there is none."""
         found = (each for name, each in self.changed.items() if name.startswith(AVERAGE))
         return {key.removeprefix(AVERAGE): shaped(each.data, each.entry) for each in found for key in each.keys}
 
@@ -95,12 +99,12 @@ class ModelState:
 
     @property
     def lacking(self) -> set[str]:
-        """The names of the entries that `state_dict` leaves out."""
+        """The names of the entries that `module_state_dict` leaves out."""
         return ({entry.name for entry in self.entries} & set(self.keys.values())) - self._written().keys()
 
     @property
     def omission(self) -> str:
-        """A warning that names what `state_dict` leaves out, and how to load it; empty if it is complete."""
+        """A warning that names what `module_state_dict` leaves out, and how to load it; empty if it is complete."""
         account = self.account or StateAccount()
         lacking = self.lacking
         missing = [k for k, entry in enumerate(account.entries) if entry.name in lacking]
@@ -188,15 +192,15 @@ class ModelState:
         return changed if is_usable else None
 
     def offer(self, changed: Changed) -> None:
-        """Keep the version of a worker that leaves. It replaces an earlier one, unless that has followed more than twice
-        as many steps: an average of the weights is poor at a worker that was restarted shortly before the end."""
+        """Keep the version of a worker that leaves. It replaces an earlier one, unless that has followed more than
+        twice as many steps: an average of the weights is poor at a worker that was restarted shortly before the end."""
         kept = self.changed.get(changed.entry.name)
         if kept is None or kept.steps <= 2 * changed.steps:
             self.changed = self.changed | {changed.entry.name: changed}  # another thread may be reading them
 
     def keep(self, number: int, data: Tensor, digest: int, in_vault: bool = False) -> None:
         """Keep the ``data`` of an entry, ``uint8 Tensor[bytes]``, which have this ``digest``."""
-        if in_vault:  # first, because another thread may be writing `content`
+        if in_vault:  # first, because another thread may be writing `state_dict`
             self.in_vault.add(number)
         self.digests[number], self.data[number] = digest, data
         self.sums.pop(number, None)
@@ -225,13 +229,13 @@ class ModelState:
         return {"changed": [(tuple(c.entry), list(c.keys), c.data) for c in self.changed.values()]}
 
     def restore_changes(self, content: dict[str, Any]) -> None:
-        """Take the `changes` in ``content``."""
+        """Take the `changes` in ``state_dict``."""
         changes = ((StateEntry(*entry), keys, data) for entry, keys, data in content["changed"])
         self.changed = {entry.name: Changed.of(entry, keys, dense(data)) for entry, keys, data in changes}
 
-    def content(self) -> dict[str, Any]:
-        """The account and the data, to be saved in a file for `restored`. It has no data that are in a vault, but
-        their indices. It may be called while the run goes on."""
+    def state_dict(self) -> dict[str, Any]:
+        """The account and the data, to be saved in a file for `from_state_dict`. It has no data that are in a vault,
+        but their indices. It may be called while the run goes on."""
         account, sums, data = self.account or StateAccount(), dict(self.sums), dict(self.data)
         fields = [[tuple(entry) for entry in account.entries], list(account.keys), list(self.digests), account.whole]
         likenesses = {k: one.hex() for k, one in dict(self.likenesses).items()}
@@ -240,23 +244,23 @@ class ModelState:
         return {"account": fields, "data": data, "sums": sums, "vault": in_vault, "likenesses": likenesses}
 
     @classmethod
-    def restored(cls, content: dict[str, Any]) -> Self:
-        """The state whose `content` this is, without the data that are in a vault."""
-        entries, keys, digests, whole = content["account"]
-        data, sums = content["data"], content["sums"]
+    def from_state_dict(cls, saved: dict[str, Any]) -> Self:
+        """The state whose `state_dict` this is, without the data that are in a vault."""
+        entries, keys, digests, whole = saved["account"]
+        data, sums = saved["data"], saved["sums"]
         state = cls(StateAccount([StateEntry(*e) for e in entries], [tuple(k) for k in keys], digests, whole), data)
         state.sums, state.is_restored = sums, True
-        state.likenesses = {k: bytes.fromhex(one) for k, one in content["likenesses"].items()}
+        state.likenesses = {k: bytes.fromhex(one) for k, one in saved["likenesses"].items()}
         return state
 
-    def state_dict(self, trained: dict[str, Tensor]) -> dict[str, Tensor]:
-        """The module's ``state_dict`` with the parameters ``trained``, by name. See `omission` for what it lacks."""
+    def module_state_dict(self, trained: dict[str, Tensor]) -> dict[str, Tensor]:
+        """The module's ``module_state_dict`` with the parameters ``trained``, by name. See `omission` for what it lacks."""
         tensors = {name: shaped(data, entry) for name, (entry, data) in self._written().items()} | trained
         keys = self.keys or {name: name for name in trained}
         return {key: tensors[name] for key, name in keys.items() if name in tensors}
 
     def _written(self) -> dict[str, tuple[StateEntry, Tensor]]:
-        """The data for `state_dict`, by name. A sharded model has none: the host cannot tell shards from whole tensors."""
+        """The data for `module_state_dict`, by name. A sharded model has none: the host cannot tell shards from whole tensors."""
         if self.account is None or not self.account.whole:
             return {}
         first = {self.entries[k].name: (self.entries[k], data) for k, data in self.data.items()}

@@ -18,10 +18,11 @@ Chunk = Tensor | int
 
 
 class Parcel:
-    """A payload of ``length`` bytes that consists of ``parts``: blocks that are yet to be sent, or received chunks.
+    """A large payload of ``length`` bytes, which is kept in ``parts`` so that it never needs one piece of memory.
 
-    It can be opened once, unless it is ``reusable``. It then no longer refers to its parts, so that the memory of each
-    is free as soon as it is sent or used. ``known`` has the digests of parts that the receiver may have, by index.
+    The parts are blocks that are yet to be computed and sent, or chunks that were received. A parcel can be opened
+    once, unless it is ``reusable``. It then no longer refers to its parts, so that the memory of each is free as soon
+    as it is sent or used. ``known`` has the digests of parts that the receiver may have, by index.
     """
 
     def __init__(
@@ -43,8 +44,8 @@ class Parcel:
         self._unpacked, self.parts = message, []
 
     def take_unpacked(self) -> Message:
-        """The message of `set_unpacked`, or None. The parcel gives it up: another thread makes the reply in the message's
-        memory, and may begin while the thread that has received the parcel still refers to it."""
+        """The message of `set_unpacked`, or None. The parcel gives it up: another thread makes the reply in the
+        message's memory, and may begin while the thread that has received the parcel still refers to it."""
         message, self._unpacked = self._unpacked, None
         return message
 
@@ -59,7 +60,7 @@ class Parcel:
 
 
 class Chunks:
-    """What is left of an open `Parcel`. One thread may `pop` chunks while another is `computing` them."""
+    """The chunks of an open `Parcel` that are not taken yet. One thread may `pop` them while another is `computing` them."""
 
     def __init__(
         self, parts: Iterable[Block | Chunk], known: Mapping[int, int], on_taken: Callable[[Chunk], None]

@@ -1,7 +1,7 @@
-"""The weights that scripts have set after their last steps. The run's result has them exactly, whatever the method.
+"""Weights that scripts have set after their last steps, by loading or constraining them. The result has them exactly.
 
-They are no update: a method would scale them, add them up over the workers, or send them through a codec. So they lie
-over the method's model, in a vector of their own that has NaN for all other weights.
+They cannot travel as an update: a method would scale them, add them up over the workers, or send them through a codec.
+So they are laid over the method's model, in a vector of their own that has NaN for all other weights.
 
 Only weights that a script has changed count. Those that are merely equal at all workers may lack an update that none of
 them has received yet.
@@ -18,7 +18,7 @@ from ..kernels.vector import Vector, in_blocks
 
 
 class Values(NamedTuple):
-    """What one script has set."""
+    """The weights that one script has set after its last step."""
 
     x: Tensor  # [d]; NaN where it has set nothing
     is_load: bool  # else they are those of a constraint, which the script applies after each step
@@ -31,7 +31,7 @@ def overlaid(x: Tensor, values: Tensor) -> Tensor:
 
 @dataclass(frozen=True)
 class RunValues:
-    """The `Values` of all workers that have left."""
+    """The `Values` of all workers that have left, merged into one vector."""
 
     x: Tensor
     """[d]; NaN where no script has set a weight, and inf where constraints have led to different values."""
@@ -55,13 +55,13 @@ class RunValues:
         contradictions = int(differs.to(x.dtype).sum()) if second.is_load else 0
         return RunValues(x, first.worker, first.is_load, max(self.horizon, other.horizon)), contradictions
 
-    def content(self) -> dict[str, Any]:
-        """For a snapshot."""
+    def state_dict(self) -> dict[str, Any]:
+        """Return the fields, to be saved in a snapshot."""
         return vars(self) | {"x": self.x.alias() if isinstance(self.x, Vector) else self.x}
 
     @classmethod
-    def restored(cls, content: dict[str, Any]) -> Self:
-        return cls(**content | {"x": in_blocks(content["x"])})
+    def from_state_dict(cls, saved: dict[str, Any]) -> Self:
+        return cls(**saved | {"x": in_blocks(saved["x"])})
 
 
 def _is_set(values: Tensor) -> Tensor:

@@ -1,8 +1,14 @@
-"""Whole steps of the automatic mode. Each worker takes them by its own clock, and the host adds their updates.
+"""Whole steps: the automatic mode's local SGD. Each worker trains by itself, and the host adds up their updates.
 
-    worker.py      the engine that ends a worker's rounds, and lets it stand by
-    host.py        the server's state machine for such workers
-    lead_limit.py  keeps the others near a main worker that saves
+A worker takes steps with its script's own optimizer until its *round* is over, which it decides by its own clock. It
+then sends its *update*, the change of its parameters, and may train on meanwhile. The host's reply has the updates of
+the others, which the worker adds to its parameters, and the plan for the next round. A worker that would slow the run
+down *stands by*.
 
-The mathematics, and the plan of who stands by, are a method like any other: see `methods.added_moves`.
+    worker.py   `Rounds`, the engine of a `ClockedWorker` that ends its rounds, and lets it stand by
+    host.py     the server's state machine for such workers
+    turns.py    lets the guests of a round take turns on the host's link
+
+The mathematics, and the plan of who stands by, are a method like any other: see `methods.added_moves`. Messages travel
+as those of any other method with a server do: see `parameter_server`.
 """

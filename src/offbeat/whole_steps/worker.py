@@ -1,4 +1,4 @@
-"""`Rounds`: the engine of a worker that takes whole steps."""
+"""`Rounds`: the engine of a worker that takes whole steps, in rounds of local SGD."""
 
 import weakref
 from typing import cast
@@ -17,13 +17,18 @@ from ..runtime.worker.lease_book import Stage
 
 
 class Rounds(Engine):
-    """Runs the method's loop: the worker ends its rounds by its own clock, and may train on during an exchange. A round
-    ends early if the host or the script needs that. The worker stands by where it would slow the run down."""
+    """The `Engine` of whole steps, and the only one that runs the method's loop.
+
+    The method ends a round by the worker's own clock, and may train on during the exchange. This engine tells it how
+    long each step took, and ends a round early if the host or the script needs that. It also lets the worker stand by
+    where it would slow the run down.
+    """
 
     def __init__(self, worker: ClockedWorker) -> None:
         self.worker = cast(ClockedWorker, weakref.proxy(worker))
 
     def before_step(self) -> None:
+        """Tell the method how long the step took, and whether the worker must keep taking part."""
         worker = self.worker
         state = worker.method.spent(
             worker.node.state, worker.reporter.report.compute[-1], worker.reporter.report.waited[-1]
@@ -31,6 +36,7 @@ class Rounds(Engine):
         worker.node.state = worker.method.insisting(state, self._must_take_part)
 
     def after_step(self, is_finite: bool) -> None:
+        """End the round early if there is a reason to, and stand by if the method's plan allows that."""
         worker = self.worker
         # the server sees whether the parameters are to blame for such a gradient, before the minibatch is
         is_doubtful = (
@@ -43,51 +49,66 @@ class Rounds(Engine):
 
     @property
     def _is_hurried(self) -> bool:
+        """Whether the round should end now, because the host has asked for that or is lost. No exchange may be under way."""
         return self.worker.unanswered is None and self.worker.exchange.is_hurried()
 
     def update(self) -> None:
+        """End the round now, and wait for its exchange."""
         self.worker.run_loop(hurried_loop(self.worker.method, self.worker.node))
 
     def held(self) -> tuple[int, Tensor] | None:
+        """Return the version and the vector [d] of the host's model that the method's state has."""
         return self.worker.method.held(self.worker.node.state)
 
     def copy_of(self, version: int | None) -> Tensor | None:
         return Worker.copy_of(self.worker, version)  # from the method's state
 
     def hand_in(self) -> None:
+        """Send the unfinished round, and what compression has held back."""
         worker = self.worker
         if worker.status.adds_to_model:  # else the server has no state for this worker
             worker.use_early_reply()
             worker.send_last_messages()
 
     def take_reply(self) -> tuple[Message, Grant]:
+        """Wait for the host's reply to the last update, which comes with further leases."""
         return self.worker.exchange.reply()
 
     def ahead(self) -> Ahead:
+        """Return the method's forecast of the steps in this round and the next."""
         return self.worker.method.ahead(self.worker.node.state)
 
     def deferred(self) -> list[Tensor]:
+        """Return the vectors of the method's state that the next step does not need."""
         return self.worker.method.behind(self.worker.node.state)
 
     def would_flush(self, is_read: bool) -> bool:
+        """Whether the method would send a message to `flush`."""
         method = self.worker.method
         return method.action(method.flushing(self.worker.node.state, is_read)) == "push"
 
     def flush(self, is_read: bool) -> None:
+        """Run the extra exchanges that deliver what compression has held back."""
         self.worker.run_loop(flushing_loop(self.worker.method, self.worker.node, is_read))
 
     # standing by
 
     @property
     def _must_take_part(self) -> bool:
-        """The main worker writes the script's files, and others cannot take over data that are not leased."""
+        """Whether the worker may not stand by.
+
+        The main worker may not, because it writes the script's files. Nor may a worker whose data are not leased,
+        because others could not take them over.
+        """
         worker, opening = self.worker, self.worker.book.current_pass
         has_own_data = opening is None or not worker.book.stepped
         return has_own_data or worker.terms.worker == 0 or not worker.conduct.may_stand_by
 
     def _stand_by(self) -> None:
-        """Send all that the run lacks, and give up all other minibatches, as a worker that leaves does. Then wait until
-        the host has a use for this worker, and fetch the model."""
+        """Idle as a spare, if the host agrees, until it has a use for this worker again. Then fetch the model.
+
+        As a worker that leaves does, it first sends all that the run lacks, and gives up its other minibatches.
+        """
         worker = self.worker
         try:
             worker.await_reply()

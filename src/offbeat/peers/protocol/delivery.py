@@ -1,4 +1,4 @@
-"""Frames between peers: each numbered frame is taken once by a living receiver, or its content returns to the sender.
+"""Reliable delivery between peers: a numbered frame is taken once by a living receiver, or returns to its sender.
 
 One connection joins two peers, whichever has dialled. The sender keeps a numbered frame until the receiver answers it,
 for example with `Accepted` or `Declined`. If the connection breaks before that, the next connection carries all kept

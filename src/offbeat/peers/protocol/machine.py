@@ -1,7 +1,8 @@
-"""One incarnation of a peer, as a machine: it runs the method's loop and talks to the coordinator and other peers.
+"""The state machine of one incarnation of a peer: it runs the method's loop, and talks to the coordinator and other peers.
 
 Events go in, and effects come out. The generator `PeerMachine._run` does the peer's own work, in order: each ``yield``
-waits for an event. `PeerMachine._on_event` handles frames of other processes at once, whatever `_run` waits for.
+waits for an event. `PeerMachine._on_event` handles frames of other processes at once, whatever `_run` waits for. A
+`RequestHandler` answers the loop's requests, and the `Uplink` sends frames to the coordinator.
 
 States:
 
@@ -269,13 +270,20 @@ class RequestHandler:
 
 
 class PeerMachine:
-    """One incarnation of a peer. ``link`` is its connection to the coordinator, which has sent ``welcome``.
+    """Decides what one incarnation of a peer does, from entering the run until it is gone.
 
-    ``method`` is the run's method with this worker's own optimizer. ``x0`` [d] is the model that it has joined with.
+    The driver calls `enter`, then `step` for each gradient, and at last `leave`. The network calls `handle` for each
+    event. All of these take the time, and return effects for the caller to carry out in order.
 
-    If the worker has several ranks, each rank has a machine. ``cut`` then returns this rank's part of a message that
-    all ranks have, and this rank's part of an average waits in `average_part` until `continue_with_average` is called.
-    Likewise an answer that depends on a clock waits in `proposal` until `decide` is called.
+    Args:
+        link: The connection to the coordinator.
+        welcome: The coordinator's answer to this worker's `Hello`.
+        method: The run's method, with this worker's own optimizer.
+        x0: The parameters [d] with which the worker has joined.
+        now: The time.
+        cut: If the worker has several ranks, each has a protocol, and this returns its part of a message. The driver
+            must then also call `continue_with_average` and `decide`: see `RequestHandler`.
+        lockstep: The script's optimizer, for all-reduce.
     """
 
     def __init__(
@@ -356,12 +364,12 @@ class PeerMachine:
         return self._perform(now, lambda: self.uplink.send_report(f.AskHost.of(request)))
 
     def continue_with_average(self, message: Message, now: float) -> list[Effect]:
-        """Continue with the average ``message``, which is joined from the `average_part` of each rank."""
+        """Continue with the average ``message``, which is joined from the ranks' `RequestHandler.average_part`."""
         self.requests.joined_average = message
         return self._perform(now)
 
     def decide(self, proposal: tuple[Any], now: float) -> list[Effect]:
-        """Continue with the `proposal` of the worker's first rank."""
+        """Continue with the `RequestHandler.proposal` of the worker's first rank."""
         self.requests.decision = proposal
         return self._perform(now)
 
@@ -552,10 +560,9 @@ class PeerMachine:
                 self._set_members(tuple(proceed.members))
             self.newcomers += proceed.newcomers
         newcomers, self.newcomers = self.newcomers, []
-        for worker, incarnation in (
-            newcomers if self.requests.round_over is None else ()
-        ):  # else they have another donor
-            self.mailbox.send_first_state(worker, incarnation, self.lockstep)
+        if self.requests.round_over is None:  # else they have another donor
+            for worker, incarnation in newcomers:
+                self.mailbox.send_first_state(worker, incarnation, self.lockstep)
         self.uplink.add_report()
 
     def _leave(self, done: bool) -> Steps[None]:

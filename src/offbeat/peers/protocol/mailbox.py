@@ -1,4 +1,4 @@
-"""What a peer exchanges with other peers: it sends their frames, and answers theirs at once, whatever it is doing."""
+"""Gossip between peers: sends this peer's messages to others, and answers theirs at once, whatever this peer is doing."""
 
 from collections.abc import Callable
 from typing import Any, NamedTuple
@@ -30,7 +30,7 @@ MAX_EARLY = 64
 
 
 class Forms(NamedTuple):
-    """The forms of a method's messages, of the answers to visits, and of a peer's whole state."""
+    """The shapes and dtypes of what peers send each other: a method's messages, answers to visits, and a whole state."""
 
     message: Form
     answer: Form
@@ -78,10 +78,10 @@ class InboxEntry(NamedTuple):
 
 
 class Mailbox:
-    """The messages, visits and states that pass between one incarnation of a peer and the others.
+    """Sends and receives the messages, visits and states that pass between one incarnation of a peer and the others.
 
-    ``device`` is that of the peer's state; None: it is in blocks. ``emit`` takes effects, and ``log_operation`` what a
-    replay must know.
+    A *visit* is a message whose sender waits for an answer. ``device`` is that of the peer's state; None: it is in
+    blocks. ``emit`` takes effects, and ``log_operation`` records what a replay must know.
     """
 
     def __init__(
@@ -109,8 +109,8 @@ class Mailbox:
         self.donor_lost = False  # whether the donor has left, and the coordinator has not named another one
         self.inbox: list[InboxEntry] = []
         self.is_about_to_pull = False
-        """Whether visits wait for this peer's own. Its small request would otherwise be queued behind a whole model, and two
-        peers would take turns on a link that can carry both answers at once."""
+        """Whether visits wait for this peer's own. Its small request would otherwise be queued behind a whole model,
+        and two peers would take turns on a link that can carry both answers at once."""
         self.early: list[Received] = []  # frames that arrived before the `PeerList` or `Donor` that they depend on
         self._visit_answer: tuple[int, Message] | None = None  # to its own visit, with its number; None in it: declined
         self._inherited: bool | None = None  # whether another peer has accepted its state; None: not answered yet

@@ -47,7 +47,7 @@ Key = tuple[int, int]
 
 @dataclass(eq=False)
 class CachedGroup:
-    """A group that is kept for the next averages of the same members."""
+    """A group of peers that has averaged together, and is kept so that its next averages need no word from the coordinator."""
 
     name: int
     workers: tuple[int, ...]
@@ -74,7 +74,7 @@ class GroupBroken(Exception):
 
 
 class Reducer:
-    """Takes the averages of one incarnation of a peer.
+    """Computes averages together with other peers, for one incarnation of a peer. `mean` takes one.
 
     Results are on ``device``; None: in blocks. ``ask_coordinator`` sends a frame to the coordinator.
     """

@@ -1,1 +1,1 @@
-"""A `peer`'s driver, and its `routes` to other peers."""
+"""A peer's process: `peer` has the driver that a training loop calls, and `routes` connects it to other peers."""

@@ -18,11 +18,18 @@ from ...runtime.protocol.wire.common_state import detached
 from ...storage import snapshot
 
 FOLDER = "state"
-"""In the worker's folder. The file there has the format of a snapshot, and the number of the peer's incarnation."""
+"""The folder of an `OwnStateFile`, in that of the worker. The file has the format of a snapshot, and the number of the
+peer's incarnation.
+"""
 
 
 class OwnStateFile:
-    """The file in a worker's ``folder``. No fault of it ends the worker: it is logged, with what is lost."""
+    """Keeps the part of a peer's state that no other peer has, when it is stopped at the end of a round.
+
+    That is the momentum of the method's rule, and with gossip the peer's model. It is written into the worker's own
+    ``folder``, because a coordinator that kept it would need memory for each worker. A fault of the file does not end
+    the worker: the log says what is lost.
+    """
 
     def __init__(self, folder: Path, log: logging.Logger) -> None:
         self.folder, self._log = folder / FOLDER, log
@@ -42,8 +49,8 @@ class OwnStateFile:
         except OSError as error:
             self._log.warning(f"{self.folder} cannot be written ({error}): a resumed run will not be exact")
 
-    def restored(self, incarnation: int, method: Method, w: Any, device: torch.device | None) -> Any:
-        """A founder's first state ``w`` on ``device``, with what this ``incarnation`` has kept."""
+    def restore(self, incarnation: int, method: Method, w: Any, device: torch.device | None) -> Any:
+        """Return the first state ``w`` of a resumed peer, completed with what its earlier ``incarnation`` has written."""
         if not _matters(own_part(method, w)):
             return w
         path = snapshot.path_of(self.folder, incarnation)

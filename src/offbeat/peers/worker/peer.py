@@ -1,4 +1,4 @@
-"""One peer of a run without a server. Each of its incarnations is a `PeerMachine` on a network."""
+"""The driver of a worker in a run without a server, and the file in which a stopped one keeps its own state."""
 
 from collections.abc import Callable
 from contextlib import AbstractContextManager
@@ -38,7 +38,11 @@ MARK_EVERY, MARK_SIZE = 16, 64
 
 
 class Peer(Driver):
-    """Runs the loop of a method without a server."""
+    """The `Driver` of a method without a server.
+
+    Each incarnation has a `PeerMachine`, which runs the method's loop and makes all decisions. This class joins the
+    run, passes gradients to the protocol, waits for it, and keeps the ranks of a worker in step.
+    """
 
     def __init__(
         self,
@@ -68,7 +72,7 @@ class Peer(Driver):
 
     @property
     def machine(self) -> PeerMachine:
-        """The machine of the current incarnation."""
+        """The protocol of the current incarnation."""
         assert self.actor.machine is not None
         return self.actor.machine
 
@@ -125,7 +129,7 @@ class Peer(Driver):
         machine = self.machine
         if machine.own_incarnation and self._own_state is not None:
             method, node = machine.method, machine.node
-            state = self._own_state.restored(machine.own_incarnation, method, node.state, machine.device)
+            state = self._own_state.restore(machine.own_incarnation, method, node.state, machine.device)
             with self.exclusive():
                 node.state, machine.request = state, machine.request._replace(x=method.params(state))
 
@@ -146,14 +150,14 @@ class Peer(Driver):
         mailbox.optimizer_state = None
 
     def _follow_node(self) -> None:
-        """Take over the node with which the machine has begun. Raises `LinkLost` unless all ranks are in one round."""
+        """Take over the node with which the protocol has begun. Raises `LinkLost` unless all ranks are in one round."""
         machine = self.machine
         if machine.has_rounds and self.ranks.any(machine.node.step != self.ranks.broadcast(machine.node.step)):
             raise LinkLost("the ranks of this worker were given different first rounds")
         self.node, self.request = machine.node, machine.request
 
     def _agree_on_terms(self) -> f.Welcome:
-        """Agree with the coordinator on the terms of the run, and make the machine of this incarnation."""
+        """Agree with the coordinator on the terms of the run, and make the protocol of this incarnation."""
         applicant, host = self.applicant, HostLink(self.network, self.run.servers[0], "the coordinator")
         try:
             x0 = self.model.read()
@@ -199,7 +203,7 @@ class Peer(Driver):
         self.applicant.worker = welcome.worker
         return welcome
 
-    # the machine
+    # the protocol
 
     def _perform(self, act: Callable[[float], list[Effect]]) -> None:
         """Carry out the effects that ``act`` returns for the present time."""
@@ -220,8 +224,8 @@ class Peer(Driver):
         if machine.end_reason:
             raise LinkLost(machine.end_reason)
 
-    def _await_machine(self) -> None:
-        """Wait until the machine needs the next gradient, or something from the other ranks."""
+    def _await_protocol(self) -> None:
+        """Wait until the protocol needs the next gradient, or something from the other ranks."""
         machine = self.machine
         self._wait(
             lambda: (
@@ -232,7 +236,7 @@ class Peer(Driver):
         )
 
     def _finish_exchange(self) -> None:
-        """After `_await_machine`, serve the machine with the help of the other ranks until it needs a gradient."""
+        """After `_await_protocol`, serve the protocol with the help of the other ranks until it needs a gradient."""
         machine = self.machine
         while machine.requests.proposal is not None or machine.requests.average_part is not None:
             if machine.requests.proposal is not None:
@@ -244,7 +248,7 @@ class Peer(Driver):
             with self.ranks:
                 self._perform(act)
                 del act
-                self._await_machine()
+                self._await_protocol()
         self.request = machine.request
         if machine.node is not self.node:  # it was left out of a round
             self._follow_node()
@@ -285,7 +289,7 @@ class Peer(Driver):
                     machine.mailbox.is_heir = not (machine.has_rounds and self.applicant.stopped())
                     self._submit_report()
                     self.actor.act(partial(machine.step, g))
-                self._await_machine()
+                self._await_protocol()
             self._finish_exchange()
             self.faults.lost_connections = 0
             self._share_leases()
@@ -304,7 +308,7 @@ class Peer(Driver):
         self._wait(lambda: not machine.link.pending)
 
     def _submit_report(self, farewell: Farewell | None = None) -> None:
-        """Give the machine the next report, and a request for as many leases as this span of rounds has used."""
+        """Give the protocol the next report, and a request for as many leases as this span of rounds has used."""
         self.book.advance(Stage.SENT, Stage.COMMITTED)  # no reply says so
         report = self.reporter.take_report()
         if farewell is not None:
@@ -411,7 +415,7 @@ class Peer(Driver):
         self.network.close()
 
     def _submit_last_report(self, farewell: Farewell) -> None:
-        """Give the machine the last report, and send the tensors that the script has changed."""
+        """Give the protocol the last report, and send the tensors that the script has changed."""
         done, self.reporter.report.is_stopped = farewell.done, self.applicant.stopped()
         with self.network.locked():
             for entry, data in self.applicant.changes(done):

@@ -1,4 +1,4 @@
-"""How a peer reaches another one: directly, or through the coordinator. Its machine does not notice the difference."""
+"""How a peer reaches another one: directly, or through the coordinator. Its protocol does not notice the difference."""
 
 import logging
 from collections.abc import Callable, Hashable
@@ -25,9 +25,10 @@ MAX_CALLS = 256
 
 
 class Router(Actor[PeerMachine]):
-    """Runs the machine of a peer, whose `Hello.process` is ``process``, and chooses the route of its connections.
+    """Runs a peer's `PeerMachine` on the network, and chooses the route of each connection that it asks for.
 
     After a direct dial has failed, the next one to that peer goes through the coordinator. With `Welcome.relay` all do.
+    ``process`` is the peer's `Hello.process`.
     """
 
     def __init__(self, network: ProcessNetwork, log: logging.Logger, process: str) -> None:
@@ -116,7 +117,7 @@ class Router(Actor[PeerMachine]):
 
 
 class _Direct:
-    """Owns a connection that is dialled directly, until it is open."""
+    """Owns a connection to another peer while it is dialled directly, so that the `Router` learns if that fails."""
 
     deadline = inf
 
@@ -132,8 +133,10 @@ class _Direct:
 
 
 class _Leg:
-    """Owns a separate connection to the coordinator, and sends ``request``. It calls ``then`` once: with the connection
-    when that leads to the other peer, or with the reason why it will not."""
+    """Asks the coordinator to relay a connection to another peer, by sending ``request`` over a separate connection.
+
+    It calls ``then`` once: with that connection when it leads to the other peer, or with the reason why it will not.
+    """
 
     deadline = inf
 

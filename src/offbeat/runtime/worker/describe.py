@@ -1,7 +1,8 @@
-"""How a worker describes its model to a host.
+"""How a worker describes its model to a host, so that the host can compare models and write the result's files.
 
-transformers and PEFT are asked which files they would save, and how the tensors in them follow from the model's. They
-work on stand-ins without numbers for that. Neither is imported here: if the model is of one of their classes, the script has imported it.
+The host has neither the model's class nor its library. So the worker asks transformers and PEFT which files they would
+save, and how the tensors in them follow from the model's. They work on stand-ins on the meta device for that. Neither
+is imported here: if the model is of one of their classes, the script has imported it.
 """
 
 import contextlib

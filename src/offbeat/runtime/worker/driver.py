@@ -1,4 +1,11 @@
-"""The driver of a worker: through it, `Replica` and the workers of a task take part in a run."""
+"""`Driver`: the object through which a training loop takes part in a run, whatever the run's method.
+
+A method describes a worker as a generator, its *loop* (see `core.loops`), which yields requests such as "compute a
+gradient here" or "send this to the server". The driver answers all requests except those for a gradient, which it
+leaves to its caller: a `Replica` in a script, or the worker of a built-in task.
+
+In docstrings, [d] is the shape of a vector with all trainable parameters of the model.
+"""
 
 import logging
 import math
@@ -34,12 +41,12 @@ from .lockstep import Lockstep
 
 
 class Terms(NamedTuple):
-    """The terms of a run, which a worker receives when it joins."""
+    """The settings of a run, which a worker receives from the host each time it joins."""
 
-    worker: int
-    method: Method
+    worker: int  # this worker's number
+    method: Method  # the run's method, without this worker's own optimizer
     seed: int
-    workers: int
+    workers: int  # how many the run was launched with
     step: int  # gradients that earlier incarnations of this worker have taken
     reply: Message  # the server's first reply; None without a server
     has_invitation: bool = False  # see `RunConfig.has_invitation`
@@ -57,12 +64,12 @@ class Terms(NamedTuple):
 
     @property
     def is_clocked(self) -> bool:
-        """Whether the run needs a `ClockedWorker`."""
+        """Whether the workers end their rounds by their own clocks, as in the automatic mode: see `ClockedWorker`."""
         return isinstance(self.method, ClockedMethod)
 
 
 MAX_FAILURES = 8
-"""The worker gives up after this number of incarnations in a row that ended before a message was accepted."""
+"""A worker gives up after this many incarnations in a row that ended before a message was accepted."""
 MAX_NONFINITE = 8
 """How many gradients in a row a `Replica` skips because they are not finite. One more raises `Diverged`."""
 FIRST_PAUSE, LONGEST_PAUSE = 0.02, 0.2
@@ -70,53 +77,64 @@ FIRST_PAUSE, LONGEST_PAUSE = 0.02, 0.2
 
 
 class Conduct(NamedTuple):
-    """How the driver of a script differs from that of a task."""
+    """Options and callbacks that adapt a `Driver` to its caller. The defaults suit a task, and a `Replica` sets its own."""
 
     max_nonfinite: int = 0
     """How many gradients in a row may be skipped because they are not finite."""
     hands_in: bool = False
-    """See `ServerMethod.hands_in`. The run of a task ends as its simulation does."""
+    """Whether the worker sends its unfinished round when it leaves, if the method allows that
+    (`ServerMethod.hands_in`). The worker of a task does not, so that its run ends as its simulation does.
+    """
     on_spoilt: Callable[[], None] = lambda: None
-    """Called if the host has refused an update as garbage."""
+    """Is called if the host has refused an update as garbage."""
     after_step: Callable[[Driver], None] = lambda driver: None
-    """Called after each step, with its exchange."""
+    """Is called with the driver after each step, once the step's exchange is over."""
     may_stand_by: bool = True
     """Whether the worker may stand by where it would slow the run down."""
     is_stopped: Callable[[], bool] = lambda: False
     """Returns whether the worker has been asked to stop."""
     system: System = SYSTEM
+    """The clock, the network and the threads. Tests pass virtual ones."""
     lockstep: Lockstep | None = None
-    """The script's optimizer, for a peer of all-reduce."""
+    """The script's optimizer, if the method is all-reduce, whose peers must keep their optimizers equal."""
 
 
 class Remarks(NamedTuple):
-    """What a training loop says about a step, beside its gradient and its loss. See the fields of `Progress`."""
+    """What a training loop reports about a step, beside its gradient and its loss. The driver copies it into `Progress`."""
 
     lr: float | None = None
+    """The learning rate that the script has set; None if it has set none."""
     scheduled: bool = False
+    """Whether a scheduler has derived that learning rate from the method's own."""
     settings: Sequence[list[float]] = ()
+    """The settings of each parameter group of the script's optimizer, if the server steps with them."""
     objective: Objective = "fixed"
+    """Whether the loss should fall in a healthy run, which the check for divergence must know."""
     vitals: tuple[SupportsFloat, SupportsFloat] | None = None
-    shared: Callable[[], dict[str, float]] = dict  # is called after the step, whose closure may end the sharing
+    """The size of the weights and that of the gradient, if they were measured in this step."""
+    shared: Callable[[], dict[str, float]] = dict
+    """Returns the figures of a shared step. It is called after the step, whose closure may end the sharing."""
     absent: Sequence[tuple[int, int]] = ()
+    """The spans of the model's vector whose parameters have no gradient."""
 
 
 class Farewell(NamedTuple):
-    """How a worker leaves."""
+    """How a worker leaves its run. `Driver.leave` takes these fields as arguments."""
 
     done: bool
-    """Whether its work is complete."""
+    """Whether the worker's work is complete."""
     sends: bool = True
-    """If not, nothing of its state reaches the run, as after a crash."""
+    """Whether it sends its last steps. If not, nothing of its state reaches the run, as after a crash."""
     values: Values | None = None
     """The weights that its script has set after its last step, for the run's result."""
     may_return: bool = False
-    """See `Progress.may_return`."""
+    """Whether its script has epochs left although it leaves as done, and so may have failed unseen."""
     after_hand_in: Callable[[], None] = lambda: None
-    """Called when the server has got its last steps, and may still be asked."""
+    """Is called once the server has the worker's last steps, while the worker can still send requests."""
 
 
 PLAIN: Conduct = Conduct()
+"""The conduct of the worker of a built-in task."""
 NO_REMARKS: Remarks = Remarks()
 
 
@@ -247,8 +265,8 @@ class StepReporter:
         report.used = self._book.advance(Stage.STEPPED, Stage.SENT)
         return report
 
-    def complete_last_report(self, report: Progress, farewell: Farewell) -> Progress:
-        """Add to the ``report`` of a worker that leaves what the host does not know of its minibatches, and return it.
+    def complete_last_report(self, report: Progress, farewell: Farewell) -> None:
+        """Add to the ``report`` of a worker that leaves what the host does not know of its minibatches.
 
         Those that it has begun count as used if it is done. Otherwise other workers get them.
         """
@@ -257,7 +275,6 @@ class StepReporter:
             report.used += book.advance(Stage.BEGUN, Stage.SENT)
         report.skipped, report.failed = book.take(Stage.SKIPPED), book.take(Stage.FAILED)
         report.trained, report.may_return = book.trained, farewell.may_return
-        return report
 
 
 class FaultPolicy:
@@ -348,11 +365,32 @@ IGNORING = ScriptObserver()
 
 
 class Driver(ABC):
-    """Runs the loop of a method. A training loop repeats two steps: take a gradient at `x`, and pass it to `step`."""
+    """Runs the loop of a method for one worker. Each mode has a subclass, which knows where the loop's messages go.
+
+    A training loop uses it like this::
+
+        while (ticket := driver.draw()) is not None:
+            driver.book.begin(ticket)
+            loss, g = ...  # of the minibatch ticket.lease, at the parameters driver.x
+            driver.step(g, loss)
+        driver.leave(done=True)
+
+    Only that loop's thread calls it, except that another thread may call `leave`. If the connection is lost, the driver
+    joins again by itself, so `x` may jump to the run's model.
+
+    Attributes:
+        book: The minibatches that the worker holds.
+        status: What the host has said about the run.
+        reporter: The losses and timings of the steps that are not sent yet.
+        faults: Decides whether the worker carries on after a bad gradient or a lost connection.
+    """
 
     terms: Terms
+    """The run's settings, as of the last time the worker has joined."""
     node: Node
+    """The method's state at this worker, and its step counts."""
     request: Gradient | Begin
+    """The loop's request for the next gradient. If it is ``free``, no earlier gradient still waits to be sent."""
     is_simulated = False
     """Whether this driver stands for all workers of a simulated run, which take turns in one script."""
     is_clocked = False
@@ -375,17 +413,17 @@ class Driver(ABC):
 
     @property
     def x(self) -> Tensor:
-        """The point at which to take the next gradient. [d]"""
+        """The parameters [d] at which to take the next gradient."""
         return self.request.x
 
     @property
     def size(self) -> int:
-        """The number of workers with which the run was launched, or with an invitation those that take part now."""
+        """The number of workers with which the run was launched. If it has an invitation: those that take part now."""
         return (self.terms.has_invitation and self.status.run_round.workers) or self.terms.workers
 
     @property
     def incarnation(self) -> Hashable:
-        """Names the stay in the run to which the next step belongs."""
+        """A value that identifies the worker's current stay in the run, and changes whenever it joins again."""
         return self.joins
 
     @property
@@ -399,21 +437,28 @@ class Driver(ABC):
         return IGNORING
 
     def tempo(self, keeps_momentum: bool) -> Tempo:
-        """The tempo of the next step of a script's optimizer. ``keeps_momentum``: it may not follow `Tempo.size`."""
+        """Return how the method wants the settings of the script's optimizer scaled in the next step.
+
+        Args:
+            keeps_momentum: Whether the optimizer may have a momentum that does not follow `Tempo.size`.
+        """
         return Tempo()
 
     def exclusive(self) -> AbstractContextManager[None]:
-        """Inside of ``with``, no other thread reads or changes the worker's state and messages."""
+        """Return a context inside of which no other thread reads or changes the worker's state and messages."""
         return nullcontext()
 
     def deferred(self) -> list[Tensor]:
-        """The vectors of the worker's state that its next step does not need, and that can be computed meanwhile."""
+        """Return the vectors of the worker's state that its next step does not need, and that can be computed meanwhile."""
         return []
 
     def replace_point(self, x: Tensor) -> bool:
-        """Put ``x`` [d], which equals the point of the next gradient, in its place in the worker's state.
+        """Replace the tensor `x` in the method's state by the equal tensor ``x`` [d], which is stored elsewhere.
 
-        Other fields of the state that refer to the same vector stay. Returns False if the point is no field.
+        Other fields of the state that refer to the old tensor keep it.
+
+        Returns:
+            False if the state has no field with that tensor, in which case nothing changes.
         """
         method, state = self.node.method, self.node.state
         tensors = leaves(state)
@@ -425,24 +470,34 @@ class Driver(ABC):
 
     @property
     def may_leave(self) -> bool:
-        """Whether nothing is lost if the worker leaves now: it is `free`, or can send its steps as it leaves."""
+        """Whether no step is lost if the worker leaves now, because all are delivered or can be sent as it leaves."""
         return self.request.free
 
     @property
     def horizon(self) -> float:
-        """How many minibatches the run may have taken since `front`. A lease beyond that has come before its time."""
+        """How many minibatches the run may have taken since `ReportedStatus.front`. A lease beyond that has come early."""
         return math.inf
 
     def draw(
         self, opening: Opening = TASK, served: bool = True, this_pass_only: bool = False, is_last: bool = False
     ) -> Ticket | None:
-        """Lease a minibatch of the pass ``opening``; None if there is none, or if the worker has left.
+        """Take the next minibatch, and ask the host for a lease if none is queued.
 
-        The lease may belong to another pass. The flags are those of `LeaseRequest`, and `Leases.take` has the rules.
-        Afterwards `LeaseBook.drawn_order` is the order of the pass to which the lease belongs. If there was no lease,
-        `LeaseBook.may_get_more` says whether there may be one later.
+        The host may lease a minibatch of another pass: `Leases.take` has the rules. Afterwards `LeaseBook.drawn_order`
+        is the order of the pass to which the lease belongs. If there was no lease, `LeaseBook.may_get_more` says
+        whether there may be one later.
 
-        Raises ``ValueError`` if other workers have opened this pass with another length or order.
+        Args:
+            opening: The pass that the caller's loop is in.
+            served: Whether that loop has had a minibatch already.
+            this_pass_only: Whether it accepts only minibatches of that pass.
+            is_last: Whether it would wait for the minibatches that others hold, because no later pass follows.
+
+        Returns:
+            The minibatch's ticket; None if there is none, or if the worker has left.
+
+        Raises:
+            ValueError: The host refuses, for example because others have opened this pass with another length or order.
         """
         with self.lock:
             (book := self.book).open_pass(opening)
@@ -462,8 +517,11 @@ class Driver(ABC):
             return None if self.left else book.draw()
 
     def patiently[A: Response](self, ask: Callable[[], A]) -> A:
-        """The first answer of ``ask`` that does not say `Bulletin.waits`. Raises `LinkLost` if the worker is asked to
-        stop before."""
+        """Call ``ask`` again and again, with pauses, until the host's answer no longer says `Bulletin.waits`. Return it.
+
+        Raises:
+            LinkLost: The worker is asked to stop while it waits.
+        """
         pause = FIRST_PAUSE
         while (answer := ask()).bulletin.waits:
             if self.conduct.is_stopped():
@@ -480,7 +538,7 @@ class Driver(ABC):
         self.log.warning(f"worker {self.terms.worker}: {text}")
 
     def _add_grant(self, grant: Grant) -> None:
-        """Store the leases and the learning rates that came with a reply."""
+        """Queue the leases that have come with a reply, and record what the reply says about the run."""
         self.book.add(grant.leases)
         self.status.learn(grant.bulletin)
         self.status.refusal = self.status.refusal or grant.bulletin.refused
@@ -492,11 +550,11 @@ class Driver(ABC):
         self.status.begin_incarnation()
 
     def rejoin(self, lost: LinkLost) -> None:
-        """After a lost connection, join again as a new incarnation. A driver without a connection raises ``lost``."""
+        """Join again as a new incarnation, after the connection was ``lost``. A driver without one raises that error."""
         raise lost
 
     def _rejoin_to_leave(self, lost: LinkLost) -> bool:
-        """`rejoin`, and return whether that has succeeded."""
+        """Try to `rejoin`, so that the host can be told that this worker is done. Returns whether that has succeeded."""
         try:
             self.rejoin(lost)
         except LinkLost, ValueError:
@@ -504,7 +562,7 @@ class Driver(ABC):
         return True
 
     def _retry[T](self, call: Callable[[], T]) -> T:
-        """The result of ``call``. Whenever the connection is lost, the worker joins again and repeats the call."""
+        """Return the result of ``call``. Whenever the connection is lost, join again and repeat the call."""
         while True:
             try:
                 return call()
@@ -518,14 +576,22 @@ class Driver(ABC):
 
     @abstractmethod
     def step(self, g: Tensor, loss: SupportsFloat, remarks: Remarks = NO_REMARKS) -> None:
-        """Continue the method with the gradient ``g`` [d], taken at `x`. Exchange messages if they are due."""
+        """Give the method the gradient ``g`` [d], which was taken at `x`, and exchange the messages that are due.
+
+        It returns when the method needs the next gradient, and `x` has the parameters for that one.
+        """
 
     def accept_edit(self, x: Tensor, before: Tensor | None) -> bool:
-        """Continue from ``x`` [d], to which the script has changed the model. False if the method cannot do so.
+        """Continue from parameters that the script has changed by itself, as when it clamps or loads weights.
 
-        ``before`` [d] is what the model held before. If messages of other workers have changed this worker's parameters
-        meanwhile, the script's change is added to them. ``before`` is None if the model held other parameters than this
-        worker's: it then continues from ``x`` itself.
+        Args:
+            x: The parameters [d] after the script's change.
+            before: The parameters [d] before it. If messages of other workers have changed this worker's parameters
+                meanwhile, the script's change is added to them. None if the model held other parameters than this
+                worker's, which then continues from ``x`` itself.
+
+        Returns:
+            False if the method cannot continue from changed parameters.
         """
         method, w = self.node.method, self.node.state
         now = method.params(w)
@@ -553,34 +619,47 @@ class Driver(ABC):
 
     @abstractmethod
     def ask[A: Response](self, request: HostRequest[A]) -> A:
-        """The host's answer to a request, which takes this worker's `Handback` along."""
+        """Send the host a request, and return its answer. The request also carries this worker's `Handback`."""
 
     def _lease(self, request: LeaseRequest) -> Grant:
-        """`ask` for minibatches. A driver need not if some are on their way."""
+        """Ask the host for minibatches. A subclass may skip the request if some are on their way already."""
         return self.ask(request)
 
     @abstractmethod
     def master(self) -> Tensor:
-        """The model that the run would ship now, as far as this worker knows it. [d]"""
+        """Return the run's global model [d], which would be its result if it ended now, as far as this worker knows it."""
 
     def would_flush(self, is_read: bool) -> bool:
         """Whether `flush` would exchange anything."""
         return False
 
     def flush(self, is_read: bool) -> None:
-        """After a pass and `master`, exchange what compression has held back: see `ClockedMethod.flushing`."""
+        """After a pass and `master`, exchange what compression has held back: see `ClockedMethod.flushing`.
+
+        Args:
+            is_read: Whether the script is about to read the parameters.
+        """
         return
 
     def copy_of(self, version: int | None) -> Tensor | None:
-        """The `held` model [d] if it has this ``version``, or for None the worker's own. It never changes."""
+        """Return a copy [d] of the model for a `RunCopy`, which later steps do not change.
+
+        Args:
+            version: The version of the host's model that is wanted; None for this worker's own parameters.
+
+        Returns:
+            None if the worker does not hold that version.
+        """
         if version is not None:  # only the worker of a server holds a version of the host's model
             return None
         with self.exclusive():
             return lasting_copy(self.x)
 
     def caught_up(self, host: HostLink) -> Tensor | None:
-        """The model [d] that ``host`` would ship now, if the method gets it as a difference from what this worker holds.
-        The worker may have left. Raises `LinkLost` and `Corrupt`."""
+        """Fetch the global model [d] from ``host``, as a difference from the version that this worker holds.
+
+        The worker may have left. Returns None if the method sends no differences. Raises `LinkLost` and `Corrupt`.
+        """
         return None
 
     def start_again(self, reason: str) -> None:
@@ -604,7 +683,7 @@ class Driver(ABC):
 
     @abstractmethod
     def _leave(self, farewell: Farewell) -> None:
-        """See `leave`."""
+        """Tell the host that the worker leaves, and close its connections. `leave` calls this only once."""
 
 
 def lasting_copy(x: Tensor) -> Tensor:
@@ -613,7 +692,7 @@ def lasting_copy(x: Tensor) -> Tensor:
 
 
 def raise_refusal(reason: str) -> None:
-    """Raise ``ValueError`` with a `Bulletin.refused`, unless that is empty."""
+    """Raise ``ValueError`` with the ``reason`` for which the host refuses a request, unless that is empty."""
     if reason.startswith(RunRefused.PREFIX):
         raise RunRefused(reason.removeprefix(RunRefused.PREFIX))
     if reason:

@@ -1,6 +1,6 @@
-"""A worker's separate connections to its hosts, by which it gets the result of the run after it has left.
+"""How a worker gets the result of the run after it has left, over separate connections to its hosts.
 
-They are opened before the worker leaves, so the hosts stay until they are closed. Meanwhile worker 0 can evaluate and
+They are opened before the worker leaves, and the hosts stay until they are closed. Meanwhile worker 0 can evaluate and
 save the result, and tell the others by a note what it has saved.
 """
 
@@ -29,7 +29,10 @@ PAUSES = 0.1, 0.4
 
 
 class Ending:
-    """The end of a run, as ``worker`` sees it. The constructor and all methods but `close` may raise `LinkLost`."""
+    """Lets a ``worker`` that has left wait for the others, and then fetch or replace the run's result.
+
+    The constructor and all methods but `close` may raise `LinkLost`.
+    """
 
     def __init__(self, run: Rendezvous, worker: int) -> None:
         self.run, self.worker, self.hosts = run, worker, list[HostLink]()
@@ -44,7 +47,7 @@ class Ending:
         self.network.background()
 
     def _connected[T](self, action: Callable[[], T]) -> T:
-        """The result of ``action``, which needs the `hosts`. It is repeated with new connections if one fails."""
+        """Return the result of ``action``, which needs the `hosts`. If a connection fails, connect again and repeat it."""
         for pause in PAUSES:
             with contextlib.suppress(LinkLost):
                 self._connect()
@@ -75,7 +78,10 @@ class Ending:
             self._has_values = reached.has_values
 
     def result(self, driver: Driver, model: OwnModel, fragments: Fragments | None) -> Tensor:
-        """The parameters [d] that the run ships, once no worker trains. Several servers have shares of ``fragments``."""
+        """Wait until no worker trains, and return the run's final parameters [d].
+
+        If there are several servers, each has a share of the model's ``fragments``.
+        """
         return self._connected(lambda: self._result(driver, model, fragments))
 
     def _result(self, driver: Driver, model: OwnModel, fragments: Fragments | None) -> Tensor:
@@ -99,7 +105,7 @@ class Ending:
     def set_result(
         self, x: Tensor, fragments: Fragments | None, buffers: Sequence[tuple[f.StateTensor, Tensor]]
     ) -> None:
-        """Make ``x`` [d] the parameters that the run ships, with these changed ``buffers``: see `result`."""
+        """Replace the run's `result` by the parameters ``x`` [d], and send the ``buffers`` that have changed."""
         for k, host in enumerate(self.hosts):
             for frame, part in buffers:
                 host.send(frame, part)

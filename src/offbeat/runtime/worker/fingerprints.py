@@ -1,7 +1,8 @@
 """Fingerprints of data, by which two machines find out whether they have the same examples.
 
-An example, a micro-batch or a whole data set may be of any class. `contents_of` reads all that it holds. Tokens, labels,
-texts, keys and shapes must be equal. Floats and pixels may differ by rounding, and a file may be in another folder.
+An example, a micro-batch or a whole data set may be of any class. `contents_of` reads all that it holds. Tokens,
+labels, texts, keys and shapes must be equal. Floats and pixels may differ by rounding, and a file may be in another
+folder.
 """
 
 import math
@@ -28,8 +29,8 @@ FINE, COARSE = 1e-3, 0.04
 """The relative difference that machines may have in floats: in general, and in images and 16-bit dtypes. Decoders of
 JPEG differ by up to 2 %."""
 PIECE, PIECES = 1 << 14, 1 << 10
-"""Arrays are read in pieces of this many elements. Of an array with more pieces, such as a corpus on disk, only this many
-are read, evenly spread."""
+"""Arrays are read in pieces of this many elements. Of an array with more pieces, such as a corpus on disk, only this
+many are read, evenly spread."""
 SHIFTS = 4093
 """How many pieces get different signs in the sums, before the signs repeat."""
 DEEPEST = 64
@@ -51,8 +52,8 @@ Content = bytes | Tensor | NamedFile
 def fingerprint_of(item: Any) -> Fingerprint:
     """Return the fingerprint of an example, or of any part or collection of examples.
 
-    Its sums weigh the floats with fixed random signs. So they change with the order of the elements, as a mean does not.
-    Each tensor is divided by its norm, so that large values do not hide small ones beside them.
+    Its sums weigh the floats with fixed random signs. So they change with the order of the elements, as a mean does
+    not. Each tensor is divided by its norm, so that large values do not hide small ones beside them.
     """
     digest, count, variance = 0, 0, 0.0
     excerpts: list[bytes | None] = []
@@ -90,7 +91,8 @@ def digests_of(item: Any) -> tuple[int, int]:
 def fields_of(item: Any, most: int) -> list[Any]:
     """Split an example or a micro-batch into its *fields*: the entries of a dictionary, a tuple or an object.
 
-    Fields are compared separately, since one may be random and the others not. The last of ``most`` has all further ones.
+    Fields are compared separately, since one may be random and the others not. The last of ``most`` has all further
+    ones.
     """
     is_sequence = isinstance(item, list | tuple) and not all(isinstance(entry, Number) for entry in item[:most])
     is_record = isinstance(item, Mapping) or not (_is_value(item) or isinstance(item, list | tuple))

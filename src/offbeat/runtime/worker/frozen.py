@@ -1,13 +1,15 @@
-"""A worker's frozen parameters and buffers, which are equal at all workers. `protocol.tensors.model_state` is the host's part.
+"""Keeps a worker's frozen parameters and buffers equal to the run's. `tensors.model_state` is the host's part.
 
-They are compared by digests, and a worker receives those that differ from the first worker's.
+These tensors are not in the model's vector, so no method sends them. They are compared by digests when a worker joins,
+and it receives those that differ from the first worker's.
 
 - If the ranks of a worker have shards of the model, each rank compares its shards at a host of its own.
 - What a script changes, such as running statistics or an average of the weights, changes at each worker separately.
   `replica.buffers` can make buffers equal after a pass. A worker that leaves sends all changed tensors for the result.
 - Quantized and offloaded tensors are *sealed*: they never travel, because their bytes are elsewhere, or mean nothing
   without scales that are.
-- A tensor in float16 that the run has in bfloat16, or the reverse, does not travel either. It is compared up to rounding.
+- A tensor in float16 that the run has in bfloat16, or the reverse, does not travel either. It is compared up to
+  rounding.
 """
 
 from collections.abc import Iterable, Iterator
@@ -42,7 +44,7 @@ class _Found(NamedTuple):
 
 
 class FrozenState:
-    """The frozen parameters and buffers of a worker's model."""
+    """Describes, sends and overwrites the frozen parameters and buffers of a worker's model, each of which is an *entry*."""
 
     def __init__(self, model: nn.Module, buffers: bool = True, whole: bool = True) -> None:
         """``buffers``: whether buffers are made equal at the start. ``whole``: whether no rank has only a shard."""
@@ -112,8 +114,8 @@ class FrozenState:
         self.has_joined = False
 
     def changed(self, done: bool, only_buffers: bool = False) -> Iterator[tuple[StateTensor, Tensor]]:
-        """The tensors of the ``state_dict`` that the script has changed, replaced or added, each part as a frame and its
-        payload. Only their bytes can tell, because a write to ``.data`` leaves no other trace.
+        """The tensors of the ``state_dict`` that the script has changed, replaced or added, each part as a frame and
+        its payload. Only their bytes can tell, because a write to ``.data`` leaves no other trace.
 
         A worker that is not ``done`` has only seconds to leave, so it compares a sample of each frozen parameter.
         """

@@ -1,4 +1,4 @@
-"""The GPUs of this machine: those that torch can use, their names, and why a model beside one is on the CPU."""
+"""Finds and names the GPUs that torch can use on this machine, and explains why a model is on the CPU despite a GPU."""
 
 import contextlib
 import os

@@ -48,23 +48,23 @@ AboutHelper = f.HelperJoined | f.HelperLeft | f.JobDone | f.JobDropped
 
 
 class HelperNews(NamedTuple):
-    """A frame about a helper, as it has reached the main worker."""
+    """A frame about a helper of shared steps, with the time at which it has reached the main worker."""
 
     frame: AboutHelper
     arrival: float
 
 
 class PieceTaker(Protocol):
-    """The engine of a worker that shares steps. The thread that serves the connection calls it."""
+    """Takes the frames of shared steps as soon as they arrive, in the connection's thread. The worker's engine is one."""
 
     def piece_size(self, frame: f.MovePiece | f.GradientPiece) -> int:
         """The bytes that must follow a frame; -1 if it is not due."""
 
     def take_piece(self, frame: f.MovePiece | f.GradientPiece, data: Tensor, wire: float) -> None:
-        """``wire`` is `Received.wire`."""
+        """Take a piece of a weight delta or of a gradient. ``wire`` is `Received.wire`."""
 
     def take_dealing(self, frame: f.JobClaim | f.ExtendJob) -> None:
-        """The engine ignores a frame that is not for its role."""
+        """Take a helper's claim for more micro-batches, or the answer to one. A frame for the other role is ignored."""
 
 
 class HostLink:
@@ -310,7 +310,7 @@ def _has_moved(server: Address, address: str) -> bool:
 
 
 class _HandedOver:
-    """The owner of a connection that ``host`` has handed over to ``owner``. It leaves `ASIDE` to ``host``."""
+    """Passes the events of a connection to its new ``owner``, except the frames in `ASIDE`, which ``host`` still handles."""
 
     def __init__(self, host: HostLink, owner: Owner) -> None:
         self._host, self._owner = host, owner
@@ -360,8 +360,8 @@ def checked_answer[A: Response](request: HostRequest[A], answer: Response, name:
 
 
 def refusal(frame: f.Refused, name: str) -> BaseException:
-    """The exception for a host's refusal: a `LinkLost` if the worker may join again, `MustRestart` if another process of
-    it may, else a ``ValueError``."""
+    """The exception for a host's refusal: a `LinkLost` if the worker may join again, `MustRestart` if another process
+    of it may, else a ``ValueError``."""
     if frame.reason.startswith(RunRefused.PREFIX):
         return RunRefused(frame.reason.removeprefix(RunRefused.PREFIX))
     if frame.code == "restart":

@@ -1,4 +1,8 @@
-"""How a process joins a run: it dials the host, again and again if necessary, and agrees with it on the terms."""
+"""How a process joins a run: it dials the host, again and again if necessary, and agrees with it on the terms.
+
+The process sends a `Hello` that describes its model. The host answers with a `Welcome` or refuses. Then both exchange
+those frozen parameters and buffers that the other side needs.
+"""
 
 import contextlib
 import logging
@@ -33,7 +37,10 @@ from .run_copy import RunCopy
 
 @dataclass(eq=False)
 class Applicant:
-    """A process that joins a run, as each of its incarnations presents itself to a server or a coordinator."""
+    """Describes a process to a server or a coordinator, and keeps trying until it is admitted.
+
+    It lasts as long as the process, so each incarnation presents itself in the same way.
+    """
 
     run: Rendezvous
     model: OwnModel
@@ -60,7 +67,10 @@ class Applicant:
         return f.Hello(self.process, self.model.size, dtype, self.worker, named, shard, **self.introduction, **more)
 
     def agree_on_terms(self, host: HostLink, hello: f.Hello, with_frozen: bool = True) -> f.Welcome:
-        """See the function of this name. Only one host of a run compares the frozen parameters and buffers."""
+        """Send ``hello`` to a host, and return its `Welcome`. It raises as the function of this name does.
+
+        Only one host of a run compares the frozen parameters and buffers. Pass ``with_frozen=False`` for the others.
+        """
         if self.copy is not None:
             self.copy.follow(host)
         welcome = agree_on_terms(host, hello, self.parse, self.frozen if with_frozen else None, self.stopped)
@@ -94,7 +104,7 @@ class Applicant:
         self.standing = "cut off"
 
     def changes(self, done: bool) -> Iterable[tuple[f.StateTensor, Tensor]]:
-        """What to send before leaving: see `FrozenState.changed`."""
+        """Return the frozen parameters and buffers to send before leaving: see `FrozenState.changed`."""
         return () if self.frozen is None else self.frozen.changed(done)
 
     def join_with_retries[T](

@@ -1,4 +1,9 @@
-"""A worker's record of each of its minibatches, from the arrival of its lease until it is committed or void."""
+"""A worker's record of each of its minibatches, from the arrival of its lease until it is committed or void.
+
+Workers do not divide the data among themselves in advance. The host *leases* each minibatch to one worker, which keeps
+a `Ticket` for it. The minibatch is *committed* once the run's model has its gradient. If the worker's steps are lost
+before that, it is *void*, and the host leases it again.
+"""
 
 from collections import Counter, OrderedDict, deque
 from collections.abc import Iterable
@@ -12,70 +17,75 @@ from ..protocol.accounts.requests import Handback
 SHOWN = 32
 """How many examples of a minibatch are listed in a message."""
 KEPT = 100
-"""How many passes that it has completed a worker reports to a host that may have forgotten them."""
+"""How many of its completed passes a worker remembers, to report them to a host that may have forgotten them."""
 
 
 class Stage(Enum):
-    """Where a minibatch is. It goes through the first six in this order, unless it comes to one of the last four."""
+    """How far a minibatch has come. It goes through the first six stages in order, unless it turns off to a later one."""
 
-    QUEUED = auto()
+    QUEUED = auto()  # its lease has arrived
     LOADED = auto()  # a loader has drawn it
     BEGUN = auto()  # the script has it, and the next step uses it
-    STEPPED = auto()
-    SENT = auto()
+    STEPPED = auto()  # a step has used it, and is not sent yet
+    SENT = auto()  # that step is on its way to the host
     COMMITTED = auto()  # the run's model has it
     POSTPONED = auto()  # it was begun, and the next step does not use it. A later one may.
-    SKIPPED = auto()  # see `Handback.skipped`
-    FAILED = auto()  # see `Handback.failed`
+    SKIPPED = auto()  # it was begun, and has led to no step: see `Handback.skipped`
+    FAILED = auto()  # its gradient was not finite: see `Handback.failed`
     VOID = auto()  # nothing that the worker has done with it counts, and the run leases it again
 
 
 @dataclass
 class Share:
-    """What a loop over the pass ``key`` has handed to its script, which may have added up numbers about it."""
+    """Counts the minibatches that one loop over the pass ``key`` has handed to this worker's script.
+
+    The script may have added up numbers about them, such as losses. These counts say what part of the pass such a sum
+    covers.
+    """
 
     key: PassKey
-    minibatches: float = 0  # of that pass; a shared step counts by the worker's micro-batches
-    skipped: int = 0  # of these
-    audited: float = 0  # of these: computed only for audits
-    strays: int = 0  # of other passes
-    void: int = 0
+    minibatches: float = 0  # from that pass; a shared step counts in proportion to this worker's micro-batches
+    skipped: int = 0  # how many of those the script has skipped
+    audited: float = 0  # how many of those were computed only for audits
+    strays: int = 0  # minibatches that belong to other passes
+    void: int = 0  # minibatches that have become void or have failed since the script got them
     whole: float = 0.0  # the minibatches of all workers; 0 if the loop was left early, so that their number is unknown
-    calls: Counter[str] = field(default_factory=Counter)  # of `Replica.reduce` since, by name
+    calls: Counter[str] = field(default_factory=Counter)  # calls of `Replica.reduce` since the loop, by name
 
 
 @dataclass(eq=False, slots=True)
 class Ticket:
-    """The record of one lease. If the run leases its minibatch again, that gets another."""
+    """A worker's record of one leased minibatch. If the run leases that minibatch again, it gets a new ticket."""
 
     lease: Lease
     stage: Stage = Stage.QUEUED
-    share: Share | None = None  # once it is begun
-    examples: list[Any] | None = None  # for messages about it
+    share: Share | None = None  # of the loop that has handed it to the script
+    examples: list[Any] | None = None  # its first examples, which a message names if its gradient fails
 
 
 class LeaseBook:
-    """The tickets of one worker, until its host knows how they have ended."""
+    """Holds the tickets of one worker by their `Stage`, until the host knows how each has ended. It sends nothing itself."""
 
     def __init__(self) -> None:
-        self.current_pass: Opening | None = None  # to which the queued tickets belong
+        self.current_pass: Opening | None = None  # the pass from which the worker draws minibatches
         self.drawn_order, self.may_get_more = "", False  # see `Driver.draw`
-        self.stepped: list[Ticket] = []  # those of the last step
-        self.per_step: float | None = None  # leases, if its steps have another size than the run's minibatches
-        self.voidings = 0  # calls of `void`
+        self.stepped: list[Ticket] = []  # the tickets that the last step has used
+        self.per_step: float | None = None  # leases per step, if a step has another size than the run's minibatches
+        self.voidings = 0  # how often `void` was called
         self.trained: list[Opening] = []  # see `Handback.trained`
         self.empty: Opening | None = None  # the current pass, if the worker has got no minibatch in it
         self.has_run_out = False  # whether the last `Driver.draw` has found nothing
         self._table = {stage: OrderedDict[Ticket, None]() for stage in Stage}
-        self._training: dict[tuple[int, int | None], Opening] = {}  # by series and length: the last pass with a step
+        self._training: dict[tuple[int, int | None], Opening] = {}  # the last pass with a step, by series and length
         self._completed: deque[Opening] = deque(maxlen=KEPT)  # passes with a step, or without a minibatch
-        self._unreported: list[Opening] = []  # those of earlier incarnations
+        self._unreported: list[Opening] = []  # completed passes of earlier incarnations, which the host may not know
 
     def at(self, *stages: Stage) -> list[Ticket]:
+        """Return the tickets that are at these ``stages``, each stage in the order in which they reached it."""
         return [ticket for stage in stages for ticket in self._table[stage]]
 
     def move(self, tickets: Iterable[Ticket], stage: Stage) -> None:
-        """Bring ``tickets`` to a ``stage``, except void ones."""
+        """Move ``tickets`` to a ``stage``. A void ticket stays void, and a committed one leaves the book."""
         for ticket in tickets:
             if ticket.stage is not Stage.VOID:
                 self._table[ticket.stage].pop(ticket, None)
@@ -87,22 +97,22 @@ class LeaseBook:
                     ticket.share.skipped += stage is Stage.SKIPPED
 
     def advance(self, stage: Stage, to: Stage) -> list[Lease]:
-        """`move` all tickets of a ``stage``. Returns their leases."""
+        """Move all tickets from one ``stage`` ``to`` another, and return their leases."""
         self.move(tickets := self.at(stage), to)
         return [ticket.lease for ticket in tickets]
 
     def take(self, stage: Stage) -> list[Lease]:
-        """The leases of a last ``stage``, which the host is about to learn."""
+        """Remove the tickets of a final ``stage`` from the book, and return their leases for a message to the host."""
         tickets, self._table[stage] = self._table[stage], OrderedDict()
         return [ticket.lease for ticket in tickets]
 
     def void(self) -> None:
-        """Give up each minibatch that is not committed, wherever it is."""
+        """Give up each minibatch that is not committed, whatever its stage."""
         self.voidings += 1
         self.move(self.at(*Stage), Stage.VOID)
 
     def rejoin(self) -> None:
-        """Begin a new incarnation. Its host has taken all minibatches back, and may know none of the passes."""
+        """Begin a new incarnation. The host has taken all minibatches back, and may know none of the passes."""
         self.void()
         self.take(Stage.VOID)
         self.trained, self._unreported = [*self._training.values()], [*self._completed]
@@ -116,12 +126,15 @@ class LeaseBook:
 
     @property
     def uncommitted(self) -> int:
-        """How many minibatches the script has had whose end the host may not know."""
+        """How many minibatches the script has had, of which the host may not know yet how they have ended."""
         return sum(len(self._table[stage]) for stage in Stage if stage not in (Stage.QUEUED, Stage.LOADED, Stage.VOID))
 
     @property
     def wants_reserve(self) -> bool:
-        """Whether a loop would draw leases that arrive now. One that reads ahead takes steps after its last draw."""
+        """Whether it is worth leasing minibatches in advance, because a loop would still draw them.
+
+        A loader that reads ahead takes further steps after its last draw, and needs no leases for those.
+        """
         return self.current_pass is not None and not self.has_run_out
 
     @property
@@ -130,14 +143,17 @@ class LeaseBook:
         return self.current_pass is not None and not self.undrawn
 
     def open_pass(self, opening: Opening | None) -> None:
-        """Draw from this pass from now on."""
+        """Draw from the pass ``opening`` from now on. If it is another one, the queued tickets become void."""
         if opening != self.current_pass:
             self.advance(Stage.QUEUED, Stage.VOID)
         self.current_pass = opening
 
     def close_pass(self, opening: Opening, completed: bool = True) -> None:
-        """Stop drawing from a pass. If the loop over it was not ``completed``, those of its minibatches are void that no
-        step has used. Nothing is sent here, because the garbage collector may call this method at any time."""
+        """Stop drawing from a pass.
+
+        If the loop over it was not ``completed``, the minibatches that the script has begun and no step has used become
+        void. Nothing is sent here, because the garbage collector may call this method at any time.
+        """
         if not completed:
             for ticket in [ticket for ticket in self.at(Stage.BEGUN) if ticket.lease.key == opening.key]:
                 ticket.share = None  # the script has chosen to end its sums there
@@ -148,13 +164,13 @@ class LeaseBook:
             self.open_pass(None)
 
     def add(self, leases: Iterable[Lease], is_of_any_pass: bool = False) -> None:
-        """Queue leases that have arrived. Those that were requested for another pass than the current one are void."""
+        """Queue leases that have arrived. Unless ``is_of_any_pass``, those of another pass than the current one are void."""
         key = self.current_pass and self.current_pass.key
         for lease in leases:
             self.move([Ticket(lease)], Stage.QUEUED if is_of_any_pass or lease.key == key else Stage.VOID)
 
     def draw(self) -> Ticket | None:
-        """The next queued ticket, which is loaded from now on."""
+        """Hand the next queued ticket to a loader; None if there is none."""
         if (ticket := next(iter(self._table[Stage.QUEUED]), None)) is not None:
             self.move([ticket], Stage.LOADED)
         return ticket
@@ -162,7 +178,13 @@ class LeaseBook:
     # steps
 
     def begin(self, ticket: Ticket, share: Share | None = None, examples: list[Any] | None = None) -> None:
-        """Record that the loop of ``share`` hands a minibatch to its script."""
+        """Record that the script gets a minibatch that was drawn, so that the next step uses it.
+
+        Args:
+            ticket: The minibatch.
+            share: The counts of the loop that hands it to the script.
+            examples: Its examples, which a message names if its gradient is not finite.
+        """
         ticket.share, ticket.examples = share, examples and examples[: SHOWN + 1]
         self.move([ticket], Stage.BEGUN)
         if share is not None and ticket.lease.key == share.key:
@@ -172,6 +194,7 @@ class LeaseBook:
 
     @property
     def last_begun(self) -> Ticket | None:
+        """The ticket that the script has got last, among those that no step has used yet."""
         return next(reversed(self._table[Stage.BEGUN]), None)
 
     def step(self) -> None:
@@ -182,7 +205,7 @@ class LeaseBook:
             self._training[opening.series, opening.length] = opening
 
     def describe_step(self) -> str:
-        """The examples of the last step, as far as they are known, for the end of a message."""
+        """Return a text that lists the known examples of the last step, for the end of a message."""
         text = ""
         for lease, examples in [(ticket.lease, ticket.examples) for ticket in self.stepped if ticket.examples][:8]:
             more = ", ..." if len(examples) > SHOWN else ""
@@ -190,8 +213,11 @@ class LeaseBook:
         return text
 
     def take_handback(self) -> Handback:
-        """Take all that the host does not know yet about this worker's leases and passes. A pass in which the worker
-        got no minibatch counts as training once it has stepped in one of the same series and length."""
+        """Return all that the host does not know yet about this worker's leases and passes, and count it as told.
+
+        A pass in which the worker got no minibatch counts as training once it has stepped in another one of the same
+        series and length.
+        """
         finished = [opening for opening in self._unreported if (opening.series, opening.length) in self._training]
         self._unreported = [opening for opening in self._unreported if opening not in finished]
         trained, self.trained = self.trained, []

@@ -1,4 +1,4 @@
-"""`Lockstep`: what the peers of all-reduce must have in common, beyond the method's state."""
+"""`Lockstep`: how the peers of all-reduce keep their scripts' optimizers equal."""
 
 from typing import Protocol
 
@@ -6,7 +6,7 @@ from torch import Tensor
 
 
 class Lockstep(Protocol):
-    """A script's optimizer under a method that `has_one_model`.
+    """The interface to a script's optimizer, for a method whose peers all have the same model (`has_one_model`).
 
     Such peers exchange only gradients. Their models stay equal only while their optimizers have equal states, and take
     each step with equal settings.

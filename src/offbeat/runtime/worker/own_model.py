@@ -8,9 +8,10 @@ from ..protocol.wire.framing import DTYPES
 
 
 class OwnModel:
-    """The model of a worker: a vector [d], or the `Home` of a script's parameters.
+    """The parameters with which a process joins a run: a vector [d], or the `Home` of a script's own tensors.
 
-    No copy of a home is kept. If the host has lost the run, it begins anew at the present parameters of a worker.
+    No copy of a script's tensors is kept. So if the host has lost the run, it begins anew at a worker's current
+    parameters.
     """
 
     def __init__(self, source: Tensor | Home) -> None:

@@ -18,8 +18,8 @@ Results are those of a worker with one process, with these exceptions:
 - A merge can happen before its quorum, if the other workers have already sent later fragments.
 - For the last, partial message of a worker that leaves, each server estimates the sums from its own part.
 
-Under DDP, most of the state of a worker is not divided among its ranks. Gossip is refused there, because a message might
-reach only some ranks, and so are messages that cannot be split.
+Under DDP, most of the state of a worker is not divided among its ranks. Gossip is refused there, because a message
+might reach only some ranks, and so are messages that cannot be split.
 """
 
 from collections.abc import Callable, Sequence
@@ -61,10 +61,10 @@ def collective_device(config: str, model_device: torch.device) -> torch.device:
 
 
 class RankGroup:
-    """The ranks of the process group ``group``, which form one worker; None: this process alone.
+    """The processes that form one worker, with the collective operations that they need to act as one.
 
-    ``whole`` says that each rank has the whole model, and ``model_device`` is where. All ranks must call the same
-    methods in the same order.
+    ``group`` is their process group; None: this process alone. ``whole`` says that each rank has the whole model, which
+    is on ``model_device``. All ranks must call the same methods in the same order.
     """
 
     def __init__(

@@ -12,8 +12,11 @@ aten = torch.ops.aten
 
 
 class CopyRecorder(TorchDispatchMode):
-    """While it is entered, it records each copy of a `source` as a `Conversion`. A view needs no record: it shares the
-    storage of its source, and its strides say the rest."""
+    """Learns how a library cuts and joins tensors when it saves a model, by watching it do so on the meta device.
+
+    While it is entered, it records each copy of a `source` as a `Conversion`. A view needs no record: it shares the
+    storage of its source, and its strides say the rest.
+    """
 
     def __init__(self) -> None:
         super().__init__()  # type: ignore[no-untyped-call]

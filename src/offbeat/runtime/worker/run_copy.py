@@ -1,9 +1,12 @@
-"""`RunCopy`: the snapshot that a guest's worker makes of the host's outline and of the model that it holds anyway.
+"""A guest's own copy of the run, from which it can take the run over if the first PC is lost.
 
-In timed rounds that is the host's own model, with exactly the minibatches that the outline counts. With other methods
-it is the worker's model, which may be some steps ahead or behind. The vectors of the host's state, such as its
-momentum, begin anew when a copy is resumed. A peer adds what it has in common with the others, such as an outer
-momentum, but not the state of an optimizer: each step overwrites that, so it would have to be copied.
+The host sends an *outline*: a snapshot without its vectors. The guest's worker completes it with the model that it
+holds anyway. In timed rounds that is the host's own model, with exactly the minibatches that the outline counts. With
+other methods it is the worker's model, which may be some steps ahead or behind.
+
+The vectors of the host's state, such as its momentum, begin anew when a copy is resumed. A peer adds what it has in
+common with the others, such as an outer momentum, but not the state of an optimizer: each step overwrites that, so it
+would have to be copied.
 """
 
 import math
@@ -49,7 +52,7 @@ class RunCopy:
     def __init__(self) -> None:
         self.moment: TimedSnapshot | None = None
         self.state: dict[str, Any] | None = None
-        """The `ModelState.content` of the frozen parameters and buffers, until it is written."""
+        """The `ModelState.state_dict` of the frozen parameters and buffers, until it is written."""
         self.has_left: Callable[[], bool] = lambda: False
         """Returns whether the worker has left the run."""
         self.parts: deque[tuple[HostLink, f.CheckpointPart, Tensor]] = deque(maxlen=1)
@@ -95,7 +98,7 @@ class RunCopy:
             account = StateAccount(frozen.entries, frozen.keys, frozen.digests, frozen.whole, sealed=frozen.sealed)
             account = account._replace(likenesses=frozen.likenesses)
             kept = (account.small | set(frozen.received)) - set(frozen.sealed)
-            self.state = ModelState(account, {k: frozen.bytes_of(k).clone() for k in kept}).content()
+            self.state = ModelState(account, {k: frozen.bytes_of(k).clone() for k in kept}).state_dict()
         self._frozen = frozen
 
     def update(self, driver: Driver) -> None:

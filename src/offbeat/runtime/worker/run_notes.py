@@ -1,4 +1,8 @@
-"""`RunNotes`: how a worker reads and writes the notes of its run. `protocol.accounts.note_table` declares them."""
+"""What a worker and its host tell each other about a run, beside the method's own messages.
+
+A `StepReporter` collects the losses and timings that go to the host with each message. `ReportedStatus` keeps what the
+host's answers say about the run. `RunNotes` reads and writes small values on which all workers must agree.
+"""
 
 from collections.abc import Callable
 
@@ -7,7 +11,11 @@ from ..protocol.accounts.requests import HostRequest, NoteText, ReadNote, WriteN
 
 
 class RunNotes:
-    """``ask`` returns the host's answer. What a worker offers for a note of which it is no `Writer` is ignored."""
+    """Reads and writes the *notes* of a run: small named values that the host keeps for all workers.
+
+    ``ask`` sends a request to the host and returns its answer. Only the main worker may write some notes (see
+    `Writer`). If another worker writes one of those, nothing happens.
+    """
 
     def __init__(self, ask: Callable[[HostRequest[NoteText]], NoteText], is_main: bool) -> None:
         self._ask = ask
@@ -15,7 +23,7 @@ class RunNotes:
         self._texts: dict[str, str] = {}  # that this process has written or read, by key
 
     def read[T](self, note: Note[T]) -> T | None:
-        """The run's value; None if it has none."""
+        """Return the run's value of a ``note``; None if it has none."""
         return self._value(note, ReadNote(note.key))
 
     def write[T](self, note: Note[T], value: T) -> None:
@@ -24,13 +32,13 @@ class RunNotes:
             self._ask(WriteNote(note.key, self._texts[note.key]))
 
     def agree[T](self, note: Note[T], own: T) -> T | None:
-        """The run's value, which becomes this worker's ``own`` if it has none."""
+        """Return the run's value of a ``note``. If it has none yet, and this worker may write it, it becomes ``own``."""
         if note.writer not in self._writes_as:
             return self.read(note)
         return self._value(note, WriteNote(note.key, note.text(own), keeps_earlier=True))
 
     def remind_host(self) -> None:
-        """Repeat all that this process knows, for a host that has gone back to a snapshot."""
+        """Send all notes that this process knows again, because the host has gone back to a snapshot."""
         for key, text in self._texts.items():
             self._ask(WriteNote(key, text, keeps_earlier=True))
 

@@ -7,8 +7,9 @@ from typing import Any
 from torch import Tensor
 
 VECTORS = "x", "owed", "velocity"
+"""The first tensors in the server's state of `AddedMoves`, in formats 4 and 5."""
 SKIPPED = 18
-"""The log of updates and the roster, which a run without workers does not need."""
+"""How many tensors come next that a run without workers does not need: the log of updates and the roster."""
 NUMBERS = (
     "now", "version", "began", "messages", "closes", "changed", "minibatches", "bytes", "codec", "overlaps", "seconds",
     "size", "speedup", "work", "workers", "position", *"_____", "agreement", "compared", "was_own", "_", "flushed",
@@ -16,11 +17,11 @@ NUMBERS = (
 )  # fmt: skip
 """What follows them. Each ``_`` is a value within a round. Format 4 ends with ``was_own``, and the rest counts as 0."""
 TERNARY = 2
-"""The number of that codec."""
+"""The number of the ternary codec in those formats."""
 
 
 def with_names(state: Sequence[Tensor]) -> dict[str, Any]:
-    """The state of format 6, from the tensors that formats 4 and 5 have in a row."""
+    """Return the state of `AddedMoves` in format 6, from the tensors that formats 4 and 5 have in a row."""
     numbers = zip(NUMBERS, state[len(VECTORS) + SKIPPED :], strict=False)
     saved: dict[str, Any] = dict.fromkeys(NUMBERS, 0.0) | {name: float(t) for name, t in numbers if name != "_"}
     saved |= {name: bool(saved[name]) for name in ("was_own", "is_read", "keeps_momentum")}
@@ -30,7 +31,7 @@ def with_names(state: Sequence[Tensor]) -> dict[str, Any]:
 
 
 def with_strain(saved: dict[str, Any]) -> dict[str, Any]:
-    """The state of format 7. Format 6 derived the strain from its swing."""
+    """Return the state of `AddedMoves` in format 7. Format 6 derived the strain from its swing."""
     visible = 0.65 if saved["round"]["codec"] >= TERNARY else 1.0  # the codec's errors hide the rest
     plan = {name: value for name, value in saved["round"].items() if name != "is_probing"}
     return saved | {"strain": min(1.0, max(0.0, saved["swing"] / visible - 0.45) / 0.3), "round": plan}

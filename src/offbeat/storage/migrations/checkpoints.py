@@ -1,4 +1,4 @@
-"""Checkpoints of earlier formats. The outline in one is a snapshot without its vectors, and has that chain of upgrades."""
+"""Upgrades checkpoints of earlier formats. The outline in a checkpoint is upgraded by `snapshots`."""
 
 from typing import Any
 

@@ -1,4 +1,4 @@
-"""Earlier formats of ``comparison.json``. Scripts and studies have had formats of their own."""
+"""Upgrades earlier formats of ``comparison.json``. Comparisons of scripts and studies once had formats of their own."""
 
 from typing import Any
 

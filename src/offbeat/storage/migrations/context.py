@@ -13,8 +13,10 @@ Parse = Callable[[str], Any]
 
 
 class RunContext(NamedTuple):
+    """What an upgrade needs to know that an old snapshot lacks. It is read beforehand from other files of the run."""
+
     header: Mapping[str, Any] = {}
-    """That of the run's trace; empty without one, as in a guest's copy."""
+    """The header of the run's trace; empty without one, as in a guest's copy."""
     entries: Sequence[Any] = ()
     """The descriptions of the model's frozen parameters and buffers. Only formats up to 3 need them."""
     parse: Parse | None = None
@@ -22,7 +24,7 @@ class RunContext(NamedTuple):
 
     @classmethod
     def of(cls, snapshot: Path, number: int, parse: Parse | None) -> RunContext:
-        """Those of the file ``snapshot``, which has the format ``number``."""
+        """Read the context of the file ``snapshot``, which has the format ``number``."""
         header, entries = {}, ()
         with suppress(OSError, ValueError), open(snapshot.parent.parent / "trace.jsonl", "rb") as trace:
             header = dict(json.loads(trace.readline()))

@@ -1,7 +1,9 @@
-"""Snapshots of earlier formats. The docstring of each upgrade says what the next format has changed.
+"""Upgrades snapshots of earlier formats. The docstring of each ``upgrade_N`` says what the next format has changed.
 
-The content may be that of a guest's copy or the outline in a checkpoint, which have ``numbers`` in the place of ``state``.
-Its large vectors may be on the meta device.
+The content may also be that of a guest's copy or the outline in a checkpoint, which have ``numbers`` in the place of
+``state``. Its large vectors may be on the meta device.
+
+`with_names` and `with_strain` upgrade the server's state of `AddedMoves`, which has changed in formats 6 and 7.
 """
 
 import math

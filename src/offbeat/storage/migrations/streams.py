@@ -7,7 +7,10 @@ from collections.abc import Mapping
 from typing import Any
 
 Partitions = Mapping[tuple[int, int], int]
-"""That index, by i and n."""
+"""How far a pass over a stream had come, in releases up to 0.12.0, which divided it into *partitions*.
+
+Partition i of n had the items i, i + n, ... This has the index after the last item that was used, by i and n.
+"""
 
 
 def leases_without_partitions(leases: dict[str, Any]) -> dict[str, Any]:

@@ -1,7 +1,7 @@
 """Traces of earlier formats. A trace is upgraded line by line, each line being a parsed JSON object.
 
-A resumed run appends lines of the present format to a trace whose header names an earlier one. So an upgrade leaves a line
-as it is if that is already in the later format.
+A resumed run appends lines of the present format to a trace whose header names an earlier one. So an upgrade leaves a
+line as it is if that is already in the later format.
 """
 
 import re

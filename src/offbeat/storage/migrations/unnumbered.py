@@ -1,4 +1,8 @@
-"""Files whose content has changed without a new number, so that only the content shows its age."""
+"""Upgrades stored data that have changed without a new format number, so that only their content shows their age.
+
+These are a run's frozen parameters and buffers, a worker's optimizer states, the text by which a stored run recognises
+its method, and the place in a stream in a script's `Replica.data_state`. Snapshots of format 10 have such places too.
+"""
 
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
@@ -7,7 +11,7 @@ from torch import Tensor
 
 
 def model_state(content: dict[str, Any], digest: Callable[[Tensor], int]) -> dict[str, Any]:
-    """A `ModelState.content` of any release, as it is now. ``digest`` is that of a tensor's bytes."""
+    """A `ModelState.state_dict` of any release, as it is now. ``digest`` is that of a tensor's bytes."""
     if "sums" not in content:  # up to 0.2.0, it has a `WordSum` in the place of each digest
         (entries, keys, sums, whole), data = content["account"], content["data"]
         digests = [digest(data[k]) if k in data else None for k in range(len(entries))]
