@@ -49,7 +49,7 @@ class Exchange(Protocol):
         ...
 
     def hold(self, held: tuple[int, Tensor] | None) -> None:
-        """Note which version of the server's model the worker has, so that the next `join` or `master` fetches only changes."""
+        """Note the worker's version of the server's model, so that `join` or `master` next fetches only changes."""
         return
 
     def note_step(self) -> None:
@@ -102,7 +102,7 @@ class Exchange(Protocol):
         ...
 
     def caught_up(self, host: HostLink, version: int, x: Tensor) -> Tensor | None:
-        """Fetch the changes since ``x`` [d], which is this ``version`` of the server's model, and return its current model.
+        """Return the server's current model, by fetching the changes since ``x`` [d], which is this ``version``.
 
         The result may refer to ``x``. It comes over the connection ``host``, so the worker may have left. Returns None
         if this exchange sends no differences. Raises `LinkLost` and `Corrupt`.

@@ -91,7 +91,10 @@ class Worker(Driver):
         self.request = request
 
     def accept_edit(self, x: Tensor, before: Tensor | None) -> bool:
-        """See `Driver.accept_edit`. Before the first step, only a worker with a server of its own can accept an edit."""
+        """See `Driver.accept_edit`.
+
+        Before the first step, only a worker with a server of its own can accept an edit.
+        """
         if self.node.step:
             return super().accept_edit(x, before)
         if not isinstance(self.exchange, StandaloneServer):
@@ -117,7 +120,10 @@ class Worker(Driver):
         return reply is not None
 
     def ask[A: Response](self, request: HostRequest[A]) -> A:
-        """See `Driver.ask`. It waits for an outstanding reply first, except that a note is queued until that has arrived."""
+        """See `Driver.ask`.
+
+        It waits for an outstanding reply first, except that a note is queued until that has arrived.
+        """
         if isinstance(request, WriteNote) and not request.keeps_earlier and self.unanswered is not None:
             self._notes.append(request)  # the worker is to compute during the exchange, and needs no answer
             return cast(A, NoteText(request.text))

@@ -31,7 +31,7 @@ FROZEN = "frozen"
 
 
 class Archive:
-    """Writes and reads the trace and the snapshots of one run in ``folder``, and keeps the two consistent with each other."""
+    """Writes and reads the trace and the snapshots of one run in ``folder``, and keeps the two consistent."""
 
     def __init__(self, folder: Path, log: logging.Logger) -> None:
         folder.mkdir(parents=True, exist_ok=True)

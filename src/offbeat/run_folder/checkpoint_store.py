@@ -47,12 +47,12 @@ class CheckpointStore:
         return None
 
     def for_run(self, present: dict[str, Any]) -> Checkpoint | None:
-        """Return the checkpoint from which a run continues, given its snapshot's ``present`` content; None if there is none."""
+        """Return the checkpoint from which a run continues, if any, given its snapshot's ``present`` content."""
         lineage = line_of(present).number
         return self.newest(lineage) if lineage else None
 
     def latest(self, lineage: int) -> tuple[str, int]:
-        """Return the name and the size of a ``lineage``'s newest checkpoint, without reading it; no name if there is none."""
+        """Return name and size of a ``lineage``'s newest checkpoint, which is not read; no name if there is none."""
         with suppress(OSError):
             for name in names_in(self.folder, lineage):
                 return name, path_of(self.folder, name).stat().st_size

@@ -88,7 +88,8 @@ def model_content(x: Tensor, admission: Admission, state: ModelState, spool: Pat
 
 
 def files_of(admission: Admission, state: ModelState) -> ModelDescription:
-    """The description of the model's files, with the names of all tensors, so that `export` can tell what is missing."""
+    """The description of the model's files, with the names of all tensors, so that `export` can tell what is
+    missing."""
     description = admission.description
     return description if description.names else description._replace(names=[(key, key) for key in state.keys])
 

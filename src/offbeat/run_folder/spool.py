@@ -33,7 +33,7 @@ class Stretch(NamedTuple):
 
 
 class Planned(NamedTuple):
-    """A tensor that is yet to be put together: its elements are those of ``stretches``, in order, converted to ``dtype``."""
+    """A tensor that is yet to be put together from the elements of ``stretches``, in order, converted to ``dtype``."""
 
     shape: tuple[int, ...]
     dtype: torch.dtype

@@ -16,7 +16,7 @@ UNDESCRIBED = ModelDescription()
 
 
 class Weights:
-    """Pretrained weights on the host's disk: a file of safetensors or of ``torch.save``, or all safetensors of a folder.
+    """Pretrained weights on the host's disk: a file of safetensors or of ``torch.save``, or a folder of safetensors.
 
     They are mapped, not read. Raises ``ValueError`` if there are none.
     """

@@ -1,11 +1,7 @@
 """How a process finds its run, from the environment variables that its launcher has set.
 
 ``offbeat launch`` sets ``OFFBEAT_SERVER`` and others, which `Rendezvous.read` reads. Other launchers, such as torchrun
-or SLURM, start several processes as a *job*, whose rank 0 then hosts the run.
-
-`find_job` recognises them, with one function for each launcher. That returns None if its launcher has not started this
-process. It raises ``ValueError`` if the job has other processes, but they could not find each other. Otherwise each of
-them would silently train a model of its own.
+or SLURM, start several processes as a *job*, whose rank 0 then hosts the run: see `jobs`.
 """
 
 import contextlib
@@ -140,8 +136,8 @@ class Rendezvous:
         ``OFFBEAT_SERVER=file:PATH`` names the file with address and token of ``offbeat server --address-file PATH``.
         This method waits until the file exists. The address is read again each time the server is dialled.
 
-        Without ``OFFBEAT_SERVER``, all processes of a job join one run, which rank 0 of the job hosts. The function
-        `find_job` has the supported launchers. ``launchers=False`` ignores them, for example if all processes of the
+        Without ``OFFBEAT_SERVER``, all processes of a job join one run, which rank 0 of the job hosts. The module
+        `jobs` lists the supported launchers. ``launchers=False`` ignores them, for example if all processes of the
         job are one worker.
 
         Raises ``ValueError`` if a variable is not a number, if the other processes of a job cannot be found, and if
@@ -317,7 +313,10 @@ def _job_token(token: str, job: str) -> str:
 
 
 def _words(text: str) -> tuple[str, ...]:
-    """The words of ``text``. One with spaces is in quotes, and a backslash is the separator of Windows, not an escape."""
+    """The words of ``text``.
+
+    One with spaces is in quotes, and a backslash is the separator of Windows, not an escape.
+    """
     words = shlex.shlex(text, posix=True)
     words.whitespace_split, words.escape, words.commenters = True, "", ""
     return tuple(words)

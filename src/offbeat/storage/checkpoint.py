@@ -51,7 +51,8 @@ WORDS = {1: torch.uint8, 2: torch.int16, 4: torch.int32, 8: torch.int64}
 PLACE = "offbeat tensor"
 """The only key of a dictionary that stands for a tensor in a state. Its value is the tensor's index."""
 PACKED = "offbeat list"
-"""The same for a long list of plain values, such as a Trainer's log. Its value is the index of a tensor with its pickle."""
+"""The same for a long list of plain values, such as a Trainer's log. Its value is the index of a tensor with its
+pickle."""
 LONG_LIST = 100
 """The length from which a list is packed. ``torch.load`` reads a hundred times more slowly than ``pickle``."""
 NUMBERS: dict[str, type] = {"bool": bool, "int": int, "float": float}
@@ -342,7 +343,10 @@ def _packed(values: list[Any]) -> bytes | None:
 
 
 def _checksum(t: Tensor) -> Tensor:
-    """The sum of the elements as integers, which wraps around. It needs no memory, and the parts of ``t`` add up to it."""
+    """The sum of the elements as integers, which wraps around.
+
+    It needs no memory, and the parts of ``t`` add up to it.
+    """
     return t.view(WORDS[t.itemsize]).sum(dtype=WORDS[t.itemsize])
 
 

@@ -8,7 +8,8 @@ from collections.abc import Mapping
 from typing import Any, NamedTuple
 
 FEW = 3
-"""A checkpoint is old if the host's model is more than this many intervals between checkpoints ahead, and as many steps."""
+"""A checkpoint is old if the host's model is more than this many intervals between checkpoints ahead, and as many
+steps."""
 
 
 class SavedState(NamedTuple):

@@ -29,7 +29,8 @@ from .migrations.context import Parse, RunContext
 from .migrations.snapshots import upgraded
 
 Check = Callable[[Path, dict[str, Any]], None]
-"""May refuse a snapshot by an error, before it takes memory. It gets the content with large tensors on the meta device."""
+"""May refuse a snapshot by an error, before it takes memory. It gets the content with large tensors on the meta
+device."""
 
 
 class _WatchedFile:
@@ -144,7 +145,10 @@ def read_as_written(path: Path) -> dict[str, Any]:
 
 
 def _filled(content: dict[str, Any], stored: dict[str, Any], file: io.BufferedReader, path: Path) -> dict[str, Any]:
-    """``content`` with its large vectors. They come next in the ``file``, in the order of its description, ``stored``."""
+    """``content`` with its large vectors.
+
+    They come next in the ``file``, in the order of its description, ``stored``.
+    """
 
     def block(size: int, dtype: torch.dtype) -> Tensor:
         values = pages.empty(size, dtype)

@@ -28,7 +28,8 @@ STATE_DTYPES = {
 SMALL = 4 << 20
 """The most bytes of frozen parameters and buffers that the first worker sends to any host: see `StateAccount.small`."""
 AVERAGE = "offbeat's average/"
-"""What the names of the tensors of `Replica.moving_average` begin with. They travel like those that a script has added."""
+"""What the names of the tensors of `Replica.moving_average` begin with. They travel like those that a script has
+added."""
 SAME_DTYPE = (
     "load the model with the same dtype everywhere. Only frozen weights may be float16 on one machine and bfloat16 on "
     "another. In the automatic mode, trained ones may be float32 on one and bfloat16 on another"
@@ -116,7 +117,10 @@ class StateAccount(NamedTuple):
 
 
 class ModelDescription(NamedTuple):
-    """What a host needs to write the model's files. The host chooses their names by ``library``, except for ``code``."""
+    """What a host needs to write the model's files.
+
+    The host chooses their names by ``library``, except for ``code``.
+    """
 
     dtypes: Sequence[str] = ()
     """The dtype of each trainable parameter, as a key of `STATE_DTYPES`; empty: all have that of the vector."""
@@ -134,7 +138,8 @@ class ModelDescription(NamedTuple):
     conversions: Sequence[Conversion] = ()
     """How tensors that only the files have follow from the model's. Each uses only those before it."""
     origins: Sequence[tuple[str, str]] = ()
-    """As ``names``, for the files of pretrained models that are this one or parts of it. It has only what they rename."""
+    """As ``names``, for the files of pretrained models that are this one or parts of it. It has only what they
+    rename."""
 
     def defect(self, layout: Layout) -> str:
         """Why this cannot describe a model with ``layout``; empty if it can. Other processes may send anything."""

@@ -29,7 +29,10 @@ RELATIVE, ABSOLUTE = 2.0**-8 + 2.0**-10, 2.0**-24
 
 
 def likeness(t: Tensor) -> bytes:
-    """Return the likeness of ``t``, which may be on any device. It is empty unless ``t`` has elements in half precision."""
+    """Return the likeness of ``t``, which may be on any device.
+
+    It is empty unless ``t`` has elements in half precision.
+    """
     if str(t.dtype) not in HALVES or not t.numel():
         return b""
     flat, signs = t.reshape(-1), xxh3_64()

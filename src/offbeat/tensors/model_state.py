@@ -40,7 +40,7 @@ class Changed(NamedTuple):
     """A frozen parameter or a buffer that a script has changed or added, as its worker has sent it when it left."""
 
     entry: StateEntry
-    keys: Sequence[str]  # in the module's ``module_state_dict``
+    keys: Sequence[str]  # in the module's ``state_dict``
     data: Tensor  # uint8 [bytes]
     digest: int | None  # None if it has a NaN, so that no newcomer is to get it
     steps: int  # that its process has taken, if that has ended its loop; else 0
@@ -83,13 +83,13 @@ class ModelState:
 
     @property
     def keys(self) -> dict[str, str]:
-        """Each key of the module's ``module_state_dict``, with the name of its tensor."""
+        """Each key of the module's ``state_dict``, with the name of its tensor."""
         keys = {} if self.account is None else dict(self.account.keys)
         added = {key: name for name, changed in self.changed.items() for key in changed.keys}
         return keys | {key: name for key, name in added.items() if not key.startswith(AVERAGE)}
 
     def averaged(self) -> dict[str, Tensor]:
-        """The ``module_state_dict`` of a script's moving average; empty if there is none."""
+        """The ``state_dict`` of a script's moving average; empty if there is none."""
         found = (each for name, each in self.changed.items() if name.startswith(AVERAGE))
         return {key.removeprefix(AVERAGE): shaped(each.data, each.entry) for each in found for key in each.keys}
 
@@ -173,7 +173,8 @@ class ModelState:
         return bool(offloaded) and self.is_restored and listed == list(self.entries)
 
     def _differs(self, k: int, own: int, account: StateAccount) -> bool:
-        """Whether entry ``k`` has another digest in the run than a worker's ``own``, which the run takes if it has none."""
+        """Whether entry ``k`` has another digest in the run than a worker's ``own``, which the run takes if it has
+        none."""
         if (changed := self.latest(k)) is not None:
             return changed.digest != own
         if k in self.sums:
@@ -254,13 +255,16 @@ class ModelState:
         return state
 
     def module_state_dict(self, trained: dict[str, Tensor]) -> dict[str, Tensor]:
-        """The module's ``module_state_dict`` with the parameters ``trained``, by name. See `omission` for what it lacks."""
+        """The module's ``state_dict`` with the parameters ``trained``, by name. See `omission` for what it lacks."""
         tensors = {name: shaped(data, entry) for name, (entry, data) in self._written().items()} | trained
         keys = self.keys or {name: name for name in trained}
         return {key: tensors[name] for key, name in keys.items() if name in tensors}
 
     def _written(self) -> dict[str, tuple[StateEntry, Tensor]]:
-        """The data for `module_state_dict`, by name. A sharded model has none: the host cannot tell shards from whole tensors."""
+        """The data for `module_state_dict`, by name.
+
+        A sharded model has none: the host cannot tell shards from whole tensors.
+        """
         if self.account is None or not self.account.whole:
             return {}
         first = {self.entries[k].name: (self.entries[k], data) for k, data in self.data.items()}

@@ -60,7 +60,10 @@ class Parcel:
 
 
 class Chunks:
-    """The chunks of an open `Parcel` that are not taken yet. One thread may `pop` them while another is `computing` them."""
+    """The chunks of an open `Parcel` that are not taken yet.
+
+    One thread may `pop` them while another is `computing` them.
+    """
 
     def __init__(
         self, parts: Iterable[Block | Chunk], known: Mapping[int, int], on_taken: Callable[[Chunk], None]

@@ -49,7 +49,10 @@ class Rounds(Engine):
 
     @property
     def _is_hurried(self) -> bool:
-        """Whether the round should end now, because the host has asked for that or is lost. No exchange may be under way."""
+        """Whether the round should end now, because the host has asked for that or is lost.
+
+        No exchange may be under way.
+        """
         return self.worker.unanswered is None and self.worker.exchange.is_hurried()
 
     def update(self) -> None:

@@ -1,4 +1,4 @@
-"""The state machine of one incarnation of a peer: it runs the method's loop, and talks to the coordinator and other peers.
+"""The state machine of one incarnation of a peer: it runs the method's loop, and talks to coordinator and peers.
 
 Events go in, and effects come out. The generator `PeerMachine._run` does the peer's own work, in order: each ``yield``
 waits for an event. `PeerMachine._on_event` handles frames of other processes at once, whatever `_run` waits for. A

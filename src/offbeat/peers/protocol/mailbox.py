@@ -1,4 +1,4 @@
-"""Gossip between peers: sends this peer's messages to others, and answers theirs at once, whatever this peer is doing."""
+"""Gossip between peers: sends this peer's messages to others, and answers theirs at once, whatever it is doing."""
 
 from collections.abc import Callable
 from typing import Any, NamedTuple
@@ -30,7 +30,7 @@ MAX_EARLY = 64
 
 
 class Forms(NamedTuple):
-    """The shapes and dtypes of what peers send each other: a method's messages, answers to visits, and a whole state."""
+    """The shapes and dtypes of what peers send: a method's messages, answers to visits, and a whole state."""
 
     message: Form
     answer: Form

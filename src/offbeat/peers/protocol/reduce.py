@@ -47,7 +47,7 @@ Key = tuple[int, int]
 
 @dataclass(eq=False)
 class CachedGroup:
-    """A group of peers that has averaged together, and is kept so that its next averages need no word from the coordinator."""
+    """A group of peers that has averaged together. It is kept, so that its next averages need no coordinator."""
 
     name: int
     workers: tuple[int, ...]

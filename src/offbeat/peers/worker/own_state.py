@@ -50,7 +50,7 @@ class OwnStateFile:
             self._log.warning(f"{self.folder} cannot be written ({error}): a resumed run will not be exact")
 
     def restore(self, incarnation: int, method: Method, w: Any, device: torch.device | None) -> Any:
-        """Return the first state ``w`` of a resumed peer, completed with what its earlier ``incarnation`` has written."""
+        """Return the first state ``w`` of a resumed peer, with what its earlier ``incarnation`` has written."""
         if not _matters(own_part(method, w)):
             return w
         path = snapshot.path_of(self.folder, incarnation)

@@ -6,6 +6,7 @@ subclass, and `entry.enter` chooses one.
     driver          the interface of a worker, and what it does after faults
     lease_book      which minibatches the worker holds, and how far each has come
     reports         what it tells the host about its steps, and what the host tells it about the run
+    run_notes       small values that the host keeps for all workers
     host_link       its connection to a host
     joining         how it connects and is admitted
     ending          how it fetches the run's result after it has left

@@ -77,7 +77,10 @@ FIRST_PAUSE, LONGEST_PAUSE = 0.02, 0.2
 
 
 class Conduct(NamedTuple):
-    """Options and callbacks that adapt a `Driver` to its caller. The defaults suit a task, and a `Replica` sets its own."""
+    """Options and callbacks that adapt a `Driver` to its caller.
+
+    The defaults suit a task, and a `Replica` sets its own.
+    """
 
     max_nonfinite: int = 0
     """How many gradients in a row may be skipped because they are not finite."""
@@ -100,7 +103,10 @@ class Conduct(NamedTuple):
 
 
 class Remarks(NamedTuple):
-    """What a training loop reports about a step, beside its gradient and its loss. The driver copies it into `Progress`."""
+    """What a training loop reports about a step, beside its gradient and its loss.
+
+    The driver copies it into `Progress`.
+    """
 
     lr: float | None = None
     """The learning rate that the script has set; None if it has set none."""
@@ -449,7 +455,7 @@ class Driver(ABC):
         return nullcontext()
 
     def deferred(self) -> list[Tensor]:
-        """Return the vectors of the worker's state that its next step does not need, and that can be computed meanwhile."""
+        """Return the vectors of the worker's state that can be computed during its next step, which needs none."""
         return []
 
     def replace_point(self, x: Tensor) -> bool:
@@ -475,7 +481,10 @@ class Driver(ABC):
 
     @property
     def horizon(self) -> float:
-        """How many minibatches the run may have taken since `ReportedStatus.front`. A lease beyond that has come early."""
+        """How many minibatches the run may have taken since `ReportedStatus.front`.
+
+        A lease beyond that has come early.
+        """
         return math.inf
 
     def draw(
@@ -517,7 +526,7 @@ class Driver(ABC):
             return None if self.left else book.draw()
 
     def patiently[A: Response](self, ask: Callable[[], A]) -> A:
-        """Call ``ask`` again and again, with pauses, until the host's answer no longer says `Bulletin.waits`. Return it.
+        """Repeat ``ask``, with pauses, until the host's answer no longer says `Bulletin.waits`. Return it.
 
         Raises:
             LinkLost: The worker is asked to stop while it waits.
@@ -550,11 +559,17 @@ class Driver(ABC):
         self.status.begin_incarnation()
 
     def rejoin(self, lost: LinkLost) -> None:
-        """Join again as a new incarnation, after the connection was ``lost``. A driver without one raises that error."""
+        """Join again as a new incarnation, after the connection was ``lost``.
+
+        A driver without one raises that error.
+        """
         raise lost
 
     def _rejoin_to_leave(self, lost: LinkLost) -> bool:
-        """Try to `rejoin`, so that the host can be told that this worker is done. Returns whether that has succeeded."""
+        """Try to `rejoin`, so that the host can be told that this worker is done.
+
+        Returns whether that has succeeded.
+        """
         try:
             self.rejoin(lost)
         except LinkLost, ValueError:
@@ -627,7 +642,7 @@ class Driver(ABC):
 
     @abstractmethod
     def master(self) -> Tensor:
-        """Return the run's global model [d], which would be its result if it ended now, as far as this worker knows it."""
+        """Return the global model [d], the run's result if it ended now, as far as this worker knows it."""
 
     def would_flush(self, is_read: bool) -> bool:
         """Whether `flush` would exchange anything."""

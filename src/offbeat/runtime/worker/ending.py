@@ -47,7 +47,10 @@ class Ending:
         self.network.background()
 
     def _connected[T](self, action: Callable[[], T]) -> T:
-        """Return the result of ``action``, which needs the `hosts`. If a connection fails, connect again and repeat it."""
+        """Return the result of ``action``, which needs the `hosts`.
+
+        If a connection fails, connect again and repeat it.
+        """
         for pause in PAUSES:
             with contextlib.suppress(LinkLost):
                 self._connect()

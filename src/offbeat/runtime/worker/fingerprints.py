@@ -78,7 +78,10 @@ def fingerprint_of(item: Any) -> Fingerprint:
 
 
 def digests_of(item: Any) -> tuple[int, int]:
-    """Return the digest of a `fingerprint_of` the item, and one of the exact bits of its floats. This is much quicker."""
+    """Return the digest of a `fingerprint_of` the item, and one of the exact bits of its floats.
+
+    This is much quicker.
+    """
     exact = rounded = 0
     for content in contents_of(item):
         if isinstance(content, bytes):
@@ -106,7 +109,10 @@ def step_fingerprints(micro_batches: Sequence[Any]) -> StepFingerprints:
 
 
 def differing_fields(expected: StepFingerprints, found: StepFingerprints) -> list[int]:
-    """Return the numbers of the fields that differ in any micro-batch. One that is ``expected`` as None may be anything."""
+    """Return the numbers of the fields that differ in any micro-batch.
+
+    One that is ``expected`` as None may be anything.
+    """
     if [len(fields) for fields in expected] != [len(fields) for fields in found]:
         return list(range(MOST_FIELDS))
     differing = set()
@@ -242,7 +248,10 @@ def _spread_pieces(flat: Any) -> list[Any]:
 
 
 def _of_text(text: str) -> Iterator[Content]:
-    """Each machine keeps its files in a folder of its own. So a path counts by its last part, and by the file itself."""
+    """Each machine keeps its files in a folder of its own.
+
+    So a path counts by its last part, and by the file itself.
+    """
     if "/" not in text and "\\" not in text:
         yield text.encode(errors="surrogatepass")
         return

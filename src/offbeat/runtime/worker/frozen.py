@@ -44,7 +44,7 @@ class _Found(NamedTuple):
 
 
 class FrozenState:
-    """Describes, sends and overwrites the frozen parameters and buffers of a worker's model, each of which is an *entry*."""
+    """Describes, sends and overwrites the frozen parameters and buffers of a worker's model, its *entries*."""
 
     def __init__(self, model: nn.Module, buffers: bool = True, whole: bool = True) -> None:
         """``buffers``: whether buffers are made equal at the start. ``whole``: whether no rank has only a shard."""
@@ -162,7 +162,10 @@ class FrozenState:
         return k not in self.sealed and digest(self._tensor(k)) != self.digests[k]
 
     def parts(self, k: int) -> Iterator[tuple[int, Tensor]]:
-        """The `tensor_bytes.parts` of entry ``k``. Raises ``ValueError`` if the script has changed its dtype or size."""
+        """The `tensor_bytes.parts` of entry ``k``.
+
+        Raises ``ValueError`` if the script has changed its dtype or size.
+        """
         t, entry = self._tensor(k), self.entries[k]
         if (str(t.dtype), t.nbytes) != (entry.dtype, entry.bytes):
             raise ValueError(

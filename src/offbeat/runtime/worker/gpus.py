@@ -147,6 +147,9 @@ def _nvidia_card() -> tuple[str, int] | None:
 
 
 def _has_amd_card(root: Path = Path("/")) -> bool:
-    """Whether Linux offers a graphics card of AMD for computing. ``root`` is the folder that contains ``dev`` and ``sys``."""
+    """Whether Linux offers a graphics card of AMD for computing.
+
+    ``root`` is the folder that contains ``dev`` and ``sys``.
+    """
     sizes = (kernel_text(file).strip() for file in root.glob("sys/class/drm/card*/device/mem_info_vram_total"))
     return (root / "dev/kfd").exists() and any(size.isdigit() and int(size) >= AMD_MEMORY for size in sizes)

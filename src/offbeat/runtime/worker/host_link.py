@@ -55,7 +55,10 @@ class HelperNews(NamedTuple):
 
 
 class PieceTaker(Protocol):
-    """Takes the frames of shared steps as soon as they arrive, in the connection's thread. The worker's engine is one."""
+    """Takes the frames of shared steps as soon as they arrive, in the connection's thread.
+
+    The worker's engine is one.
+    """
 
     def piece_size(self, frame: f.MovePiece | f.GradientPiece) -> int:
         """The bytes that must follow a frame; -1 if it is not due."""
@@ -293,7 +296,10 @@ class HostLink:
             self.lost = self.lost or Closed(self.link, f"the connection to {self.name} is closed")
 
     def hand_over(self, owner: Owner) -> None:
-        """Make ``owner`` the owner of the connection. It also gets the frames that are queued here, but none of `ASIDE`."""
+        """Make ``owner`` the owner of the connection.
+
+        It also gets the frames that are queued here, but none of `ASIDE`.
+        """
         with self.network.locked():
             self.network.owners.remove(self)
             self.link.owner = _HandedOver(self, owner)
@@ -310,7 +316,7 @@ def _has_moved(server: Address, address: str) -> bool:
 
 
 class _HandedOver:
-    """Passes the events of a connection to its new ``owner``, except the frames in `ASIDE`, which ``host`` still handles."""
+    """Passes a connection's events to its new ``owner``, except the frames in `ASIDE`, which stay with ``host``."""
 
     def __init__(self, host: HostLink, owner: Owner) -> None:
         self._host, self._owner = host, owner

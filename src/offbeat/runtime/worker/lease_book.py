@@ -21,7 +21,10 @@ KEPT = 100
 
 
 class Stage(Enum):
-    """How far a minibatch has come. It goes through the first six stages in order, unless it turns off to a later one."""
+    """How far a minibatch has come.
+
+    It goes through the first six stages in order, unless it turns off to a later one.
+    """
 
     QUEUED = auto()  # its lease has arrived
     LOADED = auto()  # a loader has drawn it
@@ -64,7 +67,10 @@ class Ticket:
 
 
 class LeaseBook:
-    """Holds the tickets of one worker by their `Stage`, until the host knows how each has ended. It sends nothing itself."""
+    """Holds the tickets of one worker by their `Stage`, until the host knows how each has ended.
+
+    It sends nothing itself.
+    """
 
     def __init__(self) -> None:
         self.current_pass: Opening | None = None  # the pass from which the worker draws minibatches
@@ -164,7 +170,10 @@ class LeaseBook:
             self.open_pass(None)
 
     def add(self, leases: Iterable[Lease], is_of_any_pass: bool = False) -> None:
-        """Queue leases that have arrived. Unless ``is_of_any_pass``, those of another pass than the current one are void."""
+        """Queue leases that have arrived.
+
+        Unless ``is_of_any_pass``, those of another pass than the current one are void.
+        """
         key = self.current_pass and self.current_pass.key
         for lease in leases:
             self.move([Ticket(lease)], Stage.QUEUED if is_of_any_pass or lease.key == key else Stage.VOID)

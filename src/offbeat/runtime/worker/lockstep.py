@@ -22,7 +22,8 @@ class Lockstep(Protocol):
         """Called in the script's thread before each step."""
 
     def settings(self, like: Tensor) -> Tensor:
-        """This peer's settings for the step, as a matrix with the dtype of ``like``, to be averaged with the gradient."""
+        """This peer's settings for the step, as a matrix with the dtype of ``like``, to be averaged with the
+        gradient."""
 
     def agree(self, mean: Tensor) -> None:
         """Use the ``mean`` of all peers' `settings`, until `end_step`."""

@@ -1,4 +1,5 @@
-"""`CopyRecorder`: learns how a library cuts and joins tensors, by watching it do so with tensors that have no numbers."""
+"""`CopyRecorder`: learns how a library cuts and joins tensors, by watching it do so with tensors that have no
+numbers."""
 
 from typing import Any
 

@@ -56,7 +56,8 @@ class RunCopy:
         self.has_left: Callable[[], bool] = lambda: False
         """Returns whether the worker has left the run."""
         self.parts: deque[tuple[HostLink, f.CheckpointPart, Tensor]] = deque(maxlen=1)
-        """The part of a checkpoint that has arrived, until it is written. The host sends no other before its receipt."""
+        """The part of a checkpoint that has arrived, until it is written. The host sends no other before its
+        receipt."""
         self.on_part: Callable[[], None] = lambda: None
         self._host: HostLink | None = None
         self._frozen: FrozenState | None = None
@@ -73,7 +74,10 @@ class RunCopy:
         return host is None or (host.lost is not None and not self.has_left())
 
     def attach(self, driver: Driver) -> None:
-        """Begin with ``driver``, which has joined, and calls `update` after each step. This keeps no reference to it."""
+        """Begin with ``driver``, which has joined, and calls `update` after each step.
+
+        This keeps no reference to it.
+        """
         own = weakref.ref(driver)
         self.has_left = lambda: (alive := own()) is None or alive.left
         self.update(driver)

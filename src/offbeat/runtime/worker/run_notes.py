@@ -1,7 +1,6 @@
-"""What a worker and its host tell each other about a run, beside the method's own messages.
+"""How a worker reads and writes the notes of its run: small values on which all workers must agree.
 
-A `StepReporter` collects the losses and timings that go to the host with each message. `ReportedStatus` keeps what the
-host's answers say about the run. `RunNotes` reads and writes small values on which all workers must agree.
+`runtime.protocol.accounts.note_table` declares them.
 """
 
 from collections.abc import Callable
@@ -32,7 +31,10 @@ class RunNotes:
             self._ask(WriteNote(note.key, self._texts[note.key]))
 
     def agree[T](self, note: Note[T], own: T) -> T | None:
-        """Return the run's value of a ``note``. If it has none yet, and this worker may write it, it becomes ``own``."""
+        """Return the run's value of a ``note``.
+
+        If it has none yet, and this worker may write it, it becomes ``own``.
+        """
         if note.writer not in self._writes_as:
             return self.read(note)
         return self._value(note, WriteNote(note.key, note.text(own), keeps_earlier=True))

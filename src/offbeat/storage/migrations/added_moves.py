@@ -55,7 +55,10 @@ def _round(saved: dict[str, Any]) -> dict[str, Any]:
 
 
 def _gain(saved: dict[str, Any], size: float, steps: float) -> list[float]:
-    """The fields of the `Gain` with which that round of ``steps`` has begun. These formats computed it when they needed it."""
+    """The fields of the `Gain` with which that round of ``steps`` has begun.
+
+    These formats computed it when they needed it.
+    """
     tolerated = 0.35 * min(1.0, saved["calm"] / 80)
     c = max(0.0, saved["agreement"] - tolerated) / (1 - tolerated)
     total = max(1.0, size * min(1.0, (1 + 0.2 * (1 - c)) / (1 + (size - 1) * c)))

@@ -11,7 +11,10 @@ def upgrade_1(description: Description) -> Description:
 
 
 def upgrade_2(description: Description) -> Description:
-    """Format 3 names the format of its outline. Snapshots 9 and 10 differ only for peers, which write no checkpoints."""
+    """Format 3 names the format of its outline.
+
+    Snapshots 9 and 10 differ only for peers, which write no checkpoints.
+    """
     return {"snapshot": 10} | description
 
 

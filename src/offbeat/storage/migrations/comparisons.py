@@ -12,7 +12,10 @@ OF_SCRIPTS = "offbeat script comparison 1"
 
 
 def upgrade_1(content: Content) -> Content:
-    """Format 2 is also that of scripts. So it names its ``kind``, and a cell has a key with a gain, a curve and warnings."""
+    """Format 2 is also that of scripts.
+
+    So it names its ``kind``, and a cell has a key with a gain, a curve and warnings.
+    """
     keys = [{name: cell[name] for name in ("label", "workers", "seed")} | {"gain": 1.0} for cell in content["cells"]]
     cells = [
         {"key": key, "curve": [], "warnings": [], **cell} for key, cell in zip(keys, content["cells"], strict=True)

@@ -133,7 +133,7 @@ def upgrade_9(content: Content, run: RunContext) -> Content:
 
 
 def upgrade_10(content: Content, run: RunContext) -> Content:
-    """Format 11 has the flags that change the result, leases for the items of a stream, and another fingerprint of data.
+    """Format 11 has the flags that change the result, leases for the items of a stream, and a new fingerprint of data.
 
     The trace has the flags of the first launch. Such a run has adapted no optimizer unless it was asked to.
     """
