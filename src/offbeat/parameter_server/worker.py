@@ -299,9 +299,8 @@ class Worker(Driver):
 
     def copy_of(self, version: int | None) -> Tensor | None:
         """See `Driver.copy_of`. The only version of the server's model that is available is the `held` one."""
-        if version is None:
-            return super().copy_of(None)
-        if (held := self.held()) is None or held[0] != version:
+        held = (None, self.x) if version is None else self.held()
+        if held is None or held[0] != version:
             return None
         with self.exclusive():
             return lasting_copy(held[1])

@@ -29,19 +29,16 @@ class Rounds(Engine):
 
     def before_step(self) -> None:
         """Tell the method how long the step took, and whether the worker must keep taking part."""
-        worker = self.worker
-        state = worker.method.spent(
-            worker.node.state, worker.reporter.report.compute[-1], worker.reporter.report.waited[-1]
-        )
+        worker, report = self.worker, self.worker.reporter.report
+        state = worker.method.spent(worker.node.state, report.compute[-1], report.waited[-1])
         worker.node.state = worker.method.insisting(state, self._must_take_part)
 
     def after_step(self, is_finite: bool) -> None:
         """End the round early if there is a reason to, and stand by if the method's plan allows that."""
         worker = self.worker
         # the server sees whether the parameters are to blame for such a gradient, before the minibatch is
-        is_doubtful = (
-            not is_finite and worker.faults.nonfinite == 1 and not isinstance(worker.exchange, StandaloneServer)
-        )
+        is_first_fault = not is_finite and worker.faults.nonfinite == 1
+        is_doubtful = is_first_fault and not isinstance(worker.exchange, StandaloneServer)
         if is_doubtful or self._is_hurried:
             self.update()
         if worker.engine is self and worker.unanswered is None and worker.method.may_stand_by(worker.node.state):
@@ -51,7 +48,7 @@ class Rounds(Engine):
     def _is_hurried(self) -> bool:
         """Whether the round should end now, because the host has asked for that or is lost.
 
-        No exchange may be under way.
+        It is false while an exchange is under way.
         """
         return self.worker.unanswered is None and self.worker.exchange.is_hurried()
 

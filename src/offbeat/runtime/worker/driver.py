@@ -35,7 +35,7 @@ from ..protocol.wire.frames import Progress
 from .host_link import HostLink
 from .lease_book import LeaseBook, Stage, Ticket
 from .lockstep import Lockstep
-from .reports import ReportedStatus
+from .status import ReportedStatus
 
 
 class Terms(NamedTuple):
