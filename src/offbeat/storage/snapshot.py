@@ -1,7 +1,8 @@
-"""Snapshots: the model and the accounts of a run, in a `container`.
+"""Writes and reads snapshots: the files with the model and the accounts of a run, from which it can resume.
 
-The description is the content with a tensor on the meta device in the place of each large vector. A guest's copy has the
-model and some numbers in the place of a server's state: see `RunCopy`.
+A snapshot's *content* is a dictionary. It is stored as the description of a `container`, with a tensor on the meta
+device in the place of each large vector, and the bytes of those vectors follow. A guest's copy has the model and some
+numbers in the place of a server's state: see `RunCopy`.
 """
 
 import io
@@ -28,11 +29,12 @@ from .migrations.context import Parse, RunContext
 from .migrations.snapshots import upgraded
 
 Check = Callable[[Path, dict[str, Any]], None]
-"""May refuse a snapshot by an error, before it takes memory. It gets the content with large tensors on the meta device."""
+"""May refuse a snapshot by an error, before it takes memory. It gets the content with large tensors on the meta
+device."""
 
 
 class _WatchedFile:
-    """Remembers the error of a write, of which torch would make another exception."""
+    """Wraps a file to remember the ``OSError`` of a write, which ``torch.save`` would turn into another exception."""
 
     def __init__(self, file: BinaryIO) -> None:
         self.file = file
@@ -60,9 +62,9 @@ def write(
     """Write ``content`` (tensors, numbers, text, and lists and dicts of them) as the snapshot ``number`` of ``folder``.
 
     Each `Vector` in it gives up its blocks as they are written, and cannot be used afterwards. ``written`` is called
-    then, before anything waits for the disk. The newest ``keep`` snapshots are kept, those numbered in ``spare``, and the
-    newest of an earlier format, from which its release can still resume. Raises ``OSError``, and leaves nothing behind, if
-    writing fails.
+    then, before anything waits for the disk. The newest ``keep`` snapshots are kept, those numbered in ``spare``, and
+    the newest of an earlier format, from which its release can still resume. Raises ``OSError``, and leaves nothing
+    behind, if writing fails.
     """
     folder.mkdir(parents=True, exist_ok=True)
     path, large = path_of(folder, number), list[list[Block]]()
@@ -143,7 +145,10 @@ def read_as_written(path: Path) -> dict[str, Any]:
 
 
 def _filled(content: dict[str, Any], stored: dict[str, Any], file: io.BufferedReader, path: Path) -> dict[str, Any]:
-    """``content`` with its large vectors. They come next in the ``file``, in the order of its description, ``stored``."""
+    """``content`` with its large vectors.
+
+    They come next in the ``file``, in the order of its description, ``stored``.
+    """
 
     def block(size: int, dtype: torch.dtype) -> Tensor:
         values = pages.empty(size, dtype)
@@ -173,7 +178,8 @@ def newest(
 ) -> tuple[Path, dict[str, Any]] | None:
     """The path and the content of the newest intact snapshot, or None. Damaged ones are logged.
 
-    Raises `OtherVersion` for a snapshot of an unknown version: to take an older one instead would lose a part of the run.
+    Raises `OtherVersion` for a snapshot of an unknown version: to take an older one instead would lose a part of the
+    run.
     """
     for path in list_snapshots(folder):
         try:

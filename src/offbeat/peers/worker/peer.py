@@ -1,4 +1,4 @@
-"""One peer of a run without a server. Each of its incarnations is a `PeerMachine` on a network."""
+"""The driver of a worker in a run without a server, and the file in which a stopped one keeps its own state."""
 
 from collections.abc import Callable
 from contextlib import AbstractContextManager
@@ -38,7 +38,11 @@ MARK_EVERY, MARK_SIZE = 16, 64
 
 
 class Peer(Driver):
-    """Runs the loop of a method without a server."""
+    """The `Driver` of a method without a server.
+
+    Each incarnation has a `PeerMachine`, which runs the method's loop and makes all decisions. This class joins the
+    run, passes gradients to the protocol, waits for it, and keeps the ranks of a worker in step.
+    """
 
     def __init__(
         self,
@@ -68,7 +72,7 @@ class Peer(Driver):
 
     @property
     def machine(self) -> PeerMachine:
-        """The machine of the current incarnation."""
+        """The protocol of the current incarnation."""
         assert self.actor.machine is not None
         return self.actor.machine
 
@@ -117,15 +121,15 @@ class Peer(Driver):
             gain=welcome.gain,
             adapts=welcome.adapts,
         )
-        self.joins += 1
-        self._phase_start = self.now()
+        self.joins, self.may_pause = self.joins + 1, not machine.has_rounds
+        self.reporter.start_clock()
 
     def _restore_own_state(self) -> None:
         """Go on with what this worker has kept when the run was stopped, if the coordinator says that it fits."""
         machine = self.machine
         if machine.own_incarnation and self._own_state is not None:
             method, node = machine.method, machine.node
-            state = self._own_state.restored(machine.own_incarnation, method, node.state, machine.device)
+            state = self._own_state.restore(machine.own_incarnation, method, node.state, machine.device)
             with self.exclusive():
                 node.state, machine.request = state, machine.request._replace(x=method.params(state))
 
@@ -146,14 +150,14 @@ class Peer(Driver):
         mailbox.optimizer_state = None
 
     def _follow_node(self) -> None:
-        """Take over the node with which the machine has begun. Raises `LinkLost` unless all ranks are in one round."""
+        """Take over the node with which the protocol has begun. Raises `LinkLost` unless all ranks are in one round."""
         machine = self.machine
         if machine.has_rounds and self.ranks.any(machine.node.step != self.ranks.broadcast(machine.node.step)):
             raise LinkLost("the ranks of this worker were given different first rounds")
         self.node, self.request = machine.node, machine.request
 
     def _agree_on_terms(self) -> f.Welcome:
-        """Agree with the coordinator on the terms of the run, and make the machine of this incarnation."""
+        """Agree with the coordinator on the terms of the run, and make the protocol of this incarnation."""
         applicant, host = self.applicant, HostLink(self.network, self.run.servers[0], "the coordinator")
         try:
             x0 = self.model.read()
@@ -199,7 +203,7 @@ class Peer(Driver):
         self.applicant.worker = welcome.worker
         return welcome
 
-    # the machine
+    # the protocol
 
     def _perform(self, act: Callable[[float], list[Effect]]) -> None:
         """Carry out the effects that ``act`` returns for the present time."""
@@ -220,27 +224,31 @@ class Peer(Driver):
         if machine.end_reason:
             raise LinkLost(machine.end_reason)
 
-    def _await_machine(self) -> None:
-        """Wait until the machine needs the next gradient, or something from the other ranks."""
+    def _await_protocol(self) -> None:
+        """Wait until the protocol needs the next gradient, or something from the other ranks."""
         machine = self.machine
         self._wait(
             lambda: (
-                machine.state == PeerState.COMPUTING or machine.average_part is not None or machine.proposal is not None
+                machine.state == PeerState.COMPUTING
+                or machine.requests.average_part is not None
+                or machine.requests.proposal is not None
             )
         )
 
     def _finish_exchange(self) -> None:
-        """After `_await_machine`, serve the machine with the help of the other ranks until it needs a gradient."""
+        """After `_await_protocol`, serve the protocol with the help of the other ranks until it needs a gradient."""
         machine = self.machine
-        while machine.proposal is not None or machine.average_part is not None:
-            if machine.proposal is not None:
-                act = partial(machine.decide, self.ranks.broadcast(machine.proposal))
+        while machine.requests.proposal is not None or machine.requests.average_part is not None:
+            if machine.requests.proposal is not None:
+                act = partial(machine.decide, self.ranks.broadcast(machine.requests.proposal))
             else:
-                act = partial(machine.continue_with_average, self.ranks.join(machine.average_part, self.model.size))
+                act = partial(
+                    machine.continue_with_average, self.ranks.join(machine.requests.average_part, self.model.size)
+                )
             with self.ranks:
                 self._perform(act)
                 del act
-                self._await_machine()
+                self._await_protocol()
         self.request = machine.request
         if machine.node is not self.node:  # it was left out of a round
             self._follow_node()
@@ -262,12 +270,14 @@ class Peer(Driver):
 
     def step(self, g: Tensor, loss: SupportsFloat, remarks: Remarks = NO_REMARKS) -> None:
         is_finite = finite(g)
-        self._end_gradient(loss, remarks)
+        self.reporter.end_gradient(loss, remarks)
         if self.machine.method.has_one_model and not self.node.step % MARK_EVERY:
-            self.report.marks.append((self.node.step, sample(self.x, MARK_SIZE).tolist()))
+            self.reporter.report.marks.append((self.node.step, sample(self.x, MARK_SIZE).tolist()))
         self.book.step()
         self.span_minibatches += len(self.book.stepped)
-        g = self._finite_or_zero(g, is_finite)
+        if not is_finite and self.faults.nonfinite >= self.conduct.max_nonfinite:
+            self._give_up()
+        g = self.faults.screen_gradient(g, is_finite, self.terms.worker, self.node.gradient)
         machine, self.request = self.machine, spent(self.request)
         if machine.lockstep is not None:
             machine.lockstep.begin_step()
@@ -279,12 +289,12 @@ class Peer(Driver):
                     machine.mailbox.is_heir = not (machine.has_rounds and self.applicant.stopped())
                     self._submit_report()
                     self.actor.act(partial(machine.step, g))
-                self._await_machine()
+                self._await_protocol()
             self._finish_exchange()
-            self.failures = 0
+            self.faults.lost_connections = 0
             self._share_leases()
         except LinkLost as lost:
-            self._rejoin(lost)
+            self.rejoin(lost)
         finally:
             if machine.lockstep is not None:
                 machine.lockstep.end_step()
@@ -298,10 +308,12 @@ class Peer(Driver):
         self._wait(lambda: not machine.link.pending)
 
     def _submit_report(self, farewell: Farewell | None = None) -> None:
-        """Give the machine the next report, and a request for as many leases as this span of rounds has used."""
+        """Give the protocol the next report, and a request for as many leases as this span of rounds has used."""
         self.book.advance(Stage.SENT, Stage.COMMITTED)  # no reply says so
-        report = self.take_report() if farewell is None else self._add_rest(self.take_report(), farewell)
-        report.load = self.meter.read(self.node.gradient)
+        report = self.reporter.take_report()
+        if farewell is not None:
+            self.reporter.complete_last_report(report, farewell)
+        report.load = self.reporter.meter.read(self.node.gradient)
         if self.ranks.rank:
             report.used, report.failed = [], []  # the first rank reports the worker's minibatches
         count = 0
@@ -311,7 +323,7 @@ class Peer(Driver):
             request = LeaseRequest(
                 minibatches=count, this_pass_only=True, handback=Handback(self.book.take(Stage.VOID))
             )
-            self.machine.set_report(report, request)
+            self.machine.uplink.set_report(report, request)
 
     def _share_leases(self) -> None:
         """Store the leases that the first rank has received, at all ranks."""
@@ -327,7 +339,8 @@ class Peer(Driver):
         with self.exclusive():
             accepted = super().accept_edit(x, before)
             if accepted:
-                self.machine.replace_request(self.request)
+                self.machine.request = self.request
+                self.machine.uplink.log_operation("moved")
             return accepted
 
     def exclusive(self) -> AbstractContextManager[None]:
@@ -339,13 +352,13 @@ class Peer(Driver):
             self.machine.request = self.request
         return replaced
 
-    def _skip_gradient(self, problem: str, step: int) -> None:
-        if self.nonfinite >= self.conduct.max_nonfinite:
-            self.report.failed = self.book.take(Stage.FAILED)
-            self._submit_report()  # with the minibatches of this gradient
-            self._perform(lambda now: self.machine.diverge("its gradient is not finite", now))
-            self._raise_diverged("its gradient is not finite")
-        super()._skip_gradient(problem, step)
+    def _give_up(self) -> None:
+        """Tell the coordinator that too many gradients in a row were not finite, and raise `Diverged`."""
+        self.book.move(self.book.stepped, Stage.FAILED)
+        self.reporter.report.failed = self.book.take(Stage.FAILED)
+        self._submit_report()  # with the minibatches of this gradient
+        self._perform(lambda now: self.machine.diverge("its gradient is not finite", now))
+        self._raise_diverged("its gradient is not finite")
 
     def _raise_diverged(self, reason: str) -> None:
         """End this incarnation and raise `Diverged`, before numbers that are not finite reach another peer."""
@@ -370,10 +383,6 @@ class Peer(Driver):
                 self._wait(lambda: machine.answer is not None)
                 answer = checked_answer(request, machine.answer or answer, "the coordinator")
         return self.ranks.broadcast(answer)
-
-    @property
-    def may_pause(self) -> bool:
-        return not self.machine.has_rounds
 
     def offer_initial(self, x: Tensor) -> bool:
         # if the run has begun, this peer has received its model; otherwise each peer begins with weights of its own
@@ -406,8 +415,8 @@ class Peer(Driver):
         self.network.close()
 
     def _submit_last_report(self, farewell: Farewell) -> None:
-        """Give the machine the last report, and send the tensors that the script has changed."""
-        done, self.report.is_stopped = farewell.done, self.applicant.stopped()
+        """Give the protocol the last report, and send the tensors that the script has changed."""
+        done, self.reporter.report.is_stopped = farewell.done, self.applicant.stopped()
         with self.network.locked():
             for entry, data in self.applicant.changes(done):
                 self.machine.link.send(entry, data)
@@ -415,7 +424,7 @@ class Peer(Driver):
                 self.machine.link.send(f.SetValues(values.is_load), Form.of(values.x).pack(values.x))
         self._submit_report(farewell)
 
-    def _rejoin(self, lost: LinkLost) -> None:
+    def rejoin(self, lost: LinkLost) -> None:
         self._disconnect()
-        self._prepare_rejoin(lost, "reconnecting to the run")
+        self.faults.prepare_rejoin(lost, self.terms.worker, "reconnecting to the run")
         self._join()

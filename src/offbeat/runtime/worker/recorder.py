@@ -1,4 +1,5 @@
-"""`CopyRecorder`: learns how a library cuts and joins tensors, by watching it do so with tensors that have no numbers."""
+"""`CopyRecorder`: learns how a library cuts and joins tensors, by watching it do so with tensors that have no
+numbers."""
 
 from typing import Any
 
@@ -12,8 +13,11 @@ aten = torch.ops.aten
 
 
 class CopyRecorder(TorchDispatchMode):
-    """While it is entered, it records each copy of a `source` as a `Conversion`. A view needs no record: it shares the
-    storage of its source, and its strides say the rest."""
+    """Learns how a library cuts and joins tensors when it saves a model, by watching it do so on the meta device.
+
+    While it is entered, it records each copy of a `source` as a `Conversion`. A view needs no record: it shares the
+    storage of its source, and its strides say the rest.
+    """
 
     def __init__(self) -> None:
         super().__init__()  # type: ignore[no-untyped-call]

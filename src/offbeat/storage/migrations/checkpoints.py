@@ -1,4 +1,4 @@
-"""Checkpoints of earlier formats. The outline in one is a snapshot without its vectors, and has that chain of upgrades."""
+"""Upgrades checkpoints of earlier formats. The outline in a checkpoint is upgraded by `snapshots`."""
 
 from typing import Any
 
@@ -11,7 +11,10 @@ def upgrade_1(description: Description) -> Description:
 
 
 def upgrade_2(description: Description) -> Description:
-    """Format 3 names the format of its outline. Snapshots 9 and 10 differ only for peers, which write no checkpoints."""
+    """Format 3 names the format of its outline.
+
+    Snapshots 9 and 10 differ only for peers, which write no checkpoints.
+    """
     return {"snapshot": 10} | description
 
 

@@ -1,4 +1,4 @@
-"""Earlier formats of ``comparison.json``. Scripts and studies have had formats of their own."""
+"""Upgrades earlier formats of ``comparison.json``. Comparisons of scripts and studies once had formats of their own."""
 
 from typing import Any
 
@@ -12,7 +12,10 @@ OF_SCRIPTS = "offbeat script comparison 1"
 
 
 def upgrade_1(content: Content) -> Content:
-    """Format 2 is also that of scripts. So it names its ``kind``, and a cell has a key with a gain, a curve and warnings."""
+    """Format 2 is also that of scripts.
+
+    So it names its ``kind``, and a cell has a key with a gain, a curve and warnings.
+    """
     keys = [{name: cell[name] for name in ("label", "workers", "seed")} | {"gain": 1.0} for cell in content["cells"]]
     cells = [
         {"key": key, "curve": [], "warnings": [], **cell} for key, cell in zip(keys, content["cells"], strict=True)

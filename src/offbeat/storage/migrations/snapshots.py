@@ -1,7 +1,9 @@
-"""Snapshots of earlier formats. The docstring of each upgrade says what the next format has changed.
+"""Upgrades snapshots of earlier formats. The docstring of each ``upgrade_N`` says what the next format has changed.
 
-The content may be that of a guest's copy or the outline in a checkpoint, which have ``numbers`` in the place of ``state``.
-Its large vectors may be on the meta device.
+The content may also be that of a guest's copy or the outline in a checkpoint, which have ``numbers`` in the place of
+``state``. Its large vectors may be on the meta device.
+
+`with_names` and `with_strain` upgrade the server's state of `AddedMoves`, which has changed in formats 6 and 7.
 """
 
 import math
@@ -131,7 +133,7 @@ def upgrade_9(content: Content, run: RunContext) -> Content:
 
 
 def upgrade_10(content: Content, run: RunContext) -> Content:
-    """Format 11 has the flags that change the result, leases for the items of a stream, and another fingerprint of data.
+    """Format 11 has the flags that change the result, leases for the items of a stream, and a new fingerprint of data.
 
     The trace has the flags of the first launch. Such a run has adapted no optimizer unless it was asked to.
     """
