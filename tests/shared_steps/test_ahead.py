@@ -386,4 +386,4 @@ def test_an_idle_helper_downloads_the_model_once_at_the_end(clock, monkeypatch):
     fleet.error = lambda worker, step: math.nan if worker else 0.0  # so it soon gets only rare trials
     fleet.options = {"share_steps": "always"}
     size = sum(p.nbytes for p in fleet.train().parameters())
-    assert size <= received["Reply"] + received["Model"] + received["MovePiece"] < 1.5 * size
+    assert size <= received["Reply"] + received["Model"] + received["WeightDeltaPiece"] < 1.5 * size

@@ -27,7 +27,7 @@ def measured(mbit=1000.0, main_mbit=1e9, pace=1.0, count=4, loading=0.0, latency
         measures.own.add(1.0, seconds)
         times.compute.add(1.0, pace * seconds)
         times.add(Timing({}, forward=1 / 3, backward=2 / 3, down=link, up=link), latency, SHORTEST, 1, 1)
-        measures.link.out.add(SHORTEST.move_bytes, main_link, 1)
+        measures.link.out.add(SHORTEST.weight_delta_bytes, main_link, 1)
         measures.link.back.add(SHORTEST.gradient_bytes, main_link, 1)
     measures.loading.append(loading)
     measures.coding.append(coding)
@@ -131,7 +131,9 @@ def test_random_numbers_and_rounding_are_told_when_they_are_found_and_stay_in_th
 @pytest.mark.parametrize("lapse", ["", "a restart has lost the state of the optimizer"])
 def test_a_notice_has_at_most_three_sentences_and_keeps_its_caveats(mbit, is_ahead, is_forced, lapse):
     evidence = measured(mbit=mbit).evidence(SHORTEST)
-    evidence = evidence._replace(prospect=evidence.prospect._replace(is_ahead=is_ahead), lapse=lapse, gap=0.02)
+    evidence = evidence._replace(
+        prospect=evidence.prospect._replace(is_ahead=is_ahead), lapse=lapse, gradient_error=0.02
+    )
     told = notices([evidence] * 40, is_forced)
     assert max(map(sentences, told)) <= 3
     if mbit == 200:

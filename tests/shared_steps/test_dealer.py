@@ -90,7 +90,7 @@ def test_the_time_for_coding_is_no_part_of_a_step_alone():
     dealer, now = with_helpers(1), 0.0
     dealer.may_deal = False
     for _ in range(3):
-        dealer.note_move([1], now, now := now + 0.5)
+        dealer.note_weight_delta([1], now, now := now + 0.5)
         dealer.begin([1.0] * 4, now)
         while dealer.next(now) is not None:
             now += 1
@@ -102,7 +102,7 @@ def test_micro_batches_that_messages_have_slowed_are_no_measure_of_a_step_alone(
     dealer, now = with_helpers(1), 0.0
     dealer.may_deal = False
     for _ in range(8):
-        dealer.note_move([1], now, now)
+        dealer.note_weight_delta([1], now, now)
         dealer.begin([1.0] * 4, now)
         while (action := dealer.next(now)) is not None:
             now += [1.5, 1.0, 1.0, 1.5][action.micro_batch]  # the move leaves in the first, and pieces come in the last
@@ -150,10 +150,10 @@ def test_an_early_job_is_expected_by_the_end_of_the_one_before_and_may_take_twic
     def finish(indices, now, lag):
         assert dealer.report(1, dealer.step, timing(indices, lag), now)
         assert dealer.next(now) == Add(1)
-        assert dealer.accepts(1, 1.0, lambda: 1.0)
+        assert dealer.try_commit_gradient(1, 1.0, lambda: 1.0)
         assert dealer.next(now) is None
         dealer.end(now)
-        dealer.note_move([1], now, now)
+        dealer.note_weight_delta([1], now, now)
 
     first = next(action for action, _ in list(actions(0.0)) if isinstance(action, Deal))
     finish(first.jobs[1].indices, 3.75, 0.75)
@@ -171,12 +171,12 @@ def test_a_helper_with_slow_first_jobs_is_tried_again_although_the_main_worker_h
         dealer.begin([2.0, 1.0, 1.0], now)
         while (action := dealer.next(now)) is not None:
             if isinstance(action, Deal):
-                jobs = jobs if action.are_shadows else action.jobs
+                jobs = jobs if action.are_duplicates else action.jobs
                 for worker, (indices, _) in action.jobs.items():
                     pace = 9.0 if worker == 2 and step < 3 else 1.1
                     dealer.report(worker, dealer.step, Timing(dict.fromkeys(indices, pace)), now + pace * len(indices))
             elif isinstance(action, Add):
-                dealer.accepts(action.helper, 1.0, lambda: 1.0)
+                dealer.try_commit_gradient(action.helper, 1.0, lambda: 1.0)
             else:
                 now += 2.0 - bool(action.micro_batch)
         dealer.end(now)
@@ -201,7 +201,7 @@ def test_a_complete_gradient_counts_although_its_helper_has_left():
     assert dealer.report(1, 1, Timing({index: 1.0}), 1.0)
     dealer.leave(1)
     assert dealer.next(2.0) == Add(1)
-    assert dealer.accepts(1, 1.0, lambda: 1.0)
+    assert dealer.try_commit_gradient(1, 1.0, lambda: 1.0)
     assert dealer.next(2.0) is None
 
 
@@ -217,12 +217,12 @@ def test_a_run_that_is_slower_than_its_main_worker_alone_stops_dealing(coding, s
                     indices = dealer.claim(1, dealer.step, 0, {}, now).indices
                     dealer.report(1, dealer.step, Timing(dict.fromkeys(indices, 1.0)), now + len(indices))
                 case Add():
-                    assert dealer.accepts(1, 1.0, lambda: 1.0)
+                    assert dealer.try_commit_gradient(1, 1.0, lambda: 1.0)
                 case Compute():
                     now += 1
         dealer.end(now)
         if audience := dealer.audience():
-            dealer.note_move(audience, now, now := now + coding)
+            dealer.note_weight_delta(audience, now, now := now + coding)
     assert dealt < 35 if stops else dealt == 100
 
 
@@ -243,7 +243,9 @@ def test_each_micro_batch_counts_once_whatever_the_helpers_do(seed):
                 case CloseJobs(extents):
                     jobs |= {w: (dealer.step, e.indices) for w, e in extents.items() if rng.random() < 0.7}
                 case Add(worker):
-                    if dealer.accepts(worker, length := rng.choice([1.0, 1.0, 1.0, 1e9, math.nan]), lambda: 1.0):
+                    if dealer.try_commit_gradient(
+                        worker, length := rng.choice([1.0, 1.0, 1.0, 1e9, math.nan]), lambda: 1.0
+                    ):
                         assert length == 1
                         counted += arrived[worker]
                         added += 1
@@ -279,7 +281,7 @@ def test_a_job_of_tiny_micro_batches_may_wait_for_its_core():
 def test_the_move_of_many_steps_is_finer_than_that_of_one():
     """Helpers would otherwise compute at weights that are most of those steps old."""
     dealer = Dealer(with_helpers(0).measures._codings[-1:], is_forced=True)
-    assert [dealer.move_bits(steps) for steps in (1, 20)] == [Bits.TERNARY, Bits.FOUR]
+    assert [dealer.weight_delta_bits(steps) for steps in (1, 20)] == [Bits.TERNARY, Bits.FOUR]
 
 
 def test_a_helper_whose_passes_hide_no_message_is_planned_so():

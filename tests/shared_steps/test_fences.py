@@ -16,7 +16,7 @@ from offbeat.core.tiles import Bits
 from offbeat.kernels import devices
 from offbeat.kernels.home import Home
 from offbeat.kernels.vector import dense
-from offbeat.runtime.protocol.wire.frames import GradientPiece, MovePiece
+from offbeat.runtime.protocol.wire.frames import GradientPiece, WeightDeltaPiece
 from offbeat.shared_steps.worker.helping import HelperEngine
 from offbeat.shared_steps.worker.leading import LeaderEngine
 from tests.support import fake_device
@@ -58,7 +58,9 @@ def a_helper_computes_a_job():
     with engine_of(HelperEngine, DEVICE, use_weights) as engine:
         engine.begin(job_at(1), weights := ones())
         for index in range(BUCKETS):
-            engine.take_piece(MovePiece(1, index, Bits.DENSE, 0.0), torch.full((SIZE,), 2.0).view(torch.uint8), 0)
+            engine.take_piece(
+                WeightDeltaPiece(1, index, Bits.DENSE, 0.0), torch.full((SIZE,), 2.0).view(torch.uint8), 0
+            )
         engine._coder.drain()
         engine.send_early(1, gradients := [3 * weight for weight in weights])
         engine._coder.drain()

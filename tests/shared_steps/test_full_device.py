@@ -64,16 +64,18 @@ def test_whichever_allocation_fails_the_copies_go_on_in_main_memory(bits):
     for granted in count(0, 1 if bits is Bits.DENSE else 3):
         weights, gradients, followed, sums = (list(each.to(DEVICE, copy=True)) for each in (*drawn, 0 * drawn[0]))
         with Filling(granted) as device:
-            main, helper = (Mirror(packers.moves, drawn[2].flatten(), devices) for _ in range(2))
+            main, helper = (Mirror(packers.weight_deltas, drawn[2].flatten(), devices) for _ in range(2))
             remainder, total = Remainder(packers.gradients, devices), GradientSum(packers.gradients, devices)
             for index in indices:
-                helper.follow(index, BucketPiece(bits, main.publish(index, bits, weights).data), keeps_move=True)
+                helper.follow(
+                    index, BucketPiece(bits, main.publish(index, bits, weights).data), keeps_weight_delta=True
+                )
                 helper.write(index, followed, is_early=True)
                 helper.write(index, followed)
                 total.add("job", index, remainder.pack(index, bits, gradients))
             for index in remainder.changed(indices, gradients):
                 total.add("job", index, remainder.pack(index, bits, gradients))
-            length = total.length("job")
+            length = total.grad_norm("job")
             assert main.has_published(weights) or main.has_lacked_memory
         total.add_to(sums, ["job"])
         assert device.has_refused == any(each.has_lacked_memory for each in (main, helper, remainder, total))

@@ -206,7 +206,7 @@ def with_local_data(clock, monkeypatch, cause):
     elif cause == "size":
         monkeypatch.setattr(measures, "LIGHT_INPUTS", 0)
         monkeypatch.setattr(measures, "UNTIMED_INPUTS", 0)
-        monkeypatch.setattr(measures, "PACKING_RATE", 1.0)
+        monkeypatch.setattr(measures, "PACKED_PER_SECOND", 1.0)
     return pair, 2 if cause == "parts" else 1
 
 

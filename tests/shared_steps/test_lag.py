@@ -8,7 +8,7 @@ import torch
 
 import offbeat as ob
 from offbeat.methods.look_ahead import look_ahead
-from offbeat.shared_steps.gaps import FIRST_INTERVAL, HUGE, LIMIT, GapGuard, gap_between
+from offbeat.shared_steps.gaps import FIRST_INTERVAL, HUGE, LIMIT, GradientErrorGuard, gradient_error_between
 from offbeat.shared_steps.lag import Lag, lag_wish
 from offbeat.shared_steps.plan import MAIN, WorkerSpeed, seconds_ahead, split, split_ahead
 from tests.shared_steps.test_simulated import Wide, small_buckets  # noqa: F401
@@ -16,21 +16,21 @@ from tests.shared_steps.test_simulated import Wide, small_buckets  # noqa: F401
 SMALL = LIMIT / 3
 
 
-def guarded(gap, steps=1000, rate=lambda step: 1.0):
-    """The steps that a guard measures, and those in which it allows a lag, if a step has this ``gap``."""
-    guard, measured, allowed = GapGuard(), [], []
+def guarded(error, steps=1000, lr=lambda step: 1.0):
+    """The steps that a guard measures, and those in which it allows a lag, if a step has this ``error``."""
+    guard, measured, allowed = GradientErrorGuard(), [], []
     for step in range(1, steps + 1):
-        guard.note_rates([1.0, rate(step)])
+        guard.note_lrs([1.0, lr(step)])
         allowed += [step] * guard.allows(step)
         if guard.is_due(step):
             guard.order(step)
-            guard.add(step, gap(step))
+            guard.add(step, error(step))
             measured.append(step)
     return measured, allowed
 
 
 @pytest.mark.parametrize(("share", "needed"), [(0.01, 2), (0.4, 2), (0.9, 3)])
-def test_a_small_gap_needs_several_measurements_and_then_few(share, needed):
+def test_a_small_gradient_error_needs_several_measurements_and_then_few(share, needed):
     measured, allowed = guarded(lambda step: share * LIMIT)
     assert allowed[0] == measured[needed - 1] + 1
     assert len(measured) <= 12
@@ -38,7 +38,7 @@ def test_a_small_gap_needs_several_measurements_and_then_few(share, needed):
     assert any(step - 1 not in allowed and step - 2 not in allowed for step in measured[3:]), "none follows lockstep"
 
 
-def test_a_large_gap_allows_nothing_and_is_rarely_measured():
+def test_a_large_gradient_error_allows_nothing_and_is_rarely_measured():
     measured, allowed = guarded(lambda step: 1.2 * LIMIT)
     assert allowed == []
     assert len(measured) <= 16
@@ -53,17 +53,17 @@ def test_one_outlier_ends_the_lag_only_if_it_is_gross(factor, ends):
 
 
 def test_a_rising_rate_is_measured_often():
-    measured, _ = guarded(lambda step: SMALL, rate=lambda step: 1.1 ** min(max(0, step - 500), 50))
+    measured, _ = guarded(lambda step: SMALL, lr=lambda step: 1.1 ** min(max(0, step - 500), 50))
     assert len([step for step in measured if 500 < step <= 550]) >= 9
 
 
 def test_a_warm_up_does_not_lengthen_the_intervals_after_it():
-    measured, _ = guarded(lambda step: LIMIT / 2, rate=lambda step: min(step, 20))
+    measured, _ = guarded(lambda step: LIMIT / 2, lr=lambda step: min(step, 20))
     after = [step for step in measured if step >= 14]
     assert after[1] - after[0] == FIRST_INTERVAL
 
 
-def test_after_a_large_gap_two_small_ones_do_not_suffice():
+def test_after_a_large_gradient_error_two_small_ones_do_not_suffice():
     measured, allowed = guarded(lambda step: SMALL if step > 5 else 3 * LIMIT)
     assert allowed[0] == measured[3] + 1
 
@@ -77,10 +77,10 @@ def test_one_odd_review_does_not_end_the_lag(monkeypatch):
     assert pays == [True] * 6 + [False]
 
 
-def test_the_gap_is_relative_to_the_true_gradient():
-    assert gap_between([3.0, 5.0], [3.0, 4.0]) == 0.2
-    assert gap_between([math.nan, 0.0], [3.0, 4.0]) == HUGE
-    assert gap_between([1.0], [0.0]) is None
+def test_the_gradient_error_is_relative_to_the_true_gradient():
+    assert gradient_error_between([3.0, 5.0], [3.0, 4.0]) == 0.2
+    assert gradient_error_between([math.nan, 0.0], [3.0, 4.0]) == HUGE
+    assert gradient_error_between([1.0], [0.0]) is None
 
 
 def test_the_estimate_is_exact_for_momentum_without_a_gradient():
@@ -150,8 +150,8 @@ def test_a_slow_link_no_longer_holds_a_simulated_run_back():
     assert torch.equal(ahead.x, simulated("auto").x)
 
 
-@pytest.mark.parametrize("options", [{"link": 0.01}, {"rate": 1.5}], ids=["no gain", "a large gap"])
-def test_a_simulated_run_stays_in_lockstep_without_a_gain_or_with_a_large_gap(options):
+@pytest.mark.parametrize("options", [{"link": 0.01}, {"rate": 1.5}], ids=["no gain", "a large error"])
+def test_a_simulated_run_stays_in_lockstep_without_a_gain_or_with_a_large_gradient_error(options):
     assert simulated("auto", **options).trace.column("lag").max() == 0
 
 

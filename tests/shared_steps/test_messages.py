@@ -55,7 +55,7 @@ class Model:
         for index, piece in enumerate(pieces):
             total.add(1, index, piece)
         total.add_to(gradients := [torch.zeros(shape) for shape in self.shapes], [1])
-        assert total.length(1) == pytest.approx(float(flat(gradients).norm()), rel=1e-4, nan_ok=True)
+        assert total.grad_norm(1) == pytest.approx(float(flat(gradients).norm()), rel=1e-4, nan_ok=True)
         return flat(gradients)
 
     def sent(self, bits, gradients):
@@ -118,7 +118,7 @@ def test_kernels_and_torch_read_the_same_numbers_from_a_piece(bits, monkeypatch)
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16, torch.float64], ids=str)
 def test_main_worker_helper_and_host_have_the_same_bits_after_moves(bits, dtype, monkeypatch):
     model = Model(dtypes=[torch.float32 if dtype is torch.bfloat16 and k == 2 else dtype for k in range(len(SHAPES))])
-    packer, start = model.packers.moves, flat(model.drawn(0)).to(model.packers.buckets.dtype)
+    packer, start = model.packers.weight_deltas, flat(model.drawn(0)).to(model.packers.buckets.dtype)
     main, helper = (Mirror(packer, start, model.devices) for _ in range(2))
     hosts, weights = [start, Vector.of(start)], model.drawn(1)
     for step in range(4):
@@ -140,7 +140,7 @@ def test_main_worker_helper_and_host_have_the_same_bits_after_moves(bits, dtype,
 def test_bfloat16_travels_as_bfloat16_and_no_coding_is_longer_than_a_finer_one():
     packers = Model(dtypes=[torch.bfloat16] * len(SHAPES)).packers
     dense_coding, *others = packers.codings()
-    assert dense_coding.gradient_bytes == dense_coding.move_bytes == 2 * packers.buckets.size
+    assert dense_coding.gradient_bytes == dense_coding.weight_delta_bytes == 2 * packers.buckets.size
     assert others[0].gradient is Bits.EIGHT
     assert packers.codings(16) == [dense_coding]
     assert [str(Model().packers.codings(bits)[0]) for bits in (32, 16, 8, 5, 2)] == [
@@ -184,7 +184,7 @@ def test_the_remainder_of_a_spike_does_not_swamp_the_next_gradient(way, spike):
 @pytest.mark.parametrize("number", [math.nan, -math.inf])
 def test_a_move_says_whether_its_weights_are_finite(way, bits, number):
     model = Model()
-    mirror, weights = Mirror(model.packers.moves, flat(model.drawn(0)), model.devices), model.drawn(1)
+    mirror, weights = Mirror(model.packers.weight_deltas, flat(model.drawn(0)), model.devices), model.drawn(1)
     weights[6][50, 7] = number
     assert [mirror.publish(index, bits, weights).is_finite for index in model.indices].count(False) == 1
 
@@ -197,7 +197,7 @@ def test_a_move_says_whether_its_weights_are_finite(way, bits, number):
 )
 def test_an_edit_after_a_piece_is_noticed(way, bits, edit):
     model = Model()
-    mirror, tensors = Mirror(model.packers.moves, flat(model.drawn(0)), model.devices), model.drawn(1)
+    mirror, tensors = Mirror(model.packers.weight_deltas, flat(model.drawn(0)), model.devices), model.drawn(1)
     assert not mirror.has_published(tensors)
     for index in model.indices:
         mirror.publish(index, bits, tensors)

@@ -128,7 +128,7 @@ def test_a_run_that_works_ahead_is_close_to_the_lone_one(clock, devices, bits):
 def test_a_device_and_a_cpu_have_the_same_bits_after_each_others_moves(bits, dtype):
     shapes = [(16, 70), (70, 16), (33,), (16, 70), (3, 5)]
     packer, generator = (
-        PackerPair.of(BucketLayout(shapes, [dtype] * len(shapes))).moves,
+        PackerPair.of(BucketLayout(shapes, [dtype] * len(shapes))).weight_deltas,
         torch.Generator().manual_seed(0),
     )
     start, count = torch.randn(packer.buckets.size, generator=generator), len(packer.buckets)

@@ -105,7 +105,7 @@ def test_the_host_loads_its_kernels_before_the_first_step_and_only_for_shared_st
     team, load, steps = Team(clock, ob.AddedMoves(bits=8), wish), Packer.kernels, []
 
     def kernels(packer, *device):
-        if packer is team.run.machine.shared.packers.moves:
+        if packer is team.run.machine.shared.packers.weight_deltas:
             steps.append(team.run.machine.shared.is_leading or team.steps.get(0, 0))
         return load(packer, *device)
 

@@ -1,6 +1,6 @@
 """Shared steps: the workers divide the micro-batches of each step, and only the main one has an optimizer.
 
-The main worker owns the model. After each step it *publishes* its move, which the host passes on to the other workers.
+The main worker owns the model. After each step it *publishes* its weight delta, which the host passes on to the other workers.
 These are *helpers*. They get *jobs*: some micro-batches of the main worker's present step, with their data, for which
 they return one gradient. A job grows while its helper computes. A helper holds nothing that the run could lose.
 Both messages travel in pieces, while the workers compute.

@@ -186,7 +186,7 @@ class Auditor:
         self.findings = AuditFindings()
         self._has_evaluated = False  # since the last audit, and within the budget
         self._checked = Counter[int]()  # how often each place was. Those that lag behind are drawn first.
-        self._longest = 0.0
+        self._largest_norm = 0.0
 
     def admit(self, worker: int, parts: int) -> AuditRecord:
         """Begin the record of a helper. Smaller micro-batches are often nearly right, so they need more proof."""
@@ -272,7 +272,7 @@ class Auditor:
             audit.theirs = result
             self._conclude(worker)
 
-    def trains_the_same(self, worker: int, own: Iterable[int], theirs: Iterable[int]) -> bool:
+    def check_frozen(self, worker: int, own: Iterable[int], theirs: Iterable[int]) -> bool:
         """Whether a helper has the same frozen parameters as the main worker. If not, the user is warned."""
         if differing := set(own) ^ set(theirs):
             name = self._names[min(*differing, len(self._names) - 1)]
@@ -288,10 +288,10 @@ class Auditor:
             record.tries = 0
             record.pause.recover()
             return
-        if not (self.trains_the_same(worker, own.frozen, theirs.frozen) and are_comparable(own, theirs)):
+        if not (self.check_frozen(worker, own.frozen, theirs.frozen) and are_comparable(own, theirs)):
             return
-        self._longest = max(self._longest, *(math.hypot(*sketch) for sketch in own.runs[-1].values()))
-        least = max(0.0 if self._is_exact else FAINT * self._longest, ABSORBED * own.accumulated, 1e-30)
+        self._largest_norm = max(self._largest_norm, *(math.hypot(*sketch) for sketch in own.runs[-1].values()))
+        least = max(0.0 if self._is_exact else FAINT * self._largest_norm, ABSORBED * own.accumulated, 1e-30)
         found = AuditComparison(own, theirs, limit_of(own, theirs, audit.bits, record.parts, self._is_exact), least)
         draws_differently = (own.is_random or theirs.is_random) and own.platform != theirs.platform
         if found.excess <= 1:
@@ -372,9 +372,9 @@ class Auditor:
         by_tensor = [math.dist(right[k : k + each], wrong[k : k + each]) for k in range(0, len(right), each)]
         name = self._names[by_tensor.index(max(by_tensor))]
         ratio = math.hypot(*wrong) / max(math.hypot(*right), 1e-30)
-        length = "" if 0.8 < ratio < 1.25 else f", and has {ratio:.2g} times the norm"
+        scaled = "" if 0.8 < ratio < 1.25 else f", and has {ratio:.2g} times the norm"
         return (
-            f"the gradient of worker {worker} differs from its own {by} on the same micro-batch, most in {name}{length}",
+            f"the gradient of worker {worker} differs from its own {by} on the same micro-batch, most in {name}{scaled}",
             "Look for code or files that differ between the machines, for a teacher, a loss weight or a counter "
             "whose updates one worker has missed, and for carried state from the last step",
         )

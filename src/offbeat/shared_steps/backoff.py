@@ -10,24 +10,24 @@ class Backoff:
 
     first: int
     longest: int
-    _length: int = 0  # of the last pause; 0: there was none since the last recovery
+    _duration: int = 0  # of the last pause; 0: there was none since the last recovery
     _end: int = 0
 
     def pause(self, step: int) -> None:
         """Begin a pause with this ``step``."""
-        self._length = min(2 * self._length, self.longest) if self._length else self.first
-        self._end = step + self._length
+        self._duration = min(2 * self._duration, self.longest) if self._duration else self.first
+        self._end = step + self._duration
 
     def extend(self, step: int) -> None:
         """`pause`, but for as long as the last time if that pause has not ended."""
         if self.is_paused(step):
-            self._end = step + self._length
+            self._end = step + self._duration
         else:
             self.pause(step)
 
     def recover(self) -> None:
         """End the pause, and let the next one be short."""
-        self._length = self._end = 0
+        self._duration = self._end = 0
 
     def is_paused(self, step: int) -> bool:
         return step < self._end
@@ -35,4 +35,4 @@ class Backoff:
     @property
     def has_grown(self) -> bool:
         """Whether the last pause was longer than the first."""
-        return self._length > self.first
+        return self._duration > self.first

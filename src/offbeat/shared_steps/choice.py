@@ -107,14 +107,14 @@ class Evidence(NamedTuple):
     limit: Callable[[], SpeedLimit | None]
     audits: AuditFindings = AuditFindings()
     lapse: str = ""  # what a restart has lost
-    gap: float | None = None  # the last one that was measured, if working ahead would pay
+    gradient_error: float | None = None  # the last one that was measured, if working ahead would pay
     has_cut_norm: bool = False  # whether batch norm has had a part of a micro-batch
     was_ahead: bool = False  # whether any gradient so far was early
 
     @property
     def apart(self) -> list[str]:
         """In what the script differs from its lone run, although all works as it should."""
-        is_exact = self.coding.move is self.coding.gradient is Bits.DENSE
+        is_exact = self.coding.weight_delta is self.coding.gradient is Bits.DENSE
         differences = [] if is_exact else ["quantization"]
         differences += ["batch norm within each part"] if self.has_cut_norm else []
         return [*differences, "its random numbers"] if self.audits.is_random else differences
@@ -136,9 +136,13 @@ class Evidence(NamedTuple):
     @property
     def _lag(self) -> str:
         if self.prospect.is_ahead:
-            gradient = "" if self.gap is None else f"a gradient by {_percent(self.gap)}, and "
+            gradient = "" if self.gradient_error is None else f"a gradient by {_percent(self.gradient_error)}, and "
             return f"Helpers work one step ahead (see --ahead), which changes {gradient}the result a little"
-        cause = "" if self.gap is None else f", since that would change a gradient by {_percent(self.gap)}"
+        cause = (
+            ""
+            if self.gradient_error is None
+            else f", since that would change a gradient by {_percent(self.gradient_error)}"
+        )
         return f"Helpers no longer work ahead{cause}" if self.was_ahead else ""
 
 

@@ -7,7 +7,7 @@ A dense tile has the numbers in their own dtype. Any other one has, in this orde
 3. in a gradient, a byte for each row and then for each column, with a scale by which the numbers are multiplied.
 
 The rows and columns of a gradient differ by orders of magnitude, and an optimizer such as Adam makes the small ones
-count as much as the large ones. Without scales, rounding would drop them. A move needs none, since it comes from that
+count as much as the large ones. Without scales, rounding would drop them. A weight delta needs none, since it comes from that
 optimizer.
 
 Launching a kernel takes longer than coding a tile. So `PieceFormat` fills up each tile to whole groups, and codes all tiles of

@@ -1,4 +1,4 @@
-"""The pairs of codecs that a shared step can use for its gradients and its move."""
+"""The pairs of codecs that a shared step can use for its gradients and its weight delta."""
 
 from typing import NamedTuple
 
@@ -14,8 +14,8 @@ PAIRS = (
     (Bits.FOUR, Bits.FOUR),
     (Bits.FOUR, Bits.TERNARY),
 )
-"""The finest first. The rounding of a gradient changes the result more than that of a move, so the move gives way first."""
-SMALLEST = 256
+"""The finest first. The rounding of a gradient changes the result more than that of a weight delta, so the weight delta gives way first."""
+LEAST_COMPRESSED = 256
 """A model with fewer parameters is never compressed."""
 
 
@@ -23,25 +23,25 @@ class Coding(NamedTuple):
     """The codecs of a shared step, and the bytes of their messages."""
 
     gradient: Bits
-    move: Bits
+    weight_delta: Bits
     gradient_bytes: float
-    move_bytes: float
+    weight_delta_bytes: float
     pieces: int  # in a message
 
     @property
     def bytes(self) -> float:
-        return self.gradient_bytes + self.move_bytes
+        return self.gradient_bytes + self.weight_delta_bytes
 
     def __str__(self) -> str:
-        if self.gradient is self.move:
-            return f"{self.move} messages"
-        return f"{self.gradient} gradients and {self.move} weight deltas"
+        if self.gradient is self.weight_delta:
+            return f"{self.weight_delta} messages"
+        return f"{self.gradient} gradients and {self.weight_delta} weight deltas"
 
 
 class PackerPair(NamedTuple):
-    """The packers of a model's moves and of its gradients: all that a process needs to code its messages."""
+    """The packers of a model's weight deltas and of its gradients: all that a process needs to code its messages."""
 
-    moves: Packer
+    weight_deltas: Packer
     gradients: Packer
 
     @classmethod
@@ -50,19 +50,19 @@ class PackerPair(NamedTuple):
 
     @property
     def buckets(self) -> BucketLayout:
-        return self.moves.buckets
+        return self.weight_deltas.buckets
 
     def codings(self, bits: float | None = None) -> list[Coding]:
         """Those that are shorter than all finer ones, the finest first. ``bits`` is a user's limit, and leaves one."""
         found: list[Coding] = []
-        pairs = PAIRS if self.buckets.size >= SMALLEST else PAIRS[:1]
+        pairs = PAIRS if self.buckets.size >= LEAST_COMPRESSED else PAIRS[:1]
         for up, down in pairs:
-            coding = Coding(up, down, self.gradients.bytes(up), self.moves.bytes(down), len(self.buckets))
+            coding = Coding(up, down, self.gradients.bytes(up), self.weight_deltas.bytes(down), len(self.buckets))
             if not found or coding.bytes < found[-1].bytes:
                 found.append(coding)
         if bits is None:
             return found
-        dense_bits = 8 * found[0].move_bytes / self.buckets.size
+        dense_bits = 8 * found[0].weight_delta_bytes / self.buckets.size
         if bits >= min(dense_bits, 32):
             return found[:1]
         fitting = [coding for coding in found if coding.gradient <= bits]

@@ -2,7 +2,7 @@
 
 An engine calls `Dealer.begin`, and carries out what `Dealer.next` returns until that is None. A job that is overdue, lost or
 bad goes back to the step's queue, and whatever arrives for it later is only timed. After the optimizer's step, the
-engine publishes the move for the `Dealer.audience`.
+engine publishes the weight delta for the `Dealer.audience`.
 
 Micro-batches stay in that queue for as long as they can. Whenever the main worker needs one, or a helper sends a
 `Dealer.claim`, the dealer plans the rest of the step, and deals only what that worker needs now.
@@ -13,7 +13,7 @@ without a following step.
 
 If the engine cuts a step, the dealer gets its parts, and treats each as a micro-batch: see `cuts`.
 
-A *shadow* is a job whose micro-batches the main worker computes too, so that nobody waits for it: a trial, or an audit.
+A *duplicate* is a job whose micro-batches the main worker computes too, so that nobody waits for it: a trial, or an audit.
 """
 
 import math
@@ -41,9 +41,9 @@ from .times import INSTANT, HelperTimes, total_computing
 LEAST_PATIENCE = 0.05
 """Seconds by which any job may be late, since a process may wait that long for its core."""
 FOLLOWS = 3
-"""Steps after its last job for which a helper still gets each move."""
+"""Steps after its last job for which a helper still gets each weight delta."""
 UNHEARD, UNHEARD_SHARE = 2.0, 0.02
-"""Moves that no helper needs are at least `UNHEARD` seconds apart, and take at most this share of the time."""
+"""Weight deltas that no helper needs are at least `UNHEARD` seconds apart, and take at most this share of the time."""
 REVIEWED = 4
 """Once all helpers are known, the coding is chosen again, and the run is reviewed, after this many steps. Each
 time makes dozens of plans."""
@@ -54,7 +54,7 @@ class Deal(NamedTuple):
     model first, if that has changed, and pass each helper's answer to `Dealer.report`."""
 
     jobs: dict[int, JobExtent]
-    are_shadows: bool = False
+    are_duplicates: bool = False
     audits: dict[int, Audit] = {}  # noqa: RUF012  # for all of them or none. The main worker has its part too.
 
 
@@ -80,7 +80,7 @@ class Compute(NamedTuple):
 
 
 class Add(NamedTuple):
-    """Tells the engine that a helper's gradient is complete. The engine must ask `Dealer.accepts`, or call `Dealer.take_back`
+    """Tells the engine that a helper's gradient is complete. The engine must ask `Dealer.try_commit_gradient`, or call `Dealer.take_back`
     or `Dealer.distrust`, and adds the gradient only if it is accepted."""
 
     helper: int
@@ -128,15 +128,15 @@ class Dealer:
         self.measures = Measures(codings)
         self.review = RunReview(self.helpers, self.measures, self.lag, self.auditor, is_forced)
         self.coding = codings[0]
-        """That of the last move, and of the jobs that follow it."""
+        """That of the last weight delta, and of the jobs that follow it."""
         self._codings = codings
         self._lock = threading.RLock()
         self._chosen = -math.inf  # the step at which that was chosen
         self._screen = GradientScreen()
         self._brake = Brake()
-        self._followers: set[int] = set()  # of the last move
+        self._followers: set[int] = set()  # of the last weight delta
         self._coded = 0.0  # seconds since the last step
-        self._moves: list[int] = []  # the steps in each move since the last step
+        self._weight_deltas: list[int] = []  # the steps in each weight delta since the last step
         self._audited = 0  # the last step that an audit has held up
         self._present = OpenStep(0, (), Ends())
         self._following: OpenStep | None = None
@@ -205,7 +205,7 @@ class Dealer:
             return False
         self._note_times(worker, step, job, timing, now)
         if owner is None or worker not in owner.awaited:
-            helper.note_success(is_checked=False)  # it was a shadow, or only late, which its times show
+            helper.note_success(is_checked=False)  # it was a duplicate, or only late, which its times show
             return False
         owner.requeue(index for index in job.sizes if index not in timing.computed)
         job.sizes, job.has_arrived = {index: job.sizes[index] for index in timing.computed}, True
@@ -253,11 +253,11 @@ class Dealer:
         if not job.is_sent:
             return
         times.add(timing, None if job.is_early else now - job.began, job.coding, job.followers, job.senders)
-        link.out.add(job.coding.move_bytes, timing.main_out, 1)
+        link.out.add(job.coding.weight_delta_bytes, timing.main_out, 1)
         link.back.add(job.coding.gradient_bytes, timing.main_in, job.senders)
-        if job.is_early and timing.gap is not None:
-            self.lag.guard.add(step, timing.gap)
-            self._present.gap = timing.gap
+        if job.is_early and timing.gradient_error is not None:
+            self.lag.guard.add(step, timing.gradient_error)
+            self._present.gradient_error = timing.gradient_error
 
     def _note_sizes(self, worker: int, job: OpenJob, timing: Timing) -> None:
         capacity, sizes = self.measures.capacities[worker], job.sizes
@@ -281,14 +281,14 @@ class Dealer:
             self.helpers[worker].note_fault(is_grave=True)
 
     @_atomic
-    def accepts(self, worker: int, length: float, own_length: Callable[[], float]) -> bool:
-        """After `Add`, whether a gradient of this ``length`` counts. Otherwise the main worker computes it again, so a
-        false alarm only costs time. ``own_length`` returns that of its own gradient so far, and is rarely called."""
+    def try_commit_gradient(self, worker: int, grad_norm: float, own_norm: Callable[[], float]) -> bool:
+        """After `Add`, whether a gradient of this ``grad_norm`` counts. Otherwise the main worker computes it again, so a
+        false alarm only costs time. ``own_norm`` returns that of its own gradient so far, and is rarely called."""
         step = self._present
         job = step.awaited[worker]
         helper, count = job.helper, len(job.sizes)
         is_plausible, is_own_finite = self._screen.judge(
-            self.step, length / count, own_length if step.counted[MAIN] else None
+            self.step, grad_norm / count, own_norm if step.counted[MAIN] else None
         )
         if is_plausible:
             helper.note_success(is_checked=True)
@@ -390,8 +390,8 @@ class Dealer:
         """What the main worker does ``now`` that its last action is done; None: the gradient is complete."""
         match self._last:
             case Compute(index), began:
-                has_move = bool(self._followers and not self._present.counted[MAIN])  # which the host passes on
-                is_quiet = self.last_piece < began and not has_move
+                has_weight_delta = bool(self._followers and not self._present.counted[MAIN])  # which the host passes on
+                is_quiet = self.last_piece < began and not has_weight_delta
                 self.measures.own.add(self._present.sizes[index], now - began, is_quiet)
                 self._present.own_seconds += max(now - began, INSTANT)
                 self._present.counted[MAIN] += 1
@@ -444,7 +444,7 @@ class Dealer:
         step, alone = self._present, self.measures.own_time(self._present.uncut)
         coded, self._coded, step.ended = self._coded + now - self._last[1], 0.0, now
         gain, step.own_seconds = alone - (self._last[1] - step.began) - coded, step.own_seconds + coded
-        self._moves.clear()
+        self._weight_deltas.clear()
         self.auditor.note_help(step.dealt)
         if step.has_planned or self.step <= self._audited:
             seconds = now - step.began + self.measures.between
@@ -476,7 +476,7 @@ class Dealer:
         fresh = {worker: speed._replace(start=now - step.began) for worker, speed in speeds.items()}
         shares, step.seconds = split(step.queued, self._outlook(now).busy_speeds(step) | fresh, self._kept(step))
         jobs = {worker: shares[worker] for worker in idle if worker in shares}
-        # A late helper costs more than an early one saves. Its time varies, and shadows and idle followers use the link too.
+        # A late helper costs more than an early one saves. Its time varies, and duplicates and idle followers use the link too.
         others = len(self._followers - jobs.keys()) + len(self.helpers) - len(self._idle)
         alone = fresh[MAIN].seconds([*step.queued.values()], 0)
         risks = (speeds[w].deviation(step.sizes[job[-1]]) + others * speeds[w].down for w, job in jobs.items())
@@ -531,7 +531,7 @@ class Dealer:
     def _kept(self, step: OpenStep) -> set[int]:
         return step.kept(len(self.helpers) + 1)
 
-    # shadows
+    # duplicates
 
     @property
     def _idle(self) -> list[int]:
@@ -555,7 +555,7 @@ class Dealer:
         if not (audits := self.auditor.order(self.step, sizes, self.measures.speeds(self._idle, self.coding))):
             return None
         step.is_audited, self._audited = True, self.step + 1  # which gets no early jobs, or smaller ones
-        deal = self._deal_shadows({worker: each.indices for worker, each in audits.items()}, now)
+        deal = self._deal_duplicates({worker: each.indices for worker, each in audits.items()}, now)
         for worker, each in audits.items():
             self.helpers[worker].jobs[self.step].is_sent = each.audit.sends_gradient
         return deal._replace(audits={worker: each.audit for worker, each in audits.items()})
@@ -571,25 +571,27 @@ class Dealer:
         for worker in self._idle:
             helper, limit = self.helpers[worker], self.measures.capacities[worker].limit
             is_fit = worker not in step.served and not helper.audits.owed and size < limit
-            if is_fit and helper.takes_trial(self.step, self.measures.helpers[worker].jobs + helper.faults >= EVIDENCE):
-                return self._deal_shadows({worker: [index]}, now)
+            if is_fit and helper.try_begin_trial(
+                self.step, self.measures.helpers[worker].jobs + helper.faults >= EVIDENCE
+            ):
+                return self._deal_duplicates({worker: [index]}, now)
         return None
 
-    def _deal_shadows(self, jobs: Shares, now: float) -> Deal:
+    def _deal_duplicates(self, jobs: Shares, now: float) -> Deal:
         self._choose_coding()
         step, speeds = self._present, self.measures.speeds(jobs, self.coding)
         for worker, indices in jobs.items():
             job = self._new_job(step, worker, jobs, now)
             job.sizes = {index: step.sizes[index] for index in indices}
-            job.is_shadow, job.expected = True, now + total_computing(speeds[worker], [[*job.sizes.values()]])
-        return Deal({worker: JobExtent(indices) for worker, indices in jobs.items()}, are_shadows=True)
+            job.is_duplicate, job.expected = True, now + total_computing(speeds[worker], [[*job.sizes.values()]])
+        return Deal({worker: JobExtent(indices) for worker, indices in jobs.items()}, are_duplicates=True)
 
     # dealing ahead
 
     def _deal_ahead(self, now: float) -> DealAhead | None:
-        """Share the following step, once the present one is dealt. An estimate needs the move of exactly one step."""
+        """Share the following step, once the present one is dealt. An estimate needs the weight delta of exactly one step."""
         step = self._following
-        if step is None or self._has_dealt_ahead or not self._is_dealing or self._moves != [1]:
+        if step is None or self._has_dealt_ahead or not self._is_dealing or self._weight_deltas != [1]:
             return None
         self._has_dealt_ahead = True
         if self.wants_audit:
@@ -609,11 +611,11 @@ class Dealer:
         return DealAhead(_extents(step, jobs), measurer) if jobs else None
 
     def _is_ready(self, worker: int) -> bool:
-        """Whether a helper can have an early job. It may still be at a shadow, which ends about when its step does."""
+        """Whether a helper can have an early job. It may still be at a duplicate, which ends about when its step does."""
         helper = self.helpers[worker]
         is_able = helper.is_planned and worker in self._followers
         old = ((step, job) for step, job in helper.jobs.items() if step < self.step)
-        is_behind = any(step < self.step - 1 or not job.is_shadow for step, job in old)
+        is_behind = any(step < self.step - 1 or not job.is_duplicate for step, job in old)
         return is_able and self.measures.helpers[worker].jobs > 0 and not is_behind
 
     def _choose_coding(self) -> None:
@@ -624,10 +626,10 @@ class Dealer:
     # after a step
 
     def audience(self, expects_edit: bool = False) -> list[int]:
-        """The helpers that should get the move of the step that has ended. If there are none, it need not be published.
+        """The helpers that should get the weight delta of the step that has ended. If there are none, it need not be published.
 
-        One that still has an old job is left out, so that no moves queue up for a slow link. If the script
-        ``expects_edit`` of its weights, the move waits for that, unless a helper's script may read them: it needs
+        One that still has an old job is left out, so that no weight deltas queue up for a slow link. If the script
+        ``expects_edit`` of its weights, the weight delta waits for that, unless a helper's script may read them: it needs
         them as they are before the edit, which it makes too.
         """
         has_reader = any(helper.may_read(self.step) for helper in self.helpers.values())
@@ -640,33 +642,33 @@ class Dealer:
         return [w for w in current if self.step < self.helpers[w].last_step + FOLLOWS]
 
     def seconds_to_send(self, size: float, helpers: Sequence[int]) -> float:
-        """What a further move of this ``size`` in bytes costs between two steps. It makes the early jobs void."""
+        """What a further weight delta of this ``size`` in bytes costs between two steps. It makes the early jobs void."""
         measures = self.measures
         down = len(helpers) * max(measures.helpers[worker].down.seconds(size) for worker in helpers)
         lost = measures.own_time(self._present.uncut) if self._following and self._following.awaited else 0.0
         return max(down, measures.link.out.seconds(size)) + lost
 
-    def is_move_due(self, seconds: float) -> bool:
-        """Whether to publish a move that only the host's snapshots need. The last one was ``seconds`` ago."""
-        cost = self.measures.coding.usual() + self.measures.link.out.seconds(self.coding.move_bytes)
+    def is_weight_delta_due(self, seconds: float) -> bool:
+        """Whether to publish a weight delta that only the host's snapshots need. The last one was ``seconds`` ago."""
+        cost = self.measures.coding.usual() + self.measures.link.out.seconds(self.coding.weight_delta_bytes)
         return seconds >= max(UNHEARD, cost / UNHEARD_SHARE)
 
     @_atomic
-    def move_bits(self, steps: int) -> Bits:
-        """The codec for a move of this many ``steps``. Helpers would follow a long one too slowly with few bits."""
+    def weight_delta_bits(self, steps: int) -> Bits:
+        """The codec for a weight delta of this many ``steps``. Helpers would follow a long one too slowly with few bits."""
         self._choose_coding()
-        # A small gap shows that the rounding of a coarse move will not disturb a routine audit either.
+        # A small gradient error shows that the rounding of a coarse weight delta will not disturb a routine audit either.
         is_harmless = self.lag.guard.is_small and not any(each.audits.owed for each in self.helpers.values())
         if self.wants_audit and not is_harmless:
-            return max(self.coding.move, Bits.EIGHT)
-        if steps > 1 and self.coding.move < Bits.EIGHT:
-            return Bits.FOUR if self.coding.move is Bits.TERNARY else Bits.EIGHT
-        return self.coding.move
+            return max(self.coding.weight_delta, Bits.EIGHT)
+        if steps > 1 and self.coding.weight_delta < Bits.EIGHT:
+            return Bits.FOUR if self.coding.weight_delta is Bits.TERNARY else Bits.EIGHT
+        return self.coding.weight_delta
 
     @_atomic
-    def note_move(self, audience: Iterable[int], began: float, now: float, steps: int = 1) -> None:
-        """Record that the main worker has published the move of this many ``steps``, between two steps."""
-        self._moves.append(steps)
+    def note_weight_delta(self, audience: Iterable[int], began: float, now: float, steps: int = 1) -> None:
+        """Record that the main worker has published the weight delta of this many ``steps``, between two steps."""
+        self._weight_deltas.append(steps)
         self._followers = set(audience)
         self._coded += now - began
 

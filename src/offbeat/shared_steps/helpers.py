@@ -27,14 +27,14 @@ class OpenJob:
     helper: Helper
     sizes: dict[int, float]  # by index
     coding: Coding
-    followers: int  # helpers that have got its move
+    followers: int  # helpers that have got its weight delta
     senders: int  # and jobs with it
     began: float
     expected: float  # when its gradient is
     has_arrived: bool = False
-    repeated: float = 0.0  # the size of a micro-batch that it computes twice, to measure the gap
+    repeated: float = 0.0  # the size of a micro-batch that it computes twice, to measure the gradient error
     is_early: bool = False  # whether it was given out during the step before its own
-    is_shadow: bool = False  # whether it repeats micro-batches of the main worker, so that nobody awaits it
+    is_duplicate: bool = False  # whether it repeats micro-batches of the main worker, so that nobody awaits it
     is_sent: bool = True  # see `Audit.sends_gradient`
     computing: float = 0.0  # the seconds that the helper is expected to need for its micro-batches
     sending: float = 0.0  # and after them, until its gradient is there
@@ -101,7 +101,7 @@ class Helper:
         """Whether the plan of a step may give it a share."""
         return self.faults < FAULTS and not self.audits.owed
 
-    def takes_trial(self, step: int, is_known: bool) -> bool:
+    def try_begin_trial(self, step: int, is_known: bool) -> bool:
         """Whether it gets a trial in this ``step``. Unless its speed ``is_known``, it may be faster than it seems."""
         # One that loads slowly drops a job that it has not expected, to be ready for the next step.
         if is_known and self.faults % FAULTS:

@@ -5,7 +5,7 @@ from statistics import median
 
 from .._base.switches import Wish
 from .choice import Prospect
-from .gaps import GapGuard
+from .gaps import GradientErrorGuard
 from .plan import MAIN
 
 DEFAULT: Wish = "auto"
@@ -36,18 +36,18 @@ def gain_ahead(prospect: Prospect) -> float:
     helpers = [speed for worker, speed in prospect.speeds.items() if worker != MAIN]
     if prospect.uncut and helpers:
         waiting = prospect.between + max(speed.delay + len(helpers) * (speed.down + speed.up) for speed in helpers)
-        rates = {worker: 1 / prospect.alone(worker) for worker in prospect.speeds}
-        ahead = max(ahead, lockstep - waiting * (1 - rates[MAIN] / sum(rates.values())))
+        throughputs = {worker: 1 / prospect.alone(worker) for worker in prospect.speeds}
+        ahead = max(ahead, lockstep - waiting * (1 - throughputs[MAIN] / sum(throughputs.values())))
     return lockstep / ahead
 
 
 class Lag:
     """Tells the dealer which steps get early jobs, as a user's ``wish`` says. With "auto", helpers work ahead while that
-    clearly pays and the `guard` finds the gap small. With "always" the gap is only measured, and with "never" not even that."""
+    clearly pays and the `guard` finds the gradient error small. With "always" the gradient error is only measured, and with "never" not even that."""
 
     def __init__(self, wish: Wish) -> None:
         self.wish = wish
-        self.guard = GapGuard()
+        self.guard = GradientErrorGuard()
         self.pays = wish == "always"
         self.has_counted = False
         """Whether any early gradient has."""
@@ -87,5 +87,5 @@ class Lag:
         return self.allows(step) or self.measures(step)
 
     def measures(self, step: int) -> bool:
-        """Whether a helper is to measure the gap of a ``step``."""
+        """Whether a helper is to measure the gradient error of a ``step``."""
         return self.pays and self.guard.is_due(step)

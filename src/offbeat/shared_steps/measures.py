@@ -22,7 +22,7 @@ LIGHT_INPUTS, UNTIMED_INPUTS = 1 << 16, 1 << 20
 """Bytes up to which the micro-batches of a step travel on any link, and on one that is not timed yet."""
 INPUTS_SHARE = 0.03
 """Otherwise they travel if that takes at most this share of a step, and go on doing so up to twice as much."""
-PACKING_RATE = 3e8
+PACKED_PER_SECOND = 3e8
 """The bytes of them that are packed, passed on and unpacked in a second."""
 EVIDENCE = 3
 """Jobs after which a helper's speed counts as known. The first ones compile and allocate."""
@@ -117,7 +117,7 @@ class Measures:
         times, count = self.helpers[helper], len(self.helpers)
         if size <= LIGHT_INPUTS or not (times.jobs and self.own.samples):
             return size <= UNTIMED_INPUTS
-        seconds = size / PACKING_RATE + self.link.out.seconds(size) + count * times.down.seconds(size)
+        seconds = size / PACKED_PER_SECOND + self.link.out.seconds(size) + count * times.down.seconds(size)
         step = self.own_time(self._steps[-1]) / (1 + count)
         return seconds <= (2 * INPUTS_SHARE if has_travelled else INPUTS_SHARE) * (step + self.loading.usual())
 
@@ -126,12 +126,12 @@ class Measures:
         codings = self._codings[:1] if self._codings[0].gradient_bytes <= TINY_MESSAGE else self._codings
         if are_near and len(codings) > 1:
             is_heavy = codings[0].gradient_bytes >= HEAVY
-            codings = [coding for coding in codings if coding.move >= Bits.EIGHT] if is_heavy else codings[:1]
+            codings = [coding for coding in codings if coding.weight_delta >= Bits.EIGHT] if is_heavy else codings[:1]
         known = [worker for worker in helpers if self.helpers[worker].jobs]
         if len(codings) == 1 or not (known and self._steps):
             if codings[0].gradient_bytes <= SHORT_MESSAGE:
                 return codings[0]
-            return next((coding for coding in reversed(codings) if coding.move >= Bits.FOUR), codings[0])
+            return next((coding for coding in reversed(codings) if coding.weight_delta >= Bits.FOUR), codings[0])
 
         def seconds(speeds: dict[int, WorkerSpeed]) -> float:
             """Those of the splits. If times vary, a helper that seems to have time to spare may be the last one."""
@@ -189,12 +189,12 @@ class Measures:
                 sooner(lambda times: times.late.usual())._replace(loading=0.0),
             ),
             SpeedLimit(
-                f"the links of the helpers carry {_rate(slowest)}",
+                f"the links of the helpers carry {_bandwidth(slowest)}",
                 f"use faster links, or {FEWER}",
                 prospect.with_speeds(lambda w, s: s if w == MAIN else s._replace(down=0.0, up=with_main_link)),
             ),
             SpeedLimit(
-                f"the link from worker 0 to the host carries {_rate(max(link.seconds(1) for link in self.link))}",
+                f"the link from worker 0 to the host carries {_bandwidth(max(link.seconds(1) for link in self.link))}",
                 "run the host on the machine of worker 0",
                 prospect._replace(speeds=self.speeds(helpers, shortest, with_main_link=False)),
             ),
@@ -222,5 +222,5 @@ def _coding(times: HelperTimes) -> float:
     return times.coding.usual()
 
 
-def _rate(byte_seconds: float) -> str:
+def _bandwidth(byte_seconds: float) -> str:
     return f"{float(f'{8e-6 / max(byte_seconds, INSTANT):.2g}'):,g} Mbit/s"

@@ -2,7 +2,7 @@
 
 | who | keeps | because |
 |---|---|---|
-| every worker | a `Mirror` | a move is the difference from the model that the helpers have |
+| every worker | a `Mirror` | a weight delta is the difference from the model that the helpers have |
 | a helper | a `Remainder` | a gradient makes up for what rounding has dropped from the last one |
 | the main worker | a `GradientSum` | a helper's gradient is decoded as it arrives, but counts only when it is complete |
 
@@ -28,7 +28,7 @@ from .pieces import PackedPiece, Packer, Tensors, coding_device, scatter
 
 
 class BucketPiece(NamedTuple):
-    """The encoded numbers of one bucket in a move or a gradient, with their codec."""
+    """The encoded numbers of one bucket in a weight delta or a gradient, with their codec."""
 
     bits: Bits
     data: Tensor  # uint8, in main memory
@@ -91,11 +91,11 @@ def _gives_way[C: "ModelCopy", **P, T](method: Callable[Concatenate[C, P], T]) -
 
 
 class Mirror(ModelCopy):
-    """The model as the moves have made it, from ``x`` [d] on. It has the same bits at all workers and at the host.
+    """The model as the weight deltas have made it, from ``x`` [d] on. It has the same bits at all workers and at the host.
 
     The main worker changes its own by `publish`, and a helper by `follow`. Both work on one bucket, so the mirror is a
-    version of the model only between two moves. The main worker's weights differ from it by what rounding has dropped,
-    which the next move carries.
+    version of the model only between two weight deltas. The main worker's weights differ from it by what rounding has dropped,
+    which the next weight delta carries.
     """
 
     def __init__(self, packer: Packer, x: Tensor, devices: Sequence[torch.device]) -> None:
@@ -103,12 +103,14 @@ class Mirror(ModelCopy):
         self.packer = packer
         self._parts: list[Tensor] = []
         self._published: dict[int, Tensor] = {}  # the fingerprints of the weights, by bucket
-        self._moves: dict[int, BucketPiece | Tensor] = {}  # the last one, or the numbers before it if it is dense
+        self._weight_deltas: dict[
+            int, BucketPiece | Tensor
+        ] = {}  # the last one, or the numbers before it if it is dense
         self.load(x)
 
     def load(self, x: Tensor) -> None:
         """Continue from the model ``x`` [d], which may have been computed from `vector`."""
-        self._moves.clear()
+        self._weight_deltas.clear()
         for index, bucket in enumerate(self.packer.buckets):
             self._load(index, x[bucket.start : bucket.start + bucket.size])
 
@@ -123,9 +125,9 @@ class Mirror(ModelCopy):
         self._published.clear()  # another device has other fingerprints
         for index, device in enumerate(self.devices[: len(self._parts)]):
             self._parts[index] = self._parts[index].to(device)
-            kept = self._moves.get(index)
+            kept = self._weight_deltas.get(index)
             if isinstance(kept, Tensor):
-                self._moves[index] = kept.to(device)
+                self._weight_deltas[index] = kept.to(device)
 
     def vector(self) -> Tensor:
         """The model [d], without a copy. It changes with the mirror."""
@@ -140,29 +142,29 @@ class Mirror(ModelCopy):
 
     @_gives_way
     def has_published(self, weights: Tensors) -> bool:
-        """Whether the last move was made of these ``weights``. It reads them all, since a script may edit ``.data``."""
+        """Whether the last weight delta was made of these ``weights``. It reads them all, since a script may edit ``.data``."""
         return len(self._published) == len(self._parts) and not _changed(self.packer, self._published, weights)
 
     @_gives_way
-    def follow(self, index: int, piece: BucketPiece, keeps_move: bool = False) -> None:
-        """Take a piece of a move. If the mirror ``keeps_move``, it can `estimate` the next weights."""
-        self._moves.pop(index, None)
-        if keeps_move:
-            self._moves[index] = self._parts[index].clone() if piece.bits is Bits.DENSE else piece
+    def follow(self, index: int, piece: BucketPiece, keeps_weight_delta: bool = False) -> None:
+        """Take a piece of a weight delta. If the mirror ``keeps_weight_delta``, it can `estimate` the next weights."""
+        self._weight_deltas.pop(index, None)
+        if keeps_weight_delta:
+            self._weight_deltas[index] = self._parts[index].clone() if piece.bits is Bits.DENSE else piece
         self.packer.unpack(index, *piece, self._parts[index], adds=piece.bits is not Bits.DENSE)
 
-    def has_move(self, buckets: int) -> bool:
-        """Whether it has kept the last move of the first ``buckets``."""
-        return all(index in self._moves for index in range(buckets))
+    def has_weight_delta(self, buckets: int) -> bool:
+        """Whether it has kept the last weight delta of the first ``buckets``."""
+        return all(index in self._weight_deltas for index in range(buckets))
 
     def estimate(self, index: int) -> Tensor:
         """A bucket's numbers [size] after one more step, by `look_ahead`."""
-        part, kept = self._parts[index], self._moves[index]
+        part, kept = self._parts[index], self._weight_deltas[index]
         if isinstance(kept, Tensor):
             return look_ahead(part, part - kept)
-        move = torch.empty_like(part)
-        self.packer.unpack(index, *kept, move, adds=False)
-        return look_ahead(part, move)
+        weight_delta = torch.empty_like(part)
+        self.packer.unpack(index, *kept, weight_delta, adds=False)
+        return look_ahead(part, weight_delta)
 
     @_gives_way
     def write(self, index: int, weights: Tensors, is_early: bool = False) -> None:
@@ -249,7 +251,7 @@ class GradientSum(ModelCopy):
         return self._packer.unpack(index, *piece, self._sums[index], adds=len(added) > 1)
 
     @_gives_way
-    def length(self, job: object) -> float:
+    def grad_norm(self, job: object) -> float:
         """The Euclidean length of a job's gradient."""
         squares = [each for _, each in self._pieces.get(job, {}).values()]
         if not squares:

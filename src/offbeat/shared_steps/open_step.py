@@ -40,7 +40,7 @@ class OpenStep:
         """The fraction of the step that each helper has contributed."""
         self.early = 0
         """How many micro-batches were computed at an estimate of the weights."""
-        self.gap: float | None = None
+        self.gradient_error: float | None = None
         """If a helper has measured it."""
         self.is_audited = False
         """Whether the main worker computes all of it, for an audit."""

@@ -22,7 +22,7 @@ class AheadPlan(NamedTuple):
 
     jobs: Shares
     speeds: dict[int, WorkerSpeed]
-    measurer: int | None  # the helper that measures the gap
+    measurer: int | None  # the helper that measures the gradient error
 
 
 class StepOutlook(NamedTuple):
@@ -47,14 +47,14 @@ class StepOutlook(NamedTuple):
         return RestPlan(shares, speeds)
 
     def plan_ahead(
-        self, ready: Mapping[int, Helper], kept: set[int], is_allowed: bool, measures_gap: bool
+        self, ready: Mapping[int, Helper], kept: set[int], is_allowed: bool, measures_error: bool
     ) -> AheadPlan:
         """Divide the following step with the ``ready`` helpers."""
         step, speeds, begin = self.following, self.measures.speeds(ready, self.coding), self.next_begin
         assert step is not None
         starts = {w: max([self.now, *(job.computed for job in each.jobs.values())]) for w, each in ready.items()}
         # The one that is free first measures. It waits for the true weights, so it is planned as in lockstep.
-        measurer = min(ready, key=starts.__getitem__) if ready and measures_gap else None
+        measurer = min(ready, key=starts.__getitem__) if ready and measures_error else None
         for worker in ready.keys() - {measurer} if is_allowed else ():
             speeds[worker] = speeds[worker].starting_at(starts[worker] - begin)
         shares = split_ahead(step.queued, speeds, kept).shares

@@ -34,14 +34,14 @@ class PackedPiece(NamedTuple):
 
     data: Tensor  # uint8, in main memory
     fingerprint: Tensor  # of the tensors as they were read, or from just before
-    is_finite: bool  # of a move. If it is not, its data and the mirror are of no use.
+    is_finite: bool  # of a weight delta. If it is not, its data and the mirror are of no use.
 
 
 class Packer:
-    """Codes the moves of a model with these ``buckets``, or with ``is_gradient`` its gradients.
+    """Codes the weight deltas of a model with these ``buckets``, or with ``is_gradient`` its gradients.
 
     It keeps no state between calls, so several threads may use one: the caller passes the mirror or the remainder. Each
-    method works on the device of that state, on the calling thread's stream. A move decodes to the same bits on every
+    method works on the device of that state, on the calling thread's stream. A weight delta decodes to the same bits on every
     device.
     """
 
@@ -77,7 +77,7 @@ class Packer:
     def pack(self, index: int, bits: Bits, tensors: Tensors, state: Tensor) -> PackedPiece:
         """The piece for a bucket of ``tensors``. It updates the bucket's ``state`` [size].
 
-        The state of a move is the mirror: the piece has the difference from it, and is then added to it. That of a
+        The state of a weight delta is the mirror: the piece has the difference from it, and is then added to it. That of a
         gradient is its remainder: what rounding has dropped from the last one, which this piece makes up for. A
         remainder that is longer than its gradient is shrunk to that length, because it comes from a spike that the main
         worker has clipped. A dense gradient has no state.
@@ -89,7 +89,7 @@ class Packer:
             x = _gather(bucket.tiles, tensors, state.new_empty(bucket.size))
             mark = fingerprint(x)
             data = piece if x.is_cpu else x.new_empty(form.bytes, dtype=torch.uint8)
-            encode = _encode_gradient if self._is_gradient else _encode_move
+            encode = _encode_gradient if self._is_gradient else _encode_weight_delta
             encode(bucket, form, x, state, data)
             if not data.is_cpu:
                 download(data, piece)
@@ -144,7 +144,7 @@ class Packer:
         return squares
 
     def moved(self, x: Tensor, bits: Bits, pieces: Sequence[Tensor]) -> Tensor:
-        """The model ``x`` [d] after the move with these ``pieces``. One in blocks is computed only when it is needed."""
+        """The model ``x`` [d] after the weight delta with these ``pieces``. One in blocks is computed only when it is needed."""
         if not isinstance(x, Vector):
             return self._moved_part(bits, pieces, 0, len(x), x.cpu()).to(x.device)
         moved = []
@@ -158,7 +158,7 @@ class Packer:
     def _moved_part(
         self, bits: Bits, pieces: Sequence[Tensor] | dict[int, Tensor], start: int, stop: int, old: Tensor | None = None
     ) -> Tensor:
-        """The numbers from ``start`` to ``stop`` after a move. They were ``old`` before, which a dense one ignores."""
+        """The numbers from ``start`` to ``stop`` after a weight delta. They were ``old`` before, which a dense one ignores."""
         new, calls = pages.empty(stop - start, self.buckets.dtype), list[int]()
         old = new if old is None else old.contiguous()
         kernels, squares = self.kernels(), torch.zeros((), dtype=torch.float64, device=CPU)
@@ -223,7 +223,7 @@ def _gather(tiles: Sequence[Tile], tensors: Tensors, into: Tensor) -> Tensor:
     return join([(part if part.device == device else part.to(device)).reshape(-1) for part in parts], into)
 
 
-def _encode_move(bucket: Bucket, form: PieceFormat, x: Tensor, mirror: Tensor, data: Tensor) -> None:
+def _encode_weight_delta(bucket: Bucket, form: PieceFormat, x: Tensor, mirror: Tensor, data: Tensor) -> None:
     """`Packer.pack` of the weights ``x`` [size] into ``data``, by torch. It overwrites ``x``."""
     if form.bits is Bits.DENSE:
         torch._foreach_copy_(bucket.split(mirror), list(form.encode(bucket.split(x), data)))
@@ -232,13 +232,13 @@ def _encode_move(bucket: Bucket, form: PieceFormat, x: Tensor, mirror: Tensor, d
 
 
 def _encode_gradient(bucket: Bucket, form: PieceFormat, x: Tensor, remainder: Tensor, data: Tensor) -> None:
-    """As `_encode_move`, for a gradient."""
+    """As `_encode_weight_delta`, for a gradient."""
     if form.bits is Bits.DENSE:
         form.encode(bucket.split(x), data)
         return
     sizes = [tile.shape.size for tile in bucket.tiles]
-    lengths = torch._foreach_norm([*x.split_with_sizes(sizes), *remainder.split_with_sizes(sizes)])
-    new, old = torch.stack(lengths).view(2, -1)
+    norms = torch._foreach_norm([*x.split_with_sizes(sizes), *remainder.split_with_sizes(sizes)])
+    new, old = torch.stack(norms).view(2, -1)
     kept = new.div_(old).clamp_(max=1).nan_to_num_()
     by_number = torch.cat([factor.expand(size) for factor, size in zip(kept, sizes, strict=True)])
     tiles = bucket.split(torch.addcmul(x, remainder.nan_to_num_(0, 0, 0), by_number, out=remainder))

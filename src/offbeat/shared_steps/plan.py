@@ -23,18 +23,18 @@ Shares = dict[int, list[int]]
 
 
 class WorkerSpeed(NamedTuple):
-    """Predicts how long a worker takes for its part of a step: it computes, and a helper also receives the move and sends its
+    """Predicts how long a worker takes for its part of a step: it computes, and a helper also receives the weight delta and sends its
     gradient. Times are seconds, and count from the moment at which the main worker begins the step."""
 
     pace: float  # for each unit of size
     floor: float = 0.0  # for a micro-batch of any size: a GPU cannot launch its kernels faster
     delay: float = 0.0  # besides computing and the two messages
-    down: float = 0.0  # of its move, if that had the host's link to itself
+    down: float = 0.0  # of its weight delta, if that had the host's link to itself
     up: float = 0.0  # likewise of its gradient
-    forward: float = 0.0  # the share of its first micro-batch during which its move may still arrive
+    forward: float = 0.0  # the share of its first micro-batch during which its weight delta may still arrive
     backward: float = 0.0  # the share of its last one during which its gradient leaves
-    pieces: int = 1  # in a message. The first of a move and the last of a gradient are never hidden.
-    head_start: float = 0.0  # of its move before its job
+    pieces: int = 1  # in a message. The first of a weight delta and the last of a gradient are never hidden.
+    head_start: float = 0.0  # of its weight delta before its job
     limit: float = math.inf  # it can compute only smaller sizes
     start: float = 0.0  # when it can begin a further micro-batch; negative for an early job
     held: float = 0.0  # the size of the last one that it has got already, which ends at `start`; 0: it has none
@@ -105,17 +105,19 @@ def split_ahead(sizes: Mapping[int, float], speeds: Mapping[int, WorkerSpeed], k
     wastes the least time: it makes all workers ready for their next share as soon as possible, and the faster ones count more.
     """
     mean, helpers = sum(sizes.values()) / len(sizes), speeds.keys() - {MAIN}
-    rates = {worker: 1 / speed.computing(mean) for worker, speed in speeds.items()}
+    throughputs = {worker: 1 / speed.computing(mean) for worker, speed in speeds.items()}
 
     def ready(helper: int, share: Sequence[int]) -> float:
-        """Its next job comes when this step begins, and needs the move."""
+        """Its next job comes when this step begins, and needs the weight delta."""
         speed = speeds[helper]
         return max(speed.start + sum(speed.computing(sizes[index]) for index in share), len(helpers) * speed.down)
 
     def cost(shares: Shares) -> tuple[float, list[float]]:
         ends = [end for end, _ in _ends(shares, sizes, speeds)]
-        weighted = rates[MAIN] * ends[0] + sum(rates[helper] * ready(helper, shares[helper]) for helper in helpers)
-        return round(weighted / sum(rates.values()) + URGENCY * ends[0], 9), ends  # rounding must not break a tie
+        weighted = throughputs[MAIN] * ends[0] + sum(
+            throughputs[helper] * ready(helper, shares[helper]) for helper in helpers
+        )
+        return round(weighted / sum(throughputs.values()) + URGENCY * ends[0], 9), ends  # rounding must not break a tie
 
     idle: Shares = {worker: [] for worker in speeds}
     shares = idle | _longest_first(sizes, speeds, kept)

@@ -39,7 +39,7 @@ class RunReview:
     def figures(self, step: OpenStep, coding: Coding) -> dict[str, float]:
         """A ``step``, for a trace. ``spared`` are the seconds by which the fastest worker alone would have worked
         longer than the main one has, and ``share_N`` is the fraction that worker N has contributed. ``early`` is the
-        fraction with a lag of one step, and ``early_gap`` a measurement of the gap. ``audits`` have passed since the last
+        fraction with a lag of one step, and ``early_gap`` a measurement of the gradient error. ``audits`` have passed since the last
         step, and ``differences`` have failed. The others describe a helper's usual link."""
         figures = {"micro_batches": float(len(step.uncut)), **self._auditor.figures}
         self._auditor.figures.clear()
@@ -50,8 +50,8 @@ class RunReview:
         figures |= {f"share_{worker}": share for worker, share in step.shares.items()}
         if step.early:
             figures["early"] = step.early / len(step.sizes)
-        if step.gap is not None:
-            figures["early_gap"] = step.gap
+        if step.gradient_error is not None:
+            figures["early_gap"] = step.gradient_error
         if links := [speed for worker, speed in speeds.items() if worker != MAIN]:
             figures["latency"] = median_low(speed.delay for speed in links) / 2
             figures["byte_seconds"] = median_low(speed.down + speed.up for speed in links) / coding.bytes
@@ -78,7 +78,7 @@ class RunReview:
                 prospect=prospect,
                 limit=partial(self._measures.limit_of, prospect),
                 is_known=evidence.is_known and not lag.is_open(number),
-                gap=lag.guard.gap if lag.pays and lag.is_possible else None,
+                gradient_error=lag.guard.gradient_error if lag.pays and lag.is_possible else None,
                 has_cut_norm=self.has_cut_norm,
                 was_ahead=lag.has_counted,
                 audits=self._auditor.findings,
@@ -108,9 +108,12 @@ class RunReview:
             return
         if lag.obstacle:
             yield lag.obstacle, f"helpers do not work ahead while {lag.obstacle}"
-        elif lag.guard.has_decided and not lag.is_on and lag.guard.gap is not None:
-            change = f"change a gradient by about {100 * lag.guard.gap:.0f} %"
-            yield "gap", f"helpers do not work ahead, since that would {change}. The run measures that again later"
+        elif lag.guard.has_decided and not lag.is_on and lag.guard.gradient_error is not None:
+            change = f"change a gradient by about {100 * lag.guard.gradient_error:.0f} %"
+            yield (
+                "gradient error",
+                f"helpers do not work ahead, since that would {change}. The run measures that again later",
+            )
 
     def _of_idleness(self, step: int, now: float, coding: Coding) -> Iterator[tuple[str, str]]:
         for worker, helper in self._helpers.items():

@@ -18,20 +18,20 @@ class GradientScreen:
     pass over the gradient, so it asks for few."""
 
     def __init__(self) -> None:
-        self._lengths: deque[float] = deque(maxlen=KEPT)
+        self._norms: deque[float] = deque(maxlen=KEPT)
 
-    def judge(self, step: int, length: float, own: Callable[[], float] | None) -> tuple[bool, bool]:
-        """Whether a helper's gradient of this ``length`` for each micro-batch is plausible, and whether the main worker's
+    def judge(self, step: int, grad_norm: float, own: Callable[[], float] | None) -> tuple[bool, bool]:
+        """Whether a helper's gradient of this ``grad_norm`` for each micro-batch is plausible, and whether the main worker's
         is finite. ``own`` returns the length of that, unless it has none in this ``step``."""
-        is_finite, is_suspect = True, not length <= ABSURD * max(self._lengths, default=0.0)
+        is_finite, is_suspect = True, not grad_norm <= ABSURD * max(self._norms, default=0.0)
         if own is not None and (is_suspect or step % KEPT == 0):
             is_finite = self._add(own())
-        return length <= ABSURD * max(self._lengths, default=0.0), is_finite
+        return grad_norm <= ABSURD * max(self._norms, default=0.0), is_finite
 
-    def _add(self, length: float) -> bool:
-        if math.isfinite(length):
-            self._lengths.append(length)
-        return math.isfinite(length)
+    def _add(self, grad_norm: float) -> bool:
+        if math.isfinite(grad_norm):
+            self._norms.append(grad_norm)
+        return math.isfinite(grad_norm)
 
 
 class Brake:

@@ -163,7 +163,7 @@ class LinkTimes:
 
 
 class MainLink(NamedTuple):
-    """The two directions of the main worker's link to the host. Each move crosses it once and each helper's gradient too, so
+    """The two directions of the main worker's link to the host. Each weight delta crosses it once and each helper's gradient too, so
     it bounds the speed of all helpers. On the host's machine it takes next to no time."""
 
     out: LinkTimes
@@ -193,9 +193,9 @@ class HelperTimes:
 
     def add(self, timing: Timing, seconds: float | None, coding: Coding, followers: int, senders: int) -> None:
         """Add a job that has taken these ``seconds``, apart from its `compute` times; None: it has waited behind another.
-        Its move went to ``followers`` helpers, and ``senders`` of them had jobs."""
+        Its weight delta went to ``followers`` helpers, and ``senders`` of them had jobs."""
         self.jobs += 1
-        self.down.add(coding.move_bytes, timing.down, followers)
+        self.down.add(coding.weight_delta_bytes, timing.down, followers)
         self.up.add(coding.gradient_bytes, timing.up, senders)
         self.coding.append(timing.coding)
         if timing.answer_time is not None:
@@ -209,13 +209,13 @@ class HelperTimes:
             self._hidden = timing.forward, timing.backward
 
     def speed(self, computing: WorkerSpeed, coding: Coding, main: MainLink | None) -> WorkerSpeed:
-        """Its speed with this ``coding``, if it has that of ``computing``. Its job follows the move over the link of the
+        """Its speed with this ``coding``, if it has that of ``computing``. Its job follows the weight delta over the link of the
         ``main`` worker, so nothing hides that part."""
         out = back = 0.0
         if main is not None:
-            out, back = main.out.seconds(coding.move_bytes), main.back.seconds(coding.gradient_bytes)
+            out, back = main.out.seconds(coding.weight_delta_bytes), main.back.seconds(coding.gradient_bytes)
         delay = self.latency.usual() + self.coding.usual() + self.late.usual() + out
-        down, up = self.down.seconds(coding.move_bytes), max(back, self.up.seconds(coding.gradient_bytes))
+        down, up = self.down.seconds(coding.weight_delta_bytes), max(back, self.up.seconds(coding.gradient_bytes))
         link = delay, down, up, *self._hidden, coding.pieces, out
         return WorkerSpeed(computing.pace, computing.floor, *link, spread=computing.spread)
 

@@ -41,9 +41,9 @@ def distances_of(weights: Weights, passes: Sequence[PassResult], least: float) -
         right, values = whole.get(name, []), [part.get(name, []) for part in parts]
         found[name] = {}
         if all(len(each) == len(right) for each in values):
-            length = max(math.hypot(*right), least if name == GRADIENT else max(math.hypot(*each) for each in values))
+            norm = max(math.hypot(*right), least if name == GRADIENT else max(math.hypot(*each) for each in values))
             for rule, factors in weights.items():
-                found[name][rule] = math.dist(_added(values, factors), right) / max(length, 1e-30)
+                found[name][rule] = math.dist(_added(values, factors), right) / max(norm, 1e-30)
     return found
 
 

@@ -1,7 +1,7 @@
 """Shared steps on the virtual clock: carries out what the `Dealer` of worker 0 decides, as a replica does.
 
 Worker 0 is on the server's machine, so its own messages take no time. Pieces cross the network one by one. A helper
-needs those of a move evenly during its first forward pass, and sends those of its gradient evenly during its last
+needs those of a weight delta evenly during its first forward pass, and sends those of its gradient evenly during its last
 backward pass. It begins an early job when it is done with the one before. Claims and their answers queue behind the pieces.
 """
 
@@ -77,7 +77,7 @@ class SimulatedHelper:
     own, since all helpers follow one mirror. A worker that joins again gets a new one, so old events find theirs gone."""
 
     remainder: Remainder
-    missed: int = 0  # bytes of the moves that were not sent to it
+    missed: int = 0  # bytes of the weight deltas that were not sent to it
     version: int = 0  # that it has once all pieces have arrived
     arriving: deque[int] = field(default_factory=deque)  # the version of each piece that has not
     jobs: deque[Iterator[float | SimulatedHelper]] = field(default_factory=deque)  # it works on the first
@@ -88,7 +88,7 @@ class SimulatedHelper:
     answer_time: float | None = None  # see `Timing`
 
     def lacks(self, version: int) -> float:
-        """How many pieces of the moves up to a ``version``."""
+        """How many pieces of the weight deltas up to a ``version``."""
         return math.inf if self.version < version else sum(each <= version for each in self.arriving)
 
 
@@ -102,7 +102,7 @@ class SimulatedJob(NamedTuple):
     version: int  # of the model that was published last
     points: list[Tensor]  # each [d]
     is_early: bool = False
-    measures: bool = False  # the gap
+    measures: bool = False  # the gradient error
 
 
 class SimulatedSharing:
@@ -125,13 +125,13 @@ class SimulatedSharing:
         self._packers = packers = PackerPair.of(BucketLayout(shapes, [x.dtype] * len(shapes)))
         ahead = lag_wish(stage.ahead, stage.wish, bits)
         self._dealer = Dealer(packers.codings(bits), stage.wish == "always", ahead=ahead)
-        self._devices = devices_of(packers.moves, packers.buckets.tensors(x))
-        self._mirror = Mirror(packers.moves, x, self._devices)
+        self._devices = devices_of(packers.weight_deltas, packers.buckets.tensors(x))
+        self._mirror = Mirror(packers.weight_deltas, x, self._devices)
         self._sum = GradientSum(packers.gradients, self._devices)
         self._unpublished = 0  # steps
         self._version = 0  # of the mirror
-        self._before: Tensor | None = None  # its weights [d] before the last move, if helpers may work ahead
-        self._points: list[Tensor] | None = None  # of the last early jobs, until the next move
+        self._before: Tensor | None = None  # its weights [d] before the last weight delta, if helpers may work ahead
+        self._points: list[Tensor] | None = None  # of the last early jobs, until the next weight delta
         self._early: list[tuple[int, int, BucketPiece]] = []  # the pieces of the following step, with helper and bucket
         self._losses: dict[tuple[int, int], float] = {}  # by the step and the helper of a job that has reported
         self._accepted: list[int] = []
@@ -146,7 +146,7 @@ class SimulatedSharing:
     def join(self, worker: int) -> None:
         helper = SimulatedHelper(Remainder(self._packers.gradients, self._devices), version=self._version)
         if len(self._stage.recorder.trace) > 0 and self._began > 0:  # it is late, and needs the whole model
-            helper.missed, helper.version = self._packers.moves.bytes(Bits.DENSE), self._version - 1
+            helper.missed, helper.version = self._packers.weight_deltas.bytes(Bits.DENSE), self._version - 1
         self.helpers[worker] = helper
         self._dealer.join(worker, is_near=False)
 
@@ -169,7 +169,7 @@ class SimulatedSharing:
         trace, sizes = stage.recorder.trace, [1.0] * stage.problem.micro_batches
         if text := dealer.notice(now, stage.steps - len(trace)):
             trace.note(Notice(now, len(trace), "choice", text))
-        dealer.lag.guard.note_rates([self._rate()])
+        dealer.lag.guard.note_lrs([self._lr()])
         following = sizes if dealer.wants_following() and len(trace) + 1 < stage.steps else None
         dealer.begin(sizes, now, ends=Ends(keeps_last=dealer.lag.wish == "never"), following=following)
         self._x = self._method.params(self.main.node.state)
@@ -182,7 +182,7 @@ class SimulatedSharing:
             self._sum.add(*self._early.pop(0))
         self._proceed()
 
-    def _rate(self) -> float:
+    def _lr(self) -> float:
         schedule = getattr(getattr(self._method, "rule", None), "lr", 0.0)
         return float(schedule(self.main.steps)) if isinstance(schedule, Schedule) else 0.0
 
@@ -197,7 +197,9 @@ class SimulatedSharing:
                     for worker, extent in jobs.items():
                         self._extend(worker, self._dealer.step, extent)
                 case Add(worker):
-                    if self._dealer.accepts(worker, self._sum.length(worker), lambda: float(self._own.norm())):
+                    if self._dealer.try_commit_gradient(
+                        worker, self._sum.grad_norm(worker), lambda: float(self._own.norm())
+                    ):
                         self._accepted.append(worker)
                         self._loss += self._losses[self._dealer.step, worker]
                 case Compute(index):
@@ -239,7 +241,7 @@ class SimulatedSharing:
             self._clock.at(self._clock.now, 1, self._begin_step)
 
     def _publish(self, audience: list[int]) -> None:
-        bits, weights = self._dealer.move_bits(self._unpublished), self._method.params(self.main.node.state)
+        bits, weights = self._dealer.weight_delta_bits(self._unpublished), self._method.params(self.main.node.state)
         tensors, steps, self._unpublished = self._packers.buckets.tensors(weights), self._unpublished, 0
         self._before = self._point() if self._dealer.lag.pays else None
         for index in range(len(self._devices)):
@@ -249,11 +251,11 @@ class SimulatedSharing:
             self._points.append(self._point())
             self._points = None
         for helper in self.helpers.values():
-            if bits is Bits.DENSE:  # which has the weights, and replaces earlier moves
+            if bits is Bits.DENSE:  # which has the weights, and replaces earlier weight deltas
                 helper.missed = 0
-            helper.missed += self._packers.moves.bytes(bits)
-        self._send_moves(audience)
-        self._dealer.note_move(audience, self._clock.now, self._clock.now, steps)
+            helper.missed += self._packers.weight_deltas.bytes(bits)
+        self._send_weight_deltas(audience)
+        self._dealer.note_weight_delta(audience, self._clock.now, self._clock.now, steps)
 
     def _point(self) -> Tensor:
         """The mirror's weights [d], which do not change with it."""
@@ -262,7 +264,7 @@ class SimulatedSharing:
     def _deal(self, jobs: dict[int, JobExtent]) -> None:
         if self._unpublished:
             self._publish([*{*jobs, *self._dealer.audience()}])
-        self._send_moves(list(jobs))
+        self._send_weight_deltas(list(jobs))
         dealer = self._dealer
         job = SimulatedJob(dealer.step, self.main.steps, dealer.coding.gradient, self._version, [self._point()])
         for worker, extent in jobs.items():
@@ -299,14 +301,19 @@ class SimulatedSharing:
 
     # the helpers
 
-    def _send_moves(self, workers: list[int]) -> None:
+    def _send_weight_deltas(self, workers: list[int]) -> None:
         """Send these helpers what they have missed, or the model if that is shorter. They take turns at the link."""
-        moves, helpers = self._packers.moves, {w: self.helpers[w] for w in workers if self.helpers[w].missed}
+        weight_deltas, helpers = (
+            self._packers.weight_deltas,
+            {w: self.helpers[w] for w in workers if self.helpers[w].missed},
+        )
         for index in range(len(self._devices)):
             for worker, helper in helpers.items():
-                size = round(moves.bytes(Bits.DENSE, index) * min(1.0, helper.missed / moves.bytes(Bits.DENSE)))
+                size = round(
+                    weight_deltas.bytes(Bits.DENSE, index) * min(1.0, helper.missed / weight_deltas.bytes(Bits.DENSE))
+                )
                 helper.arriving.append(self._version)
-                self._transfer(SERVER, worker, size, helper.down, partial(self._on_move_piece, helper))
+                self._transfer(SERVER, worker, size, helper.down, partial(self._on_weight_delta_piece, helper))
         for helper in helpers.values():
             helper.missed, helper.version = 0, self._version
 
@@ -322,7 +329,7 @@ class SimulatedSharing:
     def _send(self, source: int, to: int, size: int, then: Callable[[], None]) -> None:
         self._stage.transport.send(source, to, torch.empty(size, dtype=torch.uint8, device="meta"), then)
 
-    def _on_move_piece(self, helper: SimulatedHelper) -> None:
+    def _on_weight_delta_piece(self, helper: SimulatedHelper) -> None:
         helper.arriving.popleft()
         if (resume := helper.resume) is not None:
             helper.resume = None
@@ -354,7 +361,7 @@ class SimulatedSharing:
 
         if not is_present():
             return
-        gap, is_early = None, job.is_early and (job.measures or helper.lacks(version + 1) > 0)
+        gradient_error, is_early = None, job.is_early and (job.measures or helper.lacks(version + 1) > 0)
         if job.measures:
             first = course.extent.indices[0]
             early, _, duration = self._gradient(worker, job.points[0], job.step, first)
@@ -362,7 +369,7 @@ class SimulatedSharing:
             while len(job.points) == 1 or helper.lacks(version + 1) >= count:
                 yield helper
             true = self._gradient(worker, job.points[1], job.step, first)[0]
-            gap, is_early = float((early - true).norm() / true.norm().clamp(min=1e-30)), False
+            gradient_error, is_early = float((early - true).norm() / true.norm().clamp(min=1e-30)), False
         if job.is_early and not is_early:
             version += 1
         x = job.points[version - job.version]
@@ -408,7 +415,15 @@ class SimulatedSharing:
                     send(bucket)
             yield began + duration
         del helper.courses[number]
-        timing = Timing(seconds, waited, FORWARD, BACKWARD, down=helper.down.take(), is_early=is_early, gap=gap)
+        timing = Timing(
+            seconds,
+            waited,
+            FORWARD,
+            BACKWARD,
+            down=helper.down.take(),
+            is_early=is_early,
+            gradient_error=gradient_error,
+        )
         timing, helper.answer_time = timing._replace(answer_time=helper.answer_time), None
         send(0)
 

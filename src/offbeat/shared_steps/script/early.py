@@ -64,7 +64,7 @@ class EarlyJobSender:
         if peek is None or dealer.lag.wish == "never":
             return None
         groups = (group for optimizer in script.optimizers for group in optimizer.param_groups)
-        dealer.lag.guard.note_rates([group["lr"] for group in groups if isinstance(group.get("lr"), float)])
+        dealer.lag.guard.note_lrs([group["lr"] for group in groups if isinstance(group.get("lr"), float)])
         dealer.lag.obstacle = self._obstacle()
         loaded = peek() if dealer.wants_following() else None
         if loaded is None:
@@ -85,14 +85,14 @@ class EarlyJobSender:
         return "" if self._inputs.all_are_carried else "a helper loads its own micro-batches"
 
     def check(self, engine: LeaderEngine | None, scale: float | None) -> None:
-        """Drop the early jobs of the present step unless exactly one move has led to it, and nothing else has changed."""
+        """Drop the early jobs of the present step unless exactly one weight delta has led to it, and nothing else has changed."""
         if self._dealer.early_helpers and (engine is None or self._basis != self._basis_at(engine, 0, scale)):
             self._dealer.drop_early()
         self._basis = None
 
-    def _basis_at(self, engine: LeaderEngine, moves: int, scale: float | None) -> JobBasis:
+    def _basis_at(self, engine: LeaderEngine, weight_deltas: int, scale: float | None) -> JobBasis:
         trained = [p.requires_grad for p in self._script.weights.tensors]
-        return JobBasis(engine, engine.version + moves, scale, trained)
+        return JobBasis(engine, engine.version + weight_deltas, scale, trained)
 
     def give_out(self, deal: DealAhead, present: HelperJob, engine: LeaderEngine) -> None:
         """Send the jobs of a ``deal``, which are like one of the ``present`` step."""

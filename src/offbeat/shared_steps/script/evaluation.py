@@ -20,7 +20,7 @@ from torch import Tensor, nn
 from ...runtime.protocol.accounts.jobs import MOST_PACKED
 from ..audits import COARSE, ROUNDING
 from ..dealer import Dealer
-from ..measures import PACKING_RATE
+from ..measures import PACKED_PER_SECOND
 from ..plan import MAIN
 from .awaited import has_compiled
 from .calls import EvaluationCall, ForwardCalls, are_close, batch_norm_buffers, leaves_by_path
@@ -194,13 +194,13 @@ class DividedEvaluation:
             times, link = measures.helpers[worker], measures.link
             down = max(len(helpers) * times.down.seconds(own.call_bytes), link.out.seconds(own.call_bytes))
             up = max(len(helpers) * times.up.seconds(own.result_bytes), link.back.seconds(own.result_bytes))
-            travel = down + up + (own.call_bytes + own.result_bytes) / PACKING_RATE
+            travel = down + up + (own.call_bytes + own.result_bytes) / PACKED_PER_SECOND
             if travel < own.seconds:
                 found[worker] = Assistant(speeds[worker].pace / speeds[MAIN].pace + travel / own.seconds)
         if found:
-            alone, rate = count * own.seconds, sum(1 / each.slowness for each in found.values())
+            alone, throughput = count * own.seconds, sum(1 / each.slowness for each in found.values())
             shared = alone - self._link.seconds_to_update(list(found)) - own.seconds
-            self._assistants = found if shared * rate / (1 + rate) >= LEAST_SAVING * alone else {}
+            self._assistants = found if shared * throughput / (1 + throughput) >= LEAST_SAVING * alone else {}
 
     def _deal(self) -> None:
         """Give each helper what it can compute before the main worker comes to it. Half of that will do for now."""
@@ -211,8 +211,8 @@ class DividedEvaluation:
         for _ in range(QUEUED):
             for worker, each in list(self._assistants.items()):
                 checks = [] if each.is_checked or each.jobs else [-1]
-                gap = (self._back - self._index) / len(self._assistants)
-                possible = (gap - each.slowness * sum(map(len, [*each.jobs, checks]))) / (1 + each.slowness)
+                unassigned = (self._back - self._index) / len(self._assistants)
+                possible = (unassigned - each.slowness * sum(map(len, [*each.jobs, checks]))) / (1 + each.slowness)
                 if len(each.jobs) < QUEUED and possible >= 1:
                     stop, self._back = self._back, self._back - min(math.ceil(possible / 2), most)
                     self._give(worker, self._own, [*filter(self._calls.__contains__, range(self._back, stop)), *checks])

@@ -104,7 +104,7 @@ class HelperLoop:
             work.close()
             self._follows_part = work.follows_part
             data.share.minibatches += part.taken / len(micro_batches)
-            data.share.audited += (part.taken if job.is_shadow else part.audited + part.missing) / len(micro_batches)
+            data.share.audited += (part.taken if job.is_duplicate else part.audited + part.missing) / len(micro_batches)
 
         # The main worker takes the step. The script waits for that only if it reads a weight.
         with closing(self.after_step):

@@ -11,7 +11,7 @@ from ...core.seeds import derive
 from ...runtime.protocol.accounts.jobs import Audit, Cut, HelperJob, JobExtent, PassResult, Timing
 from ...runtime.protocol.wire.frames import JobDone
 from ..claims import JobCourse
-from ..gaps import gap_between
+from ..gaps import gradient_error_between
 from ..times import INSTANT
 from ..worker.helping import HelperEngine
 from .arrivals import WeightArrivals
@@ -94,7 +94,7 @@ class JobWork:
 
     The job may grow meanwhile: see `claims`, also for ``needs_notice``.
 
-    A measurement of the gap has the job's first micro-batch as a prelude, and sketches it as an audit does. That pass has
+    A measurement of the gradient error has the job's first micro-batch as a prelude, and sketches it as an audit does. That pass has
     the estimate of the weights, and all later ones have the true weights.
     """
 
@@ -184,7 +184,7 @@ class JobWork:
             return self._engine.await_weights(buckets)
         self._runs_missed_hooks = False
         self._timing = self._timing._replace(is_early=False)
-        if self._job.measures:  # there is no gap without an estimate
+        if self._job.measures:  # there is no gradient error without an estimate
             self._probe = None
         return self._engine.replace_estimate()
 
@@ -312,7 +312,7 @@ class JobWork:
         finding = None if self._probe is None else self._probe.finding()._replace(parts=self._tried)
         if finding is not None and self._job.measures:
             sketches = [sketch for run in finding.runs for sketch in run.values()]
-            timing = timing._replace(gap=gap_between(*sketches) if len(sketches) == 2 else None)
+            timing = timing._replace(gradient_error=gradient_error_between(*sketches) if len(sketches) == 2 else None)
             finding = None
         self._end(JobDone(self._job.number, timing, absent, counted, traces, frozen_in(weights), finding))
 

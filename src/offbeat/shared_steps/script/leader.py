@@ -1,4 +1,4 @@
-"""The loop of the main worker: `LeaderLoop.step` is one shared step, from its micro-batches to its move."""
+"""The loop of the main worker: `LeaderLoop.step` is one shared step, from its micro-batches to its weight delta."""
 
 import math
 from collections.abc import Callable, Mapping, Sequence
@@ -112,7 +112,7 @@ class LeaderLoop:
                 self._check_early_jobs(scale)
             accepted: dict[int, f.JobDone] = {}  # by helper
             last = None  # of its own micro-batches
-            own_length = cache(self._weights.gradient_length)
+            own_norm = cache(self._weights.gradient_length)
             job = partial(self._job, lease, len(own.micro_batches), scale)
             while True:
                 with script.driving():
@@ -129,7 +129,7 @@ class LeaderLoop:
                             with worker.waiting():
                                 self._participant.await_news(until)
                         case Add(helper):
-                            accepted |= self._accept(helper, part, own_length)
+                            accepted |= self._accept(helper, part, own_norm)
                         case None:
                             break
                 if isinstance(action, Compute):
@@ -188,7 +188,7 @@ class LeaderLoop:
                 self._auditor.note_evaluation()
 
     def _peek(self, own: OwnStep) -> tuple[Any, Lease] | None:
-        """See `OwnStep.peek`. A helper that had computed the last step of a pass early would wait for that step's move, and
+        """See `OwnStep.peek`. A helper that had computed the last step of a pass early would wait for that step's weight delta, and
         so miss an evaluation before it."""
         loaded, opening = own.peek(), self._worker.book.current_pass
         is_last = loaded and opening and loaded[1].minibatch + 1 in (opening.length, opening.limit)
@@ -268,7 +268,7 @@ class LeaderLoop:
             for helper in deal.jobs:
                 dealer.report(helper, dealer.step, None, self._worker.now())
             return
-        common = job_at(engine)._replace(is_shadow=deal.are_shadows)
+        common = job_at(engine)._replace(is_duplicate=deal.are_duplicates)
         jobs: dict[int, HelperJob] = {}
         for helper, (indices, is_open) in deal.jobs.items():
             parts = dealer.helpers[helper].audits.parts
@@ -307,14 +307,14 @@ class LeaderLoop:
         return None if self._engine is None or self._engine.is_closed else self._engine
 
     def _lead(self, helpers: Sequence[int]) -> None:
-        """Make sure that the last move leads to the model as it is, with any edits of the script."""
+        """Make sure that the last weight delta leads to the model as it is, with any edits of the script."""
         participant = self._participant
         self._script.settle()
         if participant.leading is None:
             self._script.change_engine(participant.lead)
         if (engine := participant.leading) is None:
             return
-        # A step with a rate of 0 needs its move too, since a helper's script may wait for that.
+        # A step with a learning rate of 0 needs its weight delta too, since a helper's script may wait for that.
         if self._worker.unsent or not engine.has_published(self._weights.tensors):
             has_published_steps = engine.bits is not None and not self._worker.unsent
             if has_published_steps:
@@ -398,19 +398,21 @@ class LeaderLoop:
 
     # the helpers' gradients
 
-    def _accept(self, helper: int, part: StepPart, own_length: Callable[[], float]) -> dict[int, f.JobDone]:
+    def _accept(self, helper: int, part: StepPart, own_norm: Callable[[], float]) -> dict[int, f.JobDone]:
         """Check the gradient that a ``helper`` has completed. Returns its answer by its number, if the gradient counts."""
         dealer, engine = self.dealer, self._engine
         frame = None if engine is None else engine.answers.pop((dealer.step, helper), None)
         if engine is None or frame is None:
             dealer.take_back(helper)  # the connection was lost meanwhile
             return {}
-        if not self._auditor.trains_the_same(helper, frozen_in(self._weights), frame.frozen):
+        if not self._auditor.check_frozen(helper, frozen_in(self._weights), frame.frozen):
             dealer.distrust(helper)
             return {}
         is_sound = not engine.is_closed and self._statistics.are_sound(frame.statistics)
         with self._worker.waiting():
-            is_accepted = dealer.accepts(helper, engine.length(helper) if is_sound else math.nan, own_length)
+            is_accepted = dealer.try_commit_gradient(
+                helper, engine.grad_norm(helper) if is_sound else math.nan, own_norm
+            )
         if is_accepted:
             self._statistics.add(frame.statistics)
             for name, numbers in frame.records.items():
@@ -437,7 +439,7 @@ class LeaderLoop:
     # after a step
 
     def publish_if_due(self) -> None:
-        """After a step of the optimizer, publish its move if a helper or the host's snapshots need it."""
+        """After a step of the optimizer, publish its weight delta if a helper or the host's snapshots need it."""
         engine = self._participant.leading
         if engine is None or not self._worker.unsent:
             return
@@ -448,18 +450,18 @@ class LeaderLoop:
         has_idle_helper = len(audience) < len(self.dealer.helpers)
         if has_idle_helper and self._script.is_at_end and not self._script.expects_edit:
             self._publish(engine, audience, Bits.DENSE, is_last=True)
-        elif audience or self.dealer.is_move_due(self._worker.now() - engine.published_at):
+        elif audience or self.dealer.is_weight_delta_due(self._worker.now() - engine.published_at):
             self._publish(engine, audience)
 
     def _publish(
         self, engine: LeaderEngine, audience: Sequence[int], bits: Bits | None = None, is_last: bool = False
     ) -> None:
-        """Send the move to the weights that the script's model has. Without ``bits``, the dealer chooses them."""
+        """Send the weight delta to the weights that the script's model has. Without ``bits``, the dealer chooses them."""
         began, steps = self._worker.now(), self._worker.unsent
         with self._script.exchanging():
-            engine.publish(bits or self.dealer.move_bits(steps), audience, self._weights.tensors, is_last)
+            engine.publish(bits or self.dealer.weight_delta_bits(steps), audience, self._weights.tensors, is_last)
         if not engine.is_closed:
-            self.dealer.note_move(audience, began, self._worker.now(), steps)
+            self.dealer.note_weight_delta(audience, began, self._worker.now(), steps)
 
     # evaluations
 
@@ -477,7 +479,7 @@ class LeaderLoop:
             return math.inf
         if engine.bits is Bits.DENSE and not self._worker.unsent:
             return 0.0
-        return dealer.seconds_to_send(self._participant.packers.moves.bytes(Bits.DENSE), helpers)
+        return dealer.seconds_to_send(self._participant.packers.weight_deltas.bytes(Bits.DENSE), helpers)
 
     def give_calls(self, helper: int, packed: bytes, answer: Callable[[list[bytes]], None]) -> None:
         """See `EvaluationLink`."""

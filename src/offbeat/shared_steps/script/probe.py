@@ -56,7 +56,7 @@ class AuditProbe:
         self._seeded = [get_state() for _, get_state, _ in _streams(self._devices)]
 
     def _turn_off_dropout(self) -> None:
-        for module, name in _dropout_rates(self._model):
+        for module, name in _dropout_attributes(self._model):
             if self._audit.cuts or isinstance(module, nn.modules.dropout._DropoutNd):
                 self._restorers.append(partial(setattr, module, name, getattr(module, name)))
                 setattr(module, name, 0.0)
@@ -108,10 +108,10 @@ class AuditProbe:
 def is_steady(model: nn.Module) -> bool:
     """Whether an audit with cuts would find neither dropout to turn off nor batch norm to fix."""
     has_batch_norm = any(isinstance(each, nn.modules.batchnorm._BatchNorm) for each in model.modules())
-    return not (has_batch_norm or any(_dropout_rates(model)))
+    return not (has_batch_norm or any(_dropout_attributes(model)))
 
 
-def _dropout_rates(model: nn.Module) -> Iterator[tuple[nn.Module, str]]:
+def _dropout_attributes(model: nn.Module) -> Iterator[tuple[nn.Module, str]]:
     """Each rate above 0, as a module and its attribute. Outside of ``nn.Dropout``, as in attention and stochastic depth,
     they are known only by their names. So those are turned off only in passes whose gradients never count."""
     for module in model.modules():

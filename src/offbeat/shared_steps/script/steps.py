@@ -179,7 +179,7 @@ class SharedSteps:
         if participant is not None and (self._worker.owns_run or self.is_to_help):
             background.stop_warming()  # that memory is for whole steps
             with self._worker.waiting():  # else the first job would count the compiler's time
-                participant.packers.moves.kernels(participant.devices[0])
+                participant.packers.weight_deltas.kernels(participant.devices[0])
         self._offered = 0 if self._obstacle else micro_batches
 
     def _agree_on_data(self) -> None:
@@ -301,7 +301,7 @@ class SharedSteps:
             self._script.warn("share steps", NO_EFFECT)
 
     def after_step(self) -> None:
-        """Let the loop of the present step go on. A step of the optimizer outside of such a loop has its move too."""
+        """Let the loop of the present step go on. A step of the optimizer outside of such a loop has its weight delta too."""
         part = self._part
         if part is not None and part.is_shared and part.has_ended:
             part.after_step()

@@ -59,7 +59,7 @@ class MirrorEngine(Engine):
         self.is_closed = False
         """Whether the worker has left, has joined again, or has taken another engine."""
         with connection.exclusive():
-            self.mirror = Mirror(packers.moves, x, placement.choose())
+            self.mirror = Mirror(packers.weight_deltas, x, placement.choose())
         self.now = connection.conduct.system.now
         self._connection = connection
         self._host = connection.host

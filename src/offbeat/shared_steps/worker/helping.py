@@ -1,7 +1,7 @@
-"""`HelperEngine`: the engine of a helper. It follows the main worker's moves, and sends the gradients of its jobs.
+"""`HelperEngine`: the engine of a helper. It follows the main worker's weight deltas, and sends the gradients of its jobs.
 
-Only its `CodingThread` touches the mirror. That takes a move when it is complete, or when a job needs it: the host then
-has all of it. So a main worker that dies while it publishes leaves no half move. After a job, it stops at the move of
+Only its `CodingThread` touches the mirror. That takes a weight delta when it is complete, or when a job needs it: the host then
+has all of it. So a main worker that dies while it publishes leaves no half weight delta. After a job, it stops at the weight delta of
 that job's step, because the script may read the weights as they are then.
 
 An early job gets an estimate of its weights, unless the true ones have come. The mirror never has that estimate.
@@ -20,7 +20,7 @@ from ...errors import LinkLost
 from ...kernels.devices import Fence
 from ...parameter_server.exchange import own_copy
 from ...runtime.protocol.accounts.jobs import HelperJob, JobExtent
-from ...runtime.protocol.accounts.requests import AskMove
+from ...runtime.protocol.accounts.requests import AskWeightDelta
 from ...runtime.protocol.wire import frames as f
 from ..codings import PackerPair
 from ..messages import BucketPiece, Remainder
@@ -33,8 +33,8 @@ TICK = 0.2
 """Seconds between two looks at the connection, while the script waits for its weights."""
 STEP_PATIENCE = 120.0
 """Seconds for which a helper's script may wait for the weights after a step."""
-MOST_MOVES = 64
-"""A host has at most two moves under way that a helper cannot take yet. With more than these, it does not follow the protocol."""
+MOST_WEIGHT_DELTAS = 64
+"""A host has at most two weight deltas under way that a helper cannot take yet. With more than these, it does not follow the protocol."""
 KEPT_EXTENTS = 4
 """The jobs whose extents a helper remembers. It has two, and its host may hold two more."""
 
@@ -70,9 +70,11 @@ class HelperEngine(MirrorEngine):
         """Seconds for which whole models have been arriving since the last job."""
         self.first_sent: float | None = None
         """When the first piece of the present job was ready to leave."""
-        self._progress = connection.conduct.system.event()  # is set whenever a bucket was written, or a move taken
+        self._progress = (
+            connection.conduct.system.event()
+        )  # is set whenever a bucket was written, or a weight delta taken
         self._remainder = Remainder(packers.gradients, self.mirror.devices)
-        self._moves: dict[int, list[BucketPiece]] = {}  # by version, as far as they have arrived
+        self._weight_deltas: dict[int, list[BucketPiece]] = {}  # by version, as far as they have arrived
         self._taking, self._taken = -1, 0  # a version, and how many buckets of its move the mirror has
         self._state: RunningJob | None = None
         self._last_version = math.inf  # that the mirror may take
@@ -96,31 +98,35 @@ class HelperEngine(MirrorEngine):
 
     # moves
 
-    def piece_size(self, frame: f.MovePiece | f.GradientPiece) -> int:
-        is_due = isinstance(frame, f.MovePiece) and frame.bucket < len(self.buckets) and len(self._moves) <= MOST_MOVES
-        return self._packers.moves.bytes(frame.bits, frame.bucket) if is_due else -1
+    def piece_size(self, frame: f.WeightDeltaPiece | f.GradientPiece) -> int:
+        is_due = (
+            isinstance(frame, f.WeightDeltaPiece)
+            and frame.bucket < len(self.buckets)
+            and len(self._weight_deltas) <= MOST_WEIGHT_DELTAS
+        )
+        return self._packers.weight_deltas.bytes(frame.bits, frame.bucket) if is_due else -1
 
-    def take_piece(self, frame: f.MovePiece | f.GradientPiece, data: Tensor, wire: float) -> None:
-        assert isinstance(frame, f.MovePiece)
+    def take_piece(self, frame: f.WeightDeltaPiece | f.GradientPiece, data: Tensor, wire: float) -> None:
+        assert isinstance(frame, f.WeightDeltaPiece)
         self._meter.add(frame.sent, self._host.network.now(), wire, len(data))
         if frame.wants_receipt:
             self._host.link.send(f.PieceTaken())
         self._coder.later(partial(self._add, frame, data))
 
-    def _add(self, frame: f.MovePiece, data: Tensor) -> None:
+    def _add(self, frame: f.WeightDeltaPiece, data: Tensor) -> None:
         if not frame.bucket:
-            self._moves[frame.version] = []
-        pieces = self._moves.get(frame.version, [])
+            self._weight_deltas[frame.version] = []
+        pieces = self._weight_deltas.get(frame.version, [])
         if len(pieces) == frame.bucket:
             pieces.append(BucketPiece(frame.bits, data))
         self._advance()
 
     def _next_version(self, goal: int) -> int | None:
-        """That of the move which the mirror takes next, if a job needs the version ``goal``. A dense one needs none before
+        """That of the weight delta which the mirror takes next, if a job needs the version ``goal``. A dense one needs none before
         it, so the host may have left an earlier one incomplete."""
         following = None if self.version is None else self.version + 1
         usable = []
-        for version, pieces in self._moves.items():
+        for version, pieces in self._weight_deltas.items():
             is_complete = version <= goal or len(pieces) == len(self.buckets)  # at the host, or here
             is_dense_and_newer = pieces[0].bits is Bits.DENSE and version >= (following or 0)
             if is_complete and version <= self._last_version and (version == following or is_dense_and_newer):
@@ -132,7 +138,7 @@ class HelperEngine(MirrorEngine):
         goal = state.job.version if state is not None and not state.is_void else -1
         self._write(in_script)
         while (version := self._next_version(goal)) is not None:
-            pieces = self._moves[version]
+            pieces = self._weight_deltas[version]
             if version != self._taking:
                 self._taking, self._taken = version, 0
             while self._taken < len(pieces):
@@ -144,7 +150,7 @@ class HelperEngine(MirrorEngine):
             if self._taken < len(self.buckets):
                 return
             self.version, self._taken = version, 0
-            self._moves = {later: each for later, each in self._moves.items() if later > version}
+            self._weight_deltas = {later: each for later, each in self._weight_deltas.items() if later > version}
             self._progress.set()
 
     def _write(self, in_script: bool) -> None:
@@ -157,7 +163,7 @@ class HelperEngine(MirrorEngine):
             self._progress.set()
             return
         job = state.job
-        lacks_estimate = job.is_early and version == job.version and not self.mirror.has_move(buckets)
+        lacks_estimate = job.is_early and version == job.version and not self.mirror.has_weight_delta(buckets)
         if version > job.version or lacks_estimate:
             state.is_void = True
         while version == job.version and state.written < buckets and not state.is_void:
@@ -188,7 +194,7 @@ class HelperEngine(MirrorEngine):
             raise lost
 
     def held(self) -> tuple[int, Tensor] | None:
-        """The version of the mirror after all moves that have arrived, and its vector [d]; None: it is between two."""
+        """The version of the mirror after all weight deltas that have arrived, and its vector [d]; None: it is between two."""
         self._coder.drain()
         return None if self.version is None or self._taken else (self.version, self.mirror.vector())
 
@@ -204,12 +210,12 @@ class HelperEngine(MirrorEngine):
 
     def accept(self, job: HelperJob) -> HelperJob | None:
         """An early ``job`` as it is to be computed: as an ordinary one if its true weights have come. None: it is out of
-        date, or the last move is unknown."""
+        date, or the last weight delta is unknown."""
 
         def work() -> HelperJob | None:
             self._works_ahead = True
             is_behind = self.version is None or self.version < job.version
-            can_estimate = self.version == job.version and self.mirror.has_move(len(self.buckets))
+            can_estimate = self.version == job.version and self.mirror.has_weight_delta(len(self.buckets))
             if is_behind or can_estimate:
                 self._last_version = job.version
                 return job
@@ -339,7 +345,7 @@ class HelperEngine(MirrorEngine):
             while not self._await_step(0.0 if is_over else TICK):
                 if is_over:
                     return False
-                is_over = connection.conduct.is_stopped() or connection.ask_now(AskMove()).is_over
+                is_over = connection.conduct.is_stopped() or connection.ask_now(AskWeightDelta()).is_over
                 if self.now() > until:
                     connection.warn(
                         f"it reads its weights after a step, and has waited {STEP_PATIENCE:g} s for worker 0 to take "
@@ -352,21 +358,21 @@ class HelperEngine(MirrorEngine):
         return False
 
     def _await_step(self, seconds: float) -> bool:
-        """Wait up to these ``seconds`` for the move of the last job's step. Returns whether the mirror has it."""
+        """Wait up to these ``seconds`` for the weight delta of the last job's step. Returns whether the mirror has it."""
         self._progress.clear()
         if self._coder.call(self._has_stepped):
             return True
         return self._progress.wait(seconds) and self._coder.call(self._has_stepped)
 
     def _has_stepped(self) -> bool:
-        if (self.version or 0) < self._last_version:  # the host leaves a move out if a dense one overtakes it
-            complete = (version for version, pieces in self._moves.items() if len(pieces) == len(self.buckets))
+        if (self.version or 0) < self._last_version:  # the host leaves a weight delta out if a dense one overtakes it
+            complete = (version for version, pieces in self._weight_deltas.items() if len(pieces) == len(self.buckets))
             self._last_version = min(complete, default=self._last_version)
             self._advance()
         return (self.version or 0) >= self._last_version and not self._taken
 
     def go_on(self) -> None:
-        """Let the mirror follow all moves again."""
+        """Let the mirror follow all weight deltas again."""
         if self._last_version < math.inf:
             self._last_version = math.inf
             self._coder.later(self._advance)

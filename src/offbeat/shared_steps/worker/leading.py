@@ -1,4 +1,4 @@
-"""`LeaderEngine`: the engine of a main worker that owns the run's model. It publishes moves, and collects gradients."""
+"""`LeaderEngine`: the engine of a main worker that owns the run's model. It publishes weight deltas, and collects gradients."""
 
 import math
 import threading
@@ -24,13 +24,13 @@ from .engine import MirrorEngine, WorkerConnection
 from .placement import Placement
 
 RESERVE = 3
-"""The steps for which a worker that leads has minibatches. So it need not wait for the answer to its last move."""
+"""The steps for which a worker that leads has minibatches. So it need not wait for the answer to its last weight delta."""
 MOST_CLAIMS = 1024
 """The claims that may wait for their answers. Further ones get none, which only ends their jobs sooner."""
 
 
 class LeaderEngine(MirrorEngine):
-    """The main worker's engine. It begins at ``x`` [d], which is this ``version`` of the host's model. Its moves have at
+    """The main worker's engine. It begins at ``x`` [d], which is this ``version`` of the host's model. Its weight deltas have at
     most the ``finest`` bits, until it leaves.
 
     The connection's thread calls `piece_size`, `take_piece` and `take_dealing`, and whoever holds the worker's lock calls
@@ -53,13 +53,13 @@ class LeaderEngine(MirrorEngine):
         super().__init__(connection, packers, placement, x)
         self.version = version
         self.bits: Bits | None = None
-        """Of the last move; None before the first one."""
+        """Of the last weight delta; None before the first one."""
         self.published_at = self.now()
         self.last_piece = -math.inf
         """When a piece of a gradient has last arrived."""
         self._finest = finest
-        self._is_edited = False  # whether the script is known to have changed its weights since the last move
-        self._is_confirmed = True  # whether the host is known to have the last move
+        self._is_edited = False  # whether the script is known to have changed its weights since the last weight delta
+        self._is_confirmed = True  # whether the host is known to have the last weight delta
         self._sum = GradientSum(packers.gradients, self.mirror.devices)
         self._number = 0  # of the jobs whose pieces are added to it
         self._early: list[tuple[f.GradientPiece, Tensor]] = []  # the pieces for the step after that
@@ -93,7 +93,7 @@ class LeaderEngine(MirrorEngine):
         return None
 
     def hand_in(self) -> None:
-        """Give the host the exact weights. The last steps go first with a short move, in case the worker is cut off.
+        """Give the host the exact weights. The last steps go first with a short weight delta, in case the worker is cut off.
         It codes them in main memory, since a full device may be why it leaves."""
         connection = self._connection
         self._move_to(self._placement.main_memory)
@@ -124,7 +124,7 @@ class LeaderEngine(MirrorEngine):
     def publish(
         self, bits: Bits, audience: Sequence[int] = (), weights: Tensors | None = None, is_last: bool = False
     ) -> None:
-        """Send the move since the last one, and wait for no answer. The script's ``weights`` spare a look at the worker's
+        """Send the weight delta since the last one, and wait for no answer. The script's ``weights`` spare a look at the worker's
         vector. No step follows one that ``is_last``. Nothing is sent if the worker has to join again."""
 
         def send() -> None:
@@ -146,12 +146,12 @@ class LeaderEngine(MirrorEngine):
         leases = leases.carrying(Handback(book.take(Stage.VOID)))
         frame = f.Publish(earlier, len(report.losses), bits, list(audience), leases)
         weights = self._packers.buckets.tensors(connection.x) if weights is None else weights
-        self._send_move(frame, report, weights, is_last)
+        self._send_weight_delta(frame, report, weights, is_last)
 
-    def _send_move(self, frame: f.Publish, report: f.Progress, weights: Tensors, is_last: bool) -> None:
-        """Send each piece as soon as it is made. A move that ``is_last`` is in no hurry, and each of its pieces waits for the
+    def _send_weight_delta(self, frame: f.Publish, report: f.Progress, weights: Tensors, is_last: bool) -> None:
+        """Send each piece as soon as it is made. A weight delta that ``is_last`` is in no hurry, and each of its pieces waits for the
         one before, since together they would be a further copy of the model."""
-        host, packer = self._host, self._packers.moves
+        host, packer = self._host, self._packers.weight_deltas
         self.version, self.bits = self.version + 1, frame.bits
         self._is_edited = self._is_confirmed = False
         with host.network.locked():
@@ -159,13 +159,13 @@ class LeaderEngine(MirrorEngine):
             host.send(frame)
         for index in range(len(packer.buckets)):
             data, _, is_finite = self.mirror.publish(index, frame.bits, weights)
-            host.send(f.MovePiece(self.version, index, frame.bits, host.network.now(), is_finite), data)
+            host.send(f.WeightDeltaPiece(self.version, index, frame.bits, host.network.now(), is_finite), data)
             if is_last:
                 host.flush()
         self.published_at = host.network.now()
 
     def has_published(self, weights: Tensors) -> bool:
-        """Whether the last move was made of these ``weights``."""
+        """Whether the last weight delta was made of these ``weights``."""
         return not self._is_edited and self.mirror.has_published(weights)
 
     # gradients
@@ -209,11 +209,11 @@ class LeaderEngine(MirrorEngine):
             for frame, data in early:
                 self._add(frame, data)
 
-    def piece_size(self, frame: f.MovePiece | f.GradientPiece) -> int:
+    def piece_size(self, frame: f.WeightDeltaPiece | f.GradientPiece) -> int:
         is_due = isinstance(frame, f.GradientPiece) and frame.bucket < len(self._packers.buckets)
         return self._packers.gradients.bytes(frame.bits, frame.bucket) if is_due else -1
 
-    def take_piece(self, frame: f.MovePiece | f.GradientPiece, data: Tensor, wire: float) -> None:
+    def take_piece(self, frame: f.WeightDeltaPiece | f.GradientPiece, data: Tensor, wire: float) -> None:
         assert isinstance(frame, f.GradientPiece)
         self.last_piece = self._host.network.now()
         self._meters[frame.worker].add(frame.sent, self.last_piece, wire, len(data))
@@ -229,9 +229,9 @@ class LeaderEngine(MirrorEngine):
         """How the gradient that a ``helper`` has just completed has come from the host."""
         return self._meters[helper].take()
 
-    def length(self, helper: int) -> float:
+    def grad_norm(self, helper: int) -> float:
         """The Euclidean length of that gradient."""
-        return self._coder.call(partial(self._sum.length, helper))
+        return self._coder.call(partial(self._sum.grad_norm, helper))
 
     def end_step(self, gradients: Tensors, helpers: Collection[int]) -> None:
         """Add the gradients of these ``helpers`` to ``gradients``. Whatever else arrives for the step is dropped."""

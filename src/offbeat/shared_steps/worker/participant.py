@@ -69,7 +69,7 @@ class SharingParticipant:
     @property
     def devices(self) -> list[torch.device]:
         """Where each bucket is coded if there is room."""
-        return devices_of(self.packers.moves, self.packers.buckets.tensors(self.worker.remote.model.read()))
+        return devices_of(self.packers.weight_deltas, self.packers.buckets.tensors(self.worker.remote.model.read()))
 
     @cached_property
     def placement(self) -> Placement:
@@ -84,7 +84,7 @@ class SharingParticipant:
     # the main worker
 
     def lead(self) -> None:
-        """Take the engine `LeaderEngine`, if the host grants that. The steps of the present round go into its first move."""
+        """Take the engine `LeaderEngine`, if the host grants that. The steps of the present round go into its first weight delta."""
         worker = self.worker
 
         def ask() -> None:
@@ -98,7 +98,7 @@ class SharingParticipant:
             if version != held[0]:  # others have handed in their last steps
                 worker.node.state = worker.method.arrived(worker.node.state, reply)
             self.placement.has_stepped |= worker.node.step > worker.terms.step
-            finest = self.codings[0].move
+            finest = self.codings[0].weight_delta
             worker.detach(partial(LeaderEngine, self._connection, self.packers, self.placement, x, version, finest))
 
         worker.after_reply(ask)

@@ -91,21 +91,21 @@ class Timing(NamedTuple):
     have bounds. All are durations, which need no common clock."""
 
     computed: dict[int, Seconds]  # for each micro-batch that is in its gradient, by index
-    waited: Seconds = 0.0  # by the helper, for its move
+    waited: Seconds = 0.0  # by the helper, for its weight delta
     forward: Annotated[float, Meta(ge=0, le=1)] = 0.0  # see `WorkerSpeed`
     backward: Annotated[float, Meta(ge=0, le=1)] = 0.0
     coding: Seconds = 0.0  # by the helper, after its last micro-batch
     late: Seconds = 0.0  # until the helper has come for its job, because it was still loading
-    down: Transit = Transit()  # of the move, from the host to the helper
+    down: Transit = Transit()  # of the weight delta, from the host to the helper
     up: Transit = Transit()  # of the gradient, from the helper to the host
-    main_out: Transit = Transit()  # of the move, from the main worker to the host
+    main_out: Transit = Transit()  # of the weight delta, from the main worker to the host
     main_in: Transit = Transit()  # of the gradient, from the host to the main worker
     failed: tuple[int, ...] = ()  # the micro-batches that the helper's script has skipped, or has left half-way
     is_broken_off: bool = False  # whether its script has left the loop there, which need not be for an error
     has_failed_on_part: bool = False  # of a cut micro-batch, and not for lack of memory
     has_failed_after_part: bool = False  # likewise, on the whole micro-batch that has followed one
     is_early: bool = False  # whether its gradient is of an estimate of the weights
-    gap: Annotated[float, Meta(ge=0, le=1e9)] | None = None  # if the job has measured it: see `gaps`
+    gradient_error: Annotated[float, Meta(ge=0, le=1e9)] | None = None  # if the job has measured it: see `gaps`
     answer_time: Seconds | None = None  # the longest of the claims that were answered since its last job: see `claims`
 
 
@@ -169,7 +169,7 @@ class HelperJob(NamedTuple):
     version: Count = 0  # of the model at which they are computed
     bits: Bits = Bits.DENSE  # of the gradient
     scale: float | None = None  # of the main worker's ``GradScaler``
-    is_shadow: bool = False  # whether the main worker computes its micro-batches too, and drops its gradient
+    is_duplicate: bool = False  # whether the main worker computes its micro-batches too, and drops its gradient
     audit: Audit | None = None
     micro_batches: Count = 0  # of the main worker, in the whole step
     parts: Annotated[int, Meta(ge=1)] = 1  # how many of the helper's make one of those
@@ -183,7 +183,9 @@ class HelperJob(NamedTuple):
     is_seeded: bool = False  # whether both load them with the seed
     has_other_data: bool = False  # whether the main worker has found that out about the helper
     is_early: bool = False  # whether it is for the step after that of its version, and is computed at an estimate
-    measures: bool = False  # whether its first micro-batch measures the gap, after which it has the true weights
+    measures: bool = (
+        False  # whether its first micro-batch measures the gradient error, after which it has the true weights
+    )
     is_open: bool = False  # whether more micro-batches may follow the indices: see `shared_steps.claims`
     cuts: list[Cut] = []  # noqa: RUF012  # all parts of the step if that is cut. The indices are then of these.
     serial: Count = 0  # among all jobs that the host has passed on, from 1 on
