@@ -12,9 +12,10 @@ from offbeat.core.tiles import Bits
 from offbeat.runtime.protocol.accounts.jobs import Timing, Transit
 from offbeat.shared_steps.buckets import BucketLayout
 from offbeat.shared_steps.codings import PackerPair
-from offbeat.shared_steps.dealer import Add, CloseJobs, Compute, Deal, DealAhead, Dealer, Wait
+from offbeat.shared_steps.dealer import Add, Compute, Dealer, Wait
 from offbeat.shared_steps.open_step import Ends
 from offbeat.shared_steps.plan import WorkerSpeed, split, timed
+from offbeat.shared_steps.planner import CloseJobs, Deal, DealAhead
 from offbeat.shared_steps.times import ComputeTimes, HelperTimes, TransitMeter
 
 EIGHT = dict.fromkeys(range(8), 1.0)
@@ -88,7 +89,7 @@ def with_helpers(count, **options):
 
 def test_the_time_for_coding_is_no_part_of_a_step_alone():
     dealer, now = with_helpers(1), 0.0
-    dealer.may_deal = False
+    dealer.allow_jobs(False)
     for _ in range(3):
         dealer.note_weight_delta([1], now, now := now + 0.5)
         dealer.begin([1.0] * 4, now)
@@ -100,14 +101,14 @@ def test_the_time_for_coding_is_no_part_of_a_step_alone():
 
 def test_micro_batches_that_messages_have_slowed_are_no_measure_of_a_step_alone():
     dealer, now = with_helpers(1), 0.0
-    dealer.may_deal = False
+    dealer.allow_jobs(False)
     for _ in range(8):
         dealer.note_weight_delta([1], now, now)
         dealer.begin([1.0] * 4, now)
         while (action := dealer.next(now)) is not None:
             now += [1.5, 1.0, 1.0, 1.5][action.micro_batch]  # the move leaves in the first, and pieces come in the last
             if action.micro_batch == 3:
-                dealer.last_piece = now - 0.5
+                dealer.note_piece(now - 0.5)
         dealer.end(now)
     assert 5.0 + dealer.figures()["spared"] == pytest.approx(4.0, rel=0.03)
 
@@ -244,9 +245,9 @@ def test_each_micro_batch_counts_once_whatever_the_helpers_do(seed):
                     jobs |= {w: (dealer.step, e.indices) for w, e in extents.items() if rng.random() < 0.7}
                 case Add(worker):
                     if dealer.try_commit_gradient(
-                        worker, length := rng.choice([1.0, 1.0, 1.0, 1e9, math.nan]), lambda: 1.0
+                        worker, norm := rng.choice([1.0, 1.0, 1.0, 1e9, math.nan]), lambda: 1.0
                     ):
-                        assert length == 1
+                        assert norm == 1
                         counted += arrived[worker]
                         added += 1
             worker, chance = rng.randint(1, 3), rng.random()

@@ -138,7 +138,7 @@ def test_a_helper_that_reads_now_and_then_gets_the_weights_before_their_edit(mon
     for step in range(RECENT_READ + 3):
         monkeypatch.setattr(type(dealer), "step", step)
         dealer.helpers[1].last_step = step
-        dealer.note_weights_read(1, SEEN if step == 1 else NONE)
+        dealer.helpers.note_read(1, SEEN if step == 1 else NONE, step)
         audiences.append(dealer.audience(expects_edit=True))
     assert audiences == [[], *[[1]] * RECENT_READ, [], []]
 

@@ -24,19 +24,18 @@ from typing import Concatenate, NamedTuple
 
 from .._base.switches import Wish
 from ..core.tiles import Bits
-from ..runtime.protocol.accounts.jobs import Audit, AuditResult, JobExtent, Timing, WeightRead
+from ..runtime.protocol.accounts.jobs import AuditResult, JobExtent, Timing
 from .auditor import Auditor
-from .claims import portion
 from .codings import Coding
-from .helpers import Helper, OpenJob
+from .helpers import Helper, HelperPool, OpenJob
 from .lag import Lag
-from .measures import EVIDENCE, Measures
+from .measures import Measures
 from .open_step import Ends, OpenStep
-from .outlook import RestPlan, StepOutlook
-from .plan import MAIN, Shares, WorkerSpeed, seconds_ahead, split
+from .plan import MAIN, WorkerSpeed, seconds_ahead, split
+from .planner import REVIEWED, CloseJobs, Deal, DealAhead, JobPlanner, StepOutlook
 from .review import RunReview
 from .safeguards import Brake, GradientScreen
-from .times import INSTANT, HelperTimes, total_computing
+from .times import INSTANT, HelperTimes
 
 LEAST_PATIENCE = 0.05
 """Seconds by which any job may be late, since a process may wait that long for its core."""
@@ -44,32 +43,6 @@ FOLLOWS = 3
 """Steps after its last job for which a helper still gets each weight delta."""
 UNHEARD, UNHEARD_SHARE = 2.0, 0.02
 """Weight deltas that no helper needs are at least `UNHEARD` seconds apart, and take at most this share of the time."""
-REVIEWED = 4
-"""Once all helpers are known, the coding is chosen again, and the run is reviewed, after this many steps. Each
-time makes dozens of plans."""
-
-
-class Deal(NamedTuple):
-    """Tells the engine to give out jobs of the present step, each with its first micro-batches. It must publish the
-    model first, if that has changed, and pass each helper's answer to `Dealer.report`."""
-
-    jobs: dict[int, JobExtent]
-    are_duplicates: bool = False
-    audits: dict[int, Audit] = {}  # noqa: RUF012  # for all of them or none. The main worker has its part too.
-
-
-class DealAhead(NamedTuple):
-    """Tells the engine to give out jobs of the following step, for the model that was published last. It comes at most once
-    in a step, and nothing is published for it."""
-
-    jobs: dict[int, JobExtent]
-    measurer: int | None  # see `HelperJob.measures`
-
-
-class CloseJobs(NamedTuple):
-    """Tells the engine to send helpers the final extents of their jobs in the present step, although they have not asked."""
-
-    jobs: dict[int, JobExtent]
 
 
 class Compute(NamedTuple):
@@ -118,35 +91,28 @@ class Dealer:
     ) -> None:
         self.auditor = auditor or Auditor(names=())
         self.lag = Lag(ahead)
-        self.too_small: list[int] = []
-        """The helpers that have just got a `Capacity.limit`. The engine removes those of which it has told the user."""
-        self.may_deal = True
-        """If not, the main worker computes the micro-batches itself for the time being."""
-        self.last_piece = -math.inf
-        """When a piece of a gradient has last arrived. The engine keeps it up to date."""
-        self.helpers: dict[int, Helper] = {}
+        self.helpers = HelperPool()
         self.measures = Measures(codings)
         self.review = RunReview(self.helpers, self.measures, self.lag, self.auditor, is_forced)
-        self.coding = codings[0]
-        """That of the last weight delta, and of the jobs that follow it."""
-        self._codings = codings
+        self._planner = JobPlanner(self.helpers, self.measures, self.auditor, self.lag, codings[0])
         self._lock = threading.RLock()
-        self._chosen = -math.inf  # the step at which that was chosen
         self._screen = GradientScreen()
         self._brake = Brake()
-        self._followers: set[int] = set()  # of the last weight delta
-        self._coded = 0.0  # seconds since the last step
-        self._weight_deltas: list[int] = []  # the steps in each weight delta since the last step
-        self._audited = 0  # the last step that an audit has held up
         self._present = OpenStep(0, (), Ends())
         self._following: OpenStep | None = None
-        self._reset(0.0)
+        self._may_deal = True  # see `allow_jobs`
+        self._last_piece = -math.inf  # see `note_piece`
+        self._too_small: list[int] = []  # see `take_too_small`
+        self._coded = 0.0  # the seconds spent on messages since the last step
+        self._published: list[int] = []  # for each weight delta since the last step, the number of steps in it
+        self._audited = 0  # the last step that an audit has slowed down
+        self._free = math.inf  # when the main worker finished its own share of the present step
+        self._last: tuple[Action | None, float] = None, 0.0  # the last action, and when it was returned
 
-    def _reset(self, now: float) -> None:
-        self._present.began = now
-        self._has_dealt_ahead = False
-        self._free = math.inf  # since when the main worker has done its own share
-        self._last: tuple[Action | None, float] = None, 0.0  # with its time
+    @property
+    def coding(self) -> Coding:
+        """The quantization of the latest weight delta. New jobs use it too."""
+        return self._planner.coding
 
     @property
     def step(self) -> int:
@@ -170,7 +136,7 @@ class Dealer:
         self.helpers[worker].has_other_data = has_other_data
         self.measures.helpers[worker] = HelperTimes()
         self._brake.pause.recover()
-        self._chosen = -math.inf
+        self._planner.forget_coding()
         return self.helpers[worker]
 
     @_atomic
@@ -193,8 +159,8 @@ class Dealer:
         if helper is None or (job := helper.jobs.pop(step, None)) is None:
             return False
         owner = self._open_step(step)
-        if timing is not None:
-            self._note_sizes(worker, job, timing)
+        if timing is not None and self.measures.add_sizes(worker, job, timing, self._present):
+            self._too_small.append(worker)
         if finding is not None:
             self.auditor.add(worker, step, finding)
             self._audited = max(self._audited, self.step)
@@ -203,7 +169,10 @@ class Dealer:
             if owner is not None:
                 owner.take_back(worker)
             return False
-        self._note_times(worker, step, job, timing, now)
+        self.measures.add_job(worker, job, timing, now)
+        if job.is_sent and job.is_early and timing.gradient_error is not None:
+            self.lag.guard.add(step, timing.gradient_error)
+            self._present.gradient_error = timing.gradient_error
         if owner is None or worker not in owner.awaited:
             helper.note_success(is_checked=False)  # it was a duplicate, or only late, which its times show
             return False
@@ -222,51 +191,24 @@ class Dealer:
             return JobExtent([])
         if not job.is_open:
             return job.extent
-        self._note_computing(worker, job, seconds)
+        self.measures.add_computing(worker, job, seconds)
         job.note_claim(done, self.measures.speeds([worker], job.coding)[worker], now)
-        shares, speeds = self._plan_rest(owner, now)
-        self._deal_portion(owner, worker, shares.get(worker, []), speeds[worker])
+        self._planner.extend_job(worker, owner, self._outlook(now))
         return job.extent
 
-    def _note_computing(self, worker: int, job: OpenJob, seconds: Mapping[int, float]) -> None:
-        for index, size in job.sizes.items():
-            if index in seconds and index not in job.timed:
-                is_quiet = 0 < len(job.timed) < len(job.sizes) - 1  # the first and the last one hide its messages
-                job.timed.add(index)
-                self.measures.helpers[worker].compute.add(size, seconds[index], is_quiet)
+    def allow_jobs(self, is_allowed: bool) -> None:
+        """Allow or forbid new jobs. While they are forbidden, the main worker computes the micro-batches itself."""
+        self._may_deal = is_allowed
 
-    def note_weights_read(self, worker: int, read: WeightRead | None) -> None:
-        """Record a helper's `JobDone.read`."""
-        if read is not None and worker in self.helpers:
-            self.helpers[worker].note_read(read, self.step)
+    def note_piece(self, arrival: float) -> None:
+        """Record when the latest piece of a helper's gradient arrived. Decoding it slows the main worker down, so the
+        micro-batch that it was computing then does not show its speed alone."""
+        self._last_piece = arrival
 
-    @property
-    def habitual_read(self) -> WeightRead | None:
-        """How any helper's script reads the weights after each step at present; None if none does."""
-        return next(filter(None, (each.habitual_read(self.step) for each in self.helpers.values())), None)
-
-    def _note_times(self, worker: int, step: int, job: OpenJob, timing: Timing, now: float) -> None:
-        times, link = self.measures.helpers[worker], self.measures.link
-        if job.helper.rest.has_grown and job.is_sent:
-            times.forget()
-        self._note_computing(worker, job, timing.computed)
-        if not job.is_sent:
-            return
-        times.add(timing, None if job.is_early else now - job.began, job.coding, job.followers, job.senders)
-        link.out.add(job.coding.weight_delta_bytes, timing.main_out, 1)
-        link.back.add(job.coding.gradient_bytes, timing.main_in, job.senders)
-        if job.is_early and timing.gradient_error is not None:
-            self.lag.guard.add(step, timing.gradient_error)
-            self._present.gradient_error = timing.gradient_error
-
-    def _note_sizes(self, worker: int, job: OpenJob, timing: Timing) -> None:
-        capacity, sizes = self.measures.capacities[worker], job.sizes
-        capacity.add(sizes[index] for index in timing.computed if index in sizes)
-        failed = min((sizes[index] for index in timing.failed if index in sizes), default=None)
-        if timing.has_failed_on_part or timing.has_failed_after_part:
-            return
-        if failed is not None and capacity.fail(failed, self.step, min(self._present.sizes), timing.is_broken_off):
-            self.too_small.append(worker)
+    def take_too_small(self) -> list[int]:
+        """Return the helpers that have got a `Capacity.limit` since the last call, so that the user can be warned."""
+        workers, self._too_small = self._too_small, []
+        return workers
 
     @_atomic
     def take_back(self, worker: int) -> None:
@@ -319,8 +261,9 @@ class Dealer:
 
     def free_for_next_step(self) -> list[int]:
         """Before `begin`, the helpers that can get a share of that step."""
-        is_held = self._brake.pause.is_paused(self.step) or self.auditor.is_due(self.step + 1, self._idle)
-        return [worker for worker in self._idle if self.helpers[worker].is_planned and self.may_deal and not is_held]
+        idle = self.helpers.idle
+        is_held = self._brake.pause.is_paused(self.step) or self.auditor.is_due(self.step + 1, idle)
+        return [worker for worker in idle if self.helpers[worker].is_planned and self._may_deal and not is_held]
 
     def seconds_uncut(self, sizes: Sequence[float], speeds: Mapping[int, WorkerSpeed]) -> float:
         """Those of a step whose micro-batches have these ``sizes``, with all that happens between two steps."""
@@ -376,35 +319,52 @@ class Dealer:
         measures.loading.append(loading)
         if ended <= now:
             measures.serial.append(max(0.0, now - ended - loading - self._coded))
-        self._reset(now)
+        self._present.began, self._free, self._last = now, math.inf, (None, 0.0)
 
     @property
     @_atomic
     def has_queued(self) -> bool:
         """Whether the main worker is sure to compute another micro-batch of this step."""
         step = self._present
-        return bool(self._kept(step) if step.open_jobs else step.queue)
+        return bool(self._planner.kept(step) if step.open_jobs else step.queue)
 
     @_atomic
     def next(self, now: float) -> Action | None:
         """What the main worker does ``now`` that its last action is done; None: the gradient is complete."""
         match self._last:
             case Compute(index), began:
-                has_weight_delta = bool(self._followers and not self._present.counted[MAIN])  # which the host passes on
-                is_quiet = self.last_piece < began and not has_weight_delta
+                # During the first micro-batch, the host may still be passing the weight delta on.
+                is_relaying = bool(self._planner.followers and not self._present.counted[MAIN])
+                is_quiet = self._last_piece < began and not is_relaying
                 self.measures.own.add(self._present.sizes[index], now - began, is_quiet)
                 self._present.own_seconds += max(now - began, INSTANT)
                 self._present.counted[MAIN] += 1
             case Deal() | DealAhead() | CloseJobs() | Add(), began:
                 self._coded += now - began
         self._present.own_began = None
-        action = self._audit(now) or self._deal(now) or self._deal_ahead(now) or self._try(now) or self._proceed(now)
+        action = self._deal(now) or self._proceed(now)
         if isinstance(action, Compute):
             self._present.own, self._present.own_began = action.micro_batch, now
         self._last = action, now
         return action
 
+    def _deal(self, now: float) -> Deal | DealAhead | None:
+        """Return the most urgent jobs that can be given out now, if any."""
+        planner, step, following = self._planner, self._present, self._following
+        if not self._may_deal or self._free < math.inf or self._brake.pause.is_paused(self.step - 1):
+            return None
+        if audit := planner.deal_audit(step, now):
+            self._audited = self.step + 1  # the next step gets no early jobs, or smaller ones
+            return audit
+        if deal := planner.deal_shares(step, now):
+            return deal
+        # A helper can estimate the next weights only from the weight delta of exactly one step.
+        if following is not None and self._published == [1] and (ahead := planner.deal_ahead(step, following, now)):
+            return ahead
+        return planner.deal_trial(step, now)
+
     def _proceed(self, now: float) -> Action | None:
+        """Choose the main worker's own next action. While it has nothing to compute, it takes overdue jobs back."""
         step = self._present
         while not step.queue:
             if not step.awaited:
@@ -418,7 +378,7 @@ class Dealer:
             step.take_back(worker)
         if not step.open_jobs:
             return Compute(step.queue.pop(0))
-        shares, speeds = self._plan_rest(step, now)
+        shares, speeds = self._outlook(now).plan_rest(step, self._planner.kept(step))
         # A script may take its last micro-batch for the step's end, so none is to be left for it after that one.
         is_done = not shares[MAIN] or (step.ends.keeps_last and shares[MAIN] == [len(step.sizes) - 1])
         if not is_done:
@@ -428,6 +388,9 @@ class Dealer:
             job.grow(step.take(shares.get(worker, [])), speeds[worker])
             job.is_open = False
         return CloseJobs({worker: job.extent for worker, job in jobs.items()})
+
+    def _outlook(self, now: float) -> StepOutlook:
+        return StepOutlook(self._present, self._following, self.measures, self.coding, now)
 
     def _deadline(self, job: OpenJob) -> float:
         """A job may be late for as long as the main worker would need for it. That at most doubles what it costs. An early
@@ -444,7 +407,7 @@ class Dealer:
         step, alone = self._present, self.measures.own_time(self._present.uncut)
         coded, self._coded, step.ended = self._coded + now - self._last[1], 0.0, now
         gain, step.own_seconds = alone - (self._last[1] - step.began) - coded, step.own_seconds + coded
-        self._weight_deltas.clear()
+        self._published.clear()
         self.auditor.note_help(step.dealt)
         if step.has_planned or self.step <= self._audited:
             seconds = now - step.began + self.measures.between
@@ -452,176 +415,6 @@ class Dealer:
         if step.has_planned:
             self.measures.coding.append(coded)
             self._brake.add(self.step, gain)
-
-    # dealing
-
-    @property
-    def _is_dealing(self) -> bool:
-        return self.may_deal and self._free == math.inf and not self._brake.pause.is_paused(self.step - 1)
-
-    def _deal(self, now: float) -> Deal | None:
-        """Share the queue with the helpers that are idle. One that joins or reports during a step gets a part of its
-        rest."""
-        step = self._present
-        if len(step.queue) < 2 or step.is_audited or not self._is_dealing:
-            return None
-        seen = step.considered | step.served
-        idle = [worker for worker in self._idle if self.helpers[worker].is_planned and worker not in seen]
-        if not idle:
-            return None
-        step.considered.update(idle)
-        self._choose_coding()
-        speeds = self.measures.speeds(idle, self.coding)
-        # The main worker is among those that start afresh, so it gets a micro-batch: `has_queued` may have promised that.
-        fresh = {worker: speed._replace(start=now - step.began) for worker, speed in speeds.items()}
-        shares, step.seconds = split(step.queued, self._outlook(now).busy_speeds(step) | fresh, self._kept(step))
-        jobs = {worker: shares[worker] for worker in idle if worker in shares}
-        # A late helper costs more than an early one saves. Its time varies, and duplicates and idle followers use the link too.
-        others = len(self._followers - jobs.keys()) + len(self.helpers) - len(self._idle)
-        alone = fresh[MAIN].seconds([*step.queued.values()], 0)
-        risks = (speeds[w].deviation(step.sizes[job[-1]]) + others * speeds[w].down for w, job in jobs.items())
-        if not jobs or (not step.awaited and alone < step.seconds + min(risks)):
-            return None
-        step.reserved.add(shares[MAIN][0])
-        for worker, share in jobs.items():
-            self._add_job(step, worker, share, speeds[worker], jobs, now)
-        return Deal(_extents(step, jobs))
-
-    def _add_job(
-        self, step: OpenStep, worker: int, share: list[int], speed: WorkerSpeed, jobs: Shares, began: float
-    ) -> OpenJob:
-        """Begin one of the ``jobs`` of a ``step``, with a portion of this ``share``. Its helper's ``speed`` counts from
-        ``began`` on."""
-        job = step.awaited[worker] = self._new_job(step, worker, jobs, began)
-        step.dealt.add(worker)
-        if not self.measures.helpers[worker].jobs:  # without times, no claim could be planned
-            job.sizes = step.take(share)
-            return job
-        job.transfer = len(jobs) * speed.up
-        self._deal_portion(step, worker, share, speed)
-        job.expected = began + speed.seconds(list(job.sizes.values()), len(jobs))
-        job.helper.last_share = step.number
-        if not job.helper.faults:
-            job.helper.rest.recover()
-        job.helper.rest.pause(step.number)  # in case that the next plans leave it out
-        step.has_planned = True
-        return job
-
-    def _new_job(self, step: OpenStep, worker: int, jobs: Shares, began: float) -> OpenJob:
-        helper = self.helpers[worker]
-        job = OpenJob(helper, {}, self.coding, len(self._followers | jobs.keys()), len(jobs), began, began)
-        step.served.add(worker)
-        helper.jobs[step.number], helper.last_step = job, step.number
-        return job
-
-    def _deal_portion(self, step: OpenStep, worker: int, share: list[int], speed: WorkerSpeed) -> None:
-        """Give a helper the beginning of its planned ``share``, as far as a later claim would be too late for that."""
-        job, sizes = step.awaited[worker], [step.sizes[index] for index in share]
-        answer_time = self.measures.helpers[worker].answer_time
-        count, may_grow = portion(sizes, speed, answer_time, job.senders, step.ends.needs_notice)
-        job.grow(step.take(share[:count]), speed)
-        job.is_open = may_grow and len(step.queue) > len(self._kept(step))
-
-    def _outlook(self, now: float) -> StepOutlook:
-        return StepOutlook(self._present, self._following, self.measures, self.coding, now)
-
-    def _plan_rest(self, step: OpenStep, now: float) -> RestPlan:
-        return self._outlook(now).plan_rest(step, self._kept(step))
-
-    def _kept(self, step: OpenStep) -> set[int]:
-        return step.kept(len(self.helpers) + 1)
-
-    # duplicates
-
-    @property
-    def _idle(self) -> list[int]:
-        return [worker for worker, helper in self.helpers.items() if not helper.jobs]
-
-    @property
-    def wants_audit(self) -> bool:
-        """Whether the next step without early jobs is to be audited."""
-        return self.auditor.is_due(self.step, self._idle)
-
-    def _audit(self, now: float) -> Deal | None:
-        """Audit the step if that is due, and no helper has had a part of it. For a newcomer, its second half will do."""
-        step = self._present
-        has_begun = len(step.queue) < min(len(step.sizes), max(2, len(step.sizes) / 2))
-        if has_begun or step.is_cut or step.served or not (self._is_dealing and self.wants_audit):
-            return None
-        # Helpers get the last micro-batch even if the main worker keeps that otherwise: it may depend on the others.
-        sizes = step.queued
-        if step.ends.first == "needed" and len(sizes) > 1:
-            sizes.pop(0, None)
-        if not (audits := self.auditor.order(self.step, sizes, self.measures.speeds(self._idle, self.coding))):
-            return None
-        step.is_audited, self._audited = True, self.step + 1  # which gets no early jobs, or smaller ones
-        deal = self._deal_duplicates({worker: each.indices for worker, each in audits.items()}, now)
-        for worker, each in audits.items():
-            self.helpers[worker].jobs[self.step].is_sent = each.audit.sends_gradient
-        return deal._replace(audits={worker: each.audit for worker, each in audits.items()})
-
-    def _try(self, now: float) -> Deal | None:
-        """Begin a step with a trial that is due. On a busy link it would hold up the step's gradients, as would several."""
-        step = self._present
-        is_crowded = sum(job.transfer for job in step.awaited.values() if not job.is_early) > step.seconds / 10
-        if step.counted or is_crowded or step.served - step.awaited.keys() or not self._is_dealing:
-            return None
-        kept = self._kept(step) - step.reserved if len(step.sizes) > 1 else set()
-        size, index = min(((size, k) for k, size in enumerate(step.sizes) if k not in kept), default=(math.inf, 0))
-        for worker in self._idle:
-            helper, limit = self.helpers[worker], self.measures.capacities[worker].limit
-            is_fit = worker not in step.served and not helper.audits.owed and size < limit
-            if is_fit and helper.try_begin_trial(
-                self.step, self.measures.helpers[worker].jobs + helper.faults >= EVIDENCE
-            ):
-                return self._deal_duplicates({worker: [index]}, now)
-        return None
-
-    def _deal_duplicates(self, jobs: Shares, now: float) -> Deal:
-        self._choose_coding()
-        step, speeds = self._present, self.measures.speeds(jobs, self.coding)
-        for worker, indices in jobs.items():
-            job = self._new_job(step, worker, jobs, now)
-            job.sizes = {index: step.sizes[index] for index in indices}
-            job.is_duplicate, job.expected = True, now + total_computing(speeds[worker], [[*job.sizes.values()]])
-        return Deal({worker: JobExtent(indices) for worker, indices in jobs.items()}, are_duplicates=True)
-
-    # dealing ahead
-
-    def _deal_ahead(self, now: float) -> DealAhead | None:
-        """Share the following step, once the present one is dealt. An estimate needs the weight delta of exactly one step."""
-        step = self._following
-        if step is None or self._has_dealt_ahead or not self._is_dealing or self._weight_deltas != [1]:
-            return None
-        self._has_dealt_ahead = True
-        if self.wants_audit:
-            return None
-        self._choose_coding()
-        ready = {worker: helper for worker, helper in self.helpers.items() if self._is_ready(worker)}
-        outlook, lag = self._outlook(now), self.lag
-        wishes = lag.allows(step.number), lag.measures(step.number)
-        jobs, speeds, measurer = outlook.plan_ahead(ready, self._kept(step), *wishes)
-        begin = outlook.next_begin
-        for worker, indices in jobs.items():
-            job = self._add_job(step, worker, indices, speeds[worker], jobs, begin)
-            job.is_early = True
-            if worker == measurer:
-                job.repeated = step.sizes[indices[0]]
-                lag.guard.order(step.number)
-        return DealAhead(_extents(step, jobs), measurer) if jobs else None
-
-    def _is_ready(self, worker: int) -> bool:
-        """Whether a helper can have an early job. It may still be at a duplicate, which ends about when its step does."""
-        helper = self.helpers[worker]
-        is_able = helper.is_planned and worker in self._followers
-        old = ((step, job) for step, job in helper.jobs.items() if step < self.step)
-        is_behind = any(step < self.step - 1 or not job.is_duplicate for step, job in old)
-        return is_able and self.measures.helpers[worker].jobs > 0 and not is_behind
-
-    def _choose_coding(self) -> None:
-        if self.step >= self._chosen + (REVIEWED if self.measures.is_settled else 1):
-            are_near = all(helper.is_near for helper in self.helpers.values())
-            self.coding, self._chosen = self.measures.coding_for(list(self.helpers), are_near), self.step
 
     # after a step
 
@@ -656,10 +449,10 @@ class Dealer:
     @_atomic
     def weight_delta_bits(self, steps: int) -> Bits:
         """The codec for a weight delta of this many ``steps``. Helpers would follow a long one too slowly with few bits."""
-        self._choose_coding()
+        self._planner.choose_coding(self.step)
         # A small gradient error shows that the rounding of a coarse weight delta will not disturb a routine audit either.
         is_harmless = self.lag.guard.is_small and not any(each.audits.owed for each in self.helpers.values())
-        if self.wants_audit and not is_harmless:
+        if self.auditor.is_due(self.step, self.helpers.idle) and not is_harmless:
             return max(self.coding.weight_delta, Bits.EIGHT)
         if steps > 1 and self.coding.weight_delta < Bits.EIGHT:
             return Bits.FOUR if self.coding.weight_delta is Bits.TERNARY else Bits.EIGHT
@@ -668,8 +461,8 @@ class Dealer:
     @_atomic
     def note_weight_delta(self, audience: Iterable[int], began: float, now: float, steps: int = 1) -> None:
         """Record that the main worker has published the weight delta of this many ``steps``, between two steps."""
-        self._weight_deltas.append(steps)
-        self._followers = set(audience)
+        self._published.append(steps)
+        self._planner.note_followers(audience)
         self._coded += now - began
 
     @_atomic
@@ -684,7 +477,3 @@ class Dealer:
         if self.measures.is_settled and self.step % REVIEWED:
             return ""
         return self.review.notice(self._present, self.coding, now, steps_left, lapse)
-
-
-def _extents(step: OpenStep, helpers: Iterable[int]) -> dict[int, JobExtent]:
-    return {worker: step.awaited[worker].extent for worker in helpers}

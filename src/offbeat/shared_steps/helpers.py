@@ -138,3 +138,21 @@ class Helper:
     def note_success(self, is_checked: bool) -> None:
         """Record a complete job. Unless its gradient ``is_checked``, a helper that has rested gets one more chance."""
         self.faults = 0 if is_checked or self.faults < FAULTS else FAULTS - 1
+
+
+class HelperPool(dict[int, Helper]):
+    """The helpers that are connected at present, by their worker numbers. Only the `Dealer` adds and removes them."""
+
+    @property
+    def idle(self) -> list[int]:
+        """The helpers that have no job."""
+        return [worker for worker, helper in self.items() if not helper.jobs]
+
+    def note_read(self, worker: int, read: WeightRead | None, step: int) -> None:
+        """Record the `JobDone.read` that a helper has reported during this ``step``, unless it has left."""
+        if read is not None and worker in self:
+            self[worker].note_read(read, step)
+
+    def habitual_read(self, step: int) -> WeightRead | None:
+        """Return how some helper's script is expected to read the weights after this ``step``; None if none is."""
+        return next(filter(None, (helper.habitual_read(step) for helper in self.values())), None)

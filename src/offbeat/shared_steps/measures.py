@@ -1,14 +1,17 @@
 """`Measures`: the times of all workers as the main worker knows them, and what follows from them for the next steps."""
 
 from collections import defaultdict, deque
-from collections.abc import Callable, Collection, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from functools import partial
 
 from ..auto.outlook import FEWER, LARGER
 from ..core.tiles import Bits
+from ..runtime.protocol.accounts.jobs import Timing
 from .capacity import Capacity
 from .choice import Evidence, Prospect, SpeedLimit, limits, worst_of
 from .codings import Coding
+from .helpers import OpenJob
+from .open_step import OpenStep
 from .plan import MAIN, WorkerSpeed, split, timed
 from .times import INSTANT, ComputeTimes, HelperTimes, LinkTimes, MainLink, RunningMedian, total_computing
 
@@ -63,6 +66,38 @@ class Measures:
         self._steps.append(sizes)
         if is_cut:
             self._uncut.append(uncut)
+
+    def add_computing(self, worker: int, job: OpenJob, seconds: Mapping[int, float]) -> None:
+        """Add the ``seconds`` that a helper has reported for micro-batches of its ``job``, each only once."""
+        for index, size in job.sizes.items():
+            if index in seconds and index not in job.timed:
+                is_quiet = 0 < len(job.timed) < len(job.sizes) - 1  # the first and the last one overlap with messages
+                job.timed.add(index)
+                self.helpers[worker].compute.add(size, seconds[index], is_quiet)
+
+    def add_job(self, worker: int, job: OpenJob, timing: Timing, now: float) -> None:
+        """Add the ``timing`` of a ``job`` that a helper has completed ``now``."""
+        times = self.helpers[worker]
+        if job.helper.rest.has_grown and job.is_sent:  # it has been idle for long, so its earlier times are out of date
+            times.forget()
+        self.add_computing(worker, job, timing.computed)
+        if job.is_sent:
+            times.add(timing, None if job.is_early else now - job.began, job.coding, job.followers, job.senders)
+            self.link.out.add(job.coding.weight_delta_bytes, timing.main_out, 1)
+            self.link.back.add(job.coding.gradient_bytes, timing.main_in, job.senders)
+
+    def add_sizes(self, worker: int, job: OpenJob, timing: Timing, present: OpenStep) -> bool:
+        """Record which sizes a helper has computed in a ``job``, and on which it has failed.
+
+        Returns:
+            True if the helper gets a `Capacity.limit` because of a failure.
+        """
+        capacity, sizes = self.capacities[worker], job.sizes
+        capacity.add(sizes[index] for index in timing.computed if index in sizes)
+        failed = min((sizes[index] for index in timing.failed if index in sizes), default=None)
+        if failed is None or timing.has_failed_on_part or timing.has_failed_after_part:
+            return False
+        return capacity.fail(failed, present.number, min(present.sizes), timing.is_broken_off)
 
     @property
     def between(self) -> float:

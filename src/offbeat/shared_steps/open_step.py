@@ -64,6 +64,8 @@ class OpenStep:
         """The helpers that have had a job which was to count. Even one that is taken back changes the order of the rest."""
         self.has_planned = False
         """Whether a helper has got a job whose gradient is to count."""
+        self.was_planned_ahead = False
+        """Whether early jobs for this step have been considered, during the step before it."""
 
     @property
     def is_cut(self) -> bool:

@@ -31,11 +31,12 @@ from ..runtime.protocol.accounts.jobs import JobExtent, Timing
 from ..shared_steps.buckets import BucketLayout
 from ..shared_steps.claims import JobCourse
 from ..shared_steps.codings import PackerPair
-from ..shared_steps.dealer import Add, CloseJobs, Compute, Deal, DealAhead, Dealer, Wait
+from ..shared_steps.dealer import Add, Compute, Dealer, Wait
 from ..shared_steps.lag import lag_wish
 from ..shared_steps.messages import BucketPiece, GradientSum, Mirror, Remainder, devices_of
 from ..shared_steps.open_step import Ends
 from ..shared_steps.plan import BACKWARD, FORWARD, MAIN
+from ..shared_steps.planner import CloseJobs, Deal, DealAhead
 from ..shared_steps.times import TransitMeter
 from ..trace import Notice
 from .recorder import Recorder

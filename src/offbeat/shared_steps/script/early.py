@@ -7,7 +7,8 @@ from typing import Any, NamedTuple
 
 from ...runtime.protocol.accounts.jobs import HelperJob
 from ...runtime.protocol.accounts.minibatches import Lease
-from ..dealer import DealAhead, Dealer
+from ..dealer import Dealer
+from ..planner import DealAhead
 from ..worker.leading import LeaderEngine
 from .cutter import CutStep, Cutter
 from .inputs import JobInputs
@@ -80,7 +81,7 @@ class EarlyJobSender:
     def _obstacle(self) -> str:
         if self._script.expects_edit:
             return "the script changes its weights between steps"
-        if (read := self._dealer.habitual_read) is not None:
+        if (read := self._dealer.helpers.habitual_read(self._dealer.step)) is not None:
             return read.value
         return "" if self._inputs.all_are_carried else "a helper loads its own micro-batches"
 

@@ -16,9 +16,10 @@ from ...runtime.protocol.accounts.minibatches import Lease
 from ...runtime.protocol.wire import frames as f
 from ..auditor import OF_SCRIPT, Auditor
 from ..audits import DifferenceCause
-from ..dealer import Add, CloseJobs, Compute, Deal, DealAhead, Dealer, Wait
+from ..dealer import Add, Compute, Dealer, Wait
 from ..helpers import FAULTS
 from ..open_step import Ends
+from ..planner import CloseJobs, Deal, DealAhead
 from ..worker.leading import LeaderEngine
 from ..worker.participant import SharingParticipant
 from .cutter import CutStep, Cutter
@@ -100,7 +101,7 @@ class LeaderLoop:
         has_jobs = (bool(dealer.helpers) or not dealer.step) and not self._auditor.is_script_ruled_out
         if has_jobs:
             self._inputs.begin(own.micro_batches, own.reload)
-        dealer.may_deal = has_jobs and self._settings.may_deal
+        dealer.allow_jobs(has_jobs and self._settings.may_deal)
         self._begin(own, may_look_ahead=has_jobs)
         part = StepPart(own.micro_batches, is_shared=True, abandon=self._close_probe)
         part.is_cut = self._cut is not None
@@ -117,7 +118,7 @@ class LeaderLoop:
             while True:
                 with script.driving():
                     self.take_news()
-                    dealer.may_deal = has_jobs and self._settings.may_deal
+                    dealer.allow_jobs(has_jobs and self._settings.may_deal)
                     match action := dealer.next(worker.now()):
                         case Deal():
                             self._give_out(action, job)
@@ -213,7 +214,7 @@ class LeaderLoop:
                 case f.JobDropped(helper, number) if number >= FIRST_EVALUATION:
                     self._answer_calls(helper, number, [])
                 case f.JobDone() if frame.number >= FIRST_EVALUATION:
-                    dealer.note_weights_read(frame.worker, frame.read)
+                    dealer.helpers.note_read(frame.worker, frame.read, dealer.step)
                     self._answer_calls(frame.worker, frame.number, frame.results)
                 case f.JobDropped(helper, step):
                     dealer.report(helper, step, None, arrival)
@@ -224,7 +225,7 @@ class LeaderLoop:
         helper, timing, engine = frame.worker, frame.timing, self._participant.leading
         if engine is not None:
             timing = timing._replace(main_in=engine.transit(helper))
-        self.dealer.note_weights_read(helper, frame.read)
+        self.dealer.helpers.note_read(helper, frame.read, self.dealer.step)
         self._state.note(frame.advancing)
         self._heed_state()
         is_needed = self.dealer.report(helper, frame.number, timing, arrival, frame.finding)
@@ -389,7 +390,7 @@ class LeaderLoop:
         if self._engine is not None or self._cut is not None:
             self._statistics.note(index)
         if self._engine is not None:
-            self.dealer.last_piece = self._engine.last_piece
+            self.dealer.note_piece(self._engine.last_piece)
 
     def _close_probe(self) -> None:
         if self._probe is not None:
@@ -515,8 +516,7 @@ class LeaderLoop:
         self._findings.act()
         while self._auditor.warnings:
             warn(*self._auditor.warnings.popitem())
-        while self.dealer.too_small:
-            helper = self.dealer.too_small.pop()
+        for helper in self.dealer.take_too_small():
             warn(
                 f"small helper {helper}",
                 f"worker {helper} has failed on a larger micro-batch than any that it has computed, as when it runs out "
