@@ -18,6 +18,7 @@ from ...runtime.protocol.accounts.jobs import MOST_PACKED
 from .packing import DTYPES, Destination, pack, unpack
 from .slicing import mapped
 from .state import StateWatch
+from .statistics import batch_norms
 
 
 class EvaluationCall(NamedTuple):
@@ -57,8 +58,7 @@ def _is_close(one: Any, other: Any, limit: float) -> bool:
 
 def batch_norm_buffers(model: nn.Module) -> list[Tensor]:
     """Those of a ``model``, which only the main worker keeps up to date."""
-    norms = (each for each in model.modules() if isinstance(each, nn.modules.batchnorm._BatchNorm))
-    return [buffer for norm in norms for buffer in norm.buffers(recurse=False)]
+    return [buffer for norm in batch_norms(model) for buffer in norm.buffers(recurse=False)]
 
 
 def make_calls(

@@ -4,8 +4,6 @@ import math
 from collections.abc import Sequence
 from typing import Any, NamedTuple
 
-from torch import nn
-
 from ...core.tiles import Bits
 from ...runtime.protocol.accounts.jobs import Audit, AuditResult, Cut
 from ..auditor import ABSORBED, GROSS, PROOFS
@@ -17,9 +15,9 @@ from ..times import RunningMedian
 from ..weighing import GRADIENT, Weighing, Weights, distances_of, weights_of
 from .awaited import has_compiled
 from .interface import Script
-from .micro_batches import sizes_of
 from .part import StepPart
 from .slicing import Examples
+from .statistics import batch_norms
 
 CLEAR_GAIN, LEAST_GAIN = 1.1, 1.05
 """The factor by which cutting must promise to speed a step up: to begin, and to go on."""
@@ -76,7 +74,7 @@ class Cutter:
         self._dealer = dealer
         self._script = script
         self._is_exact = is_exact
-        self._norms = [each for each in script.model.modules() if isinstance(each, nn.modules.batchnorm._BatchNorm)]
+        self._norms = batch_norms(script.model)
         self._has_batch_norm = bool(self._norms)
         self._weighing = Weighing()
         self._owed = PROOFS  # audits that must pass before a step is cut
@@ -91,12 +89,12 @@ class Cutter:
 
     # before a step
 
-    def cut(self, micro_batches: list[Any], is_following: bool = False) -> CutStep | None:
+    def cut(self, micro_batches: list[Any], sizes: Sequence[float], is_following: bool = False) -> CutStep | None:
         """How to cut the ``micro_batches`` of the dealer's next step, or of the one that ``is_following``. None: not at all."""
         dealer, measures = self._dealer, self._dealer.measures
         examples = self._examples(micro_batches)
         planned = [worker for worker, helper in dealer.helpers.items() if helper.is_planned]
-        plan, gain = self._planned(examples, micro_batches, planned, trims=bool(self._trims))
+        plan, gain = self._planned(examples, sizes, planned)
         needed = LEAST_GAIN if measures.is_cutting else CLEAR_GAIN
         measures.is_cutting = not self._owed and self._measured(gain) >= needed
         if plan is None or not measures.is_cutting:
@@ -105,7 +103,7 @@ class Cutter:
             return None
         free = planned if is_following else dealer.free_for_next_step()
         if free != planned:
-            plan, gain = self._planned(examples, micro_batches, free, trims=bool(self._trims))
+            plan, gain = self._planned(examples, sizes, free)
         return None if plan is None or self._measured(gain) < needed else self._weighed(plan, examples)
 
     def _measured(self, gain: float) -> float:
@@ -134,13 +132,13 @@ class Cutter:
         return [] if has_single_examples and count >= workers else examples
 
     def _planned(
-        self, examples: list[Examples], micro_batches: list[Any], helpers: Sequence[int], trims: bool
+        self, examples: list[Examples], sizes: Sequence[float], helpers: Sequence[int]
     ) -> tuple[CutPlan | None, float]:
         """The best plan that cuts anything, and the factor by which it would be faster if parts cost nothing."""
         if not (examples and helpers):
             return None, 0.0
-        dealer, sizes = self._dealer, sizes_of(micro_batches)
-        shapes = [each.shape(size, trims and self._may_trim) for each, size in zip(examples, sizes, strict=True)]
+        dealer, trims = self._dealer, bool(self._trims) and self._may_trim
+        shapes = [each.shape(size, trims) for each, size in zip(examples, sizes, strict=True)]
         speeds = dealer.measures.speeds(helpers, dealer.coding, is_linear=True)
         plan = plan_cuts(shapes, speeds, self._least_for(shapes))
         if len(plan.cuts) == len(shapes):
@@ -215,7 +213,9 @@ class Cutter:
     def _is_on_trial(self) -> bool:
         return any(step in helper.jobs for step in self._trials for helper in self._dealer.helpers.values())
 
-    def extended(self, audit: Audit, helper: int, micro_batches: list[Any], index: int) -> Audit:
+    def add_trial(
+        self, audit: Audit, helper: int, micro_batches: list[Any], sizes: Sequence[float], index: int
+    ) -> Audit:
         """An ``audit`` in which the ``helper`` also computes the micro-batch with this ``index`` in parts, if cuts may pay.
 
         A script that carries state may fail on a part. So a helper that can work without cuts first has an audit without them.
@@ -223,16 +223,16 @@ class Cutter:
         if self._dealer.helpers[helper].audits.owed and len(micro_batches) > len(self._dealer.helpers):
             return audit
         examples, step = self._examples(micro_batches), self._dealer.step
-        _, gain = self._planned(examples, micro_batches, list(self._dealer.helpers), trims=bool(self._trims))
+        _, gain = self._planned(examples, sizes, list(self._dealer.helpers))
         if not examples or examples[index].count < 2 or not (gain >= CLEAR_GAIN or self._dealer.measures.is_cutting):
             return audit
-        count, size = examples[index].count, sizes_of(micro_batches)[index]
+        count, size = examples[index].count, sizes[index]
         shape = examples[index].shape(size, trims=self._trims is not False and self._may_trim)
         middle = count // 2 | (count > 2 * LEAST)  # an odd number also splits examples that come in pairs
         spans = (0, middle), (middle, count)
         cuts = [shape.cut(index, *span)._replace(weight=TRIAL_WEIGHT) for span in spans]
-        sizes = [size, *(shape.size_of(*span) for span in spans)]
-        self._trials = {step: OpenTrial(cuts, weights_of(examples[index].counts(), cuts), sizes)}
+        tried = [size, *(shape.size_of(*span) for span in spans)]
+        self._trials = {step: OpenTrial(cuts, weights_of(examples[index].counts(), cuts), tried)}
         self._rest.pause(step)
         self.is_in_use = True
         # The whole and its parts show carried state as well as a newcomer's repeated micro-batch does.

@@ -74,9 +74,10 @@ class EarlyJobSender:
         packed = self._inputs.pack(following)
         if not packed:
             return None
-        cut = self._cutter.cut(following, is_following=True)
+        sizes = sizes_of(following)
+        cut = self._cutter.cut(following, sizes, is_following=True)
         self._following = FollowingStep(following, lease, packed, cut)
-        return sizes_of(following) if cut is None else cut.plan.sizes
+        return sizes if cut is None else cut.plan.sizes
 
     def _obstacle(self) -> str:
         if self._script.expects_edit:

@@ -13,17 +13,22 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from itertools import islice
-from typing import Any, NamedTuple, Protocol
+from typing import Any, NamedTuple
 
 from torch import Tensor, nn
 
-from ...runtime.protocol.accounts.jobs import MOST_PACKED
+from ...core.tiles import Bits
+from ...runtime.protocol.accounts.jobs import FIRST_EVALUATION, MOST_PACKED, HelperJob
+from ...runtime.protocol.accounts.minibatches import Lease
 from ..audits import COARSE, ROUNDING
 from ..dealer import Dealer
 from ..measures import PACKED_PER_SECOND
 from ..plan import MAIN
+from ..worker.leading import LeaderEngine
+from ..worker.participant import SharingParticipant
 from .awaited import has_compiled
 from .calls import EvaluationCall, ForwardCalls, are_close, batch_norm_buffers, leaves_by_path
+from .interface import Script
 from .packing import CannotTravel, Destination, KnownClasses, half_of, pack, unpack
 
 WINDOW, WINDOW_BYTES = 256, 1 << 26
@@ -40,18 +45,69 @@ DIFFERS = (
 )
 
 
-class EvaluationLink(Protocol):
-    """What a divided evaluation needs of the main worker's loop."""
+class EvaluationJobs:
+    """Sends the jobs of evaluations to helpers, and hands each answer to the evaluation that has asked for it.
 
-    dealer: Dealer
+    These jobs belong to no step, so the ``dealer`` does not know them. Their numbers begin at `FIRST_EVALUATION`, by
+    which the main worker's loop recognizes their answers. ``publish`` takes an engine, an audience and a codec, and
+    publishes the present weights of the ``script``. Only the script's thread calls this object.
+    """
+
+    def __init__(
+        self,
+        participant: SharingParticipant,
+        script: Script,
+        dealer: Dealer,
+        publish: Callable[[LeaderEngine, Sequence[int], Bits], None],
+    ) -> None:
+        self.dealer = dealer
+        self.has_given = False
+        """Whether any such job was given out so far."""
+        self._participant = participant
+        self._script = script
+        self._publish = publish
+        self._lease: Lease | None = None
+        self._number = FIRST_EVALUATION  # of the next job
+        self._awaited: dict[tuple[int, int], Callable[[list[bytes]], None]] = {}  # by helper and job number
+
+    def note_lease(self, lease: Lease) -> None:
+        """Record the ``lease`` of the latest step. A job must name one, even if it belongs to no step."""
+        self._lease = lease
+
+    def drop_awaited(self) -> None:
+        """Ignore the answers that are still to come, because another evaluation begins."""
+        self._awaited.clear()
 
     def seconds_to_update(self, helpers: Sequence[int]) -> float:
-        """Those until these ``helpers`` can have the exact weights; inf if they cannot."""
+        """Return the seconds that it takes to send these ``helpers`` the exact weights, or inf if that is impossible.
 
-    def give_calls(self, helper: int, packed: bytes, answer: Callable[[list[bytes]], None]) -> None:
-        """Send a job with the exact weights. ``answer`` gets its results, or none, in a later call of `take_news`."""
+        Weights that a script loads only for its evaluation, such as an average, are not the run's, and so cannot be
+        published.
+        """
+        engine, unsent = self._participant.leading, self._participant.worker.unsent
+        if engine is None or not (unsent or engine.has_published(self._script.weights.tensors)):
+            return math.inf
+        if engine.bits is Bits.DENSE and not unsent:
+            return 0.0
+        return self.dealer.seconds_to_send(self._participant.packers.weight_deltas.bytes(Bits.DENSE), helpers)
 
-    def take_news(self) -> None: ...
+    def give_out(self, helper: int, packed: bytes, answer: Callable[[list[bytes]], None]) -> None:
+        """Send a ``helper`` the exact weights and a job with the ``packed`` calls. `deliver` later passes the results
+        to ``answer``, or an empty list if the job was dropped."""
+        with self._script.driving():
+            engine = self._participant.leading
+            if engine is not None and (self._participant.worker.unsent or engine.bits is not Bits.DENSE):
+                self._publish(engine, list(self.dealer.helpers), Bits.DENSE)
+            if engine is not None and not engine.is_closed and self._lease is not None:
+                job = HelperJob(self._number, self._lease, self._script.position, [0], engine.version)
+                self._number += 1
+                self._awaited[helper, job.number], self.has_given = answer, True
+                engine.give_out({helper: job}, packed)
+
+    def deliver(self, helper: int, number: int, results: list[bytes]) -> None:
+        """Pass on the ``results`` of a helper's job with this ``number``, if they are still awaited."""
+        if (answer := self._awaited.pop((helper, number), None)) is not None:
+            answer(results)
 
 
 class OwnCall(NamedTuple):
@@ -83,9 +139,15 @@ class DividedEvaluation:
     """
 
     def __init__(
-        self, link: EvaluationLink, model: nn.Module, warn: Callable[[str, str], None], now: Callable[[], float]
+        self,
+        jobs: EvaluationJobs,
+        take_news: Callable[[], None],
+        model: nn.Module,
+        warn: Callable[[str, str], None],
+        now: Callable[[], float],
     ) -> None:
-        self._link = link
+        self._jobs = jobs
+        self._take_news = take_news
         self._model = model
         self._warn = warn
         self._now = now
@@ -186,8 +248,8 @@ class DividedEvaluation:
     def _choose_assistants(self, own: OwnCall, count: int) -> None:
         """Take the helpers that save time on ``count`` further batches, although weights, calls and results have to travel."""
         self._is_decided = True
-        self._link.take_news()
-        dealer, measures = self._link.dealer, self._link.dealer.measures
+        self._take_news()
+        dealer, measures = self._jobs.dealer, self._jobs.dealer.measures
         helpers = [worker for worker in measures.timed if dealer.helpers[worker].is_planned]
         speeds, found = measures.speeds(helpers, dealer.coding, is_linear=True), {}
         for worker in helpers:
@@ -199,14 +261,14 @@ class DividedEvaluation:
                 found[worker] = Assistant(speeds[worker].pace / speeds[MAIN].pace + travel / own.seconds)
         if found:
             alone, throughput = count * own.seconds, sum(1 / each.slowness for each in found.values())
-            shared = alone - self._link.seconds_to_update(list(found)) - own.seconds
+            shared = alone - self._jobs.seconds_to_update(list(found)) - own.seconds
             self._assistants = found if shared * throughput / (1 + throughput) >= LEAST_SAVING * alone else {}
 
     def _deal(self) -> None:
         """Give each helper what it can compute before the main worker comes to it. Half of that will do for now."""
         if self._own is None or not self._assistants:
             return
-        self._link.take_news()
+        self._take_news()
         most = max(1, MOST_PACKED // 4 // max(self._own.call_bytes, self._own.result_bytes))
         for _ in range(QUEUED):
             for worker, each in list(self._assistants.items()):
@@ -221,7 +283,7 @@ class DividedEvaluation:
         calls = [tuple(self._calls.get(index, own.call)) for index in indices]
         if packed := self._packed(batch_norm_buffers(self._model), calls):
             self._assistants[worker].jobs.append(indices)
-            self._link.give_calls(worker, packed, lambda results: self._take(worker, own, indices, results))
+            self._jobs.give_out(worker, packed, lambda results: self._take(worker, own, indices, results))
 
     def _take(self, worker: int, own: OwnCall, indices: list[int], results: list[bytes]) -> None:
         if (assistant := self._assistants.get(worker)) is None:

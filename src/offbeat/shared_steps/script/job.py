@@ -85,6 +85,48 @@ def passes_of(
         place += 1
 
 
+class CutTrial:
+    """The passes of an audit in which a helper computes a micro-batch both whole and in parts, and their results.
+
+    The main worker's `Cutter` learns from the `results` whether the parts add up to the whole.
+
+    Args:
+        cuts: The parts to compute, from `Audit.cuts`.
+        probe: Sketches the gradients, with dropout turned off and batch norm fixed.
+        is_steady: Whether the model has neither of the two. The job's own pass over the micro-batch then serves as the
+            whole, which saves a pass.
+    """
+
+    def __init__(self, cuts: list[Cut], probe: AuditProbe, is_steady: bool) -> None:
+        whole = Cut(cuts[0].micro_batch)
+        self.probe = probe
+        self.cuts = cuts if is_steady else [whole, *cuts]
+        """The passes that the trial adds to the job."""
+        self.results: list[PassResult] = []
+        """The result of the whole, and then those of the parts."""
+        self._borrowed = whole if is_steady else None
+
+    def mark(self, each: JobPass) -> JobPass:
+        """Return a pass of the job. If it serves as the whole, it gets a `Cut`, so that its records are kept apart."""
+        is_whole = each.counts and self._borrowed == Cut(each.micro_batch)
+        return each._replace(cut=self._borrowed) if is_whole else each
+
+    def end_pass(self, each: JobPass, has_backward: bool, part: StepPart, seconds: float) -> None:
+        """Add the result of one of the trial's own passes."""
+        assert each.cut is not None
+        self.probe.end(has_backward)
+        sketch = [number / each.cut.weight for number in self.probe.last_sketch]
+        self.results.append(PassResult(sketch, part.take_records_of(each.micro_batch), seconds))
+
+    def is_whole(self, each: JobPass) -> bool:
+        """Whether `mark` has chosen this pass of the job to serve as the whole."""
+        return self._borrowed is not None and each.cut == self._borrowed
+
+    def add_whole(self, result: PassResult) -> None:
+        """Add the ``result`` of the pass that `is_whole`."""
+        self.results.insert(0, result)
+
+
 class JobWork:
     """Follows a ``script`` through the `passes` of a ``job``, whose step has ``count`` micro-batches at this helper.
 
@@ -131,14 +173,9 @@ class JobWork:
         self._now = engine.now
         probe = partial(AuditProbe, model=script.model, flat=weights, scale=scale)
         self._probe = None if audit is None else probe(audit._replace(cuts=[]))
-        self._trial = probe(audit._replace(has_dropout=False)) if audit is not None and audit.cuts else None
-        self._cuts = [] if audit is None else audit.cuts  # of the trial's passes
-        self._tried: list[PassResult] = []
-        self._whole: Cut | None = None  # of those, if its pass in the job will do for the trial too
-        if self._cuts and is_steady(script.model):
-            self._whole = Cut(self._cuts[0].micro_batch)
-        elif self._cuts:
-            self._cuts = [Cut(self._cuts[0].micro_batch), *self._cuts]
+        self._trial: CutTrial | None = None
+        if audit is not None and audit.cuts:
+            self._trial = CutTrial(audit.cuts, probe(audit._replace(has_dropout=False)), is_steady(script.model))
         self._is_on_part = False  # whether the present pass is cut
         self._factor = (job.scale or 1.0) / scale  # for its gradient
         self._present: int | None = None  # the micro-batch that the script has
@@ -155,9 +192,11 @@ class JobWork:
 
     def passes(self) -> Iterator[JobPass]:
         """See `passes_of`."""
-        for each in passes_of(self._job, self._preludes, self._cuts, self._updated_course, self._claim):
-            is_whole = each.counts and self._whole == Cut(each.micro_batch)
-            yield each._replace(cut=self._whole) if is_whole else each
+        trial = self._trial
+        for each in passes_of(
+            self._job, self._preludes, trial.cuts if trial else [], self._updated_course, self._claim
+        ):
+            yield each if trial is None else trial.mark(each)
 
     def _claim(self, done: int) -> None:
         self._engine.claim(self._job, done, self._computed)
@@ -206,7 +245,7 @@ class JobWork:
         self._backward.begin(partial(self._send_early, each.place or 0) if may_be_final else None)
         self._recorded = {name: len(numbers) for name, numbers in records.items()}
         began = self._now()
-        probe = self._trial if each.is_trial else self._probe
+        probe = self._trial.probe if self._trial is not None and each.is_trial else self._probe
         if probe is not None and each.is_first_part and not (self._job.measures and each.follows):
             probe.begin(each.micro_batch, is_first=not each.follows)
         self._began = self._now()
@@ -235,17 +274,15 @@ class JobWork:
         if not has_backward:
             self._failed.append(each.micro_batch)
             self._is_sound &= self._job.parts == 1  # the other parts cannot be taken out of the gradient
-        if self._trial is not None and each.is_trial and each.cut is not None:
-            self._trial.end(bool(has_backward))
-            sketch = [number / each.cut.weight for number in self._trial.last_sketch]
-            self._tried.append(PassResult(sketch, part.take_records_of(each.micro_batch), seconds))
+        if self._trial is not None and each.is_trial:
+            self._trial.end_pass(each, bool(has_backward), part, seconds)
         elif self._probe is not None and each.is_last_part:
             # A script may set its gradients itself.
             sets_gradients = has_backward is False and not self._has_had_backward and self._weights.has_gradients()
             self._probe.end(has_backward or sets_gradients)
-            if self._whole is not None and each.cut == self._whole:
+            if self._trial is not None and self._trial.is_whole(each):
                 sketch = self._probe.last_sketch if has_backward else []
-                self._tried.insert(0, PassResult(sketch, part.take_records_of(each.micro_batch), seconds))
+                self._trial.add_whole(PassResult(sketch, part.take_records_of(each.micro_batch), seconds))
         if each.ends_prelude:  # nothing stays of it but the probe's sketches
             self._weights.zero_grad(set_to_none=not self._weights.keeps_gradients)
             records.clear()
@@ -309,7 +346,8 @@ class JobWork:
         )
         absent = [k for k, p in enumerate(weights.tensors) if p.grad is None]
         traces = {index: trace for index, trace in self._statistics.packed().items() if index in computed}
-        finding = None if self._probe is None else self._probe.finding()._replace(parts=self._tried)
+        tried = [] if self._trial is None else self._trial.results
+        finding = None if self._probe is None else self._probe.finding()._replace(parts=tried)
         if finding is not None and self._job.measures:
             sketches = [sketch for run in finding.runs for sketch in run.values()]
             timing = timing._replace(gradient_error=gradient_error_between(*sketches) if len(sketches) == 2 else None)
@@ -352,8 +390,10 @@ class JobWork:
             return
         self.is_closed = True
         self._runs_missed_hooks = False
-        for probe in filter(None, (self._probe, self._trial)):
-            probe.close()
+        if self._probe is not None:
+            self._probe.close()
+        if self._trial is not None:
+            self._trial.probe.close()
         self._scale.end()
         self._backward.end()
         self._arrivals.end()

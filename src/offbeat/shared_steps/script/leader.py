@@ -4,7 +4,6 @@ import math
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from functools import cache, cached_property, partial
-from itertools import count
 from typing import Any
 
 from ..._base.switches import Wish
@@ -24,7 +23,7 @@ from ..worker.leading import LeaderEngine
 from ..worker.participant import SharingParticipant
 from .cutter import CutStep, Cutter
 from .early import EarlyJobSender
-from .evaluation import DividedEvaluation
+from .evaluation import DividedEvaluation, EvaluationJobs
 from .findings import FindingsKeeper
 from .inputs import JobInputs
 from .interface import LoopSettings, OwnStep, Script
@@ -69,6 +68,8 @@ class LeaderLoop:
         self._cutter = Cutter(self.dealer, script, terms.is_exact)
         self._scale = GradientScale(script.weights.tensors)
         self._early = EarlyJobSender(self.dealer, self._inputs, self._cutter, script)
+        self._publish = partial(_publish, self.dealer, script, participant)
+        self._evaluation_jobs = EvaluationJobs(participant, script, self.dealer, self._publish)
         self._participant = participant
         self._worker = participant.worker
         self._script = script
@@ -77,14 +78,11 @@ class LeaderLoop:
         self._statistics = BatchNormMerger(script.model)
         self._state = state
         self._evaluations = 0  # `Script.evaluations` at the last step
-        self._lease: Lease | None = None  # of that step
         self._has_had_part = False  # in its latest pass
         self._is_whole_after_part = False  # while the script computes such a micro-batch
-        self._has_divided = False  # any evaluation
-        self._numbers = count(FIRST_EVALUATION)
-        self._awaited: dict[tuple[int, int], Callable[[list[bytes]], None]] = {}  # by an evaluation's helper and job
         # of the present step:
         self._micro_batches: list[Any] = []
+        self._sizes: list[float] = []  # of those micro-batches
         self._cut: CutStep | None = None
         self._engine: LeaderEngine | None = None  # from the first deal on
         self._probe: AuditProbe | None = None  # if it is audited
@@ -94,7 +92,8 @@ class LeaderLoop:
         """One shared step, which has this ``lease``. `part` explains what it yields."""
         dealer, worker, script = self.dealer, self._worker, self._script
         scale = self._settings.scale
-        self._engine, self._lease = None, lease
+        self._engine = None
+        self._evaluation_jobs.note_lease(lease)
         self._auditor.begin_step(worker.node.step)
 
         # Pack the micro-batches before the script can change them. A newcomer can wait for the next step.
@@ -178,8 +177,8 @@ class LeaderLoop:
         self._cutter.is_paused = self._worker.node.step < self._findings.uncut_until
         following = self._early.prepare(own.micro_batches, partial(self._peek, own) if may_look_ahead else None)
         loading = own.loading + (now() - began if following else 0.0)
-        self._micro_batches = own.micro_batches
-        self._cut = cut_early if dealer.has_early_jobs(ends) else self._cutter.cut(own.micro_batches)
+        self._micro_batches, self._sizes = own.micro_batches, sizes
+        self._cut = cut_early if dealer.has_early_jobs(ends) else self._cutter.cut(own.micro_batches, sizes)
         dealer.begin(sizes if self._cut is None else self._cut.plan.sizes, now(), loading, ends, following, sizes)
         if self._cut is not None:
             self._statistics.begin()
@@ -193,7 +192,7 @@ class LeaderLoop:
         so miss an evaluation before it."""
         loaded, opening = own.peek(), self._worker.book.current_pass
         is_last = loaded and opening and loaded[1].minibatch + 1 in (opening.length, opening.limit)
-        return None if is_last and self._has_divided else loaded
+        return None if is_last and self._evaluation_jobs.has_given else loaded
 
     def _against_cuts(self, ends: Ends) -> str:
         """See `Cutter.obstacle`."""
@@ -212,10 +211,10 @@ class LeaderLoop:
                 case f.HelperLeft(helper):
                     dealer.leave(helper)
                 case f.JobDropped(helper, number) if number >= FIRST_EVALUATION:
-                    self._answer_calls(helper, number, [])
+                    self._evaluation_jobs.deliver(helper, number, [])
                 case f.JobDone() if frame.number >= FIRST_EVALUATION:
                     dealer.helpers.note_read(frame.worker, frame.read, dealer.step)
-                    self._answer_calls(frame.worker, frame.number, frame.results)
+                    self._evaluation_jobs.deliver(frame.worker, frame.number, frame.results)
                 case f.JobDropped(helper, step):
                     dealer.report(helper, step, None, arrival)
                 case f.JobDone():
@@ -246,13 +245,13 @@ class LeaderLoop:
         if dealer.early_helpers or dealer.has_following:
             self._early.check(self._engine_for(dealer.early_helpers), scale)
 
-    def _job(self, lease: Lease, length: int, scale: float | None, engine: LeaderEngine) -> HelperJob:
+    def _job(self, lease: Lease, count: int, scale: float | None, engine: LeaderEngine) -> HelperJob:
         """What all jobs of a step of this ``length`` in micro-batches have in common."""
         dealer = self.dealer
         job = HelperJob(dealer.step, lease, self._script.position, [], engine.version, dealer.coding.gradient, scale)
         return job._replace(
             cuts=[] if self._cut is None else self._cut.plan.cuts,
-            micro_batches=length,
+            micro_batches=count,
             is_from_cpu=all(p.is_cpu for p in self._weights.tensors),
             half=self._half,
         )
@@ -274,7 +273,7 @@ class LeaderLoop:
         for helper, (indices, is_open) in deal.jobs.items():
             parts = dealer.helpers[helper].audits.parts
             if (audit := deal.audits.get(helper)) is not None and not jobs:  # one helper is enough to try parts
-                audit = self._cutter.extended(audit, helper, self._micro_batches, min(indices))
+                audit = self._cutter.add_trial(audit, helper, self._micro_batches, self._sizes, min(indices))
             job = common._replace(indices=indices, is_open=is_open, audit=audit, parts=parts)
             jobs[helper] = self._inputs.complete(job, helper)
         engine.give_out(jobs, self._inputs.packed)
@@ -454,48 +453,13 @@ class LeaderLoop:
         elif audience or self.dealer.is_weight_delta_due(self._worker.now() - engine.published_at):
             self._publish(engine, audience)
 
-    def _publish(
-        self, engine: LeaderEngine, audience: Sequence[int], bits: Bits | None = None, is_last: bool = False
-    ) -> None:
-        """Send the weight delta to the weights that the script's model has. Without ``bits``, the dealer chooses them."""
-        began, steps = self._worker.now(), self._worker.unsent
-        with self._script.exchanging():
-            engine.publish(bits or self.dealer.weight_delta_bits(steps), audience, self._weights.tensors, is_last)
-        if not engine.is_closed:
-            self.dealer.note_weight_delta(audience, began, self._worker.now(), steps)
-
-    # evaluations
-
     def divide_evaluation(self) -> DividedEvaluation | None:
-        """A new one, if there are helpers."""
-        self._awaited.clear()
-        can_divide = self._participant.leading is not None and self.dealer.helpers and self._inputs.may_send
-        return DividedEvaluation(self, self._script.model, self._script.warn, self._worker.now) if can_divide else None
-
-    def seconds_to_update(self, helpers: Sequence[int]) -> float:
-        """See `EvaluationLink`. Weights that a script puts in only for its evaluation, such as an average, are not the run's,
-        and so cannot be published."""
-        engine, dealer = self._participant.leading, self.dealer
-        if engine is None or not (self._worker.unsent or engine.has_published(self._weights.tensors)):
-            return math.inf
-        if engine.bits is Bits.DENSE and not self._worker.unsent:
-            return 0.0
-        return dealer.seconds_to_send(self._participant.packers.weight_deltas.bytes(Bits.DENSE), helpers)
-
-    def give_calls(self, helper: int, packed: bytes, answer: Callable[[list[bytes]], None]) -> None:
-        """See `EvaluationLink`."""
-        with self._script.driving():
-            engine = self._participant.leading
-            if engine is not None and (self._worker.unsent or engine.bits is not Bits.DENSE):
-                self._publish(engine, list(self.dealer.helpers), Bits.DENSE)
-            if engine is not None and not engine.is_closed and self._lease is not None:
-                job = HelperJob(next(self._numbers), self._lease, self._script.position, [0], engine.version)
-                self._awaited[helper, job.number], self._has_divided = answer, True
-                engine.give_out({helper: job}, packed)
-
-    def _answer_calls(self, helper: int, number: int, results: list[bytes]) -> None:
-        if (answer := self._awaited.pop((helper, number), None)) is not None:
-            answer(results)
+        """Begin an evaluation that the helpers take part in. Returns None if there are none, or no data may travel."""
+        script, jobs = self._script, self._evaluation_jobs
+        jobs.drop_awaited()
+        if self._participant.leading is None or not (self.dealer.helpers and self._inputs.may_send):
+            return None
+        return DividedEvaluation(jobs, self.take_news, script.model, script.warn, self._worker.now)
 
     # findings
 
@@ -522,6 +486,27 @@ class LeaderLoop:
                 f"worker {helper} has failed on a larger micro-batch than any that it has computed, as when it runs out "
                 "of memory. It now gets only smaller ones, and nothing is lost",
             )
+
+
+# These two are no methods, so that the objects which keep them do not keep the loop alive.
+
+
+def _publish(
+    dealer: Dealer,
+    script: Script,
+    participant: SharingParticipant,
+    engine: LeaderEngine,
+    audience: Sequence[int],
+    bits: Bits | None = None,
+    is_last: bool = False,
+) -> None:
+    """Send the weight delta that leads to the script's present weights. Without ``bits``, the dealer chooses them."""
+    worker = participant.worker
+    began, steps = worker.now(), worker.unsent
+    with script.exchanging():
+        engine.publish(bits or dealer.weight_delta_bits(steps), audience, script.weights.tensors, is_last)
+    if not engine.is_closed:
+        dealer.note_weight_delta(audience, began, worker.now(), steps)
 
 
 def _answer_claim(dealer: Dealer, now: Callable[[], float], claim: f.JobClaim) -> JobExtent:

@@ -13,6 +13,7 @@ from torch import Tensor, nn
 from ...core.seeds import derive
 from ...model.parameters import Parameters
 from ...runtime.protocol.accounts.jobs import Audit, AuditResult, Sketches
+from .statistics import batch_norms
 
 NUMBERS = 128
 """A sketch has at least this many, so that a distance is known to about a tenth."""
@@ -69,9 +70,8 @@ class AuditProbe:
             self._restorers.append(partial(setattr, module, "training", module.training))
             module.training = False
 
-        for module in self._model.modules():
-            if isinstance(module, nn.modules.batchnorm._BatchNorm):
-                self._restorers.append(module.register_forward_pre_hook(fix).remove)
+        for module in batch_norms(self._model):
+            self._restorers.append(module.register_forward_pre_hook(fix).remove)
 
     def end(self, has_gradient: bool = True) -> None:
         """After the micro-batch's backward passes, sketch its gradient, unless that is done."""
@@ -107,8 +107,7 @@ class AuditProbe:
 
 def is_steady(model: nn.Module) -> bool:
     """Whether an audit with cuts would find neither dropout to turn off nor batch norm to fix."""
-    has_batch_norm = any(isinstance(each, nn.modules.batchnorm._BatchNorm) for each in model.modules())
-    return not (has_batch_norm or any(_dropout_attributes(model)))
+    return not (batch_norms(model) or any(_dropout_attributes(model)))
 
 
 def _dropout_attributes(model: nn.Module) -> Iterator[tuple[nn.Module, str]]:

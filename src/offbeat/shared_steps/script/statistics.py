@@ -14,6 +14,11 @@ from torch import Tensor, nn
 from ...runtime.protocol.accounts.jobs import Cut
 
 
+def batch_norms(model: nn.Module) -> list[nn.modules.batchnorm._BatchNorm]:
+    """Return the batch norm layers of a ``model``, in the order of its modules."""
+    return [module for module in model.modules() if isinstance(module, nn.modules.batchnorm._BatchNorm)]
+
+
 class BatchNormMerger:
     """Merges what the micro-batches of all workers add to the running statistics of a ``model``.
 
@@ -23,7 +28,7 @@ class BatchNormMerger:
     """
 
     def __init__(self, model: nn.Module) -> None:
-        norms: list[Any] = [each for each in model.modules() if isinstance(each, nn.modules.batchnorm._BatchNorm)]
+        norms: list[Any] = batch_norms(model)
         self._layers = [layer for layer in norms if layer.running_mean is not None]
         self._sizes = [1 + 2 * layer.num_features for layer in self._layers]
         self._start = self._last = torch.empty(0)
