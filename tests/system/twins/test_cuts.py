@@ -268,6 +268,26 @@ def test_a_script_that_begins_to_fail_on_parts_gets_past_that_step_after_a_resta
     assert run.starts == 2
 
 
+@pytest.mark.parametrize(
+    ("kind", "is_finding"), [(RuntimeError, True), (OSError, False), (torch.OutOfMemoryError, False)]
+)
+@pytest.mark.usefixtures("pcs")
+def test_only_a_runtime_error_of_a_helper_after_a_part_stops_all_helpers(clock, kind, is_finding):
+    def fails_after_part(logits, batch):
+        sizes.append(len(logits))
+        if sizes[-1] == BATCH and min(sizes) < BATCH:
+            raise kind("by chance")
+        return by_token(logits, batch)
+
+    def program(rendezvous, paced):
+        return restartable(rendezvous, paced, loss=lambda step: fails_after_part if rendezvous.worker else by_token)
+
+    run, sizes = SizedRestarts(clock), []
+    torch.testing.assert_close(run.train(program), restartable(None), atol=1e-4, rtol=0)
+    assert type(run.processes[1].result) is kind
+    assert bool(run.said("one has failed after a smaller one")) == is_finding
+
+
 @pytest.mark.usefixtures("pcs")
 def test_an_exact_run_does_not_cut_a_model_with_batch_norm(clock):
     program = partial(restartable, layer=partial(nn.BatchNorm1d, 6), batch=40)

@@ -19,7 +19,7 @@ from .calls import make_calls
 from .interface import JobData, JobDeclined, LoopSettings, Script
 from .job import JobOverlap, JobWork
 from .packing import CannotTravel
-from .part import MicroPass, StepLoop, StepPart, in_order, nothing
+from .part import MicroPass, PartHistory, StepLoop, StepPart, in_order, nothing
 from .rehearsals import STANDSTILL, rehearsal
 from .slicing import GradientScale
 from .state import StateWatch
@@ -42,7 +42,7 @@ class HelperLoop:
         self._state = state  # to which only integrations report here
         self._statistics = BatchNormMerger(script.model)
         self._position = 0  # of its last job
-        self._follows_part = False  # see `JobWork`
+        self._history = PartHistory()
         self._asked: tuple[Opening, int] | None = None  # the pass of its last request, and the micro-batches of a step
         self._overlap = JobOverlap(
             WeightArrivals(script.model, weights, buckets.last_of, participant.worker.now),
@@ -79,10 +79,9 @@ class HelperLoop:
 
         # The weights arrive during the first forward pass, and the gradient leaves during the last backward pass.
         # In between, the helper claims further micro-batches.
-        answer = partial(self._answer, engine)
-        parts = engine, self._script, self._statistics, self._overlap
+        answer = partial(self._answer, engine, is_audit=job.audit is not None)
+        parts = engine, self._script, self._statistics, self._overlap, self._history
         work = JobWork(job, len(micro_batches), scale, *parts, answer, self._settings.needs_notice)
-        work.follows_part = self._follows_part
         if job.position > self._position + 1:
             work.expect_missed_hooks()
         self._position = job.position
@@ -102,7 +101,6 @@ class HelperLoop:
                 work.send_gradient(part.records)
         finally:
             work.close()
-            self._follows_part = work.follows_part
             data.share.minibatches += part.taken / len(micro_batches)
             data.share.audited += (part.taken if job.is_duplicate else part.audited + part.missing) / len(micro_batches)
 
@@ -157,11 +155,20 @@ class HelperLoop:
             scaler.load_state_dict(scaler.state_dict() | {"scale": job.scale})
         return self._settings.scale or 1.0
 
-    def _answer(self, engine: HelperEngine, done: JobDone) -> None:
+    def note_error(self, error: BaseException) -> None:
+        """Record that an ``error`` ends the script, and send the report that `_answer` has held back for it, if any."""
+        if (engine := self._participant.helping) is not None:
+            engine.send_held(has_failed_after_part=self._history.shows_carried_state(error))
+
+    def _answer(self, engine: HelperEngine, done: JobDone, is_audit: bool = False) -> None:
+        """End the present job, and report it to the main worker."""
+        # An error closes the script's loop before `note_error` learns which one it is. If that matters, the report
+        # waits until then, or until the next request for a job. No step waits for an audit.
+        holds = is_audit and done.timing.is_broken_off and self._history.is_whole_after_part
         done.advancing = self._state.advancing[:200]
         done.read = self.after_step.take_read()
         with self._participant.worker.lock:
-            self._participant.end_job(engine, done)
+            self._participant.end_job(engine, done, holds)
             self._script.end_job()
 
     def _follow_step(self) -> None:

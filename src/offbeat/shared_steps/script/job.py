@@ -7,6 +7,7 @@ from typing import NamedTuple
 import torch
 from torch import Tensor
 
+from ...core.memory import is_out_of_memory
 from ...core.seeds import derive
 from ...runtime.protocol.accounts.jobs import Audit, Cut, HelperJob, JobExtent, PassResult, Timing
 from ...runtime.protocol.wire.frames import JobDone
@@ -17,7 +18,7 @@ from ..worker.helping import HelperEngine
 from .arrivals import WeightArrivals
 from .backward import BackwardWatch
 from .interface import Script
-from .part import StepPart
+from .part import PartHistory, StepPart
 from .probe import AuditProbe, devices_in, frozen_in, is_steady, seed_streams
 from .slicing import GradientScale
 from .statistics import BatchNormMerger
@@ -149,13 +150,12 @@ class JobWork:
         script: Script,
         statistics: BatchNormMerger,
         overlap: JobOverlap,
+        history: PartHistory,
         answer: Callable[[JobDone], None],
         needs_notice: bool = False,
     ) -> None:
         audit = Audit(job.seed, preludes=[job.indices[:1]]) if job.measures else job.audit
         self.is_closed = False
-        self.follows_part = False
-        """Whether the script's last complete pass has had a part, in this job or in an earlier one."""
         self._job = job
         self._preludes = [] if audit is None else [[k for k in each if k in job.indices] for each in audit.preludes]
         self._sends = audit is None or audit.sends_gradient
@@ -176,7 +176,7 @@ class JobWork:
         self._trial: CutTrial | None = None
         if audit is not None and audit.cuts:
             self._trial = CutTrial(audit.cuts, probe(audit._replace(has_dropout=False)), is_steady(script.model))
-        self._is_on_part = False  # whether the present pass is cut
+        self._history = history
         self._factor = (job.scale or 1.0) / scale  # for its gradient
         self._present: int | None = None  # the micro-batch that the script has
         self._failed: list[int] = []
@@ -232,7 +232,7 @@ class JobWork:
             self._weights.synchronize()
 
     def begin_pass(self, each: JobPass, records: Records) -> None:
-        self._is_on_part = each.cut is not None and bool(each.cut.rows)
+        self._history.begin_pass(each.cut)
         if each.cut is not None:
             self._scale.begin(each.cut.weight)
         self._runs_missed_hooks = False
@@ -263,7 +263,8 @@ class JobWork:
         self._unsent = []
 
     def end_pass(self, each: JobPass, part: StepPart) -> None:
-        self._present, records, self.follows_part = None, part.records, self._is_on_part
+        self._present, records = None, part.records
+        self._history.end_pass()
         self._scale.end()
         has_backward = self._backward.end()  # None: it has broken off
         self._weights.synchronize()
@@ -359,12 +360,19 @@ class JobWork:
         skipped = {k for places in self._skipped.values() for k in places.get(name, ())}
         return [float(number) for k, number in enumerate(numbers) if k not in skipped]
 
-    def give_up(self, lacks_memory: bool) -> bool:
-        """`close` after an error that the script has caught, unless neither a lack of memory nor a part explains that."""
-        if not (lacks_memory or self._is_on_part or self.follows_part):
+    def give_up(self, error: Exception) -> bool:
+        """Give the job up after an ``error`` that the script has caught, if a lack of memory or a part may explain it.
+
+        Returns:
+            True if the script may go on. Otherwise the job is unchanged, and the script must raise the error.
+        """
+        history, lacks_memory = self._history, isinstance(error, RuntimeError) and is_out_of_memory(error)
+        if not (lacks_memory or history.is_on_part or history.follows_part):
             return False
-        if not lacks_memory:
-            self._blame_part()
+        self._timing = self._timing._replace(
+            has_failed_on_part=history.is_on_part and not lacks_memory,
+            has_failed_after_part=history.shows_carried_state(error),
+        )
         if self._present is not None:
             self._failed.append(self._present)
         self._present = None
@@ -372,16 +380,12 @@ class JobWork:
         self._weights.zero_grad(set_to_none=not self._weights.keeps_gradients)
         return True
 
-    def _blame_part(self) -> None:
-        is_after = self.follows_part and not self._is_on_part
-        self._timing = self._timing._replace(has_failed_on_part=self._is_on_part, has_failed_after_part=is_after)
-
     def close(self) -> None:
         """Give the job up, unless it has ended."""
         failed = self._failed if self._present is None else [*self._failed, self._present]
         is_broken_off = self._present is not None
         if is_broken_off and self._job.audit is not None:  # a pass that counts may have been left for any reason
-            self._blame_part()
+            self._timing = self._timing._replace(has_failed_on_part=self._history.is_on_part)
         timing = self._timing._replace(computed={}, failed=tuple(failed), is_broken_off=is_broken_off)
         self._end(JobDone(self._job.number, timing))
 

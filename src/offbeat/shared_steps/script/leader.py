@@ -7,7 +7,6 @@ from functools import cache, cached_property, partial
 from typing import Any
 
 from ..._base.switches import Wish
-from ...core.memory import is_out_of_memory
 from ...core.tiles import Bits
 from ...errors import LinkLost, MustRestart, RunRefused
 from ...runtime.protocol.accounts.jobs import FIRST_EVALUATION, Cut, HelperJob, JobExtent
@@ -29,7 +28,7 @@ from .inputs import JobInputs
 from .interface import LoopSettings, OwnStep, Script
 from .micro_batches import sizes_of
 from .packing import half_of
-from .part import MicroPass, StepLoop, StepPart
+from .part import MicroPass, PartHistory, StepLoop, StepPart
 from .probe import AuditProbe, frozen_in
 from .slicing import GradientScale
 from .state import StateWatch
@@ -78,8 +77,7 @@ class LeaderLoop:
         self._statistics = BatchNormMerger(script.model)
         self._state = state
         self._evaluations = 0  # `Script.evaluations` at the last step
-        self._has_had_part = False  # in its latest pass
-        self._is_whole_after_part = False  # while the script computes such a micro-batch
+        self._history = PartHistory()
         # of the present step:
         self._micro_batches: list[Any] = []
         self._sizes: list[float] = []  # of those micro-batches
@@ -335,12 +333,12 @@ class LeaderLoop:
     def _compute(self, index: int, part: StepPart) -> StepLoop:
         """Let the script compute the micro-batch or the part with the dealer's ``index``."""
         cut, began = self._cut_at(index), self._worker.now()
-        self._is_whole_after_part, self._has_had_part = self._has_had_part and not cut.rows, bool(cut.rows)
+        self._history.begin_pass(cut)
         begin, end = partial(self._begin_micro_batch, index, part), self._end_micro_batch
         yield MicroPass(
             cut.micro_batch, self.dealer.has_queued, True, begin, end, None, cut if cut.rows else None, index
         )
-        self._is_whole_after_part = False
+        self._history.end_pass()
         self._note_computed(index)
         self._cutter.note_pass(*self.dealer.sizes_of(index, cut.micro_batch), self._worker.now() - began)
         self._end_micro_batch()
@@ -466,7 +464,7 @@ class LeaderLoop:
     def note_error(self, error: Exception) -> None:
         """Record that an ``error`` ends the script. A part may be the cause, so after a restart the run passes this step
         without cuts. State that a part has left for a whole micro-batch is a finding, as it is at a helper."""
-        if self._is_whole_after_part and isinstance(error, RuntimeError) and not is_out_of_memory(error):
+        if self._history.shows_carried_state(error):
             self._auditor.rule_out_script(*FAILS_AFTER_PART)
         if self._cutter.has_cut:
             with suppress(LinkLost, MustRestart, RunRefused):

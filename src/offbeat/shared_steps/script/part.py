@@ -37,9 +37,45 @@ class MicroPass(NamedTuple):
     counts: bool = True  # otherwise it is only for an audit or a measurement, and its gradient is dropped
     begin: Callable[[], None] = nothing  # is called right before the script's code for it
     end: Callable[[], None] = nothing  # and after that code, perhaps twice
-    give_up: Callable[[bool], bool] | None = None  # see `StepPart.give_up`. It takes whether memory has run out.
+    give_up: Callable[[Exception], bool] | None = None  # see `StepPart.give_up`
     cut: Cut | None = None  # if its records are kept apart: it is a part, or the whole that parts are compared with
     part: int = 0  # the index under which they are kept
+
+
+class PartHistory:
+    """Remembers whether a worker's present pass and its last complete pass were over parts of cut micro-batches.
+
+    That explains some errors. State which a script carries from one micro-batch to the next, such as a hidden state,
+    has the wrong shape after a part, so the next whole micro-batch fails. Such a script cannot share its steps. The
+    main worker and each helper keep a history, and both judge an error by `shows_carried_state`.
+    """
+
+    def __init__(self) -> None:
+        self.is_on_part = False
+        """Whether the latest pass that has begun is over a part."""
+        self.follows_part = False
+        """Whether the latest pass that has ended was over a part."""
+
+    def begin_pass(self, cut: Cut | None) -> None:
+        """Record that the script begins a pass over this ``cut``, or with None over a whole micro-batch."""
+        self.is_on_part = cut is not None and bool(cut.rows)
+
+    def end_pass(self) -> None:
+        """Record that the script has completed that pass."""
+        self.follows_part = self.is_on_part
+
+    @property
+    def is_whole_after_part(self) -> bool:
+        """Whether the script is computing a whole micro-batch, and has computed a part just before."""
+        return self.follows_part and not self.is_on_part
+
+    def shows_carried_state(self, error: BaseException) -> bool:
+        """Whether an ``error`` in the present pass is taken for proof that the micro-batches depend on each other.
+
+        That ends all help for the rest of the run, so only the error that torch raises for a wrong shape counts: a
+        ``RuntimeError`` that is no lack of memory.
+        """
+        return self.is_whole_after_part and isinstance(error, RuntimeError) and not is_out_of_memory(error)
 
 
 class StepPart:
@@ -172,8 +208,8 @@ class StepPart:
     def give_up(self, error: Exception) -> bool:
         """After an ``error`` in a micro-batch, leave the rest to the main worker. Returns False unless this is a helper, and
         it has run out of memory, or its present or its last pass has had a part."""
-        present, lacks_memory = self._present, isinstance(error, RuntimeError) and is_out_of_memory(error)
-        return present is not None and present.give_up is not None and present.give_up(lacks_memory)
+        present = self._present
+        return present is not None and present.give_up is not None and present.give_up(error)
 
     def after_step(self) -> None:
         """Say that the script has called ``step``, after the part `has_ended`."""

@@ -257,6 +257,8 @@ class SharedSteps:
             self._part.abandon()
         if self._leader is not None and isinstance(error, Exception):
             self._leader.note_error(error)
+        if self._helper is not None:
+            self._helper.note_error(error)
         if self.is_to_help and isinstance(error, Exception):  # the run goes on as if nothing was
             self._worker.report.warnings.append(f"its script has ended with {type(error).__name__}")
 

@@ -82,6 +82,7 @@ class HelperEngine(MirrorEngine):
         self._meter = TransitMeter()
         self._extents: dict[int, JobExtent] = {}  # by `HelperJob.serial`
         self._answer_time: float | None = None  # see `Timing`
+        self._held: f.JobDone | None = None  # see `end`
         self._host.pieces = self
 
     def update(self) -> None:
@@ -309,8 +310,9 @@ class HelperEngine(MirrorEngine):
 
         return self._coder.call(work)
 
-    def end(self, done: f.JobDone) -> None:
-        """Complete a job, or give it up if ``done`` names no micro-batch. A lost connection shows with the next request."""
+    def end(self, done: f.JobDone, holds: bool = False) -> None:
+        """Complete a job, or give it up if ``done`` names no micro-batch. A lost connection shows with the
+        next request. If the engine ``holds`` the report, only `send_held` sends it."""
         if self._state is not None:
             self._state.is_void = True
             self._coder.drain()
@@ -320,7 +322,17 @@ class HelperEngine(MirrorEngine):
         waited = done.timing.waited + self.downloaded
         done.timing = done.timing._replace(down=self._meter.take(), waited=waited, answer_time=self._answer_time)
         self.downloaded, self._answer_time = 0.0, None
-        self._host.send(done)
+        if holds:
+            self._held = done
+        else:
+            self._host.send(done)
+
+    def send_held(self, has_failed_after_part: bool = False) -> None:
+        """Send the report that `end` has held back, if there is one. See `Timing` for ``has_failed_after_part``."""
+        done, self._held = self._held, None
+        if done is not None:
+            done.timing = done.timing._replace(has_failed_after_part=has_failed_after_part)
+            self._host.send(done)
 
     # after a job
 

@@ -135,6 +135,7 @@ class SharingParticipant:
         if evaluated or report.warnings:
             self.worker.host.send(f.Progress(used=evaluated, warnings=report.warnings))
         engine = self.helping or self._become_helper()
+        engine.send_held()
         engine.go_on()
         while True:
             answer = self._early_answer(opening) if until is None else None
@@ -199,9 +200,9 @@ class SharingParticipant:
         worker.move_to(engine.mirror.vector())
         worker.begin_gradient()
 
-    def end_job(self, engine: HelperEngine, done: f.JobDone) -> None:
+    def end_job(self, engine: HelperEngine, done: f.JobDone, holds: bool) -> None:
         """`HelperEngine.end`, after which the worker is between two steps."""
-        engine.end(done)
+        engine.end(done, holds)
         if not engine.is_closed:
             self.worker.conduct.after_step(self.worker)
 

@@ -103,7 +103,7 @@ class Timing(NamedTuple):
     failed: tuple[int, ...] = ()  # the micro-batches that the helper's script has skipped, or has left half-way
     is_broken_off: bool = False  # whether its script has left the loop there, which need not be for an error
     has_failed_on_part: bool = False  # of a cut micro-batch, and not for lack of memory
-    has_failed_after_part: bool = False  # likewise, on the whole micro-batch that has followed one
+    has_failed_after_part: bool = False  # on the next whole one: see `PartHistory.shows_carried_state`
     is_early: bool = False  # whether its gradient is of an estimate of the weights
     gradient_error: Annotated[float, Meta(ge=0, le=1e9)] | None = None  # if the job has measured it: see `gaps`
     answer_time: Seconds | None = None  # the longest of the claims that were answered since its last job: see `claims`
