@@ -1,4 +1,4 @@
-"""`Auditor`: when a step is audited, and whose gradients count after that. `audits` explains what is compared."""
+"""Decides when a step is audited, and whose gradients count afterwards. `audits` explains what an audit compares."""
 
 import math
 from collections import Counter
@@ -15,22 +15,23 @@ from .plan import MAIN, WorkerSpeed
 from .times import RunningMedian
 
 BUDGET, LEAST_COST, MARGIN = 0.02, 0.1, 1.5
-"""Routine audits take at most this share of a run's time. One costs what helpers save in a step, at least `LEAST_COST` of
-it, and often slows the steps beside it too. So it is due when `MARGIN` times that is saved up."""
+"""Routine audits take at most this share of a run's time. One costs what helpers save in a step, at least `LEAST_COST`
+of it, and often slows the steps beside it too. So it is due when `MARGIN` times that is saved up."""
 MOST_PLACES = 8
-"""The micro-batches in an audit's job. Each takes the main worker two passes over its gradient."""
+"""The most micro-batches in an audit's job. Each costs the main worker two passes over its gradient."""
 PROOFS = 3
 """The audits in a row that a helper must pass after a difference."""
 WITNESSES = 6
-"""The later audits that a helper must pass before a finding no longer affects one of its steps. One audit is only a sample,
-and misses a habit that shows at some places or in some steps."""
+"""A helper's step is safe from being undone once that helper has passed this many later audits. One audit is only a
+sample, and misses a habit that shows only at some places in a step, or in some steps."""
 FIRST_PAUSE, LONGEST_PAUSE = 4, 256
 """The steps until the next audit of a helper after `PROOFS` audits without a result."""
 GROSS = 2.0
-"""A difference that does not recur is a finding if it was this many times what rounding explains."""
+"""A difference that does not recur still becomes a finding if it was more than this many times what rounding
+explains."""
 FAINT, ABSORBED = 1e-3, 1 / 16
-"""A gradient counts as at least `ABSORBED` of the step's sum, whose rounding it includes. Unless the run is exact, it also
-counts as `FAINT` of the longest one so far, since quantization swamps a vanishing one."""
+"""A gradient counts as at least `ABSORBED` of the step's sum, whose rounding it includes. Unless the run is exact, it
+also counts as `FAINT` of the longest one so far, since quantization swamps a vanishing one."""
 OF_SCRIPT = {
     DifferenceCause.ORDER: (
         "the script's micro-batches depend on each other: a helper gets other gradients for them in another order",
@@ -49,7 +50,7 @@ OF_SCRIPT = {
         "generator, and make each micro-batch independent",
     ),
 }
-"""For each cause: the fact, and what to do."""
+"""For each cause that lies in the script, the two halves of its warning: the fact, and what the user can do."""
 UNLIKE_DRAWS = (
     "a helper's gradient differs from its own, also without nn.Dropout",
     "Unlike devices may draw different random numbers, but an audit cannot tell that from a fault: turn off other "
@@ -68,51 +69,65 @@ FROZEN = (
 
 
 class AuditFindings(NamedTuple):
-    """What the audits so far allow a run to promise."""
+    """A summary of the audits so far, for the notice that tells the user what to expect of the result."""
 
-    passed: int = 0  # audits, counted for each helper
-    is_random: bool = False  # whether micro-batches draw random numbers, which differ from worker to worker
+    passed: int = 0
+    """The number of audits that have passed. Each helper's counts separately."""
+    is_random: bool = False
+    """Whether micro-batches draw random numbers, which differ from worker to worker."""
 
 
 class SharingFinding(NamedTuple):
-    """The conclusion that a helper would change the result, or with ``worker`` None that any helper would."""
+    """The conclusion that help would change the result of the training, and so must stop."""
 
     worker: int | None
-    text: str  # for the terminal: the fact, what the run does about it, and what the user can do
+    """The helper that is at fault, or None if the script is, so that no helper may help."""
+    text: str
+    """The warning for the terminal: the fact, what the run does about it, and what the user can do."""
     sound_steps: int | None = None
-    """The steps before the first one that may be wrong because of it; None: no step is affected."""
+    """The number of steps before the first one that may be wrong because of it. None if no step is affected."""
 
 
 @dataclass
 class OpenAudit:
-    """A helper's audit in a ``step``, until both workers have reported."""
+    """One helper's audit, from the order until both the helper and the main worker have reported their results."""
 
     step: int
     audit: Audit
     indices: list[int]
+    """The micro-batches of the helper's job, in falling order."""
     own: AuditResult | None = None
-    bits: Bits = Bits.DENSE  # of the helper's weights
+    bits: Bits = Bits.DENSE
+    """The codec with which the helper has received the weights."""
     is_conclusive: bool = True  # see `Auditor.add_own`
     theirs: AuditResult | None = None
 
 
 @dataclass
 class AuditRecord:
-    """What audits have shown of a helper in one stay."""
+    """What the audits of one helper have shown since it joined."""
 
-    parts: int = 1  # in which it computes a micro-batch
-    owed: float = 0  # the audits that it must pass in a row before its gradients count; inf: they never will
-    doubt: float = 0.0  # the `AuditComparison.excess` of a difference whose cause is not known yet
-    has_dropout: bool = True  # see `Audit`
-    tries: int = 0  # audits since the last one with a result
-    has_helped: bool = False  # whether it has had a part in a step
-    is_unchecked: bool = False  # whether it has since its last audit that has passed
+    parts: int = 1
+    """In how many smaller micro-batches it computes one of the main worker's."""
+    owed: float = 0
+    """The audits that it must pass in a row before its gradients count. With inf, they never will."""
+    doubt: float = 0.0
+    """The `AuditComparison.excess` of a difference whose cause is not known yet; 0 if there is none."""
+    has_dropout: bool = True
+    """Whether its audits leave dropout on: see `Audit`."""
+    tries: int = 0
+    """The audits that were ordered since the last one that had a result."""
+    has_helped: bool = False
+    """Whether it has ever had a job whose gradient was to count."""
+    is_unchecked: bool = False
+    """Whether it has had such a job since it last passed an audit."""
     pause: Backoff = field(default_factory=lambda: Backoff(FIRST_PAUSE, LONGEST_PAUSE))
     open: OpenAudit | None = None
 
 
 class AuditBudget:
-    """Saves up `BUDGET` of a run's time, less what audits have cost. Its `Auditor` orders one when that covers the price."""
+    """Limits the time that routine audits take. It saves up the fraction `BUDGET` of the run's time as `credit`, and
+    subtracts what audits cost. The `Auditor` orders an audit when the credit covers its price."""
 
     def __init__(self, rng: Random) -> None:
         self.credit = 0.0
@@ -124,20 +139,28 @@ class AuditBudget:
 
     @property
     def _gain(self) -> float:
-        """The share of that time which helpers usually save. Two equal workers would save half."""
+        """The fraction of the main worker's time alone that helpers usually save. Two equal workers would save half."""
         return max(self._gains.usual(0.5), LEAST_COST)
 
     @property
     def _price(self) -> float:
+        """The seconds of credit that an audit needs."""
         return self._margin * self._gain * self._alone.usual()
 
     @property
     def is_due(self) -> bool:
+        """Whether enough time is saved up for a routine audit."""
         return self.credit >= self._price
 
     def add_step(self, seconds: float, alone: float, gain: float, is_disturbed: bool) -> None:
-        """Add a step of these ``seconds``. Its micro-batches would take the main worker those ``alone``, and helpers have
-        saved the ``gain``. An audit may have kept them from saving more."""
+        """Account for a step.
+
+        Args:
+            seconds: How long the step took.
+            alone: How long the main worker alone would have needed for its micro-batches.
+            gain: The seconds that helpers have saved.
+            is_disturbed: Whether an audit may have kept them from saving more.
+        """
         self._alone.append(alone)
         if not is_disturbed:
             self._gains.append(gain / alone)
@@ -146,35 +169,38 @@ class AuditBudget:
         self.credit += BUDGET * seconds
 
     def begin_audit(self, is_charged: bool) -> None:
-        """What it has saved beyond one audit is dropped."""
+        """Record that an audit begins, and drop any credit beyond its price. It costs credit only if it ``is_charged``,
+        because it keeps helpers from useful work."""
         self.credit, self._is_charged = min(self.credit, self._price), is_charged
         self._margin = MARGIN * self._rng.uniform(1.0, 1.2)  # so that audits keep no rhythm with a habit of the script
 
 
 class Auditor:
-    """Orders and judges the audits of all helpers, for a model whose trained tensors have these ``names``. Without any,
-    as in the simulator, there are none.
+    """Orders and judges the audits of all helpers. The main worker's `Dealer` owns it, and it has no clock and no I/O.
 
-    The main worker's `Dealer` owns it. No gradient of a helper counts before it has passed an audit, or after a difference.
-    Further audits then find the cause. A `SharingFinding` stops that helper, or all if the script is the cause. It may have
-    affected the steps since their last `WITNESSES` audits, which the run must then repeat.
+    A helper's gradients do not count before it has passed an audit, or after one has shown a difference. Further audits
+    then find the cause. The resulting `SharingFinding` stops that helper, or all helpers if the script is the cause. It
+    may affect the steps since their last `WITNESSES` audits, which the run must then repeat.
 
-    If the run ``is_exact``, audits are stricter. It has taken ``earlier`` steps. The auditor has no clock and no I/O.
+    Args:
+        names: The names of the model's trained tensors. Without any, as in the simulator, there are no audits.
+        is_exact: Whether the run has ``--exact``, which makes audits stricter.
+        earlier: The number of steps that the run has already taken.
     """
 
     def __init__(self, names: Sequence[str], is_exact: bool = False, earlier: int = 0) -> None:
         self.records: dict[int, AuditRecord] = {}
         self.warnings: dict[str, str] = {}
-        """By their subjects. The engine removes what it has told the user, and tells of each subject once."""
+        """Warnings for the user, by subject. The main worker's loop removes them, and shows each subject only once."""
         self.is_script_ruled_out = False
         """Whether a finding against the script stands, so that no helper may help."""
         self.owed_at_start: dict[int, float] = {}
         """By worker: the `AuditRecord.owed` with which a helper begins after a finding against it."""
         self.unchecked: dict[int, list[int]] = {}
-        """By worker: the stretches of its help that a finding would affect, each as the number of the run's steps before it.
-        An audit that passes ends a stretch."""
+        """For each helper, the stretches of its help that a finding would affect. A stretch is given as the number of
+        the run's steps before it, and ends with an audit that passes."""
         self.figures = Counter[str]()
-        """The audits that have passed and failed, since the dealer has cleared this."""
+        """The numbers of passed and failed audits since `RunReview.figures` last cleared this."""
         self.is_wanted = False
         """Whether the next step with an idle helper is to be audited, whatever that costs."""
         self._found: list[SharingFinding] = []
@@ -189,7 +215,9 @@ class Auditor:
         self._largest_norm = 0.0
 
     def admit(self, worker: int, parts: int) -> AuditRecord:
-        """Begin the record of a helper. Smaller micro-batches are often nearly right, so they need more proof."""
+        """Create and return the record of a helper that has joined, and that computes each micro-batch in this many
+        ``parts``. With several parts, a wrong gradient is often nearly right, so such a helper must pass more audits.
+        """
         owed = max(self.owed_at_start.get(worker, 0), PROOFS if parts > 1 else 2 if self._is_exact else 1)
         self.records[worker] = AuditRecord(parts, math.inf if self.is_script_ruled_out else owed if self._names else 0)
         return self.records[worker]
@@ -199,7 +227,8 @@ class Auditor:
         self._steps = steps
 
     def note_help(self, workers: Collection[int]) -> None:
-        """Record that these helpers have had a part in the present step."""
+        """Record that these helpers have had a share of the present step, which a later finding could therefore
+        affect."""
         for worker in workers:
             record = self.records.get(worker, AuditRecord())  # it may have left since
             if not record.is_unchecked:
@@ -207,30 +236,40 @@ class Auditor:
             record.has_helped = record.is_unchecked = True
 
     def sound_steps(self, worker: int | None = None) -> int | None:
-        """The steps before the first one that a finding against this ``worker`` would affect, or with None one against the
-        script. None if there is no such step."""
+        """Return the number of steps before the first one that a finding against this ``worker`` would affect. Without
+        a worker, the finding is one against the script. Returns None if it would affect no step."""
         return min((steps[0] for other, steps in self.unchecked.items() if worker in (None, other)), default=None)
 
     def note_evaluation(self) -> None:
-        """The main worker has evaluated, which its helpers may not have. That brings an audit forward."""
+        """Record that the main worker has evaluated the model. Its helpers may not have run that code, so the next
+        audit comes sooner."""
         self._has_evaluated |= self.budget.credit >= 0
 
     # ordering
 
     @property
     def _has_help(self) -> bool:
+        """Whether a trusted helper has contributed to a step since its last audit."""
         return bool(self._names) and any(record.is_unchecked and not record.owed for record in self.records.values())
 
     def is_due(self, step: int, idle: Iterable[int]) -> bool:
-        """Whether a ``step`` is to be audited, if these helpers are ``idle``."""
+        """Whether the ``step`` with this number is to be audited, if these helpers are ``idle``."""
         if self._has_help and (self.budget.is_due or self._has_evaluated):
             return True
         records = (record for record in map(self.records.__getitem__, idle) if record.owed < math.inf)
         return any(not record.pause.is_paused(step) if record.owed else self.is_wanted for record in records)
 
     def order(self, step: int, sizes: Mapping[int, float], speeds: Mapping[int, WorkerSpeed]) -> dict[int, OpenAudit]:
-        """Audit a ``step``, of which the micro-batches with these ``sizes`` are still to come. Returns the jobs of the idle
-        helpers, which are those in the ``speeds``."""
+        """Begin an audit, and choose the micro-batches that each idle helper computes in it.
+
+        Args:
+            step: The number of the audited step.
+            sizes: The sizes of its micro-batches that nobody has begun, by index.
+            speeds: The speeds of the main worker and of the idle helpers.
+
+        Returns:
+            The audit of each helper that gets a job.
+        """
         records = {w: record for w, record in self.records.items() if w in speeds and record.owed < math.inf}
         has_dropout = all(record.parts == 1 and record.has_dropout for record in records.values())
         first, *inner = sizes
@@ -258,8 +297,15 @@ class Auditor:
     # judging
 
     def add_own(self, step: int, result: AuditResult, bits: Bits, is_conclusive: bool = True) -> None:
-        """Add the main worker's ``result`` for a ``step``. The helpers have had its weights with these ``bits``. Unless the
-        audit ``is_conclusive``, another check is still undecided, and helpers wait for a further audit."""
+        """Add the main worker's ``result`` for a ``step``, and judge the audits whose helpers have reported.
+
+        Args:
+            step: The number of the audited step.
+            result: The main worker's sketches.
+            bits: The codec with which the helpers have received that step's weights.
+            is_conclusive: False while the search for state that micro-batches advance is undecided. Helpers must then
+                pass a further audit.
+        """
         self.findings = self.findings._replace(is_random=self.findings.is_random or result.is_random)
         for worker, record in self.records.items():
             if record.open is not None and record.open.step == step:
@@ -267,19 +313,21 @@ class Auditor:
                 self._conclude(worker)
 
     def add(self, worker: int, step: int, result: AuditResult) -> None:
-        """Add a helper's ``result`` for a ``step``."""
+        """Add a helper's ``result`` for a ``step``, and judge its audit if the main worker has reported."""
         if (audit := self.records[worker].open) is not None and audit.step == step:
             audit.theirs = result
             self._conclude(worker)
 
     def check_frozen(self, worker: int, own: Iterable[int], theirs: Iterable[int]) -> bool:
-        """Whether a helper has the same frozen parameters as the main worker. If not, the user is warned."""
+        """Return whether a helper has frozen the same parameters as the main worker, and queue a warning if it has not.
+        ``own`` and ``theirs`` are the indices of those parameters."""
         if differing := set(own) ^ set(theirs):
             name = self._names[min(*differing, len(self._names) - 1)]
             self.warnings[f"frozen {worker}"] = FROZEN.format(worker, name)
         return not differing
 
     def _conclude(self, worker: int) -> None:
+        """Judge a helper's open audit, once both results are there."""
         record = self.records[worker]
         if (audit := record.open) is None or (own := audit.own) is None or (theirs := audit.theirs) is None:
             return
@@ -304,6 +352,8 @@ class Auditor:
             self._fail(worker, found, draws_differently)
 
     def _pass(self, worker: int, is_conclusive: bool) -> None:
+        """Record that a helper has passed an audit. Once it owes no further one, the oldest stretch of its help may be
+        confirmed."""
         record = self.records[worker]
         self.figures["audits"] += 1
         self.findings = self.findings._replace(passed=self.findings.passed + 1)
@@ -321,6 +371,8 @@ class Auditor:
                 del self.unchecked[other]
 
     def _fail(self, worker: int, found: AuditComparison, draws_differently: bool) -> None:
+        """Record a difference. It becomes a finding if its cause is known, and otherwise a doubt for thorough audits to
+        settle."""
         record, cause = self.records[worker], found.cause()
         self.figures["differences"] += 1
         record.tries = 0
@@ -336,7 +388,8 @@ class Auditor:
     # findings
 
     def rule_out_script(self, fact: str, advice: str) -> None:
-        """Stop all helpers for good, because of a ``fact`` about the script, unless that has happened."""
+        """Stop all helpers for the rest of the run, because of a ``fact`` about the script. Only the first call makes a
+        finding, whose text ends with the ``advice``."""
         if not self.is_script_ruled_out:
             self._found.append(SharingFinding(None, f"{fact}, so worker 0 goes on alone. {advice}"))
         self.is_script_ruled_out = True
@@ -344,22 +397,26 @@ class Auditor:
             record.owed, record.doubt = math.inf, 0.0
 
     def _rule_out_helper(self, worker: int, fact: str, advice: str) -> None:
+        """Stop one helper for as long as it stays connected, and make a finding of that."""
         self._found.append(SharingFinding(worker, f"{fact}, so that worker no longer helps. {advice}"))
         self.owed_at_start[worker] = PROOFS
         self.records[worker].owed, self.records[worker].doubt = math.inf, 0.0
 
     def settle_doubts(self) -> None:
-        """Make a finding of each gross difference whose cause is not known yet, because no further audit will come."""
+        """At the run's end, turn each gross difference whose cause is still unknown into a finding, because no further
+        audit will come."""
         for worker, record in self.records.items():
             if record.doubt > GROSS and worker in self.unchecked:
                 self._rule_out_helper(worker, ONCE[0].format(worker), ONCE[1])
 
     def take_findings(self) -> list[SharingFinding]:
-        """The findings since the last call. Call it between two steps, when `note_help` knows of all that they affect."""
+        """Return the findings since the last call. Call it between two steps, when `note_help` has recorded all steps
+        that they affect."""
         found, self._found = self._found, []
         return [each._replace(sound_steps=self.sound_steps(each.worker)) for each in found]
 
     def _of_machine(self, worker: int, found: AuditComparison) -> tuple[str, str]:
+        """Word the fact and the advice for a helper that agrees with itself, but not with the main worker."""
         by = f"by {float(f'{100 * found.distance:.2g}'):,g} %"
         if (parts := self.records[worker].parts) > 1:
             return (
@@ -381,7 +438,8 @@ class Auditor:
 
 
 def _preludes(record: AuditRecord, indices: list[int]) -> list[list[int]]:
-    """Those of a job with these falling ``indices``, for the helper with this ``record``."""
+    """Return the preludes for an audit of the helper with this ``record``, whose job has these ``indices`` in falling
+    order."""
     if record.doubt:
         return thorough_preludes(indices)
     # A newcomer computes one twice, which shows a dependence that is weaker than the difference between two machines.

@@ -1,16 +1,20 @@
-"""What an *audit* compares, and what a difference points to. `auditor` decides when there is one, and what follows.
+"""Compares the gradients of an *audit*, and finds the cause of a difference.
 
-In an audited step, the main worker computes every micro-batch in the script's own order, as it would alone. Meanwhile each
-helper computes a job of several of them in the reverse order, so that none follows the one that it follows alone. Both give
-each micro-batch the same seed, and make a short *sketch* of its gradient before any compression. So a difference shows
-whatever depends on the machine, on the order or on earlier gradients, whichever habit of the script is behind it.
+An audit checks that a helper gets the gradients that the script would get alone. `auditor` decides when there is one,
+and what follows from it.
 
-To tell these apart, a helper is compared with itself. Its job then has *preludes*: lists of micro-batches that it computes
-first, each list from an empty gradient.
+In an audited step, the main worker computes every micro-batch in the script's own order, as it would alone. Meanwhile
+each helper computes several of them in reverse order, so that none comes after its usual predecessor. Both give each
+micro-batch the same seed, and reduce its unquantized gradient to a *sketch*: a few random projections, which preserve
+distances. A difference then reveals anything that depends on the machine, on the order or on earlier gradients,
+whichever habit of the script causes it.
 
-A micro-batch may also be computed in *parts*, whose gradients must add up to that of the whole. A helper with a smaller card
-does so with each one, and is compared with the main worker. For a batch that is to be cut, a helper computes both: see
-`weighing`.
+To tell these causes apart, a helper is compared with itself. Its job then has *preludes*: lists of micro-batches that
+it computes first, each list starting from a zero gradient.
+
+A micro-batch may also be computed in *parts*, whose gradients must add up to that of the whole. A helper with a smaller
+GPU does so with every micro-batch, and is compared with the main worker. Before a batch is cut, a helper computes both
+the parts and the whole: see `cuts`.
 """
 
 import math
@@ -22,36 +26,50 @@ from ..core.tiles import Bits
 from ..runtime.protocol.accounts.jobs import AuditResult
 
 ROUNDING, REORDERED, COARSE = 1e-4, 0.01, 0.05
-"""The relative distance that rounding explains with exact weights: in float32 on alike CPUs, on such CPUs with other threads
-or another autocast, and if `AuditResult.is_coarse`. Only ``--exact`` holds a helper to the first."""
+"""The relative distance that rounding explains with exact weights: in float32 on alike CPUs, on such CPUs with other
+threads or another autocast, and if `AuditResult.is_coarse`. Only ``--exact`` holds a helper to the first."""
 CODED, UNLIKE = 0.1, 0.25
 """The same with quantized weights, and on another `AuditResult.platform`."""
 CODED_PARTS, COARSE_PARTS = 0.05, 0.15
 """And for a helper with smaller micro-batches. ``benchmarks/audits.py`` measures what rounding explains."""
 REPEATS, CLOSER = 4, 1.2
-"""The preludes of one micro-batch in a thorough audit. With carried state, each is `CLOSER` times as near to the last."""
+"""The preludes of one micro-batch in a thorough audit. With carried state, each is `CLOSER` times as near to the
+last."""
 NOISY = 1 / 3
-"""The share of a distance from the main worker from which a helper's own noise explains it."""
+"""Noise explains a helper's distance from the main worker if its own results vary by at least this fraction of that."""
 
 
 def thorough_preludes(indices: Iterable[int]) -> list[list[int]]:
-    """Those for a job with these ``indices``: one of them again and again, and then all in the script's order."""
+    """Return the preludes that reveal the cause of a difference in a job with these ``indices``: the first micro-batch
+    several times, and then all of them in the script's order."""
     ordered = sorted(indices)
     return [*[ordered[:1]] * REPEATS, ordered]
 
 
 class DifferenceCause(Enum):
-    """What a thorough audit makes of a difference."""
+    """Why a helper's gradient differs from the main worker's, as far as a thorough audit can tell."""
 
-    MACHINE = auto()  # the helper agrees with itself
-    ORDER = auto()  # a micro-batch depends on those before it
-    GRADIENT = auto()  # but only on the gradient that they have left
-    NOISE = auto()  # each pass gives another gradient
+    MACHINE = auto()
+    """The helper agrees with itself, so something differs between the two workers."""
+    ORDER = auto()
+    """A micro-batch depends on those that were computed before it."""
+    GRADIENT = auto()
+    """It depends on them only through the gradient that they have accumulated."""
+    NOISE = auto()
+    """Each pass gives another gradient, although the seed is the same."""
 
 
 def limit_of(own: AuditResult, theirs: AuditResult, bits: Bits, parts: int, is_exact: bool) -> float:
-    """The distance that rounding explains, if the helper has had the weights with these ``bits``, and computes each
-    micro-batch in this many ``parts``. It depends on no earlier audit."""
+    """Return the largest relative distance between two workers' gradients that rounding explains. It does not depend on
+    any earlier audit.
+
+    Args:
+        own: The main worker's result.
+        theirs: The helper's result.
+        bits: The codec with which the helper has received the weights.
+        parts: In how many smaller micro-batches the helper computes one of the main worker's.
+        is_exact: Whether the run has ``--exact``.
+    """
     is_coarse, is_dense = own.is_coarse or theirs.is_coarse, bits is Bits.DENSE
     if parts > 1:
         return COARSE_PARTS if is_coarse else REORDERED if is_dense else CODED_PARTS
@@ -63,31 +81,41 @@ def limit_of(own: AuditResult, theirs: AuditResult, bits: Bits, parts: int, is_e
 
 
 def are_comparable(own: AuditResult, theirs: AuditResult) -> bool:
-    """Whether a helper's job has a gradient, and both workers have a finite one for each of its passes."""
+    """Whether an audit can be judged: the helper's job must have a gradient, and both workers must have a finite one
+    for each micro-batch that the helper has computed."""
     pairs = ((own.runs[-1].get(index, ()), sketch) for run in theirs.runs for index, sketch in run.items())
     return any(theirs.runs[-1:]) and all(len(a) == len(b) > 0 and math.isfinite(sum(a) + sum(b)) for a, b in pairs)
 
 
 class AuditComparison:
-    """Compares a helper's result, ``theirs``, with the main worker's ``own``, and with itself. See also
-    `are_comparable`. Distances are relative to the main worker's gradient, or to the ``least`` length."""
+    """Compares a helper's gradients in an audit with the main worker's, and with each other. The results must satisfy
+    `are_comparable`.
+
+    Args:
+        own: The main worker's result.
+        theirs: The helper's result.
+        limit: The relative distance between the two that rounding explains.
+        least: Distances are divided by the norm of the main worker's gradient, or by this if that is smaller.
+    """
 
     def __init__(self, own: AuditResult, theirs: AuditResult, limit: float, least: float) -> None:
         self._right, self._runs, self._least = own.runs[-1], theirs.runs, least
         self._rounding = COARSE if theirs.is_coarse else ROUNDING
         passes = [(index, sketch) for run in theirs.runs for index, sketch in run.items()]
         self.distance, index, self.wrong = max((self._apart(k, each, self._right[k]), k, each) for k, each in passes)
-        """The largest one from the main worker, and the helper's sketch that has it."""
+        """The largest distance from the main worker, and the helper's sketch that has it."""
         self.right = self._right[index]
         spread = max((self._apart(k, a, b) for (k, a), (j, b) in combinations(passes, 2) if k == j), default=0.0)
         self.excess = max(self.distance / limit, spread / self._rounding)
-        """By which factor the results are further apart than rounding explains. Up to 1, the audit is passed."""
+        """The factor by which the results are further apart than rounding explains. The audit passes if it is at most
+        1."""
 
     def _apart(self, index: int, one: list[float], other: list[float]) -> float:
+        """Return the relative distance between two sketches of the micro-batch with this ``index``."""
         return math.dist(one, other) / max(math.hypot(*self._right[index]), self._least)
 
     def cause(self) -> DifferenceCause | None:
-        """That of a difference; None unless the helper has got through its `thorough_preludes`."""
+        """Return the cause of the difference, or None unless the helper has completed its `thorough_preludes`."""
         *preludes, reverse = self._runs
         if [*map(list, preludes)] != thorough_preludes(reverse):
             return None

@@ -1,12 +1,12 @@
-"""`Backoff`: how long the main worker waits before it tries again what has not paid."""
+"""Exponential backoff, counted in steps, for trying something again that has failed or has not paid."""
 
 from dataclasses import dataclass
 
 
 @dataclass
 class Backoff:
-    """Counts in steps. The ``first`` pause is short, and each further one twice as long, up to the ``longest``. Its owner
-    calls `recover` after a success, so that old failures do not count for ever."""
+    """A pause that doubles with each failure, from ``first`` up to ``longest`` steps. Its owner calls `recover` after a
+    success, so that old failures do not count for ever."""
 
     first: int
     longest: int

@@ -1,7 +1,8 @@
-"""How a model is cut up for its messages. All processes of a run derive the same cuts from its shapes and dtypes.
+"""Divides a model into the units in which its weight deltas and gradients are encoded and sent.
 
-A *tile* is a tensor, or some rows of a large one. A *bucket* has consecutive tiles. A message has one *piece* for each
-bucket, so that its first pieces can be used, or sent, before the last ones exist.
+A *tile* is a tensor, or some rows of a large one. A *bucket* is a run of consecutive tiles. A message has one *piece*
+for each bucket, so that its first pieces can be sent or used before the last ones exist. All processes of a run derive
+the same buckets from the model's shapes and dtypes.
 """
 
 import math
@@ -25,7 +26,7 @@ of a message, but each wakes three processes, and costs their cores about a mill
 
 
 class TileShape(NamedTuple):
-    """All that the bytes of a tile depend on."""
+    """The shape and the dtype of a tile. With the codec, they determine the layout of its bytes."""
 
     rows: int
     columns: int
@@ -37,7 +38,7 @@ class TileShape(NamedTuple):
 
 
 class Tile(NamedTuple):
-    """Consecutive numbers of one tensor."""
+    """A run of consecutive elements of one tensor, which is quantized as a unit."""
 
     tensor: int  # its index in the model
     start: int  # in that tensor
@@ -66,10 +67,10 @@ class Bucket(NamedTuple):
 
 
 class BucketLayout(Sequence[Bucket]):
-    """Cuts a model whose tensors have these ``shapes`` and ``dtypes`` into buckets, and is the sequence of those.
+    """The sequence of the buckets of a model whose tensors have these ``shapes`` and ``dtypes``.
 
-    Each number of the model is in exactly one bucket. The cuts depend on nothing else, so all processes of a run have
-    the same ones without sending them. It never changes, and any thread may read it.
+    Each element of the model is in exactly one bucket. The layout depends on nothing else, so all processes of a run
+    have the same one without sending it. It never changes, and any thread may read it.
     """
 
     def __init__(self, shapes: Sequence[Sequence[int]], dtypes: Sequence[torch.dtype]) -> None:

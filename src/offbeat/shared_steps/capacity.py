@@ -14,8 +14,9 @@ REMEMBERED = 64
 
 
 class Capacity:
-    """Sets a `limit` once a helper has failed on a larger micro-batch than any that it is known to manage. It outlasts
-    the helper's processes, since an error for lack of memory ends most scripts."""
+    """Limits the size of a helper's micro-batches, once it has failed on a larger one than any that it is known to
+    manage. The limit outlasts the helper's process, since running out of memory ends most scripts, but it expires after
+    a while."""
 
     def __init__(self) -> None:
         self.limit = math.inf

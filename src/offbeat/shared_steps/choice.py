@@ -1,4 +1,4 @@
-"""How fast shared steps are, what limits them, and the lines that tell the user."""
+"""Predicts how much faster shared steps are than one worker, finds the bottleneck, and words the notices about both."""
 
 from collections.abc import Callable, Mapping, Sequence
 from operator import itemgetter
@@ -12,26 +12,37 @@ from .plan import MAIN, WorkerSpeed, seconds_ahead, seconds_in_lockstep
 from .times import total_computing
 
 NOTABLE = 1.15
-"""The factor by which a cure must speed up the run to be named, and by which a speed-up must change to be told again."""
+"""The factor by which a cure must speed up the run to be suggested. A speed-up is announced again if it changes by the
+square of this."""
 STEADY = 8
-"""Steps for which such a change must last."""
+"""The number of steps for which such a change must last before it is announced."""
 
 
 class Prospect(NamedTuple):
-    """All that the speed of a run follows from. Times are seconds for each step, and speed-ups are relative to the
-    script alone on the fastest worker."""
+    """A performance model of a run, from which its speed with and without helpers is predicted.
 
-    steps: Sequence[Sequence[float]]  # the sizes of some steps' micro-batches
+    Times are seconds per step. Speed-ups are relative to the script running alone on the fastest worker.
+    """
+
+    steps: Sequence[Sequence[float]]
+    """A few typical steps, each as the sizes of its micro-batches."""
     speeds: Mapping[int, WorkerSpeed]
-    loading: float = 0.0  # which each worker does for all micro-batches
-    serial: float = 0.0  # for the optimizer, and the rest of the script
-    coding: float = 0.0  # by the main worker, while it does not compute
-    is_ahead: bool = False  # whether helpers work one step ahead
-    keeps_last: bool = True  # see `Ends`
-    uncut: Sequence[Sequence[float]] = ()  # the sizes of the micro-batches, if those of the steps are of their parts
+    """The speed of each worker, by number."""
+    loading: float = 0.0
+    """The time for loading all micro-batches of a step, which a worker needs however many of them it computes."""
+    serial: float = 0.0
+    """The time for the optimizer and the rest of the script."""
+    coding: float = 0.0
+    """The time in which the main worker encodes and decodes messages instead of computing."""
+    is_ahead: bool = False
+    """Whether helpers work one step ahead."""
+    keeps_last: bool = True
+    """Whether the main worker must compute each step's last micro-batch: see `Ends`."""
+    uncut: Sequence[Sequence[float]] = ()
+    """If the steps are cut, the sizes of their whole micro-batches. `steps` then has those of the parts."""
 
     def alone(self, worker: int) -> float:
-        """Of a step that this ``worker`` takes alone."""
+        """Return the seconds of a step that this ``worker`` takes without any help."""
         return (
             total_computing(self.speeds[worker], self.uncut or self.steps) / len(self.steps)
             + self.loading
@@ -40,45 +51,53 @@ class Prospect(NamedTuple):
 
     @property
     def fastest(self) -> int:
+        """The number of the worker that would be fastest alone."""
         return min(self.speeds, key=self.alone)
 
     @property
     def between(self) -> float:
-        """What the main worker does between two steps."""
+        """The seconds that the main worker needs between two steps."""
         return self.coding + self.loading + self.serial
 
     @property
     def seconds(self) -> float:
-        """Of a shared step. The main worker does not deal if it is faster alone."""
+        """The seconds of a shared step. That is at most the main worker's time alone, since it deals no jobs that slow
+        it down."""
         if self.is_ahead:
             return min(seconds_ahead(self.steps, self.speeds, self.between, self.keeps_last), self.alone(MAIN))
         return min(seconds_in_lockstep(self.steps, self.speeds) + self.between, self.alone(MAIN))
 
     @property
     def shared(self) -> float:
-        """The speed-up of shared steps."""
+        """The speed-up of shared steps over the fastest worker alone."""
         return self.alone(self.fastest) / self.seconds
 
     def throughput(self, workers: int) -> float:
-        """That of this many of the fastest ``workers``, if each took steps of its own and never waited."""
+        """Return the relative throughput of this many of the fastest ``workers``, if each took steps of its own and
+        never waited."""
         seconds = sorted(map(self.alone, self.speeds))[:workers]
         return sum(seconds[0] / each for each in seconds)
 
     def with_speeds(self, change: Callable[[int, WorkerSpeed], WorkerSpeed]) -> Prospect:
+        """Return a copy in which ``change`` has replaced each speed. It gets the worker's number and its speed."""
         return self._replace(speeds={worker: change(worker, speed) for worker, speed in self.speeds.items()})
 
 
 class SpeedLimit(NamedTuple):
-    """Something that may hold a run back, and what the user can do about it, both as clauses of a notice. It is named only if
-    the run would be notably faster ``without`` it: see `worst_of`."""
+    """A possible bottleneck of a run, and what the user can do about it. A notice names it only if the run would be
+    notably faster without it: see `worst_of`."""
 
     cause: str
+    """The bottleneck, as a clause of that notice."""
     cure: str
-    without: Prospect  # the run after that cure
+    """The advice, likewise."""
+    without: Prospect
+    """The model of the run after the user has followed that advice."""
 
 
 def limits(prospect: Prospect) -> list[SpeedLimit]:
-    """Those that follow from a ``prospect`` alone. Its measurer knows the parts of each `WorkerSpeed.delay`."""
+    """Return the bottlenecks that a ``prospect`` shows by itself, which is only a slow main worker. `Measures.limit_of`
+    adds those for which one must know what each `WorkerSpeed.delay` consists of."""
     speeds, fastest = prospect.speeds, prospect.fastest
     if prospect.alone(MAIN) < NOTABLE * prospect.alone(fastest):  # a swap of equals can only find a luckier plan
         return []
@@ -92,28 +111,36 @@ def limits(prospect: Prospect) -> list[SpeedLimit]:
 
 
 def worst_of(prospect: Prospect, candidates: Sequence[SpeedLimit]) -> SpeedLimit | None:
-    """The limit whose cure gains most; None if none gains much."""
+    """Return the bottleneck whose cure would gain most, or None if none gains the factor `NOTABLE`."""
     seconds, worst = min(((limit.without.seconds, limit) for limit in candidates), key=itemgetter(0))
     return worst if NOTABLE * seconds <= prospect.seconds else None
 
 
 class Evidence(NamedTuple):
-    """What the main worker knows before a step: all that a notice says, and all that limits its promise. The bottleneck is a
-    function, because finding it takes many plans, and only a notice needs it."""
+    """What the main worker knows before a step about the run's speed, and about how its result may differ from that of
+    the script alone. A notice is worded from this."""
 
     prospect: Prospect
     coding: Coding
-    is_known: bool  # whether all helpers have had enough jobs
+    """The quantization that is in use."""
+    is_known: bool
+    """Whether enough has been measured to say anything. All helpers must have had several jobs."""
     limit: Callable[[], SpeedLimit | None]
+    """Returns the bottleneck. It is a function because that takes many plans, and only a notice needs it."""
     audits: AuditFindings = AuditFindings()
-    lapse: str = ""  # what a restart has lost
-    gradient_error: float | None = None  # the last one that was measured, if working ahead would pay
-    has_cut_norm: bool = False  # whether batch norm has had a part of a micro-batch
-    was_ahead: bool = False  # whether any gradient so far was early
+    lapse: str = ""
+    """Why the run can no longer give the result of the script alone, such as state that a restart has lost; else
+    empty."""
+    gradient_error: float | None = None
+    """The measured error of early gradients, if working ahead would pay."""
+    has_cut_norm: bool = False
+    """Whether batch norm has seen a part of a micro-batch in place of the whole."""
+    was_ahead: bool = False
+    """Whether any early gradient has counted so far."""
 
     @property
     def apart(self) -> list[str]:
-        """In what the script differs from its lone run, although all works as it should."""
+        """The ways in which the run differs from the script alone even though everything works as it should."""
         is_exact = self.coding.weight_delta is self.coding.gradient is Bits.DENSE
         differences = [] if is_exact else ["quantization"]
         differences += ["batch norm within each part"] if self.has_cut_norm else []
@@ -130,11 +157,12 @@ class Evidence(NamedTuple):
 
     @property
     def caveat(self) -> str:
-        """A sentence on the reason, other than a lag, not to promise the lone result; empty if there is none."""
+        """A sentence about the `lapse`, or "" if there is none."""
         return self.lapse and f"The result will differ from that of the script alone, since {self.lapse}"
 
     @property
     def _lag(self) -> str:
+        """A sentence on how working ahead affects the result, or "" if helpers have never done so."""
         if self.prospect.is_ahead:
             gradient = "" if self.gradient_error is None else f"a gradient by {_percent(self.gradient_error)}, and "
             return f"Helpers work one step ahead (see --ahead), which changes {gradient}the result a little"
@@ -151,8 +179,8 @@ def _percent(share: float) -> str:
 
 
 class Announcement(NamedTuple):
-    """What the last notice about shared steps has said. A new one is due only if it would say something else, so that the
-    terminal stays quiet while measured times vary."""
+    """What the last notice about shared steps has said. A new notice is due only if it would say something else, so
+    that the terminal stays quiet while measured times vary."""
 
     workers: int = 0
     speedup: float = 0.0
@@ -161,9 +189,10 @@ class Announcement(NamedTuple):
 
 
 class Announcer:
-    """Words the notices about the speed and the result of shared steps, and says when one is due.
+    """Words the notices about the speed and the result of shared steps, and decides when one is due.
 
-    If sharing ``is_forced``, the user has chosen it already, and hears nothing of whole steps.
+    Args:
+        is_forced: Whether the user has explicitly asked for shared steps. If so, whole steps are never suggested.
     """
 
     def __init__(self, is_forced: bool) -> None:
@@ -173,13 +202,15 @@ class Announcer:
         self._changed: int | None = None  # the step since which that speed-up seems wrong
 
     def notice(self, evidence: Evidence, step: int, most_workers: int) -> str:
-        """What is to be said before this ``step``; usually nothing. Whole steps could use the ``most_workers``."""
+        """Return the notice to show before this ``step``, which is usually "". ``most_workers`` is the number of
+        workers that a run with whole steps could use."""
         if not evidence.is_known:
             return ""
         return self._news(evidence, step) or self._suggestion(evidence.prospect, most_workers)
 
     def _suggestion(self, prospect: Prospect, most_workers: int) -> str:
-        """What whole steps would give and cost, after a notice has said that sharing does not pay."""
+        """Return a suggestion to use whole steps, at most once, if sharing is known not to pay and they would be
+        faster."""
         if not self._may_suggest or max(self._told.speedup, prospect.shared) >= NO_GAIN:
             return ""
         if (throughput := prospect.throughput(most_workers)) < NOTABLE:
@@ -191,7 +222,7 @@ class Announcer:
         )
 
     def _news(self, evidence: Evidence, step: int) -> str:
-        """The line for each further helper, for each new caveat, and after a lasting change."""
+        """Return a notice if there is a further helper, a new caveat, or a lasting change of the speed-up."""
         prospect, told = evidence.prospect, self._told
         news = Announcement(len(prospect.speeds), prospect.shared, prospect.is_ahead, evidence.caveat)
         has_changed = max(news.speedup, told.speedup) > NOTABLE**2 * min(news.speedup, told.speedup)
@@ -206,6 +237,7 @@ class Announcer:
 
 
 def _for_sharing(evidence: Evidence) -> str:
+    """Word the notice about how the steps are shared. It has at most three sentences."""
     prospect, limit = evidence.prospect, evidence.limit()
     seconds = prospect.seconds
     if seconds >= prospect.alone(MAIN):

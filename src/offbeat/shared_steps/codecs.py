@@ -1,17 +1,17 @@
-"""The codecs of shared steps: the format of a tile, and its definition in torch, which any device can run.
+"""The byte format of the messages of shared steps, and its reference implementation in torch, which runs on any device.
 
-A dense tile has the numbers in their own dtype. Any other one has, in this order:
+A dense tile has its numbers unquantized, in their own dtype. A quantized tile has, in this order:
 
-1. a code for each number. Five ternary ones or two of 4 bits share a byte, the first in the lowest place;
-2. a step for each `GROUP` numbers, as bfloat16. A number is its level times that step;
+1. a code for each number. Five ternary codes or two of 4 bits share a byte, the first in the lowest place;
+2. a step size for each `GROUP` numbers, as bfloat16. A number is its level times that step size;
 3. in a gradient, a byte for each row and then for each column, with a scale by which the numbers are multiplied.
 
 The rows and columns of a gradient differ by orders of magnitude, and an optimizer such as Adam makes the small ones
-count as much as the large ones. Without scales, rounding would drop them. A weight delta needs none, since it comes from that
-optimizer.
+count as much as the large ones. Without scales, rounding would drop them. A weight delta needs none, since it comes
+from that optimizer.
 
-Launching a kernel takes longer than coding a tile. So `PieceFormat` fills up each tile to whole groups, and codes all tiles of
-a bucket as one tensor. Only the scales need a few kernels for each shape.
+Launching a kernel takes longer than coding a tile. So `PieceFormat` pads each tile to whole groups, and codes all tiles
+of a bucket as one tensor. Only the scales need a few kernels for each shape.
 """
 
 import math
@@ -36,7 +36,8 @@ DIGITS = {Bits.TERNARY: (3, 5), Bits.FOUR: (16, 2)}
 
 
 class TileFormat(NamedTuple):
-    """The bytes of each section of a tile."""
+    """The layout of one encoded tile: how many bytes its codes, its step sizes and the scales of its rows and columns
+    take."""
 
     shape: TileShape
     bits: Bits
@@ -88,7 +89,8 @@ class PieceFormat:
         self._codes = [n for tile in tiles for n in (tile.codes, _code_bytes(tile.padded, bits) - tile.codes)]
 
     def encode(self, tiles: Sequence[Tensor], data: Tensor) -> Sequence[Tensor]:
-        """Write the bytes of flat ``tiles`` into ``data`` [bytes], on their device. Returns what `decode` makes of those."""
+        """Write the bytes of flat ``tiles`` into ``data`` [bytes], on their device. Returns what `decode` makes of
+        those."""
         if self.bits is Bits.DENSE:
             at = 0
             for dtype, same in groupby(zip(self.tiles, tiles, strict=True), lambda pair: pair[0].shape.dtype):
@@ -146,7 +148,8 @@ class PieceFormat:
                 yield tile, part.view(count, -1)[:, : tile.shape.size].view(count, tile.shape.rows, -1)
 
     def _scale_codes(self, x: Tensor) -> Tensor:
-        """A code for the size of each row and column of the padded numbers ``x``, relative to the largest of its tile."""
+        """A code for the size of each row and column of the padded numbers ``x``, relative to the largest of its
+        tile."""
         sums = []
         for tile, sizes in self._matrices(x.abs()):
             if tile.rows:
@@ -185,7 +188,8 @@ class PieceFormat:
 
 @cache
 def piece_format(shapes: tuple[TileShape, ...], bits: Bits, is_gradient: bool) -> PieceFormat:
-    """That of tiles with these ``shapes``. The buckets of most models repeat a few."""
+    """Return the format of a piece whose tiles have these ``shapes``. It is cached, since most models repeat a few
+    shapes."""
     return PieceFormat([_tile_format(shape, bits, is_gradient) for shape in shapes], bits)
 
 
@@ -230,7 +234,8 @@ def _unpacked(data: Tensor, bits: Bits) -> Tensor:
 
 
 def _rounded(groups: Tensor, most: int) -> tuple[Tensor, Tensor]:
-    """The levels of ``groups`` [m, GROUP], from -``most`` to ``most``, and their steps [m]. It overwrites the groups."""
+    """The levels of ``groups`` [m, GROUP], from -``most`` to ``most``, and their steps [m]. It overwrites the
+    groups."""
     steps = groups.abs().amax(1).mul_(ROUNDED_UP / most).bfloat16()
     return groups.div_(steps.clamp(min=TINY)[:, None]).round_().clamp_(-most, most), steps
 

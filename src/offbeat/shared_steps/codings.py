@@ -14,13 +14,15 @@ PAIRS = (
     (Bits.FOUR, Bits.FOUR),
     (Bits.FOUR, Bits.TERNARY),
 )
-"""The finest first. The rounding of a gradient changes the result more than that of a weight delta, so the weight delta gives way first."""
+"""The finest first. The rounding of a gradient changes the result more than that of a weight delta, so the weight delta
+gives way first."""
 LEAST_COMPRESSED = 256
 """A model with fewer parameters is never compressed."""
 
 
 class Coding(NamedTuple):
-    """The codecs of a shared step, and the bytes of their messages."""
+    """The quantization of a shared step: a codec for gradients, one for weight deltas, and the sizes of both messages
+    in bytes."""
 
     gradient: Bits
     weight_delta: Bits
@@ -39,7 +41,8 @@ class Coding(NamedTuple):
 
 
 class PackerPair(NamedTuple):
-    """The packers of a model's weight deltas and of its gradients: all that a process needs to code its messages."""
+    """The two `Packer` objects of a model, for its weight deltas and for its gradients. They are all that a process
+    needs to encode and decode its messages."""
 
     weight_deltas: Packer
     gradients: Packer
@@ -53,7 +56,8 @@ class PackerPair(NamedTuple):
         return self.weight_deltas.buckets
 
     def codings(self, bits: float | None = None) -> list[Coding]:
-        """Those that are shorter than all finer ones, the finest first. ``bits`` is a user's limit, and leaves one."""
+        """Return the codings that a run can choose from, the finest first. Each has shorter messages than the one
+        before. If the user has limited the ``bits`` per number, only one is returned."""
         found: list[Coding] = []
         pairs = PAIRS if self.buckets.size >= LEAST_COMPRESSED else PAIRS[:1]
         for up, down in pairs:

@@ -1,19 +1,30 @@
-"""`Dealer`: the main worker's decisions during a shared step.
+"""The main worker's scheduler for a shared step: who computes which micro-batch, and how long to wait for a helper.
 
-An engine calls `Dealer.begin`, and carries out what `Dealer.next` returns until that is None. A job that is overdue, lost or
-bad goes back to the step's queue, and whatever arrives for it later is only timed. After the optimizer's step, the
-engine publishes the weight delta for the `Dealer.audience`.
+The caller, here called the *engine*, is the main worker's loop or the simulator. It calls `Dealer.begin`, and then
+carries out each action that `Dealer.next` returns, until that is None:
 
-Micro-batches stay in that queue for as long as they can. Whenever the main worker needs one, or a helper sends a
-`Dealer.claim`, the dealer plans the rest of the step, and deals only what that worker needs now.
+    Deal, DealAhead, CloseJobs   send jobs to helpers, or tell them that their jobs are complete
+    Compute                      compute a micro-batch at the main worker
+    Add                          check a helper's gradient
+    Wait                         wait for helpers
 
-If the engine names the following step's micro-batches too, the dealer gives those out as *early* jobs. A helper begins such
-a job when it is done with its present one, at an estimate of the weights unless the true ones have come. Lockstep is the same
-without a following step.
+It then calls `Dealer.end`, lets the optimizer step, and publishes the weight delta to the `Dealer.audience`.
 
-If the engine cuts a step, the dealer gets its parts, and treats each as a micro-batch: see `cuts`.
+Micro-batches stay in the step's queue for as long as possible. Whenever the main worker needs one, or a helper asks for
+more with `Dealer.claim`, the dealer plans the rest of the step and deals only what that worker needs now. A job that is
+overdue, lost or bad goes back to the queue. Whatever arrives for it later is used only to measure times.
 
-A *duplicate* is a job whose micro-batches the main worker computes too, so that nobody waits for it: a trial, or an audit.
+If the engine names the following step's micro-batches too, the dealer gives those out as *early* jobs. A helper begins
+such a job when it is done with its present one, at an estimate of the weights unless the true ones have arrived.
+Without a following step, the same code trains in lockstep.
+
+If the engine cuts a step, the dealer gets the parts, and treats each as a micro-batch: see `cuts`.
+
+A *duplicate* job has micro-batches that the main worker computes too, so nobody waits for it. It is either an audit, or
+a *trial*, which measures the speed of a helper that gets no other work.
+
+Two safeguards cover what no plan foresees: the `GradientScreen` rejects absurd gradients, and the `Brake` pauses all
+dealing while it makes the steps slower.
 """
 
 import math
@@ -38,30 +49,31 @@ from .safeguards import Brake, GradientScreen
 from .times import INSTANT, HelperTimes
 
 LEAST_PATIENCE = 0.05
-"""Seconds by which any job may be late, since a process may wait that long for its core."""
+"""The seconds by which any job may be late, since a process may have to wait that long for a core."""
 FOLLOWS = 3
-"""Steps after its last job for which a helper still gets each weight delta."""
+"""For this many steps after its last job, a helper still gets every weight delta."""
 UNHEARD, UNHEARD_SHARE = 2.0, 0.02
 """Weight deltas that no helper needs are at least `UNHEARD` seconds apart, and take at most this share of the time."""
 
 
 class Compute(NamedTuple):
-    """Tells the engine to add the gradient of a micro-batch to the main worker's own. The dealer counts it, and takes its
-    time, at the next call of `Dealer.next`."""
+    """Tells the engine to compute a micro-batch at the main worker, and to accumulate its gradient. The dealer takes
+    the next call of `Dealer.next` as the end of that work."""
 
     micro_batch: int
 
 
 class Add(NamedTuple):
-    """Tells the engine that a helper's gradient is complete. The engine must ask `Dealer.try_commit_gradient`, or call `Dealer.take_back`
-    or `Dealer.distrust`, and adds the gradient only if it is accepted."""
+    """Tells the engine that a helper's gradient has arrived completely. The engine must call one of
+    `Dealer.try_commit_gradient`, `Dealer.take_back` and `Dealer.distrust`, and adds the gradient only if the first
+    returns True."""
 
     helper: int
 
 
 class Wait(NamedTuple):
-    """Tells the engine to wait until a helper reports or leaves, but no longer than ``until``. It may return sooner without
-    harm. At that time, the overdue job goes back to the main worker."""
+    """Tells the engine to wait until a helper reports or leaves, but no longer than ``until``. Returning sooner does no
+    harm. At that time a job becomes overdue, and the main worker computes its micro-batches itself."""
 
     until: float
 
@@ -70,6 +82,8 @@ Action = Deal | DealAhead | CloseJobs | Compute | Add | Wait
 
 
 def _atomic[**P, T](method: Callable[Concatenate[Dealer, P], T]) -> Callable[Concatenate[Dealer, P], T]:
+    """Make a ``method`` of the dealer hold its lock."""
+
     @wraps(method)
     def locked(dealer: Dealer, /, *args: P.args, **kwargs: P.kwargs) -> T:
         with dealer._lock:
@@ -79,11 +93,17 @@ def _atomic[**P, T](method: Callable[Concatenate[Dealer, P], T]) -> Callable[Con
 
 
 class Dealer:
-    """Schedules the micro-batches of one main worker's steps, so that each counts exactly once, whatever the helpers do.
+    """Schedules the micro-batches of the main worker's steps, so that each counts exactly once, whatever the helpers
+    do.
 
-    It has no clock or thread. One thread calls it and passes the time, but another may call `claim` at any moment. No call
-    waits. Messages have one of these ``codings``. If sharing ``is_forced``, no notice suggests whole steps.
-    Helpers are audited if there is an ``auditor``. They work ``ahead`` as the user wishes: see `Lag`.
+    The dealer has no clock and no thread, and no call waits. One thread drives it and passes the time in seconds.
+    Another thread may call `claim` at any moment.
+
+    Args:
+        codings: The quantizations that messages may use, the finest first.
+        is_forced: Whether the user has asked for shared steps. If so, no notice suggests whole steps.
+        auditor: Decides when helpers are audited. Without one, they never are.
+        ahead: Whether the user wants helpers to work one step ahead: see `Lag`.
     """
 
     def __init__(
@@ -116,21 +136,30 @@ class Dealer:
 
     @property
     def step(self) -> int:
-        """The number of the present step, from 1 on."""
+        """The number of the present step. The dealer's first step has the number 1."""
         return self._present.number
 
     def sizes_of(self, index: int, micro_batch: int) -> tuple[float, float]:
-        """In the present step, the size of what has this ``index``, and that of the ``micro_batch`` of which it may be a part."""
+        """Return two sizes in the present step: that of the micro-batch or part with this ``index``, and that of the
+        script's whole ``micro_batch`` to which it belongs."""
         return self._present.sizes[index], self._present.uncut[micro_batch]
 
     def _open_step(self, number: int) -> OpenStep | None:
+        """Return the present or the following step if it has this ``number``, and otherwise None."""
         return next((each for each in (self._present, self._following) if each and each.number == number), None)
 
     # events
 
     @_atomic
     def join(self, worker: int, is_near: bool, parts: int = 1, has_other_data: bool = False) -> Helper:
-        """Add a helper, which computes each micro-batch in this many ``parts``."""
+        """Add a helper, in place of any earlier one with the same number, and return its record.
+
+        Args:
+            worker: The helper's number.
+            is_near: Whether it and the main worker are both on the host's machine.
+            parts: How many of its own, smaller micro-batches make one of the main worker's.
+            has_other_data: Whether its dataset is known to differ from the main worker's.
+        """
         self.leave(worker)
         self.helpers[worker] = Helper(is_near, self.auditor.admit(worker, parts), self.step)
         self.helpers[worker].has_other_data = has_other_data
@@ -141,7 +170,7 @@ class Dealer:
 
     @_atomic
     def leave(self, worker: int) -> None:
-        """Remove a helper. A gradient that it has completed still counts."""
+        """Remove a helper, and requeue its unfinished jobs. A gradient that has arrived completely still counts."""
         for step in filter(None, (self._present, self._following)):
             if worker in step.awaited and not step.awaited[worker].has_arrived:
                 step.take_back(worker)
@@ -153,8 +182,18 @@ class Dealer:
     def report(
         self, worker: int, step: int, timing: Timing | None, now: float, finding: AuditResult | None = None
     ) -> bool:
-        """Record that a helper's gradient for a ``step`` is complete ``now``, or with None that it will not be. Returns
-        whether that gradient is needed. Micro-batches that it lacks go back to the queue."""
+        """Record that a helper's job has ended. Micro-batches that its gradient lacks go back to the queue.
+
+        Args:
+            worker: The helper's number.
+            step: The number of the job's step.
+            timing: What the helper has computed, and how long that took. None if the job was dropped.
+            now: When the report arrived.
+            finding: The helper's result, if the job was an audit.
+
+        Returns:
+            True if the gradient is still needed, so that the engine must keep it for an `Add`.
+        """
         helper = self.helpers.get(worker)
         if helper is None or (job := helper.jobs.pop(step, None)) is None:
             return False
@@ -183,8 +222,18 @@ class Dealer:
 
     @_atomic
     def claim(self, worker: int, step: int, done: int, seconds: Mapping[int, float], now: float) -> JobExtent:
-        """Answer a helper that has ``done`` this many micro-batches of its job for a ``step``, and begins the next one
-        ``now``. The ``seconds`` are those of the ones that have counted."""
+        """Answer a helper that asks for more micro-batches of its step.
+
+        Args:
+            worker: The helper's number.
+            step: The number of the job's step.
+            done: How many micro-batches of the job it has finished.
+            seconds: The computing time of each finished one that counts, by index.
+            now: The present time, at which the helper is taken to begin its next micro-batch.
+
+        Returns:
+            All micro-batches that the job now has. There are none if the job is no longer awaited.
+        """
         owner = self._open_step(step)
         job = None if owner is None else owner.awaited.get(worker)
         if owner is None or job is None:
@@ -212,20 +261,30 @@ class Dealer:
 
     @_atomic
     def take_back(self, worker: int) -> None:
-        """After `Add`, let the main worker compute a helper's micro-batches again."""
+        """After `Add`, drop a helper's gradient and requeue its micro-batches, without blaming the helper."""
         self._present.take_back(worker)
 
     @_atomic
     def distrust(self, worker: int) -> None:
-        """After `Add`, drop the gradient of a helper that computes another function. It then gets only trials."""
+        """After `Add`, drop the gradient of a helper that trains other parameters, and requeue its micro-batches. The
+        helper then gets only trials."""
         self.take_back(worker)
         if worker in self.helpers:
             self.helpers[worker].note_fault(is_grave=True)
 
     @_atomic
     def try_commit_gradient(self, worker: int, grad_norm: float, own_norm: Callable[[], float]) -> bool:
-        """After `Add`, whether a gradient of this ``grad_norm`` counts. Otherwise the main worker computes it again, so a
-        false alarm only costs time. ``own_norm`` returns that of its own gradient so far, and is rarely called."""
+        """After `Add`, count a helper's gradient, or requeue its micro-batches if the norm is implausible or the helper
+        still has to pass an audit. So a false alarm only costs time.
+
+        Args:
+            worker: The helper's number.
+            grad_norm: The norm of its gradient, or NaN if that is unusable.
+            own_norm: Returns the norm of the main worker's gradient so far. That is costly, and rarely called.
+
+        Returns:
+            True if the caller must add the gradient.
+        """
         step = self._present
         job = step.awaited[worker]
         helper, count = job.helper, len(job.sizes)
@@ -251,22 +310,24 @@ class Dealer:
     # a step
 
     def wants_following(self) -> bool:
-        """Before `begin`, whether to name the micro-batches of the step after that one too."""
+        """Before `begin`, whether the engine should also load the step after that one, and pass it as ``following``."""
         is_wanted = self.lag.is_possible and self.lag.needs_jobs(self.step + 2)
         return is_wanted and bool(self.helpers) and not self._brake.pause.is_paused(self.step)
 
     def has_early_jobs(self, ends: Ends) -> bool:
-        """Before `begin` with these ``ends``, whether helpers have begun that step."""
+        """Before `begin`, whether helpers already have early jobs for that step, and these were planned for the same
+        ``ends``."""
         return self._following is not None and bool(self._following.awaited) and self._following.ends == ends
 
     def free_for_next_step(self) -> list[int]:
-        """Before `begin`, the helpers that can get a share of that step."""
+        """Before `begin`, return the helpers that can get a share of that step."""
         idle = self.helpers.idle
         is_held = self._brake.pause.is_paused(self.step) or self.auditor.is_due(self.step + 1, idle)
         return [worker for worker in idle if self.helpers[worker].is_planned and self._may_deal and not is_held]
 
     def seconds_uncut(self, sizes: Sequence[float], speeds: Mapping[int, WorkerSpeed]) -> float:
-        """Those of a step whose micro-batches have these ``sizes``, with all that happens between two steps."""
+        """Predict the seconds of a step whose micro-batches have these ``sizes`` and are not cut. That includes the
+        time between two steps."""
         seconds = split(dict(enumerate(sizes)), speeds).seconds + self.measures.between
         if not self.lag.is_on:
             return seconds
@@ -274,18 +335,18 @@ class Dealer:
 
     @property
     def early_helpers(self) -> list[int]:
-        """After `begin`, those whose early jobs for the step may count."""
+        """Right after `begin`, the helpers that have early jobs for this step whose gradients may count."""
         return list(self._present.awaited)
 
     @property
     def has_following(self) -> bool:
-        """Whether `begin` has named the following step's micro-batches."""
+        """Whether the last call of `begin` has named the micro-batches of the following step too."""
         return self._following is not None
 
     @_atomic
     def drop_early(self) -> None:
-        """Give up the early jobs, because something has changed that they have relied on. Call it before the step's first
-        action."""
+        """Requeue the micro-batches of all early jobs, because something that they relied on has changed. Call it
+        before the step's first action."""
         for step in filter(None, (self._present, self._following)):
             for worker in list(step.awaited):
                 step.take_back(worker)
@@ -301,9 +362,17 @@ class Dealer:
         following: Sequence[float] | None = None,
         uncut: Sequence[float] | None = None,
     ) -> None:
-        """Begin a step whose micro-batches have these ``sizes``, each above 0. They have taken ``loading`` seconds. They
-        must be those that the last call has named as ``following``, if it `has_early_jobs`. If they are parts, the
-        script's micro-batches have the sizes ``uncut``."""
+        """Begin the next step.
+
+        Args:
+            sizes: The size of each micro-batch, or of each part if the step is cut. All must be above 0. If the step
+                `has_early_jobs`, they must be those that the last call passed as ``following``.
+            now: The present time.
+            loading: The seconds that it took to load the micro-batches.
+            ends: Which micro-batches the main worker must compute itself.
+            following: The sizes in the step after this one, if helpers may begin that early.
+            uncut: The sizes of the script's whole micro-batches, if the step is cut.
+        """
         number, prepared, ended = self.step + 1, self._following, self._present.ended
         self._present = OpenStep(number, sizes, ends)
         if prepared is not None and self.has_early_jobs(ends):
@@ -330,7 +399,8 @@ class Dealer:
 
     @_atomic
     def next(self, now: float) -> Action | None:
-        """What the main worker does ``now`` that its last action is done; None: the gradient is complete."""
+        """Return the main worker's next action, or None if the step's gradient is complete. The call also says that the
+        last action has ended ``now``."""
         match self._last:
             case Compute(index), began:
                 # During the first micro-batch, the host may still be passing the weight delta on.
@@ -390,11 +460,15 @@ class Dealer:
         return CloseJobs({worker: job.extent for worker, job in jobs.items()})
 
     def _outlook(self, now: float) -> StepOutlook:
+        """Return the forecast of both open steps, as it looks ``now``."""
         return StepOutlook(self._present, self._following, self.measures, self.coding, now)
 
     def _deadline(self, job: OpenJob) -> float:
-        """A job may be late for as long as the main worker would need for it. That at most doubles what it costs. An early
-        job may also take twice as long on the link, since its loss would hold up the helper's next one too."""
+        """Return the time at which a ``job`` becomes overdue.
+
+        A job may be late by as long as the main worker would need for it, which at most doubles its cost. An early job
+        may also take twice as long on the link, since losing it would hold up the helper's next job too.
+        """
         sizes = [*job.sizes.values(), *filter(None, [job.repeated])]
         patience = max(self.measures.own_time(sizes), LEAST_PATIENCE)
         if job.is_early:
@@ -403,7 +477,8 @@ class Dealer:
 
     @_atomic
     def end(self, now: float) -> None:
-        """Record that the main worker has the step's whole gradient ``now``."""
+        """Record that the main worker has the step's whole gradient ``now``, and measure what the helpers have
+        saved."""
         step, alone = self._present, self.measures.own_time(self._present.uncut)
         coded, self._coded, step.ended = self._coded + now - self._last[1], 0.0, now
         gain, step.own_seconds = alone - (self._last[1] - step.began) - coded, step.own_seconds + coded
@@ -419,11 +494,15 @@ class Dealer:
     # after a step
 
     def audience(self, expects_edit: bool = False) -> list[int]:
-        """The helpers that should get the weight delta of the step that has ended. If there are none, it need not be published.
+        """Return the helpers that should get the weight delta of the step that has just ended. If there are none, it
+        need not be published.
 
-        One that still has an old job is left out, so that no weight deltas queue up for a slow link. If the script
-        ``expects_edit`` of its weights, the weight delta waits for that, unless a helper's script may read them: it needs
-        them as they are before the edit, which it makes too.
+        A helper that is still busy with an old job is left out, so that no weight deltas queue up on a slow link.
+
+        Args:
+            expects_edit: Whether the script is likely to edit its weights before the next step. Publishing then waits
+                for that edit, unless a helper's script may read the weights. Such a script makes the same edit, and so
+                needs the weights from before it.
         """
         has_reader = any(helper.may_read(self.step) for helper in self.helpers.values())
         if expects_edit and not has_reader:
@@ -435,20 +514,26 @@ class Dealer:
         return [w for w in current if self.step < self.helpers[w].last_step + FOLLOWS]
 
     def seconds_to_send(self, size: float, helpers: Sequence[int]) -> float:
-        """What a further weight delta of this ``size`` in bytes costs between two steps. It makes the early jobs void."""
+        """Predict the seconds that it costs to send these ``helpers`` an extra weight delta of ``size`` bytes between
+        two steps. That includes the loss of the early jobs, which it invalidates."""
         measures = self.measures
         down = len(helpers) * max(measures.helpers[worker].down.seconds(size) for worker in helpers)
         lost = measures.own_time(self._present.uncut) if self._following and self._following.awaited else 0.0
         return max(down, measures.link.out.seconds(size)) + lost
 
     def is_weight_delta_due(self, seconds: float) -> bool:
-        """Whether to publish a weight delta that only the host's snapshots need. The last one was ``seconds`` ago."""
+        """Whether to publish a weight delta that no helper needs, only to keep the host's snapshots current. The last
+        one was published ``seconds`` ago."""
         cost = self.measures.coding.usual() + self.measures.link.out.seconds(self.coding.weight_delta_bytes)
         return seconds >= max(UNHEARD, cost / UNHEARD_SHARE)
 
     @_atomic
     def weight_delta_bits(self, steps: int) -> Bits:
-        """The codec for a weight delta of this many ``steps``. Helpers would follow a long one too slowly with few bits."""
+        """Choose the codec for a weight delta that covers this many ``steps``.
+
+        It may be finer than the `coding`: before an audit, whose comparison rounding would disturb, and for several
+        steps, which helpers would follow too slowly with few bits.
+        """
         self._planner.choose_coding(self.step)
         # A small gradient error shows that the rounding of a coarse weight delta will not disturb a routine audit either.
         is_harmless = self.lag.guard.is_small and not any(each.audits.owed for each in self.helpers.values())
@@ -460,20 +545,27 @@ class Dealer:
 
     @_atomic
     def note_weight_delta(self, audience: Iterable[int], began: float, now: float, steps: int = 1) -> None:
-        """Record that the main worker has published the weight delta of this many ``steps``, between two steps."""
+        """Record that the main worker, from ``began`` until ``now``, has published a weight delta of this many
+        ``steps`` to the helpers in the ``audience``."""
         self._published.append(steps)
         self._planner.note_followers(audience)
         self._coded += now - began
 
     @_atomic
     def figures(self) -> dict[str, float]:
-        """See `RunReview.figures`."""
+        """Return the numbers that the trace records for the present step. `RunReview.figures` lists them."""
         return self.review.figures(self._present, self.coding)
 
     @_atomic
     def notice(self, now: float, steps_left: float | None, lapse: str = "") -> str:
-        """What the terminal is to say of the run's speed and result; empty if there is no news. Call it before each step.
-        See `Evidence` for the ``lapse``."""
+        """Return a line for the terminal about the run's speed and result, or "" if there is no news. Call it before
+        each step.
+
+        Args:
+            now: The present time.
+            steps_left: How many steps the run still has, if that is known.
+            lapse: See `Evidence.lapse`.
+        """
         if self.measures.is_settled and self.step % REVIEWED:
             return ""
         return self.review.notice(self._present, self.coding, now, steps_left, lapse)

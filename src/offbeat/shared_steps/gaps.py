@@ -1,7 +1,7 @@
 """`GradientErrorGuard`: whether a gradient at the estimated weights is close enough to the true one.
 
-The *gradient error* is the distance between the two, for the same micro-batch and seed, relative to the true one's length. One helper
-computes both, so its card, its rounding and its dropout do not count.
+The *gradient error* is the distance between the two, for the same micro-batch and seed, relative to the true one's
+length. One helper computes both, so its card, its rounding and its dropout do not count.
 """
 
 import math
@@ -16,27 +16,28 @@ LIMIT = 0.05
 GROSS = 2.0
 """A single gradient error of this many times the limit ends the lag."""
 WINDOW = 3
-"""So does the median of this many, if it is above the limit. As many in a row must be within the limit for the lag to begin.
-At a run's start, two suffice that are at most half the limit."""
+"""So does the median of this many, if it is above the limit. As many in a row must be within the limit for the lag to
+begin. At a run's start, two suffice that are at most half the limit."""
 FIRST_INTERVAL, LONGEST_INTERVAL = 12, 192
 """The steps between two measurements while helpers work ahead. They double from one to the next."""
 MOST_ROOM = 4.0
-"""The last gradient errors have a *room*: the factor by which they could grow and stay below half the limit, up to this number. It
-lengthens an interval, and a rising rate may use it up."""
+"""The last gradient errors have a *room*: the factor by which they could grow and stay below half the limit, up to this
+number. It lengthens an interval, and a rising learning rate may use it up."""
 FIRST_WAIT, LONGEST_WAIT = 16, 256
 """The steps in lockstep after a gradient error that was too large, until the next measurement."""
 RISE, SOONEST = 1.5, 4
-"""A learning rate that has grown by this factor, and by the room, brings a measurement. That comes no sooner than this many
-steps after the last."""
+"""A learning rate that has grown by this factor, and by the room, brings a measurement. That comes no sooner than this
+many steps after the last."""
 HUGE = 1e6
 """Stands for any larger gradient error, and for one that is not finite."""
 STRETCH, STRETCHED = 3, 4
-"""A lag smooths the path of the weights, and so hides its own harm. So one in `STRETCHED` measurements follows `STRETCH`
-steps in lockstep."""
+"""A lag smooths the path of the weights, and so hides its own harm. So one in `STRETCHED` measurements follows
+`STRETCH` steps in lockstep."""
 
 
 def gradient_error_between(early: Sequence[float], true: Sequence[float]) -> float | None:
-    """The gradient error of two gradients with these sketches; None if the true one is 0 or not finite."""
+    """Return the gradient error from the sketches of the ``early`` and the ``true`` gradient. None if the true one is 0
+    or not finite."""
     if not 0 < (norm := math.hypot(*true)) < math.inf:
         return None
     distance = math.dist(early, true)
@@ -44,10 +45,10 @@ def gradient_error_between(early: Sequence[float], true: Sequence[float]) -> flo
 
 
 class GradientErrorGuard:
-    """Says when to measure the gradient error, and whether helpers may work ahead. It allows nothing before two measurements.
+    """Says when to measure the gradient error, and whether it is small enough for helpers to work ahead.
 
-    The dealer asks `is_due`, calls `order` if it gives out the measurement, and `add` with the result. A measurement that is
-    lost is due again a few steps later.
+    It allows nothing before two measurements. The dealer asks `is_due`, calls `order` when it gives a helper the
+    measurement, and calls `add` with the result. A measurement that is lost becomes due again a few steps later.
     """
 
     def __init__(self) -> None:
@@ -110,7 +111,7 @@ class GradientErrorGuard:
         elif self.is_small or len(self._errors) >= (2 if is_clear_start else WINDOW):
             if gradient_error > LIMIT or not self.is_small:
                 self._interval = FIRST_INTERVAL
-            elif step >= self._due:  # else a rising rate has brought it
+            elif step >= self._due:  # else a rising learning rate has brought it
                 self._interval = min(2 * self._interval, LONGEST_INTERVAL)
             if gradient_error <= LIMIT and self._count >= STRETCHED:
                 self._wait.recover()

@@ -21,16 +21,22 @@ RECENT_READ = 64
 
 @dataclass
 class OpenJob:
-    """Some micro-batches that a ``helper`` has, and when their gradient is expected. Only the `Dealer` changes it. It is open
-    until the helper reports, even if it is overdue by then, and a complete gradient still counts after the helper has left."""
+    """The dealer's record of a job: the micro-batches that a helper has, and when their gradient is expected.
+
+    The record lasts until the helper reports, even if the job is overdue by then. A gradient that has arrived
+    completely still counts after the helper has left. Only the dealer and its planner and measures change it.
+    """
 
     helper: Helper
     sizes: dict[int, float]  # by index
     coding: Coding
-    followers: int  # helpers that have got its weight delta
-    senders: int  # and jobs with it
+    followers: int
+    """The number of helpers that were sent the job's weight delta, and so have shared the link."""
+    senders: int
+    """The number of jobs that were dealt together, whose gradients share the link."""
     began: float
-    expected: float  # when its gradient is
+    expected: float
+    """When its gradient is expected at the main worker."""
     has_arrived: bool = False
     repeated: float = 0.0  # the size of a micro-batch that it computes twice, to measure the gradient error
     is_early: bool = False  # whether it was given out during the step before its own
@@ -39,8 +45,10 @@ class OpenJob:
     computing: float = 0.0  # the seconds that the helper is expected to need for its micro-batches
     sending: float = 0.0  # and after them, until its gradient is there
     transfer: float = 0.0  # for which its whole gradient is on the link
-    is_open: bool = False  # whether it may grow: see `claims`
-    has_begun: bool = False  # whether a claim has shown that
+    is_open: bool = False
+    """Whether the job may still grow: see `plan`."""
+    has_begun: bool = False
+    """Whether a claim has shown that the helper has begun it."""
     timed: set[int] = field(default_factory=set)  # the micro-batches whose times are recorded
 
     @property
@@ -66,29 +74,36 @@ class OpenJob:
         return self.expected - self.sending
 
     def note_claim(self, done: int, speed: WorkerSpeed, now: float) -> None:
-        """Correct the expectation, since the helper has ``done`` this many micro-batches, and begins the next one ``now``."""
+        """Correct the expectation, since the helper has ``done`` this many micro-batches, and begins the next one
+        ``now``."""
         self.has_begun = True
         self.expected = now + sum(map(speed.computing, list(self.sizes.values())[done:])) + self.sending
 
 
 class Helper:
-    """One stay of a helper, from the main worker's ``step`` on. ``is_near``: both are on the host's machine.
+    """The dealer's record of a helper, from joining until leaving: its jobs, its failures, and its script's habits.
 
-    One that the plans leave out gets a *trial* from time to time: a small micro-batch that the main worker computes too, so
-    that no step waits for it. The `Auditor` keeps its ``audits``.
+    A helper that the plans leave out gets a *trial* from time to time, to measure its speed again. That is a small
+    micro-batch which the main worker computes too, so that no step waits for it.
+
+    Args:
+        is_near: Whether it and the main worker are both on the host's machine.
+        audits: What its audits have shown. The `Auditor` keeps this up to date.
+        step: The main worker's step in which it joins.
     """
 
     def __init__(self, is_near: bool, audits: AuditRecord, step: int = 0) -> None:
         self.is_near = is_near
         self.audits = audits
         self.jobs: dict[int, OpenJob] = {}
-        """By their steps: at most two, each until it reports, even if that is no longer awaited."""
+        """Its jobs, by step. There are at most two. Each stays until the helper reports, even if it is no longer
+        awaited."""
         self.last_step = step
-        """In which it has got a job."""
+        """The last step for which it has got a job."""
         self.last_share = step
-        """In which it has got one whose gradient was to count."""
+        """The last step for which it has got a job whose gradient was to count."""
         self.faults = 0
-        """Its last jobs that have brought no usable gradient."""
+        """How many of its latest jobs in a row have brought no usable gradient."""
         self.rest = Backoff(FIRST_REST, LONGEST_REST)
         self.has_other_data = False
         """Whether its own data differ from the main worker's."""
@@ -102,7 +117,8 @@ class Helper:
         return self.faults < FAULTS and not self.audits.owed
 
     def try_begin_trial(self, step: int, is_known: bool) -> bool:
-        """Whether it gets a trial in this ``step``. Unless its speed ``is_known``, it may be faster than it seems."""
+        """Return whether the helper gets a trial in this ``step``, and if so schedule the next one. Until its speed
+        ``is_known``, it always gets one, since it may be faster than it seems."""
         # One that loads slowly drops a job that it has not expected, to be ready for the next step.
         if is_known and self.faults % FAULTS:
             return True

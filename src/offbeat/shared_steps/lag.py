@@ -1,4 +1,13 @@
-"""`Lag`: whether helpers work one step ahead. Without that, a run is in *lockstep*."""
+"""Decides whether helpers work one step ahead. If they do not, the run is in *lockstep*.
+
+A helper that works ahead begins the next step at an estimate of the weights, so it need not wait for the optimizer.
+`Lag` allows that while it is predicted to pay, and while the `GradientErrorGuard` finds that it changes the gradients
+little.
+
+The *gradient error* is the distance between the gradients at the estimated and at the true weights, for the same
+micro-batch and seed, relative to the true gradient's norm. One helper computes both, so its GPU, its rounding and its
+dropout do not count.
+"""
 
 from collections import deque
 from statistics import median
@@ -20,8 +29,8 @@ OPEN_STEPS = 12
 
 
 def lag_wish(ahead: Wish | None, share_steps: Wish, bits: float | None) -> Wish:
-    """What holds if a user has asked for ``ahead``. One who has forced ``share_steps`` or fixed the ``bits`` expects the model
-    of the script alone."""
+    """Return whether a run works ahead, given the user's options. ``ahead`` decides if it is set. Otherwise, a user who
+    has forced ``share_steps`` or fixed the ``bits`` expects the model of the script alone, and gets lockstep."""
     if ahead is not None:
         return ahead
     return "never" if share_steps == "always" or bits is not None else DEFAULT
@@ -42,17 +51,22 @@ def gain_ahead(prospect: Prospect) -> float:
 
 
 class Lag:
-    """Tells the dealer which steps get early jobs, as a user's ``wish`` says. With "auto", helpers work ahead while that
-    clearly pays and the `guard` finds the gradient error small. With "always" the gradient error is only measured, and with "never" not even that."""
+    """Tells the dealer which steps get early jobs.
+
+    Args:
+        wish: The user's choice. With "auto", helpers work ahead while that clearly pays and the `guard` finds the
+            gradient error small. With "always" the error is only measured, and with "never" not even that.
+    """
 
     def __init__(self, wish: Wish) -> None:
         self.wish = wish
         self.guard = GradientErrorGuard()
         self.pays = wish == "always"
         self.has_counted = False
-        """Whether any early gradient has."""
+        """Whether any early gradient has been added to a step so far."""
         self.obstacle = ""
-        """What in the script keeps helpers in lockstep at present, to follow the word "while"; empty if nothing does."""
+        """What in the script keeps helpers in lockstep at present, to follow the word "while"; empty if nothing
+        does."""
         self._paying_since = 0  # the step of the review that has first found so
         self._gains: deque[float] = deque(maxlen=REVIEWS)
 

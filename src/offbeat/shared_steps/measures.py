@@ -1,4 +1,4 @@
-"""`Measures`: the times of all workers as the main worker knows them, and what follows from them for the next steps."""
+"""Collects the measured times of all workers and links, and predicts the next steps from them."""
 
 from collections import defaultdict, deque
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
@@ -18,7 +18,8 @@ from .times import INSTANT, ComputeTimes, HelperTimes, LinkTimes, MainLink, Runn
 NEARLY_FREE = 0.015
 """A finer coding is chosen if it lengthens a step by at most this fraction."""
 SHORT_MESSAGE, TINY_MESSAGE = 1 << 18, 1 << 13
-"""Bytes up to which a message is dense before its link is timed, and on any link: a few packets take only its latency."""
+"""Bytes up to which a message is dense before its link is timed, and on any link: a few packets take only its
+latency."""
 HEAVY = 20_000_000
 """The bytes of a dense message from which a codec may pay even on one machine, where it has at least 8 bits."""
 LIGHT_INPUTS, UNTIMED_INPUTS = 1 << 16, 1 << 20
@@ -26,7 +27,7 @@ LIGHT_INPUTS, UNTIMED_INPUTS = 1 << 16, 1 << 20
 INPUTS_SHARE = 0.03
 """Otherwise they travel if that takes at most this share of a step, and go on doing so up to twice as much."""
 PACKED_PER_SECOND = 3e8
-"""The bytes of them that are packed, passed on and unpacked in a second."""
+"""How many bytes of micro-batches are packed, passed on and unpacked in a second."""
 EVIDENCE = 3
 """Jobs after which a helper's speed counts as known. The first ones compile and allocate."""
 TYPICAL = 4
@@ -34,9 +35,15 @@ TYPICAL = 4
 
 
 class Measures:
-    """Collects the times of a run that can use these ``codings``, and predicts from them: each worker's speed, the finest
-    coding that costs no time, and the bottleneck. Only the `Dealer` and its engine add times. A prediction changes nothing,
-    and works from the first step on, since a helper that is not timed yet counts as fast as the main worker."""
+    """The main worker's measurements of a run, and its predictions from them: each worker's speed, the finest coding
+    that costs no time, and the bottleneck.
+
+    Only the `Dealer` and its engine add times. A prediction changes nothing. It works from the first step on, because a
+    helper that has not been timed yet counts as being as fast as the main worker.
+
+    Args:
+        codings: The quantizations that the run may use, the finest first.
+    """
 
     def __init__(self, codings: Sequence[Coding]) -> None:
         self.helpers: dict[int, HelperTimes] = {}
@@ -47,14 +54,14 @@ class Measures:
         self.is_cutting = False
         """Whether steps are usually cut at present."""
         self.micro_batches = 0
-        """Of a typical step."""
+        """The number of micro-batches in a typical step."""
         self._codings = codings
         self._uncut: deque[Sequence[float]] = deque(maxlen=TYPICAL)  # of the last steps, if those were cut
         self._steps: deque[Sequence[float]] = deque(maxlen=TYPICAL)
 
     def add_step(self, sizes: Sequence[float], uncut: Sequence[float] = ()) -> None:
-        """Add the ``sizes`` of a step's micro-batches, or of the parts of those that are ``uncut``. The short last step of an
-        epoch is not typical, nor is an uncut one among cut ones."""
+        """Add the ``sizes`` of a step's micro-batches, or of the parts of those that are ``uncut``. The short last step
+        of an epoch is not typical, nor is an uncut one among cut ones."""
         count = len(uncut or sizes)
         is_cut = len(sizes) > count
         if count < self.micro_batches or (self.is_cutting and not is_cut and self._steps):
@@ -116,8 +123,15 @@ class Measures:
     def speeds(
         self, helpers: Iterable[int], coding: Coding, with_main_link: bool = True, is_linear: bool = False
     ) -> dict[int, WorkerSpeed]:
-        """Those of the main worker and these ``helpers``. One that is not timed yet is taken to be as fast. They have no floor
-        if ``is_linear``, or while steps are cut."""
+        """Return the speeds of the main worker and of these ``helpers``. One that is not timed yet gets the main
+        worker's.
+
+        Args:
+            helpers: The numbers of the helpers.
+            coding: The quantization of their messages.
+            with_main_link: Whether to count the link between the main worker and the host.
+            is_linear: Whether to fit the times without a `WorkerSpeed.floor`. That is always so while steps are cut.
+        """
         fitted = ComputeTimes.linear_speed if is_linear or self.is_cutting else ComputeTimes.speed
         own = fitted(self.own, WorkerSpeed(1.0))
         speeds, link = {MAIN: own}, self.link if with_main_link else None
@@ -157,7 +171,8 @@ class Measures:
         return seconds <= (2 * INPUTS_SHARE if has_travelled else INPUTS_SHARE) * (step + self.loading.usual())
 
     def coding_for(self, helpers: Sequence[int], are_near: bool) -> Coding:
-        """The finest coding that the computations of these ``helpers`` hide. ``are_near``: all are on the host's machine."""
+        """The finest coding that the computations of these ``helpers`` hide. ``are_near``: all are on the host's
+        machine."""
         codings = self._codings[:1] if self._codings[0].gradient_bytes <= TINY_MESSAGE else self._codings
         if are_near and len(codings) > 1:
             is_heavy = codings[0].gradient_bytes >= HEAVY
@@ -190,7 +205,8 @@ class Measures:
         return codings[-1]
 
     def evidence(self, coding: Coding, without: Collection[int] = ()) -> Evidence | None:
-        """For the choice of a run that now has this ``coding``, ``without`` some helpers. None if no other is timed."""
+        """Return what is known about the speed of the run with this ``coding``, leaving out the helpers in ``without``.
+        None if no other helper has been timed."""
         helpers = [worker for worker in self.timed if worker not in without]
         if not (helpers and self._steps and self.own.samples):
             return None

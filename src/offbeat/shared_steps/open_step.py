@@ -1,4 +1,7 @@
-"""`OpenStep`: where each micro-batch of an unfinished step is."""
+"""The dealer's records: of each `Helper` and its `Capacity`, of each `OpenJob`, and of each `OpenStep`.
+
+They say where every micro-batch of an unfinished step is, and which kind of work a helper may get.
+"""
 
 import math
 from collections import Counter
@@ -12,8 +15,9 @@ First = Literal["free", "wanted", "needed"]
 
 
 class Ends(NamedTuple):
-    """Which ends of a step the main worker computes itself, because its script could tell otherwise: a library may wait for
-    the last micro-batch to step, or watch the first. No plan gives those to a helper."""
+    """Says whether the main worker must compute a step's first or last micro-batch itself. Its script could notice
+    otherwise: a library may wait for the last micro-batch before it steps, or watch the first one. No plan gives those
+    to a helper."""
 
     first: First = "free"
     keeps_last: bool = True
@@ -22,8 +26,9 @@ class Ends(NamedTuple):
 
 
 class OpenStep:
-    """The step with this ``number``, whose micro-batches have these ``sizes``. Each of them is in one place at any time: in
-    the `queue` of those that nobody has yet, in a job that is `awaited`, or `counted` in the gradient."""
+    """Tracks the micro-batches of an unfinished step, which has this ``number``. Each micro-batch is in exactly one
+    place at any time: in the `queue` of those that nobody has yet, in a job that is `awaited`, or `counted` in the
+    gradient."""
 
     def __init__(self, number: int, sizes: Sequence[float], ends: Ends) -> None:
         self.number = number
@@ -33,7 +38,7 @@ class OpenStep:
         self.ends = ends
         self.queue = list(range(len(sizes)))
         self.awaited: dict[int, OpenJob] = {}
-        """By helper."""
+        """The jobs whose gradients are to count, by helper."""
         self.counted: Counter[int] = Counter()
         """How many micro-batches each worker has contributed."""
         self.shares: dict[int, float] = {}
@@ -41,7 +46,7 @@ class OpenStep:
         self.early = 0
         """How many micro-batches were computed at an estimate of the weights."""
         self.gradient_error: float | None = None
-        """If a helper has measured it."""
+        """The error of an early gradient, if a helper has reported one during this step."""
         self.is_audited = False
         """Whether the main worker computes all of it, for an audit."""
         self.reserved: set[int] = set()
@@ -49,19 +54,21 @@ class OpenStep:
         self.began, self.ended = 0.0, math.inf
         """When the main worker has begun it, and when it has had the whole gradient."""
         self.own_seconds = 0.0
-        """For which the main worker has computed, and coded messages."""
+        """The seconds that the main worker has spent computing, and coding messages."""
         self.own: int | None = None
         """The last micro-batch that the main worker has begun."""
         self.own_began: float | None = None
-        """When; None if it is done with that."""
+        """When it began that micro-batch; None once it has finished it."""
         self.seconds = 0.0
-        """Its length by the last plan."""
+        """The step's duration according to the latest plan."""
         self.considered: set[int] = set()
         """The helpers that a deal has taken into account."""
         self.served: set[int] = set()
-        """Those that have got a job. None gets a second one, whose gradient could be taken for that of the first."""
+        """The helpers that have got a job. None gets a second one, whose gradient could be mistaken for that of the
+        first."""
         self.dealt: set[int] = set()
-        """The helpers that have had a job which was to count. Even one that is taken back changes the order of the rest."""
+        """The helpers that have had a job which was to count. Even one that is taken back changes the order of the
+        rest."""
         self.has_planned = False
         """Whether a helper has got a job whose gradient is to count."""
         self.was_planned_ahead = False

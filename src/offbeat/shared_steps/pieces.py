@@ -1,7 +1,7 @@
-"""Makes and reads the piece of one bucket, on the device that has its numbers. Only packed bytes leave a device.
+"""Encodes and decodes the piece of one bucket, on the device that has its numbers. Only encoded bytes leave a device.
 
-Float32 models in main memory use the kernels of `kernels.tiles`, unless they are small. All others use the definitions of
-`codecs`.
+A float32 model in main memory uses the compiled kernels of `kernels.tiles`, unless it is small. Any other model uses
+the torch code of `codecs`. A `Coding` names the two codecs with which a step sends its gradients and its weight delta.
 """
 
 from collections.abc import Iterator, Sequence
@@ -30,7 +30,7 @@ Tensors = Sequence[Tensor | None]
 
 
 class PackedPiece(NamedTuple):
-    """The bytes that `Packer.pack` has made of a bucket, and what it has learnt about their source."""
+    """The bytes that `Packer.pack` has made of a bucket, with a checksum of the tensors that they came from."""
 
     data: Tensor  # uint8, in main memory
     fingerprint: Tensor  # of the tensors as they were read, or from just before
@@ -38,11 +38,11 @@ class PackedPiece(NamedTuple):
 
 
 class Packer:
-    """Codes the weight deltas of a model with these ``buckets``, or with ``is_gradient`` its gradients.
+    """Encodes and decodes the weight deltas of a model with these ``buckets``, or with ``is_gradient`` its gradients.
 
-    It keeps no state between calls, so several threads may use one: the caller passes the mirror or the remainder. Each
-    method works on the device of that state, on the calling thread's stream. A weight delta decodes to the same bits on every
-    device.
+    It keeps no state between calls, so several threads may share one: the caller passes in the mirror or the remainder.
+    Each method works on the device of that state, on the calling thread's stream. A weight delta decodes to the same
+    bits on every device.
     """
 
     def __init__(self, buckets: BucketLayout, is_gradient: bool) -> None:
@@ -54,7 +54,7 @@ class Packer:
         return piece_format(tuple(bucket.tiles[k].shape for k in bucket.order), bits, self._is_gradient)
 
     def bytes(self, bits: Bits, index: int | None = None) -> int:
-        """Those of the piece with this ``index``, or of the whole message."""
+        """Return the size in bytes of the piece with this ``index``, or without one of the whole message."""
         formats = self._formats[bits]
         return sum(form.bytes for form in formats) if index is None else formats[index].bytes
 
@@ -75,12 +75,13 @@ class Packer:
 
     @torch.no_grad()
     def pack(self, index: int, bits: Bits, tensors: Tensors, state: Tensor) -> PackedPiece:
-        """The piece for a bucket of ``tensors``. It updates the bucket's ``state`` [size].
+        """Encode the bucket with this ``index`` of ``tensors``, and update the bucket's ``state`` [size] in place.
 
-        The state of a weight delta is the mirror: the piece has the difference from it, and is then added to it. That of a
-        gradient is its remainder: what rounding has dropped from the last one, which this piece makes up for. A
-        remainder that is longer than its gradient is shrunk to that length, because it comes from a spike that the main
-        worker has clipped. A dense gradient has no state.
+        For a weight delta, the state is the mirror. The piece encodes the difference from it, and is then added to it.
+
+        For a gradient, the state is the remainder: what rounding has dropped from the last gradient, which this piece
+        makes up for. A remainder with a larger norm than the gradient is scaled down to that norm, because it comes
+        from a spike that the main worker has clipped. A dense gradient has no state.
         """
         bucket, form = self.buckets[index], self._formats[bits][index]
         piece = pages.empty(form.bytes, torch.uint8)
@@ -144,7 +145,8 @@ class Packer:
         return squares
 
     def moved(self, x: Tensor, bits: Bits, pieces: Sequence[Tensor]) -> Tensor:
-        """The model ``x`` [d] after the weight delta with these ``pieces``. One in blocks is computed only when it is needed."""
+        """The model ``x`` [d] after the weight delta with these ``pieces``. One in blocks is computed only when it is
+        needed."""
         if not isinstance(x, Vector):
             return self._moved_part(bits, pieces, 0, len(x), x.cpu()).to(x.device)
         moved = []
@@ -158,7 +160,8 @@ class Packer:
     def _moved_part(
         self, bits: Bits, pieces: Sequence[Tensor] | dict[int, Tensor], start: int, stop: int, old: Tensor | None = None
     ) -> Tensor:
-        """The numbers from ``start`` to ``stop`` after a weight delta. They were ``old`` before, which a dense one ignores."""
+        """The numbers from ``start`` to ``stop`` after a weight delta. They were ``old`` before, which a dense one
+        ignores."""
         new, calls = pages.empty(stop - start, self.buckets.dtype), list[int]()
         old = new if old is None else old.contiguous()
         kernels, squares = self.kernels(), torch.zeros((), dtype=torch.float64, device=CPU)
@@ -254,7 +257,8 @@ def _as(dtype: torch.dtype, tiles: Sequence[Tensor]) -> list[Tensor]:
 
 
 def _address(tile: Tile, tensors: Tensors, alive: list[Tensor]) -> int:
-    """That of a tile's numbers as float32 in main memory. A copy that is needed for that is added to ``alive``."""
+    """Return the address of a tile's numbers as float32 in main memory. If that takes a copy, it is appended to
+    ``alive``."""
     tensor = tensors[tile.tensor]
     if tensor is not None and tensor.dtype is torch.float32 and tensor.is_cpu and tensor.is_contiguous():
         if tensor.numel() < tile.start + tile.shape.size:

@@ -1,6 +1,15 @@
-"""Plans a shared step, or the rest of one, from measured times. A micro-batch has a *size*, such as its number of tokens.
+"""Finds a fast split of a step's micro-batches among the workers, and says how much of its share a helper gets at once.
 
-A plan is a forecast. The dealer acts only on its beginning, and plans again when it knows more: see `claims`.
+A plan is made from measured speeds, and from the *size* of each micro-batch, such as its number of tokens. It is only a
+forecast. So each micro-batch is dealt as late as possible, and the dealer plans again whenever it knows more.
+
+A job therefore begins with only a *portion* of its helper's planned share, and stays *open* if more may follow. When
+the helper begins a portion, it sends a *claim*. The dealer plans again, and answers with the next portion, or closes
+the job. A portion lasts about as long as such an answer takes: it is one micro-batch on a good link, and the whole
+share on a congested one.
+
+A job only grows, so a helper never waits for an answer. If none has come when it has computed all that it knows of, it
+ends the job. Its report names the micro-batches in its gradient, and the rest are dealt again.
 """
 
 import math
@@ -10,56 +19,84 @@ from statistics import fmean
 from typing import NamedTuple
 
 MAIN = 0
-"""The number of the worker that takes the steps."""
+"""The number of the main worker, which runs the optimizer."""
 SEARCHED, STARTS = 12, 2
-"""Up to `SEARCHED` micro-batches, the best `STARTS` splits are improved by trying changes. With more, there is little to gain."""
+"""Up to `SEARCHED` micro-batches, the best `STARTS` splits are improved by trying changes. With more, there is little
+to gain."""
 FORWARD, BACKWARD = 1 / 3, 2 / 3
 """The usual shares of a micro-batch's two passes."""
 URGENCY = 0.3
-"""In a plan for a step ahead, what a second of that step counts beside one for which all workers are idle. Without it, helpers
-would work up to the last moment, and each small delay would stall the main worker."""
+"""In `split_ahead`, the cost of a second by which the step gets longer, relative to a second in which all workers are
+idle. Without it, helpers would work up to the last moment, and each small delay would stall the main worker."""
 Shares = dict[int, list[int]]
-"""The indices of each worker's micro-batches."""
+"""The indices of the micro-batches that each worker computes, by the worker's number."""
 
 
 class WorkerSpeed(NamedTuple):
-    """Predicts how long a worker takes for its part of a step: it computes, and a helper also receives the weight delta and sends its
-    gradient. Times are seconds, and count from the moment at which the main worker begins the step."""
+    """A model of how long a worker takes for its share of a step.
 
-    pace: float  # for each unit of size
-    floor: float = 0.0  # for a micro-batch of any size: a GPU cannot launch its kernels faster
-    delay: float = 0.0  # besides computing and the two messages
-    down: float = 0.0  # of its weight delta, if that had the host's link to itself
-    up: float = 0.0  # likewise of its gradient
-    forward: float = 0.0  # the share of its first micro-batch during which its weight delta may still arrive
-    backward: float = 0.0  # the share of its last one during which its gradient leaves
-    pieces: int = 1  # in a message. The first of a weight delta and the last of a gradient are never hidden.
-    head_start: float = 0.0  # of its weight delta before its job
-    limit: float = math.inf  # it can compute only smaller sizes
-    start: float = 0.0  # when it can begin a further micro-batch; negative for an early job
-    held: float = 0.0  # the size of the last one that it has got already, which ends at `start`; 0: it has none
-    spread: float = 0.0  # by which its times vary, as a fraction of them
+    Every worker computes. A helper must also receive the weight delta and send its gradient, which partly overlaps with
+    its first forward pass and its last backward pass. Times are in seconds, and count from the moment at which the main
+    worker begins the step.
+    """
+
+    pace: float
+    """The computing time for each unit of size."""
+    floor: float = 0.0
+    """The least time for a micro-batch of any size, since a GPU cannot launch its kernels faster."""
+    delay: float = 0.0
+    """The time that a job takes besides computing and the two messages, as for latency."""
+    down: float = 0.0
+    """The transfer time of the weight delta, if this helper had the host's link to itself."""
+    up: float = 0.0
+    """The transfer time of the gradient, likewise."""
+    forward: float = 0.0
+    """The fraction of the first micro-batch during which the weight delta may still be arriving."""
+    backward: float = 0.0
+    """The fraction of the last micro-batch during which the gradient is already being sent."""
+    pieces: int = 1
+    """The number of pieces in a message. Computing never hides a weight delta's first piece, or a gradient's last."""
+    head_start: float = 0.0
+    """How long before the job the weight delta is sent."""
+    limit: float = math.inf
+    """The worker can compute only micro-batches that are smaller than this."""
+    start: float = 0.0
+    """When the worker can begin another micro-batch. It is negative for an early job."""
+    held: float = 0.0
+    """The size of the last micro-batch that the worker has already got, which ends at `start`; 0 if it has none."""
+    spread: float = 0.0
+    """How much its computing times vary, as a fraction of them."""
 
     def computing(self, size: float) -> float:
+        """Return the computing time of a micro-batch of this ``size``."""
         return max(self.floor, size * self.pace)
 
     def deviation(self, size: float) -> float:
+        """Return the seconds by which that time typically varies."""
         return self.spread * self.computing(size)
 
     def exchange(self, first: float, last: float, helpers: int) -> float:
-        """The time that its ``first`` and its ``last`` micro-batch, by their sizes, do not hide, if this number of
-        ``helpers`` use the host's link."""
+        """Return the time of a job that is not spent computing: the wait until `start`, the delay, and the part of both
+        transfers that computing does not hide.
+
+        Args:
+            first: The size of the job's first micro-batch.
+            last: The size of its last one.
+            helpers: How many helpers share the host's link.
+        """
         down = helpers * self.down
         waits = max(down / self.pieces, down - self.forward * self.computing(first)) - self.head_start
         return self.start + self.delay + max(0.0, waits) + self.sending(last, helpers)
 
     def sending(self, last: float, helpers: int) -> float:
-        """The part of that for its gradient."""
+        """Return the time that the gradient still needs after the end of the last micro-batch, whose size is ``last``,
+        if this many ``helpers`` share the link."""
         up = helpers * self.up
         return max(up / self.pieces, up - self.backward * self.computing(last))
 
     def seconds(self, sizes: Sequence[float], helpers: int) -> float:
-        """Until the main worker has its gradient for micro-batches of these ``sizes``, in this order."""
+        """Return the time at which the main worker has this worker's gradient for micro-batches of these ``sizes``, in
+        this order, if this many ``helpers`` share the link. It is inf if one exceeds the `limit`."""
         if not sizes:
             return self.start + self.delay + self.sending(self.held, helpers) if self.held else 0.0
         if max(sizes) >= self.limit:
@@ -67,23 +104,30 @@ class WorkerSpeed(NamedTuple):
         return sum(map(self.computing, sizes)) + self.exchange(sizes[0], sizes[-1], helpers)
 
     def starting_at(self, start: float, held: float = 0.0) -> WorkerSpeed:
-        """For a worker that has its weights, and can begin a micro-batch at this ``start``, after the one that is ``held``."""
+        """Return the speed of this worker if it already has its weights, and can begin another micro-batch at the time
+        ``start``. ``held`` is the size of the one that it computes until then."""
         return self._replace(start=start, held=held, head_start=math.inf)
 
 
 class Split(NamedTuple):
-    """A plan for one step. Its ``shares`` have each micro-batch once, in the order in which its worker computes them, and
-    leave out idle helpers. All gradients are expected after these ``seconds``."""
+    """A plan for one step: who computes which micro-batches, and when the gradient will be complete."""
 
     shares: Shares
+    """Has each micro-batch once, in the order in which its worker computes them. Idle helpers are left out."""
     seconds: float
+    """When the main worker is expected to have all gradients."""
 
 
 def split(sizes: Mapping[int, float], speeds: Mapping[int, WorkerSpeed], kept: Set[int] = frozenset()) -> Split:
-    """Divide micro-batches with these ``sizes``, by index. A helper gets none if the step is no shorter with it.
+    """Divide micro-batches among the workers so that the step ends as soon as possible.
 
-    The main worker gets one unless it has had one, because its script needs a loss of its own. It also gets the ``kept``
-    indices.
+    A helper gets none if the step is no shorter with it. The main worker gets at least one unless it has already had
+    one, because its script needs a loss of its own.
+
+    Args:
+        sizes: The size of each micro-batch, by index.
+        speeds: The speed of each worker, by number. The main worker must be among them.
+        kept: The indices that the main worker must get.
     """
     mean = sum(sizes.values()) / len(sizes)
     busy = [worker for worker, speed in speeds.items() if worker == MAIN or speed.held]
@@ -99,16 +143,18 @@ def split(sizes: Mapping[int, float], speeds: Mapping[int, WorkerSpeed], kept: S
 
 
 def split_ahead(sizes: Mapping[int, float], speeds: Mapping[int, WorkerSpeed], kept: Set[int] = frozenset()) -> Split:
-    """`split` for helpers that go on with the next step, and are `WorkerSpeed.starting_at` their own times.
+    """Like `split`, for helpers that work ahead. Their ``speeds`` must say when each is free: see
+    `WorkerSpeed.starting_at`.
 
-    The shortest step is not the best one here, because a helper that is done early goes on with the next. So the plan
-    wastes the least time: it makes all workers ready for their next share as soon as possible, and the faster ones count more.
+    The shortest step is not the best one here, because a helper that is done early goes on with the next step. So this
+    plan wastes the least time: it makes all workers ready for their next share as soon as possible, and gives the
+    faster ones more weight.
     """
     mean, helpers = sum(sizes.values()) / len(sizes), speeds.keys() - {MAIN}
     throughputs = {worker: 1 / speed.computing(mean) for worker, speed in speeds.items()}
 
     def ready(helper: int, share: Sequence[int]) -> float:
-        """Its next job comes when this step begins, and needs the weight delta."""
+        """Return when a helper can begin its next job. That comes when this step begins, and needs a weight delta."""
         speed = speeds[helper]
         return max(speed.start + sum(speed.computing(sizes[index]) for index in share), len(helpers) * speed.down)
 
@@ -133,10 +179,11 @@ def split_ahead(sizes: Mapping[int, float], speeds: Mapping[int, WorkerSpeed], k
 
 
 def seconds_in_lockstep(steps: Sequence[Sequence[float]], speeds: Mapping[int, WorkerSpeed]) -> float:
-    """The mean time until a step's gradient is complete, if each of the ``steps`` has the sizes of its micro-batches.
+    """Predict the mean time until a step's gradient is complete, without working ahead. Each of the ``steps`` lists the
+    sizes of its micro-batches.
 
-    Nothing can make up for a worker's last micro-batch. If times vary, a step therefore waits for the latest of several,
-    which for n normal ones is up to sqrt(2 ln n) standard deviations late.
+    No plan can make up for a delay in a worker's last micro-batch. If times vary, a step therefore waits for the latest
+    of several workers. For n normally distributed times, that is up to sqrt(2 ln n) standard deviations late.
     """
     total = 0.0
     for sizes in steps:
@@ -149,8 +196,14 @@ def seconds_in_lockstep(steps: Sequence[Sequence[float]], speeds: Mapping[int, W
 def seconds_ahead(
     steps: Sequence[Sequence[float]], speeds: Mapping[int, WorkerSpeed], between: float, keeps_last: bool
 ) -> float:
-    """The mean time of a step if helpers work ahead, and the ``steps`` repeat. Each has the sizes of its micro-batches, and
-    the main worker needs the seconds ``between`` two of them."""
+    """Predict the mean time of a step if helpers work ahead, by planning a few steps in a row.
+
+    Args:
+        steps: Typical steps, each as the sizes of its micro-batches.
+        speeds: The speed of each worker.
+        between: The seconds that the main worker needs between two steps.
+        keeps_last: Whether the main worker must compute each step's last micro-batch.
+    """
     helpers = {worker: speed for worker, speed in speeds.items() if worker != MAIN}
     free, begins = dict.fromkeys(helpers, 0.0), [0.0, 0.0]
     rounds = [*steps[-2:], *steps] if len(steps) > 2 else [*steps[-1:]] * 6
@@ -169,18 +222,20 @@ def seconds_ahead(
 
 
 def timed(shares: Shares, sizes: Mapping[int, float], speeds: Mapping[int, WorkerSpeed]) -> Split:
-    """The split with these ``shares``."""
+    """Put each of the ``shares`` into its best order, and return them with the time that the step then takes."""
     ordered = {worker: _ordered(worker, share, sizes) for worker, share in shares.items()}
     busy = {worker: share for worker, share in ordered.items() if share or worker == MAIN}
     return Split(busy, _ends(ordered, sizes, speeds)[0][0])
 
 
 def _rank(each: Split) -> tuple[float, int]:
+    """The sort key of a split: the faster one is better, and of two equally fast ones that with fewer workers."""
     return each.seconds, len(each.shares)
 
 
 def _ordered(worker: int, share: Sequence[int], sizes: Mapping[int, float]) -> list[int]:
-    """A helper ends with its largest micro-batch, and begins with the next one, since these two hide its messages."""
+    """Sort a worker's ``share``. A helper ends with its largest micro-batch and begins with the second largest, since
+    these two hide its messages."""
     if worker == MAIN or not share:
         return sorted(share)
     largest, *rest = sorted(share, key=lambda index: (-sizes[index], index))
@@ -189,14 +244,14 @@ def _ordered(worker: int, share: Sequence[int], sizes: Mapping[int, float]) -> l
 
 
 def _ends(shares: Shares, sizes: Mapping[int, float], speeds: Mapping[int, WorkerSpeed]) -> list[tuple[float, int]]:
-    """When each worker is done, with its number, the last one first."""
+    """Return the finishing time and the number of each worker, the latest first."""
     helpers = sum(bool(share or speeds[worker].held) for worker, share in shares.items() if worker != MAIN)
     ends = ((speeds[w].seconds([sizes[index] for index in share], helpers), w) for w, share in shares.items())
     return sorted(ends, reverse=True)
 
 
 def _longest_first(sizes: Mapping[int, float], speeds: Mapping[int, WorkerSpeed], kept: Set[int]) -> Shares:
-    """Give each micro-batch, from the largest on, to the worker that would be done with it first."""
+    """Split greedily: give each micro-batch, from the largest on, to the worker that would finish it first."""
     shares: Shares = {worker: [] for worker in speeds}
     order, mean = sorted(sizes, key=lambda index: (index not in kept, -sizes[index])), sum(sizes.values()) / len(sizes)
     ends = {worker: speed.exchange(mean, mean, len(speeds) - 1) for worker, speed in speeds.items()}
@@ -210,11 +265,12 @@ def _longest_first(sizes: Mapping[int, float], speeds: Mapping[int, WorkerSpeed]
 
 
 def _is_allowed(shares: Shares, speeds: Mapping[int, WorkerSpeed], kept: Set[int]) -> bool:
+    """Whether the main worker has at least one micro-batch in these ``shares``, and all that it must keep."""
     return bool(shares[MAIN] or speeds[MAIN].held) and kept <= set(shares[MAIN])
 
 
 def _improved(shares: Shares, sizes: Mapping[int, float], speeds: Mapping[int, WorkerSpeed], kept: Set[int]) -> Split:
-    """Relieve the worker that is done last, for as long as that helps."""
+    """Improve a split by local search: relieve the worker that finishes last, for as long as that helps."""
     ends = _ends(shares, sizes, speeds)
     while True:
         for changed in _changes(shares, ends, sizes, kept):
@@ -231,8 +287,11 @@ def _improved(shares: Shares, sizes: Mapping[int, float], speeds: Mapping[int, W
 def _changes(
     shares: Shares, ends: Sequence[tuple[float, int]], sizes: Mapping[int, float], kept: Set[int]
 ) -> Iterator[Shares]:
-    """The shares after the last worker that has one, by these ``ends``, has swapped it, or has given a micro-batch away or
-    swapped that. Of equally large ones it tries only one."""
+    """Yield the neighbours of a split, for a local search.
+
+    In each, the worker that finishes last by these ``ends`` swaps its whole share with another worker, gives one
+    micro-batch away, or swaps one. Of micro-batches with equal sizes, only one is tried.
+    """
     last = next(worker for _, worker in ends if shares[worker])
     others = sorted(shares.keys() - {last})
     free = {worker: {sizes[k]: k for k in reversed(share) if k not in kept} for worker, share in shares.items()}

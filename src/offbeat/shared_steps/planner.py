@@ -1,4 +1,8 @@
-"""`StepOutlook`: when each worker will be done with what it has, and the plan that follows for the rest of a step."""
+"""Makes the jobs of a shared step for the `Dealer`.
+
+`StepOutlook` forecasts when each worker will be free, and plans the rest of a step from that. `JobPlanner` turns such
+plans into jobs, and returns the actions that make the engine send them.
+"""
 
 import math
 from collections.abc import Iterable, Mapping
@@ -21,37 +25,40 @@ steps, because each time takes dozens of plans."""
 
 
 class Deal(NamedTuple):
-    """Tells the engine to give out jobs of the present step, each with its first micro-batches. It must publish the
-    model first, if that has changed, and pass each helper's answer to `Dealer.report`."""
+    """Tells the engine to send out jobs of the present step. It must first publish the weights if they have changed,
+    and later pass each helper's answer to `Dealer.report`."""
 
     jobs: dict[int, JobExtent]
+    """The first micro-batches of each job, by helper."""
     are_duplicates: bool = False
+    """Whether the main worker computes the same micro-batches, so that the gradients do not count."""
     audits: dict[int, Audit] = {}  # noqa: RUF012  # for all of them or none. The main worker has its part too.
 
 
 class DealAhead(NamedTuple):
-    """Tells the engine to give out jobs of the following step, for the model that was published last. It comes at most once
-    in a step, and nothing is published for it."""
+    """Tells the engine to send out early jobs for the following step. They build on the weights that were published
+    last, so nothing is published for them. It comes at most once in a step."""
 
     jobs: dict[int, JobExtent]
     measurer: int | None  # see `HelperJob.measures`
 
 
 class CloseJobs(NamedTuple):
-    """Tells the engine to send helpers the final extents of their jobs in the present step, although they have not asked."""
+    """Tells the engine to send helpers the final list of micro-batches of their jobs in the present step, without
+    waiting for their claims."""
 
     jobs: dict[int, JobExtent]
 
 
 class RestPlan(NamedTuple):
-    """Who is to compute what nobody has yet of a step, and the ``speeds`` of the workers in that plan."""
+    """A split of the micro-batches that are still in a step's queue, and the worker speeds that it has assumed."""
 
     shares: Shares
     speeds: dict[int, WorkerSpeed]
 
 
 class AheadPlan(NamedTuple):
-    """The early ``jobs`` for a step, and the ``speeds`` in that plan."""
+    """The early jobs for a step, by helper, and the worker speeds that their plan has assumed."""
 
     jobs: Shares
     speeds: dict[int, WorkerSpeed]
@@ -59,9 +66,11 @@ class AheadPlan(NamedTuple):
 
 
 class StepOutlook(NamedTuple):
-    """What a `Dealer` can foresee ``now`` of its ``present`` step and of the ``following`` one, from its ``measures``.
+    """A forecast, made at the time ``now``, of when each worker will be done with the ``present`` and the ``following``
+    step.
 
-    The dealer makes one for each decision. It deals nothing, and only `plan_rest` notes a step's length.
+    A new one is made for each decision. It gives out no jobs, and changes nothing, except that `plan_rest` updates the
+    step's expected duration.
     """
 
     present: OpenStep
@@ -99,8 +108,8 @@ class StepOutlook(NamedTuple):
         return AheadPlan(jobs, speeds, measurer if measurer in jobs else None)
 
     def busy_speeds(self, step: OpenStep) -> dict[int, WorkerSpeed]:
-        """Those of the main worker and of the helpers with a share of a ``step``. Each starts when it is done with what it
-        has."""
+        """Return the speeds of the main worker and of the helpers that have a share of a ``step``. Each speed starts at
+        the time at which its worker will have finished the micro-batches that it already has."""
         jobs = {worker: job for worker, job in step.awaited.items() if job.computing and not job.has_arrived}
         speeds = self.measures.speeds(jobs, self.coding)
         begin = step.began if step is self.present else self.next_begin
@@ -140,7 +149,8 @@ class StepOutlook(NamedTuple):
 
 
 def _take_spare(step: OpenStep, shares: Shares, limit: float, kept: set[int]) -> list[int]:
-    """Remove the smallest micro-batch below a ``limit`` that one of the ``shares`` can spare, and return it as a share."""
+    """Remove the smallest micro-batch below a ``limit`` that one of the ``shares`` can spare, and return it as a
+    share."""
     owners = {index: w for w, share in shares.items() if len(share) > 1 for index in share}
     spare = (index for index in owners if index not in kept and step.sizes[index] < limit)
     taken = sorted(spare, key=lambda index: (owners[index] != MAIN, step.sizes[index], -index))[:1]

@@ -1,4 +1,4 @@
-"""`RunReview`: what the main worker concludes between its steps, for the run's terminal and its trace."""
+"""Reviews the run between two steps, for the figures of its trace and the notices on its terminal."""
 
 import math
 from collections.abc import Iterator, Mapping
@@ -22,8 +22,12 @@ SLOW_ANSWER = 10.0
 
 
 class RunReview:
-    """Looks at the ``helpers``, ``measures``, ``lag`` and ``auditor`` of a `Dealer`, which calls it, and deals nothing. See
-    `Announcer` for ``is_forced``."""
+    """Reports on a `Dealer`'s work: it computes each step's figures, has `Lag` reconsider working ahead, and explains
+    why the run is in lockstep or a helper is idle.
+
+    The dealer calls it, and shares its ``helpers``, ``measures``, ``lag`` and ``auditor`` with it. It gives out no
+    jobs. See `Announcer` for ``is_forced``.
+    """
 
     def __init__(
         self, helpers: Mapping[int, Helper], measures: Measures, lag: Lag, auditor: Auditor, is_forced: bool
@@ -37,10 +41,16 @@ class RunReview:
         self._behind: dict[int, float] = {}  # by how much each worker alone would have taken longer than the fastest
 
     def figures(self, step: OpenStep, coding: Coding) -> dict[str, float]:
-        """A ``step``, for a trace. ``spared`` are the seconds by which the fastest worker alone would have worked
-        longer than the main one has, and ``share_N`` is the fraction that worker N has contributed. ``early`` is the
-        fraction with a lag of one step, and ``early_gap`` a measurement of the gradient error. ``audits`` have passed since the last
-        step, and ``differences`` have failed. The others describe a helper's usual link."""
+        """Return the numbers that the trace records for a ``step``, and reset the counts of audits.
+
+        - ``micro_batches``: how many the script's step has.
+        - ``spared``: the seconds by which the fastest worker alone would have worked longer than the main worker has.
+        - ``share_N``: the fraction of the step that worker N has contributed.
+        - ``early``: the fraction that was computed with a lag of one step.
+        - ``early_gap``: the gradient error, if it was measured.
+        - ``audits``, ``differences``: how many audits have passed and failed since the last step.
+        - ``latency``, ``byte_seconds``: the delay and the time per byte of a typical helper's link.
+        """
         figures = {"micro_batches": float(len(step.uncut)), **self._auditor.figures}
         self._auditor.figures.clear()
         if not (self._helpers or step.counted.keys() - {MAIN}):
@@ -58,8 +68,8 @@ class RunReview:
         return figures
 
     def _time_alone(self, step: OpenStep, coding: Coding) -> float:
-        """The seconds by which a ``step`` lengthens the run of the fastest worker alone. That is one worker for all steps, and
-        not whichever is ahead at the moment."""
+        """The seconds by which a ``step`` lengthens the run of the fastest worker alone. That is one worker for all
+        steps, and not whichever is ahead at the moment."""
         times = self._measures.lone_times(step.uncut, coding)
         behind = {worker: self._behind.get(worker, 0.0) + seconds for worker, seconds in times.items()}
         least = min(behind.values())
@@ -92,8 +102,8 @@ class RunReview:
         return self._holdup(number, now, coding)
 
     def _holdup(self, step: int, now: float, coding: Coding) -> str:
-        """What has kept the run in lockstep or a helper idle until this ``step``, if that is new to the user; empty if there is none.
-        Differences in audits and a lack of memory have warnings of their own."""
+        """What has kept the run in lockstep or a helper idle until this ``step``, if that is new to the user; empty if
+        there is none. Differences in audits and a lack of memory have warnings of their own."""
         causes = dict(self._of_lockstep()) | dict(self._of_idleness(step, now, coding))
         self._since = {subject: self._since.get(subject, step) for subject in causes}
         for subject, since in self._since.items():

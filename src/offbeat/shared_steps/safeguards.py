@@ -8,21 +8,30 @@ from .backoff import Backoff
 from .times import KEPT
 
 ABSURD = 100.0
-"""A gradient is bad if it is this many times as long, for each micro-batch, as any of the main worker's last ones."""
+"""A helper's gradient is rejected if its norm per micro-batch is more than this many times the largest recent norm of
+the main worker's own."""
 LOSING, FIRST_BREAK, LONGEST_BREAK = 8, 16, 1024
 """Dealing pauses for `FIRST_BREAK` to `LONGEST_BREAK` steps if most of the last `LOSING` were slower than alone."""
 
 
 class GradientScreen:
-    """Tells a bad gradient, as from a faulty card, by the lengths of the main worker's own ones. Each of those takes a
-    pass over the gradient, so it asks for few."""
+    """Recognizes a bad gradient, as from a faulty GPU, by comparing its norm with those of the main worker's recent
+    gradients. Each of those norms costs a pass over the gradient, so it asks for few of them."""
 
     def __init__(self) -> None:
         self._norms: deque[float] = deque(maxlen=KEPT)
 
     def judge(self, step: int, grad_norm: float, own: Callable[[], float] | None) -> tuple[bool, bool]:
-        """Whether a helper's gradient of this ``grad_norm`` for each micro-batch is plausible, and whether the main worker's
-        is finite. ``own`` returns the length of that, unless it has none in this ``step``."""
+        """Check a helper's gradient in the ``step`` with this number.
+
+        Args:
+            step: The number of the present step.
+            grad_norm: The gradient's norm, divided by the number of its micro-batches.
+            own: Returns the norm of the main worker's gradient. None if that has computed nothing in this step.
+
+        Returns:
+            Whether the gradient is plausible, and whether the main worker's own is finite, as far as that was checked.
+        """
         is_finite, is_suspect = True, not grad_norm <= ABSURD * max(self._norms, default=0.0)
         if own is not None and (is_suspect or step % KEPT == 0):
             is_finite = self._add(own())

@@ -1,4 +1,5 @@
-"""What the main worker has measured: of computing, of each link in each direction, and of what else delays a job."""
+"""Robust statistics of the times that the main worker measures: of computing, of each link in each direction, and of
+whatever else delays a job."""
 
 import math
 from collections import deque
@@ -14,8 +15,8 @@ from .plan import BACKWARD, FORWARD, WorkerSpeed
 KEPT = 5
 """How many measurements an estimate rests on."""
 SAMPLES = 64
-"""How many micro-batches show how a worker's time depends on their size, and how its speed varies. They must span more than
-one spell, or a `forecast` would take each change for noise at first."""
+"""How many micro-batches show how a worker's time depends on their size, and how its speed varies. They must span more
+than one spell, or a `forecast` would take each change for noise at first."""
 HORIZON = 3
 """The micro-batches for which a plan usually looks ahead."""
 LASTING = 12
@@ -56,8 +57,8 @@ class TransitMeter:
 
 
 class RunningMedian(deque[float]):
-    """Keeps the last `KEPT` measurements of one duration or rate. Their median is its `usual` value, so a single stall
-    changes no plan, and a lasting change shows within three measurements."""
+    """Keeps the last `KEPT` measurements of one quantity. Their median is its `usual` value, so a single stall changes
+    no plan, and a lasting change shows within three measurements."""
 
     def __init__(self) -> None:
         super().__init__(maxlen=KEPT)
@@ -67,8 +68,12 @@ class RunningMedian(deque[float]):
 
 
 class ComputeTimes:
-    """Fits one worker's time for a micro-batch to its size: a floor, or a pace times the size. It keeps the last `SAMPLES`
-    micro-batches, and uses medians, so that a slow first one does not count for long. `forecast` follows its speed."""
+    """Learns how one worker's time for a micro-batch depends on its size: it is a pace times the size, but at least a
+    floor.
+
+    It keeps the last `SAMPLES` micro-batches and uses medians, so that a slow first one does not count for long.
+    `forecast` follows changes of the worker's speed.
+    """
 
     def __init__(self) -> None:
         self.samples: deque[tuple[float, float]] = deque(maxlen=SAMPLES)  # sizes and seconds
@@ -113,7 +118,8 @@ class ComputeTimes:
 
 
 def _fit(samples: Sequence[tuple[float, float]]) -> tuple[float, float, bool]:
-    """The pace of the largest micro-batches, the time of the smallest ones, and whether both have taken about as long."""
+    """The pace of the largest micro-batches, the time of the smallest ones, and whether both have taken about as
+    long."""
     by_size = sorted(samples, key=lambda sample: sample[0])
     count = max(min(3, math.ceil(len(samples) / 2)), len(samples) // 4)
     floor, top = (median_low(seconds for _, seconds in part) for part in (by_size[:count], by_size[-count:]))
@@ -121,7 +127,8 @@ def _fit(samples: Sequence[tuple[float, float]]) -> tuple[float, float, bool]:
 
 
 def _clipped(times: Sequence[float]) -> tuple[float, float, float]:
-    """The mean of ``times`` that are clipped to their inner three quarters, and those bounds. Of two, the shorter counts."""
+    """The mean of ``times`` that are clipped to their inner three quarters, and those bounds. Of two, the shorter
+    counts."""
     ordered, outer = sorted(times), math.ceil(len(times) / 8)
     low, high = (ordered[outer], ordered[-1 - outer]) if len(times) > 2 else (ordered[0], ordered[0])
     return sum(min(max(each, low), high) for each in times) / len(times), low, high
@@ -144,8 +151,8 @@ def forecast(times: Sequence[float]) -> tuple[float, float]:
 
 
 class LinkTimes:
-    """Predicts how long a message takes in one direction of one link, from the last messages there. It predicts 0 before
-    the first one, and errs on the slow side for a message that is longer than the last."""
+    """Predicts how long a message takes in one direction of one link, from the last messages there. It predicts 0
+    before the first one, and errs on the slow side for a message that is longer than the last."""
 
     def __init__(self) -> None:
         self._recent = RunningMedian()  # seconds for a byte
@@ -163,16 +170,16 @@ class LinkTimes:
 
 
 class MainLink(NamedTuple):
-    """The two directions of the main worker's link to the host. Each weight delta crosses it once and each helper's gradient too, so
-    it bounds the speed of all helpers. On the host's machine it takes next to no time."""
+    """The two directions of the main worker's link to the host. Each weight delta crosses it once and each helper's
+    gradient too, so it bounds the speed of all helpers. On the host's machine it takes next to no time."""
 
     out: LinkTimes
     back: LinkTimes
 
 
 class HelperTimes:
-    """What the last jobs of one helper have taken, in parts: computing, both directions of its link, and delays. `speed` puts
-    them together for any coding."""
+    """The measured times of one helper's recent jobs, broken down into computing, both directions of its link, and
+    other delays. `speed` puts them together for any coding."""
 
     def __init__(self) -> None:
         self.jobs = 0
@@ -192,8 +199,8 @@ class HelperTimes:
         return sorted(self._answers)[-2:][0] if self._answers else self.latency.usual()
 
     def add(self, timing: Timing, seconds: float | None, coding: Coding, followers: int, senders: int) -> None:
-        """Add a job that has taken these ``seconds``, apart from its `compute` times; None: it has waited behind another.
-        Its weight delta went to ``followers`` helpers, and ``senders`` of them had jobs."""
+        """Add a job that has taken these ``seconds``, apart from its `compute` times; None: it has waited behind
+        another. Its weight delta went to ``followers`` helpers, and ``senders`` of them had jobs."""
         self.jobs += 1
         self.down.add(coding.weight_delta_bytes, timing.down, followers)
         self.up.add(coding.gradient_bytes, timing.up, senders)
@@ -209,8 +216,8 @@ class HelperTimes:
             self._hidden = timing.forward, timing.backward
 
     def speed(self, computing: WorkerSpeed, coding: Coding, main: MainLink | None) -> WorkerSpeed:
-        """Its speed with this ``coding``, if it has that of ``computing``. Its job follows the weight delta over the link of the
-        ``main`` worker, so nothing hides that part."""
+        """Its speed with this ``coding``, if it has that of ``computing``. Its job follows the weight delta over the
+        link of the ``main`` worker, so nothing hides that part."""
         out = back = 0.0
         if main is not None:
             out, back = main.out.seconds(coding.weight_delta_bytes), main.back.seconds(coding.gradient_bytes)

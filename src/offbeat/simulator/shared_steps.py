@@ -1,8 +1,9 @@
-"""Shared steps on the virtual clock: carries out what the `Dealer` of worker 0 decides, as a replica does.
+"""Simulates shared steps on the virtual clock, with the same `Dealer` and the same codecs as a real run.
 
 Worker 0 is on the server's machine, so its own messages take no time. Pieces cross the network one by one. A helper
-needs those of a weight delta evenly during its first forward pass, and sends those of its gradient evenly during its last
-backward pass. It begins an early job when it is done with the one before. Claims and their answers queue behind the pieces.
+needs those of a weight delta at even intervals during its first forward pass, and sends those of its gradient at even
+intervals during its last backward pass. It begins an early job when it is done with the job before. Claims and their
+answers queue behind the pieces.
 """
 
 import math
@@ -45,7 +46,8 @@ from .workers import Computed, SimulatedWorker
 
 
 def shareable(method: Method, problem: Problem, wish: Wish) -> Accumulated | None:
-    """``problem``, if the run shares its steps. Raises ``ValueError`` if a user's ``wish`` cannot be met."""
+    """Return the ``problem`` if the run shares its steps, and otherwise None. Raises ``ValueError`` if the user's
+    ``wish`` cannot be met."""
     accumulated = problem if isinstance(problem, Accumulated) else None
     if wish != "always":
         return accumulated if wish == "auto" and isinstance(method, Automatic) else None
@@ -58,8 +60,9 @@ def shareable(method: Method, problem: Problem, wish: Wish) -> Accumulated | Non
 
 
 class JobStage(NamedTuple):
-    """What shared steps need of the simulation around them: its problem, its network and its records, and the decisions that
-    stay with it. All random draws are behind these functions, so that a run repeats bit for bit."""
+    """The parts of the surrounding simulation that simulated shared steps use: its problem, its network, its recorder,
+    and functions for step times and crashes. All random draws happen behind these functions, so that a run repeats bit
+    for bit."""
 
     problem: Accumulated
     steps: int  # of the run
@@ -74,8 +77,11 @@ class JobStage(NamedTuple):
 
 @dataclass(eq=False)
 class SimulatedHelper:
-    """One stay of a simulated helper: its jobs, and the pieces that are under way to it and from it. It has no weights of its
-    own, since all helpers follow one mirror. A worker that joins again gets a new one, so old events find theirs gone."""
+    """A simulated helper from joining until leaving: its jobs, and the pieces that are under way to and from it.
+
+    It has no weights of its own, since all helpers follow one mirror. A worker that joins again gets a new object, by
+    which old events recognize that their helper is gone.
+    """
 
     remainder: Remainder
     missed: int = 0  # bytes of the weight deltas that were not sent to it
@@ -107,10 +113,11 @@ class SimulatedJob(NamedTuple):
 
 
 class SimulatedSharing:
-    """Takes the shared steps of the ``main`` worker, which alone has joined the ``server``, with these first ``helpers``.
+    """Simulates the shared steps of the ``main`` worker, which starts with these ``helpers``.
 
-    It runs in events of the virtual clock, from its creation until the last step or `close`. After each step the server has the
-    main worker's weights. Once it is closed, it only keeps track of who would help.
+    It runs in events of the virtual clock, from its creation until the last step or `close`. Only the main worker has
+    joined the ``server``, which gets its weights after each step. Once it is closed, it only keeps track of who would
+    help.
     """
 
     def __init__(self, stage: JobStage, server: ParameterServer, main: SimulatedWorker, helpers: Iterable[int]) -> None:
@@ -429,7 +436,8 @@ class SimulatedSharing:
         send(0)
 
     def _gradient(self, worker: int, x: Tensor, step: int, index: int) -> tuple[Tensor, float, float]:
-        """The gradient [d] of a micro-batch at ``x``, its loss, and the seconds that ``worker`` takes for it from now on."""
+        """The gradient [d] of a micro-batch at ``x``, its loss, and the seconds that ``worker`` takes for it from now
+        on."""
         problem = self._stage.problem
         g, loss = problem.part(x.to(self._dtype), MAIN, step, index)
         return g, float(loss), self._stage.step_time(worker) / problem.micro_batches

@@ -1,30 +1,30 @@
-"""Shared steps in a script: `Replica.share_steps`. `shared_steps` has the decisions, and explains the terms.
+"""Carries out shared steps inside a training script: see `Replica.share_steps`. `shared_steps` explains the terms.
 
-All workers run the same script, and have all micro-batches of a step, so that each can count its tokens. The loop over a
-step's `MicroBatches` yields only the worker's own. When it ends, the main worker has the whole gradient, and a helper
-has sent its part. `Replica.step` then does nothing at a helper.
+All workers run the same script. Each has all micro-batches of a step, so that it can count their tokens, but its loop
+over the step's `MicroBatches` yields only those that it is to compute. When that loop ends, the main worker has the
+whole gradient, and a helper has sent its share. `Replica.step` then does nothing at a helper.
 
-    micro_batches.py  what a script sees
-    interface.py      what this folder sees of a script
-    part.py           how a script drives the loop of its role
-    steps.py          gives it that loop
-    leader.py         the loop of the main worker
-    early.py          its jobs for the step after the present one
-    cutter.py         whether it cuts a step's micro-batches, and the audits that allow it
-    slicing.py        the parts of a micro-batch, and the scale of their gradients
-    inputs.py         how its micro-batches reach a helper
-    packing.py        their bytes
-    helper.py         the loop of a helper
-    job.py            its account of one job
-    rehearsals.py     its steps without a job
-    arrivals.py       lets its forward pass begin while the weights arrive
-    after_step.py     gives its script the weights after the step, if that reads them
-    awaited.py        how both wait for a weight
-    backward.py       lets its gradient leave during the backward pass
-    evaluation.py     divides an evaluation
-    calls.py          what a helper computes of that
-    probe.py          a worker's part in an audit
-    state.py          finds state that each micro-batch advances
-    findings.py       keeps what both have found, and undoes the steps that it affects
-    statistics.py     the running statistics of batch norm
+For both roles:
+
+    steps.py          chooses the loop for the worker's role; start here
+    micro_batches.py  what a script sees of a step, and how it drives that loop
+    interface.py      what this package needs of a script
+    evaluation.py     divides an evaluation among the workers
+    auditing.py       sketches the gradients of an audit, and acts on findings
+    state.py          finds state that each micro-batch changes
+    statistics.py     merges the running statistics of batch norm
+    slicing.py        cuts a micro-batch into parts, and scales their gradients
+    packing.py        serializes micro-batches
+
+For the main worker:
+
+    leader.py         its loop
+    cutter.py         decides whether to cut a step's micro-batches
+    inputs.py         gets micro-batches to the helpers, also those of the following step
+
+For a helper:
+
+    helper.py         its loop
+    job.py            the passes of one job, and the sending of its gradient
+    arrivals.py       makes the script wait for each weight only when it first uses it
 """

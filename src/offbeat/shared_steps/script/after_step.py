@@ -1,7 +1,8 @@
 """`AfterStep`: what a helper's script sees between its call of ``step`` and its next job.
 
 It may update a teacher there, or merge an adapter, and so needs the weights after the main worker's step. To wait for
-them in each step would keep a helper from loading the next one meanwhile. So it waits only if its script reads a weight.
+them in each step would keep a helper from loading the next one meanwhile. So it waits only if its script reads a
+weight.
 """
 
 import os
@@ -27,7 +28,8 @@ NO_STATE = (
 
 
 class NoState(dict[str, Any]):
-    """Stands for the state of a parameter in a helper's optimizer. ``warn`` tells the user why it lacks an entry."""
+    """The empty state of a parameter in a helper's optimizer. If the script looks up an entry, it calls ``warn`` to
+    explain why there is none, and raises ``KeyError``."""
 
     def __init__(self, warn: Callable[[str], None]) -> None:
         self._warn = warn
@@ -41,12 +43,18 @@ class NoState(dict[str, Any]):
 
 
 class AfterStep:
-    """Lets a helper's script read the ``weights`` of after a step, and explains why its ``optimizers`` have no state.
+    """Lets a helper's script read the weights from after the main worker's step, between its call of ``step`` and its
+    next job.
 
-    The script's thread calls `begin` after the step and `close` before the next job. In between, its first read of a
-    weight calls ``follow``, which waits for the main worker's step and writes all weights. Other threads and processes
-    get the old numbers. ``warn`` takes a warning about the helper. After `close`, the weights and the optimizers are
-    ordinary objects again.
+    The script's thread calls `begin` after the step, and `close` before the next job. In between, its first read of a
+    weight waits for the new weights. Other threads and processes get the old ones. After `close`, the weights and the
+    optimizers are ordinary objects again.
+
+    Args:
+        weights: The script's parameters.
+        optimizers: Its optimizers. They have no state at a helper, which a lookup then explains.
+        follow: Waits for the main worker's step, and writes all weights.
+        warn: Takes a warning about this helper.
     """
 
     def __init__(

@@ -1,15 +1,25 @@
-"""`WeightArrivals`: lets a helper's forward pass begin before all of its weights have arrived.
+"""Lets a helper's script run while its weights are still on their way, by waiting for each weight only at its first
+use.
 
-Each weight that is still missing is an `AwaitedWeight`, whose first use waits for its bucket. That does not cover code
-which goes around Python's side of torch, so a job waits for a weight before it begins if there is a sign of such code:
+**How a use is noticed.** Module hooks would not do, because some code reads a weight without calling its module. So a
+missing weight has the class `AwaitedWeight` until its first use, and any torch function that gets it waits. An
+``autograd.Function`` takes its arguments without such a call. For its weights, `AwaitedParameters` waits earlier: when
+the script gets one from its module.
+
+**Before a job,** `WeightArrivals` lets the forward pass begin before all weights have arrived. That does not cover code
+which bypasses Python's side of torch, so a job waits for a weight before it begins if there is a sign of such code:
 
 - ``torch.compile`` has worked before the first job, or has begun to work before the weight's first use;
 - another tensor shares the weight's memory, or the weight is not a plain ``nn.Parameter``;
-- it has got a gradient without such a use, or C++ has held it before the first one. The next job then counts its
+- it has got a gradient without a noticed use, or C++ has held it before the first one. The next job then counts its
   module's attribute as a use too, and only if that does not help is the weight given up.
 
-A job looks for those signs with the weight in place, before a later one relies on its `UseSignal`. If a sign shows only
+A job looks for those signs with the weight in place, before a later job relies on its `UseSignal`. If a sign shows only
 later, that job is given up. A weight that was given up is tried again after a while, unless compiled code uses it.
+
+**After a job,** the script may update a teacher or merge an adapter, and so needs the weights from after the main
+worker's step. Waiting for them in each step would keep a helper from loading the next one meanwhile. So `AfterStep`
+waits only if the script reads a weight.
 """
 
 from collections import defaultdict
@@ -29,7 +39,7 @@ FIRST_RETRY, LONGEST_RETRY = 64, 4096
 
 
 class UseSignal(IntEnum):
-    """What shows the first use of a weight. If one fails, the next takes its place."""
+    """How the first use of a weight is noticed. If one way fails, the next takes its place."""
 
     CALLS = 0  # of torch
     ATTRIBUTE = 1  # of its module, besides those
@@ -75,9 +85,9 @@ class WeightArrivals:
         await_buckets: Callable[[int], bool],
         may_overlap: bool,
     ) -> None:
-        """Begin a job. After ``start``, another thread writes the weights. ``await_buckets`` waits for a given number of
-        buckets, counted from the first, and returns False if they will not come. Before that, ``catch_up`` waits for the
-        device if some of them are missing: a wait counts only once the device has nothing left to compute."""
+        """Begin a job. After ``start``, another thread writes the weights. ``await_buckets`` waits for a given number
+        of buckets, counted from the first, and returns False if they will not come. Before that, ``catch_up`` waits for
+        the device if some of them are missing: a wait counts only once the device has nothing left to compute."""
         self._jobs += 1
         if not self._retry.is_paused(self._jobs):
             self._signals = [UseSignal.CALLS if each is UseSignal.NOTHING else each for each in self._signals]
@@ -139,7 +149,8 @@ class WeightArrivals:
         self.last_wait = last_wait
 
     def end(self) -> bool:
-        """After the job's first micro-batch, wait for the rest. Returns whether each weight was there when it was read."""
+        """After the job's first micro-batch, wait for the rest. Returns whether each weight was there when it was
+        read."""
         self._release_all()
         self._compiling.turn_off()
         return self._is_sound

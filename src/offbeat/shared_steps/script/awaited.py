@@ -3,8 +3,8 @@
 Hooks of modules would not do, because some code reads a weight without calling its module. So such a weight has another
 class until its first use, and any call of torch that gets it waits.
 
-An ``autograd.Function`` takes its arguments without such a call. For its weights, `AwaitedParameters` waits earlier: when
-the script gets one from its module.
+An ``autograd.Function`` takes its arguments without such a call. For its weights, `AwaitedParameters` waits earlier:
+when the script gets one from its module.
 """
 
 import sys
@@ -42,7 +42,8 @@ class AwaitedWeight(nn.Parameter):
 
 
 class AwaitedParameters(dict[str, nn.Parameter | None]):
-    """Stands for the parameters of a module. To get one by its name, as in ``module.weight``, counts as using it."""
+    """Replaces a module's dictionary of parameters, so that getting one by its name, as in ``module.weight``, counts as
+    using it."""
 
     def __getitem__(self, name: str) -> nn.Parameter | None:
         _use(weight := super().__getitem__(name))
@@ -95,9 +96,11 @@ def has_compiled() -> bool:
 
 
 class BeforeCompiling:
-    """While it is on, ``callback`` is called before ``torch.compile`` works, which must not see an `AwaitedWeight`.
+    """Calls ``callback`` whenever ``torch.compile`` is about to work, which must not see an `AwaitedWeight`. It does so
+    between `turn_on` and `turn_off`.
 
-    Compiled code that meets one is compiled again. So after a call, the weights that were held must not be held again.
+    Compiled code that meets such a weight is compiled again. So after a call, the weights that were held must not be
+    held again.
     """
 
     def __init__(self, callback: Callable[[], None]) -> None:

@@ -1,8 +1,9 @@
 """`BackwardWatch`: follows a helper's backward passes, so that a bucket of gradients can leave as soon as it is final.
 
-Nothing says when a gradient is final. Reentrant checkpoints add to it more than once, and a script may call ``backward``
-several times. So a bucket leaves in the job's last micro-batch, once each of its gradients has grown as often as in any
-of the last ones. That is a guess, which `HelperEngine.send_rest` checks: a bucket that has changed since is sent again.
+Nothing says when a gradient is final. Reentrant checkpoints add to it more than once, and a script may call
+``backward`` several times. So a bucket leaves in the job's last micro-batch, once each of its gradients has grown as
+often as in any of the last ones. That is a guess, which `HelperEngine.send_rest` checks: a bucket that has changed
+since is sent again.
 """
 
 from collections import deque
@@ -23,11 +24,15 @@ FIRST_PAUSE, LONGEST_PAUSE = 32, 2048
 
 
 class BackwardWatch:
-    """Counts how often the gradient of each of a helper's ``weights`` grows, to tell when one of these ``buckets`` is
-    final.
+    """Follows a helper's backward passes, so that a bucket of gradients can be sent as soon as it is final.
 
-    The script's thread calls `begin` and `end` around each micro-batch. In between, its hooks run in autograd's thread,
-    and so does the function that sends a bucket. It changes no gradient.
+    Nothing in torch says when a gradient is final. Reentrant checkpoints add to it more than once, and a script may
+    call ``backward`` several times. So a bucket is sent in the job's last micro-batch, once each of its gradients has
+    been added to as often as in any recent micro-batch. That is a guess, which `HelperEngine.send_rest` checks: a
+    bucket that has changed since is sent again.
+
+    The script's thread calls `begin` and `end` around each micro-batch. In between, the hooks on the ``weights`` run in
+    autograd's thread, and so does the function that sends one of the ``buckets``. It changes no gradient.
     """
 
     def __init__(self, weights: Sequence[Tensor], buckets: BucketLayout) -> None:

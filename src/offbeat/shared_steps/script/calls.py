@@ -1,8 +1,8 @@
 """The calls of which an evaluation consists, as far as a helper makes them in the main worker's place.
 
-A helper runs none of the script's evaluation. It only makes a `EvaluationCall` for each batch, which is a forward pass or a function
-that an integration has named. The main worker runs all code around that, and gets the call's result from the helper. So
-logs, metrics, lists and files are what they are alone.
+A helper runs none of the script's evaluation. It only makes a `EvaluationCall` for each batch, which is a forward pass
+or a function that an integration has named. The main worker runs all code around that, and gets the call's result from
+the helper. So logs, metrics, lists and files are what they are alone.
 """
 
 import math
@@ -22,7 +22,8 @@ from .statistics import batch_norms
 
 
 class EvaluationCall(NamedTuple):
-    """A call of the ``target``: a function in `LoopSettings.evaluators`, or else the ``forward`` of a module with that name."""
+    """The call that evaluates one batch, which a helper can make in the main worker's place. The ``target`` names a
+    function in `LoopSettings.evaluators`, or else a module whose ``forward`` is called."""
 
     target: str
     args: tuple[Any, ...]
@@ -37,7 +38,8 @@ def leaves_by_path(item: Any) -> dict[str, Any]:
 
 
 def are_close(one: Any, other: Any, limit: float) -> bool:
-    """Whether two results have the same structure and values. Floats may differ by this ``limit``, relative to their norm."""
+    """Whether two results have the same structure and values. Floats may differ by this ``limit``, relative to their
+    norm."""
     ours, theirs = leaves_by_path(one), leaves_by_path(other)
     return ours.keys() == theirs.keys() and all(_is_close(ours[path], theirs[path], limit) for path in ours)
 
@@ -57,7 +59,7 @@ def _is_close(one: Any, other: Any, limit: float) -> bool:
 
 
 def batch_norm_buffers(model: nn.Module) -> list[Tensor]:
-    """Those of a ``model``, which only the main worker keeps up to date."""
+    """Return the buffers of a ``model``'s batch norm layers. Only the main worker keeps them up to date."""
     return [buffer for norm in batch_norms(model) for buffer in norm.buffers(recurse=False)]
 
 
@@ -102,10 +104,10 @@ class _Source:
 
 
 class ForwardCalls:
-    """Finds the forward pass that an evaluation makes with each batch, in any module of a ``model``.
+    """Finds and intercepts the forward pass that an evaluation makes with each batch, in any module of a ``model``.
 
-    That is the first one whose tensors are all those of the batch. From then on, ``answer`` gets each call of that module,
-    with a function that makes it.
+    It looks for the first call whose tensor arguments all come from the batch. From then on, each call of that module
+    goes to ``answer`` instead, together with a function that makes it.
     """
 
     def __init__(self, model: nn.Module, answer: Callable[[EvaluationCall, Callable[[], Any]], Any]) -> None:

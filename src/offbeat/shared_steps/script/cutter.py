@@ -1,4 +1,7 @@
-"""`Cutter`: whether the main worker cuts a step, and the audits that allow it. `cuts` plans where, and `weighing` has the rules."""
+"""Decides whether the main worker cuts a step's micro-batches into parts, and runs the audits that must allow it first.
+
+`cuts` plans where to cut, and has the rules by which the parts are weighed.
+"""
 
 import math
 from collections.abc import Sequence
@@ -25,9 +28,11 @@ LEAST, LEAST_NORMED = 2, 16
 """The fewest examples in a part, and in one that goes through batch norm. Code that squeezes a tensor fails on a single
 example, so a part has one only if the audited part had."""
 TIMED = 3
-"""The main worker's first parts after a whole micro-batch, which show what cutting costs."""
+"""This many of the main worker's parts after a whole micro-batch are timed against it, to measure what cutting
+costs."""
 TRIAL_WEIGHT = 0.37
-"""That of an audit's parts. No rule undoes it, so the audit also shows whether the script's gradients can be scaled."""
+"""The factor for the gradients of an audit's parts. No rule gives this weight, so the audit also shows whether the
+script's gradients can be scaled."""
 FIRST_REST, LONGEST_REST = 8, 1024
 """The steps between two audits that are only for cutting."""
 FIRST_BAN, LONGEST_BAN = 256, 65536
@@ -42,14 +47,16 @@ LATE_ADVICE = "To use the helpers, accumulate two micro-batches for each worker,
 
 
 class CutStep(NamedTuple):
-    """A step that is cut as its ``plan`` says. ``weights`` has those of each micro-batch that has parts."""
+    """A step whose micro-batches are cut."""
 
     plan: CutPlan
+    """Its parts, each with the factor for its gradient."""
     weights: dict[int, Weights]
+    """The weights of the parts under each rule, by the index of each micro-batch that has parts."""
 
 
 class OpenTrial(NamedTuple):
-    """The parts that an audit has ordered, until its helper reports."""
+    """The parts that a helper has been told to compute in an audit. They are kept until it reports."""
 
     cuts: list[Cut]
     weights: Weights
@@ -57,10 +64,15 @@ class OpenTrial(NamedTuple):
 
 
 class Cutter:
-    """Cuts the steps of a main worker's ``script`` that have too few micro-batches for the helpers of its ``dealer``.
+    """Cuts the main worker's steps if they have too few micro-batches to keep all helpers busy.
 
-    A step is cut only while that is measured to pay, and after an audit in which the parts have given the gradient and the
-    records of the whole. If the run ``is_exact``, a model with batch norm is not cut. Only the script's thread calls it.
+    A step is cut only while that is measured to pay, and only after an audit in which the parts have reproduced the
+    gradient and the records of the whole. Only the script's thread calls this object.
+
+    Args:
+        dealer: The main worker's dealer, for its helpers, its measured times and its auditor.
+        script: The training script.
+        is_exact: Whether the run has ``--exact``. A model with batch norm is then not cut.
     """
 
     def __init__(self, dealer: Dealer, script: Script, is_exact: bool) -> None:
@@ -70,7 +82,7 @@ class Cutter:
         """Whether there are no cuts for now, and no audits with any."""
         self.has_cut = False
         self.is_in_use = False
-        """Whether any audit has had parts."""
+        """Whether any audit has had parts, so that gradients may have to be scaled."""
         self._dealer = dealer
         self._script = script
         self._is_exact = is_exact
@@ -90,7 +102,13 @@ class Cutter:
     # before a step
 
     def cut(self, micro_batches: list[Any], sizes: Sequence[float], is_following: bool = False) -> CutStep | None:
-        """How to cut the ``micro_batches`` of the dealer's next step, or of the one that ``is_following``. None: not at all."""
+        """Decide how to cut a step. Returns None if it is not to be cut, and asks for an audit if only that is missing.
+
+        Args:
+            micro_batches: The micro-batches of the dealer's next step.
+            sizes: Their sizes.
+            is_following: Whether they are instead those of the step after that, for early jobs.
+        """
         dealer, measures = self._dealer, self._dealer.measures
         examples = self._examples(micro_batches)
         planned = [worker for worker, helper in dealer.helpers.items() if helper.is_planned]
@@ -107,12 +125,13 @@ class Cutter:
         return None if plan is None or self._measured(gain) < needed else self._weighed(plan, examples)
 
     def _measured(self, gain: float) -> float:
-        """What the overhead of parts leaves of a plan's ``gain``."""
+        """Return a plan's speed-up factor ``gain``, reduced by the measured overhead of computing parts."""
         overhead = min(max(0.0, self._overhead.usual()), 1.0)
         return gain / (overhead * gain + 1 - overhead) if gain else 0.0
 
     def _examples(self, micro_batches: list[Any]) -> list[Examples]:
-        """Those of each micro-batch, if the step has too few for its workers and may be cut; else an empty list."""
+        """Return the examples of each micro-batch, if the step has too few micro-batches and may be cut. Otherwise
+        return an empty list, and warn if an obstacle leaves a helper idle."""
         helpers, count = self._dealer.helpers.values(), len(micro_batches)
         workers = 1 + len(helpers)
         if not helpers or count >= 2 * workers or self.is_paused or self._ban.is_paused(self._dealer.step):
@@ -134,7 +153,8 @@ class Cutter:
     def _planned(
         self, examples: list[Examples], sizes: Sequence[float], helpers: Sequence[int]
     ) -> tuple[CutPlan | None, float]:
-        """The best plan that cuts anything, and the factor by which it would be faster if parts cost nothing."""
+        """Return the best plan for these ``helpers``, and the factor by which it would speed the step up if parts had
+        no overhead. Returns None and 0 if the best plan cuts nothing."""
         if not (examples and helpers):
             return None, 0.0
         dealer, trims = self._dealer, bool(self._trims) and self._may_trim
@@ -147,16 +167,19 @@ class Cutter:
 
     @property
     def _may_trim(self) -> bool:
-        """Padding would count in batch norm, and compiled code is made for its width."""
+        """Whether a part may lose its padding. Padding counts in batch norm, and compiled code is made for the padded
+        width."""
         return not (self._has_batch_norm or has_compiled())
 
     def _least_for(self, shapes: Sequence[BatchShape]) -> int:
+        """Return the fewest examples that a part of these micro-batches may have."""
         if self._has_batch_norm:
             return LEAST_NORMED
         return 1 if self._owed and all(len(shape.rows) < 2 * LEAST for shape in shapes) else self._least
 
     def _weighed(self, plan: CutPlan, examples: list[Examples]) -> CutStep | None:
-        """The step with the weights of its parts; None if audits have not shown what these are."""
+        """Give each part of a ``plan`` the factor for its gradient. Returns None if audits have not shown what the
+        factors are, or if one is 0."""
         cuts, weights, rules = list[Cut](), dict[int, Weights](), self._weighing.rules
         for index, each in enumerate(examples):
             parts = [cut for cut in plan.cuts if cut.micro_batch == index]
@@ -176,7 +199,8 @@ class Cutter:
     # during a step
 
     def note_pass(self, size: float, whole: float, seconds: float) -> None:
-        """Record that the main worker has computed this ``size`` of a micro-batch whose size is ``whole``."""
+        """Record the ``seconds`` of one of the main worker's passes, from which the overhead of parts is estimated. The
+        pass had this ``size``, and its whole micro-batch has the size ``whole``."""
         is_part = size < whole
         self._has_batch_norm = any(norm.training for norm in self._norms)
         if not is_part and self._parts_in_a_row:
@@ -188,8 +212,13 @@ class Cutter:
             self._overhead.append((seconds / self._whole_pace.usual() - size) / (whole - size))
 
     def join_records(self, step: CutStep, part: StepPart) -> list[int]:
-        """Give a ``part`` the records that the cut micro-batches of its ``step`` would have had whole. Returns the
-        micro-batches for which those are not certain, so that the main worker must repeat them."""
+        """Combine what the parts of each cut micro-batch of a ``step`` have recorded, and add the result to the
+        ``part``.
+
+        Returns:
+            The indices of the micro-batches whose records cannot be combined with certainty. The main worker must
+            compute these again, whole.
+        """
         uncertain = []
         for index, weights in step.weights.items():
             parts = [part.take_records_of(k) for k, cut in enumerate(step.plan.cuts) if cut.micro_batch == index]
@@ -207,18 +236,29 @@ class Cutter:
     # audits
 
     def _ask_for_audit(self) -> None:
+        """Have the next step audited, unless an audit with parts is under way or was recent."""
         self._dealer.auditor.is_wanted |= not (self._rest.is_paused(self._dealer.step) or self._is_on_trial)
 
     @property
     def _is_on_trial(self) -> bool:
+        """Whether a helper is still computing an audit with parts."""
         return any(step in helper.jobs for step in self._trials for helper in self._dealer.helpers.values())
 
     def add_trial(
         self, audit: Audit, helper: int, micro_batches: list[Any], sizes: Sequence[float], index: int
     ) -> Audit:
-        """An ``audit`` in which the ``helper`` also computes the micro-batch with this ``index`` in parts, if cuts may pay.
+        """Return the ``audit`` with an order to compute one micro-batch in parts too, if cuts may pay. Otherwise return
+        it as it is.
 
-        A script that carries state may fail on a part. So a helper that can work without cuts first has an audit without them.
+        A script that carries state may fail on a part. So a helper that can work without cuts first has an audit
+        without them.
+
+        Args:
+            audit: The audit that the auditor has ordered.
+            helper: The helper that gets it.
+            micro_batches: The micro-batches of the present step.
+            sizes: Their sizes.
+            index: The index of the one to cut.
         """
         if self._dealer.helpers[helper].audits.owed and len(micro_batches) > len(self._dealer.helpers):
             return audit
@@ -239,7 +279,8 @@ class Cutter:
         return audit._replace(cuts=cuts, preludes=audit.preludes if len(audit.preludes) > 1 else [])
 
     def judge(self, step: int, result: AuditResult | None) -> None:
-        """Take a helper's ``result`` for the audit of a ``step``."""
+        """Check whether the parts add up to the whole in a helper's ``result`` for the audit of a ``step``, if that had
+        parts."""
         if result is None or not result.parts or (trial := self._trials.pop(step, None)) is None:
             return
         whole, *parts = result.parts
@@ -256,17 +297,24 @@ class Cutter:
             self._pass(trial, [each.seconds for each in result.parts], min(distances[GRADIENT].values()) <= ROUNDING)
 
     def note_failure(self, step: int) -> None:
-        """Record that a helper's script has failed on a part, in this ``step``. That may end its process, so it is tried
-        again only with the padding. If earlier audits have passed, the script has changed since at some unknown step."""
+        """Record that a helper's script has failed on a part in this ``step``.
+
+        Such a failure may end the helper's process. So cutting is tried again only if trimmed padding may be the cause,
+        and then with the padding. If earlier audits have passed, the script has changed its behaviour at some unknown
+        step since.
+        """
         trial = self._trials.pop(step, None)
         self._dealer.auditor.is_wanted |= trial is None  # to find any state that the part has met
         self._has_failed |= not self._blames_padding(trial)
         self._fail(trial, FAILS, is_gross=trial is not None)
 
     def _blames_padding(self, trial: OpenTrial | None) -> bool:
+        """Whether a ``trial`` was the first to trim padding, which may therefore be why it has failed."""
         return trial is not None and self._trims is None and any(cut.trims for cut in trial.cuts)
 
     def _pass(self, trial: OpenTrial, seconds: list[float], is_conclusive: bool) -> None:
+        """Record a ``trial`` that has passed, with the ``seconds`` of the whole and of its parts. If it
+        ``is_conclusive``, no further audit is needed before steps are cut."""
         if self._owed:
             self._rest.recover()
         self._owed = 0 if is_conclusive else max(0, self._owed - 1)
@@ -278,7 +326,8 @@ class Cutter:
         self._overhead.append((sum(seconds[1:]) / seconds[0] - size) / (len(trial.cuts) - size))
 
     def _fail(self, trial: OpenTrial | None, cause: str, is_gross: bool) -> None:
-        """Stop cutting. If a difference ``is_gross``, the steps that were cut are undone."""
+        """Stop cutting because of this ``cause``. If the difference ``is_gross``, the steps that were already cut are
+        undone."""
         self._owed = PROOFS
         if self._blames_padding(trial):
             self._trims = False  # the padding may count, and the next audit keeps it
@@ -290,9 +339,11 @@ class Cutter:
             self._tell(cause, self._dealer.measures.micro_batches)
 
     def undo(self, cause: str) -> None:
-        """Make a finding of a ``cause`` that has made cut steps wrong."""
+        """Make a finding of a ``cause`` that has made cut steps wrong. That stops all helpers, and undoes those
+        steps."""
         self._dealer.auditor.rule_out_script(f"micro-batches were cut, but {cause}", LATE_ADVICE)
 
     def _tell(self, cause: str, micro_batches: int) -> None:
+        """Warn that steps are not cut, but only if their number of ``micro_batches`` then leaves a helper idle."""
         if micro_batches <= len(self._dealer.helpers):
             self._script.warn("cuts", NOT_CUT.format(cause))

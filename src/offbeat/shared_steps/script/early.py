@@ -26,7 +26,8 @@ class FollowingStep(NamedTuple):
 
 
 class JobBasis(NamedTuple):
-    """What early jobs rely on when their step begins."""
+    """The state that early jobs expect the main worker to have when their step begins. If it has another, they are
+    dropped."""
 
     engine: LeaderEngine
     version: int
@@ -87,7 +88,8 @@ class EarlyJobSender:
         return "" if self._inputs.all_are_carried else "a helper loads its own micro-batches"
 
     def check(self, engine: LeaderEngine | None, scale: float | None) -> None:
-        """Drop the early jobs of the present step unless exactly one weight delta has led to it, and nothing else has changed."""
+        """Drop the early jobs of the present step unless exactly one weight delta has led to it, and nothing else has
+        changed."""
         if self._dealer.early_helpers and (engine is None or self._basis != self._basis_at(engine, 0, scale)):
             self._dealer.drop_early()
         self._basis = None

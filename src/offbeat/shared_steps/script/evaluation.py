@@ -1,11 +1,15 @@
-"""Divides an evaluation among the workers. `calls` says what a helper computes of a batch.
+"""Divides an evaluation among the workers.
 
-The main worker reads a *window* of batches ahead. It evaluates them from the front, in their order, while helpers get jobs from
-the back, and so the two meet wherever their speeds put them. It never waits: a result that has not come is computed again.
-The loader's last batch is never read ahead, since libraries end their loops by it.
+A helper runs none of the script's evaluation loop. For each batch it only makes one `EvaluationCall`, which is a
+forward pass or a function that an integration has named. The main worker runs all code around that call, and gets its
+result from the helper. So logs, metrics, lists and files are the same as without helpers.
 
-A helper's first job ends with the call that the main worker has begun with, and its results count only if both get the same.
-So they also differ if a call draws random numbers, or depends on earlier ones.
+The main worker reads a *window* of batches ahead. It evaluates them from the front, in their order, while helpers get
+jobs from the back, and so they meet wherever their speeds put them. It never waits: it computes any result that has not
+come. The loader's last batch is never read ahead, since libraries end their loops by it.
+
+A helper's first job ends with the call that the main worker began with, and its results count only if both get the same
+for that. This also rules out calls that draw random numbers, or depend on earlier ones.
 """
 
 import math
@@ -34,9 +38,10 @@ from .packing import CannotTravel, Destination, KnownClasses, half_of, pack, unp
 WINDOW, WINDOW_BYTES = 256, 1 << 26
 """The most batches in a window, and the most bytes of their calls and results."""
 LOADING = 0.25
-"""A window ends when reading it has taken this share of the time that its batches will take."""
+"""A window ends when reading it has taken this fraction of the time that evaluating its batches will take."""
 QUEUED = 2
-"""The jobs that a helper has at a time. Only between two of its own batches can the main worker give out another."""
+"""The number of jobs that a helper has at a time. The main worker can give out another only between two of its own
+batches."""
 LEAST_SAVING = 0.1
 """The share of an evaluation's time that helpers must promise to save."""
 DIFFERS = (
@@ -111,7 +116,8 @@ class EvaluationJobs:
 
 
 class OwnCall(NamedTuple):
-    """The first call of an evaluation, which the main worker has made and helpers repeat."""
+    """The first call of an evaluation, as the main worker has made it. Its time and its sizes show whether dividing
+    pays, and each helper repeats it as a check."""
 
     call: EvaluationCall
     result: Any
@@ -124,18 +130,28 @@ class OwnCall(NamedTuple):
 
 @dataclass
 class Assistant:
-    """A helper in one evaluation."""
+    """The state of a helper that takes part in one evaluation."""
 
-    slowness: float  # its time for a batch, over the main worker's
+    slowness: float
+    """Its time for a batch, with the transfers, divided by the main worker's."""
     is_checked: bool = False
-    jobs: list[list[int]] = field(default_factory=list)  # the batches of each. -1 stands for the first call.
+    """Whether it has reproduced the result of the first call."""
+    jobs: list[list[int]] = field(default_factory=list)
+    """The indices of the batches in each of its unanswered jobs. -1 stands for the first call."""
 
 
 class DividedEvaluation:
-    """One pass of the main worker over an evaluation's batches, for this ``model``. Only the script's thread calls it.
+    """One pass of the main worker over the batches of an evaluation, of which helpers compute some.
 
-    The script loops over `batches`. If an integration knows the call for a batch, it passes that to `answer`. Otherwise the
-    evaluation looks for a forward pass by itself. ``warn`` takes a subject and a text, and ``now`` returns the time.
+    The script loops over `batches`. If an integration knows the call for a batch, it passes that to `answer`. Otherwise
+    this object finds a forward pass by itself, and intercepts it. Only the script's thread calls it.
+
+    Args:
+        jobs: Sends the jobs to helpers.
+        take_news: Processes the answers that have arrived.
+        model: The model that is evaluated.
+        warn: Takes the subject and the text of a warning.
+        now: Returns the time.
     """
 
     def __init__(
@@ -163,7 +179,14 @@ class DividedEvaluation:
     def batches(
         self, batches: Iterator[Any], count: int, call_of: Callable[[Any], EvaluationCall | None] | None = None
     ) -> Iterator[Any]:
-        """Yield ``batches``, of which the script takes at least ``count``. ``call_of`` returns the call for one."""
+        """Yield all ``batches`` in their order, and meanwhile give later ones to helpers.
+
+        Args:
+            batches: The evaluation's batches.
+            count: How many of them the script takes at least.
+            call_of: Returns the call that the script will make for a batch. Without it, the first batch is watched for
+                a forward pass.
+        """
         if call_of is not None:
             yield from self._read(batches, 0, count, call_of)
         elif count > 1 and not has_compiled():  # compiled code would see the search, and compile again
@@ -178,7 +201,7 @@ class DividedEvaluation:
     def _read(
         self, batches: Iterator[Any], first: int, count: int, call_of: Callable[[Any], EvaluationCall | None]
     ) -> Iterator[Any]:
-        """Yield the batches from the ``first`` up to the one before the last."""
+        """Yield the batches from the index ``first`` up to the one before the last, reading them a window at a time."""
         window: list[Any] = []
         for self._index in range(first, count - 1):
             if self._own is not None and not self._is_decided:
@@ -192,6 +215,7 @@ class DividedEvaluation:
     def _next_window(
         self, batches: Iterator[Any], most: int, call_of: Callable[[Any], EvaluationCall | None]
     ) -> list[Any]:
+        """Read at ``most`` this many batches ahead, and note their calls. Without helpers, it reads only one."""
         if self._own is None or not self._assistants:
             return list(islice(batches, 1))
         own, began, window = self._own, self._now(), []
@@ -205,7 +229,8 @@ class DividedEvaluation:
         return window
 
     def answer[T](self, call: EvaluationCall, compute: Callable[[], T]) -> T:
-        """The result of a ``call`` for the present batch. Unless a helper has sent it, ``compute`` gives it."""
+        """Return the result of a ``call`` for the present batch: a helper's if that has arrived, and otherwise that of
+        ``compute``."""
         if self._own is None and not self._is_decided:
             return self._make_first(call, compute)
         expected, packed = self._calls.pop(self._index, None), self._results.pop(self._index, b"")
@@ -216,7 +241,8 @@ class DividedEvaluation:
         return compute()
 
     def _make_first[T](self, call: EvaluationCall, compute: Callable[[], T]) -> T:
-        """Make a call, and keep copies of it and of its result, since the script may change both."""
+        """Make and time the first call. It keeps copies of the call and of its result, since the script may change
+        both."""
         packed = self._packed(tuple(call))
         began, result = self._now(), compute()
         data = self._packed(result)  # which waits for the device
@@ -240,13 +266,15 @@ class DividedEvaluation:
         return result
 
     def _packed(self, *items: Any) -> bytes:
+        """Return the ``items`` as bytes, which are empty if they cannot be sent."""
         try:
             return pack(items, self._classes)
         except CannotTravel:
             return b""
 
     def _choose_assistants(self, own: OwnCall, count: int) -> None:
-        """Take the helpers that save time on ``count`` further batches, although weights, calls and results have to travel."""
+        """Choose the helpers that save time on ``count`` further batches, although weights, calls and results have to
+        travel."""
         self._is_decided = True
         self._take_news()
         dealer, measures = self._jobs.dealer, self._jobs.dealer.measures
@@ -265,7 +293,8 @@ class DividedEvaluation:
             self._assistants = found if shared * throughput / (1 + throughput) >= LEAST_SAVING * alone else {}
 
     def _deal(self) -> None:
-        """Give each helper what it can compute before the main worker comes to it. Half of that will do for now."""
+        """Give helpers jobs from the back of the window. Each job has half of what its helper could compute before the
+        main worker gets there."""
         if self._own is None or not self._assistants:
             return
         self._take_news()
@@ -280,12 +309,14 @@ class DividedEvaluation:
                     self._give(worker, self._own, [*filter(self._calls.__contains__, range(self._back, stop)), *checks])
 
     def _give(self, worker: int, own: OwnCall, indices: list[int]) -> None:
+        """Send a helper the calls for the batches with these ``indices``, with the present batch norm statistics."""
         calls = [tuple(self._calls.get(index, own.call)) for index in indices]
         if packed := self._packed(batch_norm_buffers(self._model), calls):
             self._assistants[worker].jobs.append(indices)
             self._jobs.give_out(worker, packed, lambda results: self._take(worker, own, indices, results))
 
     def _take(self, worker: int, own: OwnCall, indices: list[int], results: list[bytes]) -> None:
+        """Store a helper's ``results``. A helper that has sent none, or has failed its check, gets no more jobs."""
         if (assistant := self._assistants.get(worker)) is None:
             return
         assistant.jobs.remove(indices)
@@ -302,8 +333,14 @@ class DividedEvaluation:
 
 
 class DividedLoader:
-    """Stands for an evaluation's ``loader``, of which a script takes ``count`` batches. A loop over it is a `DividedEvaluation`
-    if ``divide`` returns one. ``call_of`` is that of `DividedEvaluation.batches`."""
+    """Wraps the loader of an evaluation, so that each loop over it is divided among the workers if that is possible.
+
+    Args:
+        loader: The script's loader.
+        count: How many batches the script takes from it.
+        divide: Returns a new `DividedEvaluation`, or None if the main worker is to evaluate alone.
+        call_of: See `DividedEvaluation.batches`.
+    """
 
     def __init__(
         self,
@@ -313,7 +350,7 @@ class DividedLoader:
         call_of: Callable[[Any], EvaluationCall | None] | None = None,
     ) -> None:
         self.evaluation: DividedEvaluation | None = None
-        """That of the last loop."""
+        """The evaluation of the latest loop, or None if that is not divided."""
         self._loader = loader
         self._count = count
         self._divide = divide

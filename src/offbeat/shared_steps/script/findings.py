@@ -1,4 +1,5 @@
-"""`FindingsKeeper`: makes the findings of shared steps outlast the main worker's process, and undoes the steps that they affect."""
+"""`FindingsKeeper`: makes the findings of shared steps outlast the main worker's process, and undoes the steps that
+they affect."""
 
 import math
 from copy import deepcopy
@@ -15,11 +16,18 @@ NO_RETURN = (
 
 
 class FindingsKeeper:
-    """Connects the ``auditor`` of a main worker to its run, which has taken these ``steps``. Only the thread of the
-    ``script`` uses it.
+    """Stores the auditor's findings with the run, tells the user of them, and undoes the steps that they affect.
 
-    The findings are a note of the run, so they hold after a restart, a resume and a takeover. The auditor begins with them.
-    Raises `RunRefused` if the run still has steps that one of them has affected.
+    The findings are a note of the run, so they still hold after a restart, a resume or a takeover, and a new auditor
+    begins with them. Only the script's thread uses this object.
+
+    Args:
+        auditor: The main worker's auditor.
+        script: The training script.
+        steps: The number of steps that the run has taken.
+
+    Raises:
+        RunRefused: If the run still contains steps that a finding has affected.
     """
 
     def __init__(self, auditor: Auditor, script: Script, steps: int) -> None:
@@ -39,17 +47,21 @@ class FindingsKeeper:
 
     @property
     def uncut_until(self) -> int:
-        """See `Findings.uncut_until`."""
+        """No batch is cut until the run has taken this many steps."""
         return self._kept.uncut_until
 
     def keep_uncut(self, steps: int) -> None:
-        """Let later processes cut no batch until the run has taken these ``steps``."""
+        """Store that no batch is to be cut until the run has taken this many ``steps``, also after a restart."""
         self._kept.uncut_until = steps
         self._script.notes.write(FINDINGS, self._kept)
 
     def act(self) -> None:
-        """After a step, tell the user of new findings, and keep them. If they affect any steps, this raises `MustRestart`,
-        or `RunRefused` if the run cannot go back."""
+        """After a step, tell the user of new findings, and store them.
+
+        Raises:
+            MustRestart: If they affect any steps, so that the script must continue from an earlier checkpoint.
+            RunRefused: If there is no such checkpoint.
+        """
         kept, findings = self._kept, self._auditor.take_findings()
         if not findings:
             return
@@ -75,5 +87,5 @@ class FindingsKeeper:
 
 
 def _fact(text: str) -> str:
-    """The beginning of a `SharingFinding.text`."""
+    """Return the clause with which a `SharingFinding.text` begins, without the consequence and the advice."""
     return text.partition(", so ")[0]

@@ -1,4 +1,11 @@
-"""The loop of a helper: `HelperLoop.job` is one job, from the request for it to the script's code after the step."""
+"""A helper's loop. Read `HelperLoop.job`, which is one job from the request for it to the script's code after the step.
+
+A helper's script may also go through a step that the run has no use for, which is called a *rehearsal*: it computes one
+micro-batch, and sends nothing. That is needed because a script may wait for all workers inside a step, by files or
+sockets of its own. Its main worker then gives out no job, and without one a helper would never get there. So a helper
+rehearses a step at which the main worker stands still for long. It also rehearses if its script might fail after a pass
+without any step.
+"""
 
 from contextlib import closing, suppress
 from functools import partial
@@ -27,9 +34,16 @@ from .statistics import BatchNormMerger
 
 
 class HelperLoop:
-    """Computes the jobs of a helper, in the thread of its ``script``. It keeps what it learns about that from job to job.
+    """Runs a helper's jobs in the script's thread, and keeps what it learns about the script from one job to the next.
 
-    However the script leaves a job, the main worker gets exactly one `JobDone` for it.
+    However the script leaves a job, the main worker gets exactly one `JobDone` for it, or learns that the helper has
+    left.
+
+    Args:
+        participant: Gives access to the worker, and to the engine that sends and receives its messages.
+        script: The training script.
+        settings: What the script or its library has said about its loop.
+        state: Watches for state that micro-batches change.
     """
 
     def __init__(
@@ -52,8 +66,13 @@ class HelperLoop:
         self.after_step = AfterStep(weights, script.optimizers, self._follow_step, partial(script.warn, "no state"))
 
     def job(self, data: JobData, count: int) -> StepLoop:
-        """One job in the pass over these ``data``, whose steps have ``count`` micro-batches here. `part` explains what it
-        yields. It ends without a step if there is no further job, or if the helper gives the job back."""
+        """Ask for a job and go through it. `micro_batches` explains what the generator yields. It ends without a step
+        if there is no further job, or if the helper gives the job back.
+
+        Args:
+            data: The data of the pass that the script is in.
+            count: The number of micro-batches in a step of this helper's own loader.
+        """
         participant, weights = self._participant, self._script.weights
 
         if self._settings.before_job is not None and data.has_more():
@@ -111,6 +130,8 @@ class HelperLoop:
                 self.after_step.begin()
 
     def _ask(self, data: JobData, count: int) -> HelperJob | None:
+        """Wait for the next job of the pass. At its end, return a rehearsal if the script needs a step, and otherwise
+        None."""
         participant = self._participant
         if participant.worker.left:
             return None
@@ -120,7 +141,8 @@ class HelperLoop:
         return rehearsal(data.opening, 0) if is_pass_over and data.take_need_for_step() else job
 
     def _next_job(self, opening: Opening, count: int, patience: float | None = None) -> HelperJob | None:
-        """Wait for a job of a step, and compute those of evaluations meanwhile. See `ask_job` for the ``patience``."""
+        """Wait for a job of a step, and compute any jobs of evaluations meanwhile. `SharingParticipant.ask_job`
+        explains the ``patience``."""
         while job := self._script.follow(partial(self._participant.ask_job, opening, count, patience)):
             if not job.is_evaluation:
                 return job
@@ -128,14 +150,16 @@ class HelperLoop:
         return None
 
     def linger(self) -> None:
-        """After a pass, compute the jobs of an evaluation until the main worker goes on. Its script may be waiting for this
-        one's, so that ends after `STANDSTILL` seconds without a job."""
+        """After a pass, compute the jobs of the main worker's evaluation until that goes on. The main worker's script
+        may itself be waiting for this one, so the wait ends after `STANDSTILL` seconds without a job."""
         self.after_step.await_weights()
         self.after_step.close()
         if self._asked is not None and self._participant.is_to_help:
             self._next_job(*self._asked, patience=STANDSTILL)
 
     def _evaluate(self, job: HelperJob) -> None:
+        """Make the calls of an evaluation's ``job`` with the exact weights, and send the results. After a failure it
+        sends none."""
         if (engine := self._participant.helping) is None:
             return
         script, done = self._script, JobDone(job.number, Timing({}))
@@ -149,7 +173,8 @@ class HelperLoop:
             self._answer(engine, done)
 
     def _take_scale(self, job: HelperJob) -> float:
-        """Give the script's scaler the main worker's scale. Returns the one that its gradients will have."""
+        """Give the script's ``GradScaler`` the main worker's loss scale. Returns the scale that the script's gradients
+        will have."""
         scaler: Any = self._settings.scaler
         if job.scale is not None and scaler is not None:
             scaler.load_state_dict(scaler.state_dict() | {"scale": job.scale})
@@ -172,6 +197,7 @@ class HelperLoop:
             self._script.end_job()
 
     def _follow_step(self) -> None:
+        """Wait for the main worker's optimizer step, and write the new weights into the script's model."""
         if (engine := self._participant.helping) is not None:
             engine.follow_step(self._script.weights.tensors)
         self._script.end_job()

@@ -1,11 +1,15 @@
-"""`JobInputs`: how the main worker's micro-batches reach its helpers.
+"""Gets the main worker's micro-batches to its helpers.
 
-A job *carries* all micro-batches of its step, as the main worker's loader has made them, so that a script can count
-their tokens. Otherwise the helper loads them itself, and the job has their fingerprints. A helper whose micro-batches
-differ gives the job back.
+Usually a job *carries* all micro-batches of its step, as the main worker's loader has made them, so that a helper's
+script can count their tokens. Otherwise the helper loads them itself, and the job has only their fingerprints. A helper
+whose micro-batches differ gives the job back. `JobInputs` decides between the two.
 
-Random masks or crops differ too. So both workers then load that step again with one seed. If they agree, the fields
-that have differed count as random. From then on only audits compare those: their steps are loaded with a seed.
+Random masks or crops differ too. So after a difference, both workers load that step again with a common seed. If they
+then agree, the fields that have differed count as random. From then on only audits compare those fields, and audited
+steps are loaded with a seed.
+
+Early jobs always carry their micro-batches, so the main worker's loader then runs one step ahead. They count only if
+their step comes as expected, which `EarlyJobSender` checks.
 """
 
 from dataclasses import dataclass
@@ -32,7 +36,8 @@ KEPT_STEPS = 8
 
 @dataclass
 class LoadedStep:
-    """The micro-batches of one step, as they were before the script has had them."""
+    """What is kept of a step's micro-batches, as they were before the script could change them: their bytes or their
+    fingerprints, and how to load them again."""
 
     seed: int
     reload: Reload

@@ -1,4 +1,5 @@
-"""All that shared steps know of a script and of its data. `replica` implements these protocols."""
+"""The protocols through which the loops of shared steps use a training script and its data. `replica` implements
+them."""
 
 from collections.abc import Callable
 from contextlib import AbstractContextManager
@@ -22,7 +23,8 @@ Peek = Callable[[], tuple[list[Any], Lease] | None]
 
 
 class Script(Protocol):
-    """A training script's weights, position, edits and warnings. Only its own thread uses this."""
+    """What the loops need of a training script: its model and optimizers, its place in the run, its checkpoints, and
+    ways to warn the user. Only the script's own thread uses this."""
 
     model: nn.Module
     weights: Parameters
@@ -31,7 +33,7 @@ class Script(Protocol):
 
     @property
     def position(self) -> int:
-        """That of the present step in the run, from 1 on."""
+        """The number of the present step in the run, from 1 on."""
 
     @property
     def is_at_end(self) -> bool:
@@ -67,16 +69,16 @@ class Script(Protocol):
     # at the main worker
 
     def begin_step(self, is_shared: bool, sound_steps: int | None) -> None:
-        """Restore or write a checkpoint if one is due. Raises ``SystemExit`` if the worker is asked to stop. The run may yet
-        have to go back to its first ``sound_steps``, so a checkpoint of those or fewer steps is kept."""
+        """Restore or write a checkpoint if one is due. Raises ``SystemExit`` if the worker is asked to stop. The run
+        may yet have to go back to its first ``sound_steps``, so a checkpoint of those or fewer steps is kept."""
 
     def keep_counters(self, name: str, get: Callable[[], Any]) -> Any:
-        """Let checkpoints have the small state that ``get`` returns. Returns that of the checkpoint from which this process
-        continues, or None."""
+        """Let checkpoints have the small state that ``get`` returns. Returns that of the checkpoint from which this
+        process continues, or None."""
 
     def go_back(self, sound_steps: int) -> None:
-        """Raise `MustRestart`, so that the script continues from a checkpoint of at most these ``sound_steps``. Returns if
-        there is none."""
+        """Raise `MustRestart`, so that the script continues from a checkpoint of at most these ``sound_steps``. Returns
+        if there is none."""
 
     def settle(self) -> None:
         """Make the weights as they are the start of a step, so that helpers get the script's edits too."""
@@ -102,22 +104,22 @@ class Script(Protocol):
 
 @dataclass
 class LoopSettings:
-    """What a script or its library has said about its loop. It may change them at any time."""
+    """What a script or its training library has said about its loop. It may change these settings at any time."""
 
     scaler: Any = None
-    """Its ``GradScaler``, if that is enabled."""
+    """The script's ``GradScaler``, if that is enabled."""
     first: First = "free"
-    """See `Harness.keep_first`."""
+    """Whether the main worker must compute each step's first micro-batch itself."""
     keeps_last: bool = True
-    """See `Harness.spare_last`."""
+    """Whether the main worker must compute each step's last micro-batch itself."""
     needs_notice: bool = False
-    """See `Harness.announce_last`."""
+    """Whether a helper's script must know before a micro-batch that it is the last one of its job."""
     may_deal: bool = True
-    """See `Harness.give_out_jobs`."""
+    """Whether the main worker may give out jobs yet. Helpers wait meanwhile."""
     before_job: Callable[[], None] | None = None
-    """See `Harness.call_before_jobs`."""
+    """Is called at a helper before it asks for a job, unless the pass has no further step."""
     evaluators: dict[str, Callable[..., Any]] = field(default_factory=dict)
-    """See `Harness.add_evaluator`."""
+    """The functions that a helper can call for the batches of an evaluation, by name."""
 
     @property
     def scale(self) -> float | None:
@@ -125,7 +127,8 @@ class LoopSettings:
 
 
 class OwnStep(NamedTuple):
-    """A step that this worker has leased and loaded. That has taken ``loading`` seconds."""
+    """A step that this worker has leased and loaded itself, with the means to load it again and to look at the next
+    one. Loading it took ``loading`` seconds."""
 
     micro_batches: list[Any]
     loading: float
@@ -135,14 +138,15 @@ class OwnStep(NamedTuple):
 
 
 class JobDeclined(Exception):
-    """A helper does not have the micro-batches of a job. The ``problem`` is None if the main worker cannot mend that."""
+    """Raised at a helper that cannot get the micro-batches of a job. The ``problem`` tells the main worker why, and is
+    None if that could do nothing about it."""
 
     def __init__(self, problem: InputProblem | None = None) -> None:
         self.problem = problem
 
 
 class JobData(Protocol):
-    """The data of the pass in which a worker helps."""
+    """Supplies a helper with the micro-batches of its jobs during one pass over the data."""
 
     opening: Opening
     share: Share

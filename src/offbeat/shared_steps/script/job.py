@@ -1,4 +1,7 @@
-"""`JobWork`: a helper's account of one job: which passes have counted, how long they took, and what the answer says."""
+"""Takes a helper through one job: which passes it makes, which of them count, how long they took, and what it reports.
+
+`JobWork` does that. `BackwardWatch` lets the gradient leave during the last backward pass.
+"""
 
 from collections.abc import Callable, Iterator
 from functools import partial
@@ -28,7 +31,8 @@ Records = dict[str, list[Tensor | float]]
 
 
 class JobOverlap(NamedTuple):
-    """What lets a helper compute while its weights arrive, and while its gradient leaves, and what scales a part's."""
+    """The hooks on a helper's weights, which outlast a job. They let it compute while its weights arrive and while its
+    gradient leaves, and they scale the gradient of a part."""
 
     arrivals: WeightArrivals
     backward: BackwardWatch
@@ -36,8 +40,8 @@ class JobOverlap(NamedTuple):
 
 
 class JobPass(NamedTuple):
-    """A forward and a backward pass of a job, over a micro-batch or a part of one. A part is one of the `HelperJob.parts`
-    that a smaller card has loaded, or a `Cut`."""
+    """One forward and backward pass of a job, over a micro-batch or a part of one. A part is either a `Cut`, or one of
+    the `HelperJob.parts` that a helper with a smaller batch size has loaded."""
 
     micro_batch: int  # the main worker's index, which the job and its answer use
     own: int  # the index of the part among the helper's micro-batches
@@ -62,8 +66,12 @@ def passes_of(
     course: Callable[[], JobCourse],
     claim: Callable[[int], None],
 ) -> Iterator[JobPass]:
-    """Those of the ``preludes`` of a ``job``, those of the cuts that are ``tried``, and then those that count, for as long as
-    its latest ``course`` has more. ``claim`` gets the number of micro-batches that are done."""
+    """Yield the passes of a ``job``: first its ``preludes``, then the cuts that are ``tried``, and then the passes that
+    count.
+
+    The job may grow meanwhile, so ``course`` returns its latest state. ``claim`` asks for more micro-batches, and takes
+    the number of those that are done.
+    """
 
     def parts_of(index: int, follows: bool, place: int | None, has_more: bool, ends: bool) -> Iterator[JobPass]:
         cut = job.cuts[index] if job.cuts else Cut(index)
@@ -129,16 +137,26 @@ class CutTrial:
 
 
 class JobWork:
-    """Follows a ``script`` through the `passes` of a ``job``, whose step has ``count`` micro-batches at this helper.
+    """Follows a helper's script through the `passes` of one job, and sends the gradient and the report.
 
-    The weights start to arrive when it is made. ``scale`` is that of this worker's scaler, or 1. The script's thread calls
-    `begin_pass` and `end_pass` around each pass, and then `send_gradient`, or at any time `close`. Either way, ``answer``
-    gets exactly one `JobDone`, which names only micro-batches whose gradients were all sent.
+    The weights start to arrive when this object is made. The script's thread calls `begin_pass` and `end_pass` around
+    each pass, and then `send_gradient`. It may instead call `close` at any time. The job may grow meanwhile: see
+    `plan`.
 
-    The job may grow meanwhile: see `claims`, also for ``needs_notice``.
+    A job that measures the gradient error computes its first micro-batch twice, and sketches both gradients as an audit
+    does. The first of these passes has the estimated weights, and all later ones have the true weights.
 
-    A measurement of the gradient error has the job's first micro-batch as a prelude, and sketches it as an audit does. That pass has
-    the estimate of the weights, and all later ones have the true weights.
+    Args:
+        job: The job as the main worker has sent it.
+        count: The number of micro-batches in its step, as this helper has loaded them.
+        scale: The loss scale of this worker's ``GradScaler``, or 1.
+        engine: Receives the weights, and sends the claims and the gradient.
+        script: The training script.
+        statistics: Tracks what each micro-batch adds to batch norm's statistics.
+        overlap: The hooks on the weights.
+        history: Tracks which passes were over parts, from job to job.
+        answer: Gets exactly one `JobDone`, which names only micro-batches whose gradients were sent completely.
+        needs_notice: See `JobCourse`.
     """
 
     def __init__(
@@ -215,7 +233,8 @@ class JobWork:
         return {index: seconds for index, seconds in self._seconds.items() if index not in self._skipped}
 
     def expect_missed_hooks(self) -> None:
-        """Until its first pass, the script runs the code of steps that it has missed. An estimate will not do for that."""
+        """Until its first pass, the script runs the code of steps that it has missed. An estimate will not do for
+        that."""
         self._runs_missed_hooks = self._job.is_early
 
     def _await_weights(self, buckets: int) -> bool:
@@ -306,7 +325,8 @@ class JobWork:
             self._timing = self._timing._replace(waited=self._timing.waited + seconds)
 
     def _time_pass(self, ended: float, is_first: bool) -> float:
-        """The seconds for which the present pass has computed. The shares of them that a transfer can hide are recorded."""
+        """The seconds for which the present pass has computed. The shares of them that a transfer can hide are
+        recorded."""
         arrivals = self._arrivals
         seconds = max(INSTANT, ended - self._began - (arrivals.waited - self._waited))
 
@@ -356,7 +376,8 @@ class JobWork:
         self._end(JobDone(self._job.number, timing, absent, counted, traces, frozen_in(weights), finding))
 
     def _counted(self, name: str, numbers: list[Tensor | float]) -> list[float]:
-        """The ``numbers`` that were recorded as ``name``, without those of micro-batches that the main worker will repeat."""
+        """The ``numbers`` that were recorded as ``name``, without those of micro-batches that the main worker will
+        repeat."""
         skipped = {k for places in self._skipped.values() for k in places.get(name, ())}
         return [float(number) for k, number in enumerate(numbers) if k not in skipped]
 

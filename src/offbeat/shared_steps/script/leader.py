@@ -1,4 +1,5 @@
-"""The loop of the main worker: `LeaderLoop.step` is one shared step, from its micro-batches to its weight delta."""
+"""The main worker's loop. Read `LeaderLoop.step`, which is one shared step from its micro-batches to its weight
+delta."""
 
 import math
 from collections.abc import Callable, Mapping, Sequence
@@ -43,10 +44,19 @@ FIRST_NEEDED = "the script prepares something in the first one"
 
 
 class LeaderLoop:
-    """Carries out the decisions of the main worker's `Dealer`, which it owns, in the thread of its ``script``.
+    """Runs the main worker's shared steps. It owns the `Dealer`, and carries out its decisions in the script's thread.
 
-    When the micro-batches of a `step` have ended, the model's gradients have each of them once, unless the connection
-    was lost and the step is void. ``is_forced`` and ``ahead`` are the dealer's, and ``may_send`` is that of `JobInputs`.
+    When the micro-batches of a `step` have ended, the model's gradients include each of them exactly once, unless the
+    connection was lost and the step is void.
+
+    Args:
+        participant: Gives access to the worker, and to the engine that sends and receives its messages.
+        script: The training script.
+        settings: What the script or its library has said about its loop.
+        state: Watches for state that micro-batches change.
+        is_forced: Whether the user has explicitly asked for shared steps.
+        ahead: Whether helpers are to work one step ahead.
+        may_send: Whether jobs may carry training data. Otherwise helpers load their own.
     """
 
     def __init__(
@@ -87,7 +97,8 @@ class LeaderLoop:
         self._probed: set[int] = set()  # the micro-batches that helpers then have
 
     def step(self, own: OwnStep, lease: Lease) -> StepLoop:
-        """One shared step, which has this ``lease``. `part` explains what it yields."""
+        """Go through one shared step, which the worker has loaded as ``own`` under this ``lease``. `micro_batches`
+        explains what the generator yields."""
         dealer, worker, script = self.dealer, self._worker, self._script
         scale = self._settings.scale
         self._engine = None
@@ -157,12 +168,14 @@ class LeaderLoop:
     # before a step
 
     def notice(self) -> str:
-        """See `Dealer.notice`."""
+        """Return a line for the terminal about the run's speed and result, or "" if there is no news."""
         self.take_news()
         worker = self._worker
         return self.dealer.notice(worker.now(), worker.minibatches_left, self._script.lapse)
 
     def _begin(self, own: OwnStep, may_look_ahead: bool) -> None:
+        """Begin the dealer's step: decide which micro-batches the main worker keeps and whether they are cut, and load
+        the following step if helpers may work ahead."""
         dealer, settings, now = self.dealer, self._settings, self._worker.now
         began, sizes, cut_early = now(), sizes_of(own.micro_batches), self._early.cut
         keeps_last = settings.keeps_last or dealer.lag.wish == "never"
@@ -186,20 +199,23 @@ class LeaderLoop:
                 self._auditor.note_evaluation()
 
     def _peek(self, own: OwnStep) -> tuple[Any, Lease] | None:
-        """See `OwnStep.peek`. A helper that had computed the last step of a pass early would wait for that step's weight delta, and
-        so miss an evaluation before it."""
+        """Load the following step for early jobs, as `OwnStep.peek` does.
+
+        If evaluations are divided, the last step of a pass is not given out early. A helper that had computed it would
+        wait for its weight delta, and so miss an evaluation that comes before that.
+        """
         loaded, opening = own.peek(), self._worker.book.current_pass
         is_last = loaded and opening and loaded[1].minibatch + 1 in (opening.length, opening.limit)
         return None if is_last and self._evaluation_jobs.has_given else loaded
 
     def _against_cuts(self, ends: Ends) -> str:
-        """See `Cutter.obstacle`."""
+        """Return the reason why the script's micro-batches must not be cut, or "" if there is none."""
         if self._state.needs_last:
             return self._state.reads_overwritten()
         return STRAY_BACKWARD if self._scale.has_seen_stray else FIRST_NEEDED if ends.first == "needed" else ""
 
     def take_news(self) -> None:
-        """Tell the dealer what has arrived about the other workers. The engine keeps the answers that it needs."""
+        """Process the frames that have arrived about helpers: who has joined or left, and which jobs have ended."""
         host, dealer = self._worker.host, self.dealer
         while host.news:
             frame, arrival = host.news.popleft()
@@ -219,6 +235,8 @@ class LeaderLoop:
                     self._take_answer(frame, arrival)
 
     def _take_answer(self, frame: f.JobDone, arrival: float) -> None:
+        """Pass a helper's report on a job to all that learn from it. The engine keeps it if the gradient may still
+        count."""
         helper, timing, engine = frame.worker, frame.timing, self._participant.leading
         if engine is not None:
             timing = timing._replace(main_in=engine.transit(helper))
@@ -239,12 +257,14 @@ class LeaderLoop:
     # jobs
 
     def _check_early_jobs(self, scale: float | None) -> None:
+        """Drop the early jobs of this step if the weights or the loss ``scale`` are not what they expected."""
         dealer = self.dealer
         if dealer.early_helpers or dealer.has_following:
             self._early.check(self._engine_for(dealer.early_helpers), scale)
 
     def _job(self, lease: Lease, count: int, scale: float | None, engine: LeaderEngine) -> HelperJob:
-        """What all jobs of a step of this ``length`` in micro-batches have in common."""
+        """Return a job with the fields that all jobs of the present step have in common. The step has ``count``
+        micro-batches."""
         dealer = self.dealer
         job = HelperJob(dealer.step, lease, self._script.position, [], engine.version, dealer.coding.gradient, scale)
         return job._replace(
@@ -256,11 +276,14 @@ class LeaderLoop:
 
     @cached_property
     def _half(self) -> Any:
-        """`HelperJob.half`. An exact run converts nothing."""
+        """The name of the model's 16-bit dtype, for `HelperJob.half`. It is None in an exact run, which converts
+        nothing."""
         half = None if self._worker.terms.is_exact else half_of(self._script.model)
         return None if half is None else str(half).removeprefix("torch.")
 
     def _give_out(self, deal: Deal, job_at: Callable[[LeaderEngine], HelperJob]) -> None:
+        """Send the jobs of a ``deal``, and begin the main worker's side of an audit if they have one. Without a
+        connection, the jobs are reported as lost. ``job_at`` returns their common fields."""
         dealer = self.dealer
         if (engine := self._engine_for(list(deal.jobs))) is None:
             for helper in deal.jobs:
@@ -281,6 +304,7 @@ class LeaderLoop:
             self._state.renew()
 
     def _give_out_early(self, deal: DealAhead, job_at: Callable[[LeaderEngine], HelperJob]) -> None:
+        """Like `_give_out`, for the early jobs of the following step."""
         if (engine := self._engine_for(list(deal.jobs))) is not None:
             self._early.give_out(deal, job_at(engine), engine)
             return
@@ -288,13 +312,14 @@ class LeaderLoop:
             self.dealer.report(helper, self.dealer.step + 1, None, self._worker.now())
 
     def _close_jobs(self, extents: Mapping[int, JobExtent]) -> None:
+        """Send each helper the final list of its job's micro-batches."""
         if (engine := self._open_engine) is not None:
             for helper, extent in extents.items():
                 engine.extend(helper, self.dealer.step, extent)
 
     def _engine_for(self, helpers: Sequence[int]) -> LeaderEngine | None:
-        """The engine, once these ``helpers`` can have the present model. None: the host has not let the worker lead, or the
-        connection is lost."""
+        """Return the engine, after publishing the present weights for these ``helpers`` if this step has not done so
+        yet. None if the host has not let the worker lead, or the connection is lost."""
         if self._engine is None:
             with self._worker.waiting():
                 self._lead(helpers)
@@ -302,10 +327,12 @@ class LeaderLoop:
 
     @property
     def _open_engine(self) -> LeaderEngine | None:
+        """The engine of the present step. None before the step's first job, and after the connection is lost."""
         return None if self._engine is None or self._engine.is_closed else self._engine
 
     def _lead(self, helpers: Sequence[int]) -> None:
-        """Make sure that the last weight delta leads to the model as it is, with any edits of the script."""
+        """Prepare the engine for this step's jobs. That publishes a weight delta, unless the last one already leads to
+        the present weights with any edits of the script."""
         participant = self._participant
         self._script.settle()
         if participant.leading is None:
@@ -327,7 +354,7 @@ class LeaderLoop:
     # its own micro-batches
 
     def _cut_at(self, index: int) -> Cut:
-        """What the dealer's ``index`` stands for."""
+        """Return the micro-batch or the part that the dealer knows by this ``index``."""
         return Cut(index) if self._cut is None else self._cut.plan.cuts[index]
 
     def _compute(self, index: int, part: StepPart) -> StepLoop:
@@ -344,8 +371,8 @@ class LeaderLoop:
         self._end_micro_batch()
 
     def _join_records(self, part: StepPart) -> StepLoop:
-        """Make one record of those of a micro-batch's parts. If no audit has shown how, the script computes the whole once
-        more, without a gradient."""
+        """Combine what the parts of each cut micro-batch have recorded. If no audit has shown how, the script computes
+        the whole micro-batch once more, with its gradient scaled to zero."""
         for index in [] if self._cut is None else self._cutter.join_records(self._cut, part):
             whole, begin = Cut(index, fraction=0.0, weight=0.0), partial(self._scale.begin, 0.0)
             yield MicroPass(index, has_queued=False, begin=begin, end=self._scale.end, cut=whole, part=index)
@@ -353,6 +380,8 @@ class LeaderLoop:
             part.add_whole(index, part.take_records_of(index))
 
     def _begin_micro_batch(self, index: int, part: StepPart) -> None:
+        """Right before the script's code for a micro-batch, set the weight of a part, and start watching for an
+        audit."""
         if self._cutter.is_in_use:
             self._scale.begin(self._cut_at(index).weight)
         if self._engine is None:
@@ -364,6 +393,7 @@ class LeaderLoop:
             self._probe.begin(index, is_first=not part.taken)
 
     def _end_micro_batch(self) -> None:
+        """Stop what `_begin_micro_batch` has started. It may be called twice."""
         self._scale.end()
         self._state.after()
         self._heed_state()
@@ -376,12 +406,15 @@ class LeaderLoop:
             self._auditor.rule_out_script(*self._state.finding)
 
     def _end_audit(self) -> None:
+        """Give the auditor the main worker's result, if this step was audited."""
         if self._probe is not None and self._engine is not None:
             bits = self._engine.bits or Bits.DENSE
             self._auditor.add_own(self.dealer.step, self._probe.finding(), bits, not self._state.has_suspects)
         self._close_probe()
 
     def _note_computed(self, index: int) -> None:
+        """After a micro-batch, wait for the device, and record its batch norm statistics and whether messages disturbed
+        it."""
         if self.dealer.helpers:
             self._weights.synchronize()  # so that the dealer times what the device has done
         if self._engine is not None or self._cut is not None:
@@ -397,7 +430,11 @@ class LeaderLoop:
     # the helpers' gradients
 
     def _accept(self, helper: int, part: StepPart, own_norm: Callable[[], float]) -> dict[int, f.JobDone]:
-        """Check the gradient that a ``helper`` has completed. Returns its answer by its number, if the gradient counts."""
+        """Check a ``helper``'s complete gradient. If it counts, take over the job's records and batch norm statistics.
+
+        Returns:
+            The helper's report under its number if the gradient counts, and otherwise an empty dictionary.
+        """
         dealer, engine = self.dealer, self._engine
         frame = None if engine is None else engine.answers.pop((dealer.step, helper), None)
         if engine is None or frame is None:
@@ -425,6 +462,7 @@ class LeaderLoop:
         return {}
 
     def _add_gradients(self, accepted: Mapping[int, f.JobDone]) -> None:
+        """Add the ``accepted`` gradients to the script's own, and write the merged batch norm statistics."""
         if self._open_engine is not None or self._cut is not None:
             self._statistics.end([] if self._cut is None else self._cut.plan.cuts)
         if (engine := self._open_engine) is None:  # no helper has had a job, or the step is void
@@ -437,7 +475,8 @@ class LeaderLoop:
     # after a step
 
     def publish_if_due(self) -> None:
-        """After a step of the optimizer, publish its weight delta if a helper or the host's snapshots need it."""
+        """After a step of the optimizer, act on new findings, and publish the weight delta if a helper or the host's
+        snapshots need it."""
         engine = self._participant.leading
         if engine is None or not self._worker.unsent:
             return
@@ -462,8 +501,11 @@ class LeaderLoop:
     # findings
 
     def note_error(self, error: Exception) -> None:
-        """Record that an ``error`` ends the script. A part may be the cause, so after a restart the run passes this step
-        without cuts. State that a part has left for a whole micro-batch is a finding, as it is at a helper."""
+        """Record that an ``error`` ends the script.
+
+        A part may be the cause, so after a restart the run cuts nothing until it has passed this step. If a whole
+        micro-batch has failed on state that a part has left behind, that is a finding: see `PartHistory`.
+        """
         if self._history.shows_carried_state(error):
             self._auditor.rule_out_script(*FAILS_AFTER_PART)
         if self._cutter.has_cut:
@@ -472,6 +514,7 @@ class LeaderLoop:
                 self._findings.act()
 
     def _tell_findings(self) -> None:
+        """Act on the auditor's findings, and show the warnings that have come up since the last step."""
         warn = self._script.warn
         if self._script.is_at_end:
             self._auditor.settle_doubts()
@@ -508,4 +551,5 @@ def _publish(
 
 
 def _answer_claim(dealer: Dealer, now: Callable[[], float], claim: f.JobClaim) -> JobExtent:
+    """Pass a helper's ``claim`` to the ``dealer``. The engine calls this in its thread for claims."""
     return dealer.claim(claim.worker, claim.number, claim.done, claim.seconds, now())

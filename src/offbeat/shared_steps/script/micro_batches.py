@@ -1,4 +1,14 @@
-"""`MicroBatches`: one step of a script that shares its steps."""
+"""What a script sees of a shared step, and how it drives the loop of its worker's role.
+
+The script gets `MicroBatches`. Behind that is a `StepPart`, which advances a generator. Each role has such a generator,
+called its *loop*, which goes through a step from top to bottom and stops wherever the script has to act:
+
+1. It yields a `StepPart`, and the script gets the step.
+2. It yields a `MicroPass` for each micro-batch that the script is to compute.
+3. It yields None when the gradient is complete, and goes on after each step of the script's optimizer.
+
+A script may leave a step anywhere. The generator is then closed where it stands.
+"""
 
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
@@ -55,7 +65,8 @@ class MicroBatches[T]:
             yield self.part.input_of(self.all[index])
 
     def record(self, **numbers: Tensor | float) -> None:
-        """Inside the loop, record numbers about the present micro-batch, such as its loss. They travel with its gradient.
+        """Inside the loop, record numbers about the present micro-batch, such as its loss. They travel with its
+        gradient.
 
         Raises ``ValueError`` for a tensor of several numbers.
         """
@@ -67,13 +78,13 @@ class MicroBatches[T]:
             self.part.record(name, number.detach() if isinstance(number, Tensor) else float(number))
 
     def total(self, name: str) -> float:
-        """After the loop, the sum of what was recorded as ``name``. At the main worker it covers each micro-batch of the
-        step once, and at a helper only its own. It is 0 if nothing was recorded."""
+        """After the loop, the sum of what was recorded as ``name``. At the main worker it covers each micro-batch of
+        the step once, and at a helper only its own. It is 0 if nothing was recorded."""
         return sum(map(float, self.part.records[name]), 0.0) + sum(self.part.received[name])
 
 
 def leaves_of(item: Any) -> Iterator[Any]:
-    """What the dictionaries and lists of a micro-batch hold, in a fixed order."""
+    """Yield the values inside the nested dictionaries and lists of a micro-batch, in a fixed order."""
     if isinstance(item, Mapping):
         item = [item[key] for key in sorted(item, key=str)]
     if isinstance(item, Sequence) and not isinstance(item, str | bytes):
@@ -84,7 +95,7 @@ def leaves_of(item: Any) -> Iterator[Any]:
 
 
 def sizes_of(micro_batches: Sequence[Any]) -> list[float]:
-    """Those for a `Dealer`."""
+    """Return the size of each micro-batch as the `Dealer` needs it, which is at least 1."""
     return [max(1, size_of(each)) for each in micro_batches]
 
 

@@ -1,8 +1,8 @@
-"""The micro-batches of a step as bytes, for the jobs that carry them.
+"""Serializes the micro-batches of a step, for the jobs that carry them.
 
-The format is MessagePack with a fixed set of nodes, and no pickle. The reader makes plain values, tensors and arrays.
-Beyond those it makes only the classes that its own micro-batches have, with their attributes: see `KnownClasses`. It imports
-no module, and calls no code of such a class.
+The format is MessagePack with a fixed set of node types, and no pickle. The reader creates plain values, tensors and
+arrays. Beyond those it creates only the classes that its own micro-batches have, with their attributes: see
+`KnownClasses`. It imports no module, and calls no code of such a class.
 """
 
 import dataclasses
@@ -51,20 +51,22 @@ class CannotTravel(ValueError):
 
 
 class TooLarge(CannotTravel):
-    """They exceed `MOST_PACKED`."""
+    """The micro-batches of a step take more than `MOST_PACKED` bytes."""
 
 
 class UnknownClass(CannotTravel):
-    """They have a class or an attribute that is not among the reader's `KnownClasses`."""
+    """Packed micro-batches have a class or an attribute that is not among the reader's `KnownClasses`."""
 
 
 class Destination(NamedTuple):
-    """What the receiver's model needs in the place of the sender's."""
+    """Says how to adapt unpacked tensors to the receiver, whose model may have another device or 16-bit dtype than the
+    sender's."""
 
     device: torch.device = torch.device("cpu")  # for tensors that were on a device
     halves: tuple[torch.dtype, torch.dtype] | None = (
         None  # the sender's 16-bit dtype and the receiver's, if they differ
     )
+    """The sender's 16-bit dtype and the receiver's, if they differ."""
     moves_all: bool = False  # whether tensors from main memory go to the device too
 
 
@@ -75,8 +77,8 @@ def half_of(model: nn.Module) -> torch.dtype | None:
 
 
 class KnownClasses:
-    """The classes in the micro-batches that a worker's own loader has made, each with its attributes. Only `pack` adds to
-    them, so no bytes of another machine can."""
+    """The allowlist for `unpack`: the classes that occur in a worker's own micro-batches, each with its attributes.
+    Only `pack` adds to it, so bytes from another machine cannot."""
 
     def __init__(self) -> None:
         self.has_lacked = False
@@ -146,7 +148,7 @@ class EnumMember(PackedNode):
 
 
 class Spelled(PackedNode):
-    """A value that its text describes."""
+    """A huge integer, a complex number or a path, written as text."""
 
     kind: Literal["int", "complex", "path"]
     text: str
@@ -218,7 +220,8 @@ def pack(micro_batches: Sequence[Any], classes: KnownClasses | None = None) -> b
 
 
 def unpack(data: bytes, classes: KnownClasses | None = None, destination: Destination | None = None) -> list[Any]:
-    """The reverse of `pack`, for micro-batches with these ``classes``. Raises `CannotTravel`, whatever is wrong with the ``data``."""
+    """The reverse of `pack`, for micro-batches with these ``classes``. Raises `CannotTravel`, whatever is wrong with
+    the ``data``."""
     if len(data) > MOST_PACKED:
         raise TooLarge(f"more than {MOST_PACKED >> 20} MiB in a step")
     try:
@@ -365,7 +368,8 @@ def _is_scalar(item: Any) -> bool:
 
 
 def _as_keys(nodes: list[Value]) -> list[Value]:
-    """These ``nodes``, which are to be hashed or to serve as indices. That would run the code of any class but those of plain values."""
+    """These ``nodes``, which are to be hashed or to serve as indices. That would run the code of any class but those of
+    plain values."""
     for node in nodes:
         if isinstance(node, ItemList):
             _as_keys(node.items)

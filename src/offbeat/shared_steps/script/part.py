@@ -22,24 +22,33 @@ from .slicing import Examples
 
 BROKEN_OFF = "an exception has ended this shared step, so its gradient is incomplete: go on with the next step"
 OF_PART = "\0{} "
-"""The beginning of the name of a record that the part with some index has made."""
+"""The prefix that marks a record as made by the part with some index."""
 
 
 def nothing() -> None:
+    """Do nothing. This is the default for callbacks."""
     return
 
 
 class MicroPass(NamedTuple):
-    """The request for a forward and a backward pass over a micro-batch."""
+    """A loop's request that the script run a forward and a backward pass over a micro-batch."""
 
-    micro_batch: int  # its index in the step
-    has_queued: bool  # whether another one is sure to follow. One may follow anyway: see `Ends`.
-    counts: bool = True  # otherwise it is only for an audit or a measurement, and its gradient is dropped
-    begin: Callable[[], None] = nothing  # is called right before the script's code for it
-    end: Callable[[], None] = nothing  # and after that code, perhaps twice
-    give_up: Callable[[Exception], bool] | None = None  # see `StepPart.give_up`
-    cut: Cut | None = None  # if its records are kept apart: it is a part, or the whole that parts are compared with
-    part: int = 0  # the index under which they are kept
+    micro_batch: int
+    """The index of the micro-batch in the step."""
+    has_queued: bool
+    """Whether another pass is sure to follow. One may follow even if this is False: see `Ends`."""
+    counts: bool = True
+    """False if the pass is only for an audit or a measurement, and its gradient is dropped."""
+    begin: Callable[[], None] = nothing
+    """Is called right before the script's code for the pass."""
+    end: Callable[[], None] = nothing
+    """Is called after that code, perhaps twice."""
+    give_up: Callable[[Exception], bool] | None = None
+    """Implements `StepPart.give_up` at a helper."""
+    cut: Cut | None = None
+    """Is set if the pass has a part, or the whole with which parts are compared. Its records are then kept apart."""
+    part: int = 0
+    """The index under which such records are kept."""
 
 
 class PartHistory:
@@ -79,11 +88,16 @@ class PartHistory:
 
 
 class StepPart:
-    """A worker's part of a step with these ``micro_batches``, all of them in the script's thread.
+    """One worker's share of a step. It lets the script advance the loop of its role from one micro-batch to the next.
 
-    The script calls `next` until that returns None, and each call means that the previous micro-batch has had its
-    backward pass. ``is_shared``: other workers may compute some of them. ``takes_step``: this worker's optimizer is to
-    step. ``abandon`` releases what the loop holds, and may be called at any time.
+    The script calls `next` until that returns None. Each call says that the previous micro-batch has had its backward
+    pass. Only the script's thread uses this object.
+
+    Args:
+        micro_batches: All micro-batches of the step.
+        is_shared: Whether other workers may compute some of them.
+        takes_step: Whether this worker's optimizer is to step. A helper's is not.
+        abandon: Releases what the loop holds. It may be called at any time.
     """
 
     _loop: StepLoop
@@ -100,29 +114,31 @@ class StepPart:
         self.takes_step = takes_step
         self.abandon = abandon
         self.records: defaultdict[str, list[Tensor | float]] = defaultdict(list)
-        """See `MicroBatches.record`."""
+        """The numbers that this worker's script has passed to `MicroBatches.record`, by name."""
         self.received: defaultdict[str, list[float]] = defaultdict(list)
-        """The records of the helpers whose gradients it has added."""
+        """The same from the helpers whose gradients were added."""
         self.whole: dict[int, dict[str, list[float]]] = {}
-        """By the index of each cut micro-batch: what it would have recorded whole. That is in `received` too."""
+        """What each cut micro-batch would have recorded if it had not been cut, by its index. This is in `received`
+        too."""
         self.is_cut = False
-        """Whether any micro-batch of the step is."""
+        """Whether any micro-batch of the step is cut into parts."""
         self.has_ended = False
         """Whether the gradient is complete."""
         self.is_past = False
         """Whether the script has asked for the next step."""
         self.taken = 0
-        """The micro-batches that `next` has returned."""
+        """The number of passes that `next` has begun."""
         self.audited = 0
-        """How many of those have not counted. They come first."""
+        """How many of those passes have not counted. They come first."""
         self.missing = 0.0
-        """The micro-batches by which the others have fallen short of whole ones, since they were parts."""
+        """How far the passes that count fall short of whole micro-batches because they were parts, in micro-batches."""
         self._present: MicroPass | None = None
         self._upcoming: MicroPass | None = None  # see `peek`
 
     @staticmethod
     def first_of(loop: StepLoop) -> StepPart | None:
-        """Run a ``loop`` until the script is to get its step. None: the loop has ended without one."""
+        """Run a ``loop`` up to the point at which the script gets its step, and return that. None if the loop ends
+        without one."""
         part = next(loop, None)
         assert not isinstance(part, MicroPass)
         if part is not None:
@@ -136,17 +152,18 @@ class StepPart:
 
     @property
     def is_audit(self) -> bool:
-        """Whether the present micro-batch does not count, since it is computed again."""
+        """Whether the present pass is only for an audit or a measurement, so that it does not count."""
         return self._present is not None and not self._present.counts
 
     @property
     def is_part(self) -> bool:
-        """Whether the script has a part of a micro-batch, or the whole in its place. What it records then reaches
-        `received` at the step's end, and so must not be counted in any other way."""
+        """Whether the present pass has a part of a micro-batch, or the whole with which parts are compared. What it
+        records then reaches `received` at the step's end, and so must not be counted in any other way."""
         return self._present is not None and self._present.cut is not None
 
     def record(self, name: str, number: Tensor | float) -> None:
-        """See `MicroBatches.record`."""
+        """Record a ``number`` for `MicroBatches.record`. Those of a part are kept apart, until all parts can be
+        combined."""
         present = self._present
         self.records[name if present is None or present.cut is None else OF_PART.format(present.part) + name].append(
             number
@@ -161,13 +178,18 @@ class StepPart:
         return found
 
     def add_whole(self, micro_batch: int, records: dict[str, list[float]]) -> None:
-        """Add the ``records`` of a ``micro_batch`` that was cut."""
+        """Add the combined ``records`` of the parts of the ``micro_batch`` with this index."""
         self.whole[micro_batch] = records
         for name, numbers in records.items():
             self.received[name] += numbers
 
     def peek(self) -> int | None:
-        """The index of the next micro-batch, once the last one has had its backward pass. None at the end."""
+        """Return the index of the next micro-batch without beginning it, or None at the end. The previous one must have
+        had its backward pass.
+
+        Raises:
+            RuntimeError: If an earlier exception has ended the loop, so that the gradient is incomplete.
+        """
         is_closed = self.is_past and self.is_shared
         if self._upcoming is None and not (self.has_ended or is_closed):
             request = next(self._loop, self)
@@ -180,7 +202,7 @@ class StepPart:
         return None if self._upcoming is None else self._upcoming.micro_batch
 
     def next(self) -> int | None:
-        """`peek`, and begin that micro-batch."""
+        """Begin the next micro-batch, and return its index as `peek` does."""
         index = self.peek()
         if self._upcoming is not None:
             self._present = self._upcoming
@@ -193,30 +215,36 @@ class StepPart:
         return index
 
     def input_of[T](self, micro_batch: T) -> T:
-        """What the script gets of the present ``micro_batch``. It may change that, so only the pass that counts gets the
-        loader's own object."""
+        """Return what the script gets of the present ``micro_batch``: a part, a copy or the object itself. The script
+        may change its input, so only the pass that counts gets the loader's own object."""
         cut = None if self._present is None else self._present.cut
         if cut is not None and cut.rows:
             micro_batch = Examples(micro_batch).part(cut)
         return copy_of(micro_batch) if self.is_audit else micro_batch
 
     def end_micro_batch(self) -> None:
-        """Say that the present micro-batch's own code has ended, if other code runs before `next`."""
+        """Say that the script's code for the present micro-batch has ended. Call this if other code runs before
+        `next`."""
         if self._present is not None:
             self._present.end()
 
     def give_up(self, error: Exception) -> bool:
-        """After an ``error`` in a micro-batch, leave the rest to the main worker. Returns False unless this is a helper, and
-        it has run out of memory, or its present or its last pass has had a part."""
+        """Try to survive an ``error`` in a micro-batch by leaving the job to the main worker.
+
+        Returns:
+            True if the caller may go on. That is so only at a helper which has run out of memory, or whose present or
+            last pass had a part. Otherwise the caller must raise the error.
+        """
         present = self._present
         return present is not None and present.give_up is not None and present.give_up(error)
 
     def after_step(self) -> None:
-        """Say that the script has called ``step``, after the part `has_ended`."""
+        """Let the loop go on after the script has called ``step``. The part must have ended: see `has_ended`."""
         next(self._loop, None)
 
     def close(self) -> None:
-        """End the part, however far the script has come. One that is not shared goes on, since a script may read ahead."""
+        """End the step, however far the script has come. The loop of a step that is not shared stays usable, since a
+        script may read ahead."""
         self.is_past = True
         if self.is_shared:
             self._loop.close()
@@ -226,13 +254,13 @@ StepLoop = Generator[StepPart | MicroPass | None]
 
 
 def in_order(indices: Sequence[int]) -> StepLoop:
-    """The requests for the micro-batches with these ``indices``, which nothing watches."""
+    """Yield plain requests for the micro-batches with these ``indices``, and then the None that ends a step."""
     for place, index in enumerate(indices, 1):
         yield MicroPass(index, has_queued=place < len(indices))
     yield None
 
 
 def whole_step(micro_batches: list[Any]) -> StepLoop:
-    """The loop of a worker that computes a step by itself."""
+    """The loop of a worker that computes all ``micro_batches`` of a step by itself."""
     yield StepPart(micro_batches)
     yield from in_order(range(len(micro_batches)))

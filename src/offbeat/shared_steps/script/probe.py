@@ -1,4 +1,8 @@
-"""`AuditProbe`: a worker's part in an audit. `shared_steps.audits` has the idea."""
+"""What audits need inside a script. `shared_steps.audits` explains the idea.
+
+At every worker, an `AuditProbe` seeds the audited passes and sketches their gradients. At the main worker, the
+`FindingsKeeper` acts on the conclusions, and makes them outlast the process.
+"""
 
 import math
 import random
@@ -22,12 +26,17 @@ AT_ONCE = 1 << 22
 
 
 class AuditProbe:
-    """Watches how the script computes the micro-batches of an ``audit``, and sketches their gradients.
+    """Makes the passes of an audit repeatable, and sketches their gradients.
 
-    Those go into ``flat``, the parameters of the ``model``, with this ``scale``. The script's thread calls `begin` and
-    `end` around each pass. In between, the global random streams have the micro-batch's seed, and dropout may be off.
-    If the audit has cuts, batch norm is fixed too.
-    `end` and `close` restore both, so the script draws the same numbers afterwards as it would have next.
+    The script's thread calls `begin` and `end` around each pass. In between, the global random generators have the
+    micro-batch's seed, and dropout may be off. If the audit has cuts, batch norm uses its running statistics. `end` and
+    `close` undo all that, so the script afterwards draws the numbers that it would have drawn next.
+
+    Args:
+        audit: The audit's seed and options.
+        model: The script's model.
+        flat: Its parameters, whose gradients are sketched.
+        scale: The loss scale of those gradients, which is divided out.
     """
 
     def __init__(self, audit: Audit, model: nn.Module, flat: Parameters, scale: float) -> None:
@@ -45,7 +54,8 @@ class AuditProbe:
         self._is_random = False
 
     def begin(self, index: int, is_first: bool) -> None:
-        """Before the micro-batch with this ``index``. Unless it ``is_first``, the model has the gradients of earlier ones."""
+        """Before the micro-batch with this ``index``. Unless it ``is_first``, the model has the gradients of earlier
+        ones."""
         if is_first or not self._runs:
             self._runs.append({})
         self._index, self._before = index, 0.0 if is_first else sketch(self._flat)
@@ -63,8 +73,8 @@ class AuditProbe:
                 setattr(module, name, 0.0)
 
     def _fix_batch_norm(self) -> None:
-        """Let it use its running statistics, so that no example depends on the others. A script may call ``train`` in each
-        pass, so that takes a hook."""
+        """Let it use its running statistics, so that no example depends on the others. A script may call ``train`` in
+        each pass, so that takes a hook."""
 
         def fix(module: nn.Module, _: object) -> None:
             self._restorers.append(partial(setattr, module, "training", module.training))
@@ -93,7 +103,7 @@ class AuditProbe:
 
     @property
     def last_sketch(self) -> list[float]:
-        """That of the last pass; empty if it has had no gradient."""
+        """The sketch of the last pass; empty if that had no gradient."""
         return next(reversed(self._runs[-1].values()), [])
 
     def finding(self) -> AuditResult:
@@ -111,8 +121,11 @@ def is_steady(model: nn.Module) -> bool:
 
 
 def _dropout_attributes(model: nn.Module) -> Iterator[tuple[nn.Module, str]]:
-    """Each rate above 0, as a module and its attribute. Outside of ``nn.Dropout``, as in attention and stochastic depth,
-    they are known only by their names. So those are turned off only in passes whose gradients never count."""
+    """Yield the module and the attribute's name for each dropout probability above 0.
+
+    Outside of ``nn.Dropout``, as in attention and stochastic depth, they are recognized only by their names. So those
+    are turned off only in passes whose gradients never count.
+    """
     for module in model.modules():
         is_dropout = isinstance(module, nn.modules.dropout._DropoutNd)
         for name, value in list(vars(module).items()):
@@ -125,7 +138,7 @@ def frozen_in(flat: Parameters) -> list[int]:
 
 
 def devices_in(flat: Parameters) -> set[torch.device]:
-    """Those of the parameters, without the CPU."""
+    """Return the devices of the parameters, without the CPU."""
     return {p.device for p in flat.tensors} - {torch.device("cpu")}
 
 

@@ -1,8 +1,9 @@
 """Steps that a helper's script goes through although the run has no use for them.
 
-A script may wait for all workers inside of a step, by files or sockets of its own. Its main worker then gives out no job,
-and without one a helper would never come there. So a helper gets a *rehearsal* of a step at which the main worker stands
-for long: it computes one micro-batch, and sends nothing. So does a script that may fail after a pass without any step.
+A script may wait for all workers inside of a step, by files or sockets of its own. Its main worker then gives out no
+job, and without one a helper would never come there. So a helper gets a *rehearsal* of a step at which the main worker
+stands for long: it computes one micro-batch, and sends nothing. So does a script that may fail after a pass without any
+step.
 """
 
 from ...runtime.protocol.accounts.jobs import HelperJob
@@ -14,13 +15,18 @@ STANDSTILL = 10.0
 
 
 def rehearsal(opening: Opening, index: int) -> HelperJob:
-    """Of the step with this ``index`` in a pass."""
+    """Return a job that rehearses the step with this ``index`` in the pass of ``opening``."""
     return HelperJob(0, Lease(*opening.key, index), opening.first + index + 1, [0])
 
 
 class Rehearsals:
-    """Decides when a helper rehearses: ``in_any_step``, or else only in a pass in which it has had no job. The script's thread
-    calls `job` with each answer of the host. No step is rehearsed twice."""
+    """Decides when a helper rehearses a step. The script's thread calls `job` with each answer of the host. No step is
+    rehearsed twice.
+
+    Args:
+        in_any_step: Whether the script may wait for other workers in any step. Otherwise a helper rehearses only in a
+            pass in which it has had no job.
+    """
 
     def __init__(self, in_any_step: bool) -> None:
         self._in_any_step = in_any_step

@@ -1,7 +1,7 @@
 """Cuts a micro-batch along its examples, and scales the gradient of a part.
 
-The examples are the first dimension of its tensors. All that is done here may be wrong for some script, so an audit checks it
-before a gradient counts: see `weighing`.
+The examples are taken to be the first dimension of its tensors. That and every other guess here may be wrong for some
+script, so an audit checks the result before a gradient counts: see `shared_steps.cuts`.
 """
 
 import copy
@@ -26,8 +26,8 @@ ALIGNMENT = 8
 
 
 def mapped(item: Any, change: Callable[[str, Any], Any], path: str = "") -> Any:
-    """A micro-batch with new containers, in which ``change`` has replaced each leaf. It gets the leaf's path too. A list of
-    plain values, such as texts, is one leaf."""
+    """A micro-batch with new containers, in which ``change`` has replaced each leaf. It gets the leaf's path too. A
+    list of plain values, such as texts, is one leaf."""
     if isinstance(item, MutableMapping):
         made: Any = copy.copy(item)
         for key, value in item.items():
@@ -45,7 +45,8 @@ def mapped(item: Any, change: Callable[[str, Any], Any], path: str = "") -> Any:
 
 
 class Examples:
-    """The examples of a ``micro_batch``. Their `count` is 0 if it cannot be cut, as when its tensors have unequal lengths."""
+    """Views a ``micro_batch`` as a list of examples, from which parts can be taken. Their `count` is 0 if it cannot be
+    cut, as when its tensors disagree about their first dimension."""
 
     def __init__(self, micro_batch: Any) -> None:
         self._micro_batch = micro_batch
@@ -111,7 +112,8 @@ class Examples:
         return lengths
 
     def counts(self, rules: Collection[str] | None = None) -> dict[str, list[int]]:
-        """By rule: the tokens of each example over which a loss may take its mean. With ``rules``, only those are counted."""
+        """By rule: the tokens of each example over which a loss may take its mean. With ``rules``, only those are
+        counted."""
         return {
             rule: (tensor != skipped).reshape(self.count, -1).sum(1).tolist()
             for rule, tensor, skipped in self._token_rules()

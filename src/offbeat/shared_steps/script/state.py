@@ -1,13 +1,16 @@
-"""`StateWatch`: finds what a micro-batch leaves behind. With shared steps, that follows only the micro-batches of its worker.
+"""Finds state that a micro-batch leaves behind. With shared steps, such state sees only the micro-batches of its own
+worker.
 
-State that each micro-batch *advances*, such as a counter, a sum, a codebook or a teacher, covers only a share of a step.
-So does a write to a trainable parameter, as by ``nn.Embedding(max_norm=1)``. Helpers must not help with such a script.
-Batch norm is the exception: see `statistics`. A value that is merely *overwritten*, such as the last loss, goes up and down.
-It is right after a step if the main worker has ended that with its last micro-batch.
+State that each micro-batch *advances*, such as a counter, a sum, a codebook or a teacher, would cover only a share of a
+step. So would a write to a trainable parameter, as by ``nn.Embedding(max_norm=1)``. Helpers must not help with such a
+script. Batch norm is the exception: see `statistics`.
 
-The watch compares attributes, and the variables of hooks and callbacks, before and after the main worker's first micro-batches
-of each audit. A buffer with ``persistent=False`` may be a cache that grows now and then, so it is reported only if
-every micro-batch changes it.
+A value that is merely *overwritten*, such as the last loss, goes up and down. It is right after a step if the main
+worker has computed that step's last micro-batch last.
+
+`StateWatch` compares attributes, and the variables of hooks and callbacks, before and after the main worker's first
+micro-batches of each audit. A buffer with ``persistent=False`` may be a cache that grows now and then, so it is
+reported only if every micro-batch changes it.
 """
 
 import inspect
@@ -22,21 +25,22 @@ import torch
 from torch import Tensor, nn
 
 WATCHED = 8
-"""The micro-batches in each of which a number must have moved the same way."""
+"""A number counts as advancing if it has moved the same way in each of this many micro-batches."""
 SAMPLED = 16
-"""The numbers that are read of a frozen parameter."""
+"""About this many elements of a frozen parameter are read."""
 DEPTH, LARGEST = 2, 256
-"""How deep dictionaries are searched, and the most entries that such a one, or a tensor among the attributes, may have."""
+"""How deep dictionaries are searched, and the most entries that such a one, or a tensor among the attributes, may
+have."""
 BUFFER, FROZEN, TRAINED = SAVED = "the buffer ", "the frozen parameter ", "the parameter "
 """The beginnings of the names for which any change counts."""
 UNSAVED = "the unsaved buffer "
-"""That of those which may move either way, but must change each time."""
+"""The prefix for buffers that are not saved. They count as advancing if they change each time, in either direction."""
 IDENTITY = "the tensor "
-"""That of a large one, of which the watch only sees that it is replaced."""
+"""The prefix for a large tensor, of which the watch only sees whether it was replaced."""
 NAMED = 3
 """The most names in a warning."""
 LIBRARIES = "torch", "offbeat", "transformers", "lightning"
-"""The packages whose functions have no variables of the script."""
+"""The packages whose functions are not searched, since they have no variables of the script."""
 OWN_CURE = "For a sum in your own loop, use micro_batches.record"
 ADVANCING = "each micro-batch changes {}, which would cover only one worker's share of a step"
 ADVICE = "To use the helpers, derive it from the step's number, or change it once per step"
@@ -49,23 +53,25 @@ _MODULE_PARTS = frozenset(vars(nn.Module()))
 
 
 class StateWatch:
-    """Looks for what micro-batches leave behind, in a ``model``, in its hooks and in the objects that are added.
+    """Looks for state that micro-batches change: in a ``model``, in its hooks, and in the objects that are passed to
+    `add`.
 
-    At the main worker, the script's thread calls `before` and `after` around a micro-batch. The watch only
-    reads. It compares all values for `WATCHED` micro-batches, and again after each call of `renew`. A write to one of the
-    trainable parameters is seen in any micro-batch, unless it goes through ``.data``. Once `advancing` has a name, it
-    does not change.
+    At the main worker, the script's thread calls `before` and `after` around a micro-batch. The watch only reads. It
+    compares all values for `WATCHED` micro-batches, and again after each call of `renew`. A write to a trainable
+    parameter is seen in any micro-batch, unless it goes through ``.data``. Once `advancing` has a name, it does not
+    change.
     """
 
     def __init__(self, model: nn.Module) -> None:
         self.advancing = ""
         """The names of the first state that is found to advance; empty while none is known."""
         self.cure = OWN_CURE
-        """The end of the advice about it, in the words of the script's library."""
+        """The last sentence of the advice about such state, in the words of the script's library."""
         self.reader = "code after a step"
-        """What may read an overwritten value; empty if the script has no such code."""
+        """Names the code that may read an overwritten value, for warnings. It is empty if the script has no such
+        code."""
         self.overwritten: set[str] = set()
-        """The names of such values that are known."""
+        """The names of the values that micro-batches are known to overwrite."""
         self._model = model
         self._trained = {name: p for name, p in model.named_parameters() if p.requires_grad}
         self._objects: dict[str, tuple[object, Collection[str]]] = {}
@@ -76,17 +82,23 @@ class StateWatch:
         self._count = 0
 
     def add(self, name: str, thing: object, carried: Collection[str] = ()) -> None:
-        """Also watch a ``thing``, except for what an integration has ``carried`` over from the helpers: attributes, or entries
-        such as ``counts['tokens']``. That collection may grow."""
+        """Also watch the attributes of an object, such as a callback.
+
+        Args:
+            name: The object's name in warnings.
+            thing: The object.
+            carried: What to ignore because an integration brings it over from the helpers: attributes, or entries such
+                as ``counts['tokens']``. The collection may grow later.
+        """
         self._objects[name] = thing, carried
 
     def note(self, name: str) -> None:
-        """Record that state with this ``name`` advances, unless that is empty."""
+        """Record that the state with this ``name`` advances. An empty name changes nothing."""
         self.advancing = self.advancing or name
 
     @property
     def finding(self) -> tuple[str, str]:
-        """What the terminal says of `advancing`: the fact, and what to do."""
+        """The two halves of the warning about the state that is `advancing`: the fact, and what the user can do."""
         is_of_model = self.advancing.startswith(SAVED)
         return ADVANCING.format(self.advancing), ADVICE if is_of_model else f"{ADVICE}. {self.cure}"
 
@@ -97,7 +109,8 @@ class StateWatch:
 
     @property
     def needs_last(self) -> bool:
-        """Whether the main worker must end each step with its last micro-batch, for the `reader`."""
+        """Whether the main worker must end each step with the step's last micro-batch, because the `reader` may use a
+        value that each micro-batch overwrites."""
         return bool(self.reader and self.overwritten)
 
     def renew(self) -> None:
@@ -106,12 +119,14 @@ class StateWatch:
             self._count, self._ways, self._changes = 0, None, Counter()
 
     def before(self) -> None:
+        """Take the readings before a micro-batch."""
         self._versions = [p._version for p in self._trained.values()]
         if self._count < WATCHED:
             self._before = self.read()
 
     def after(self) -> None:
-        """After the micro-batch, if `before` was called for it."""
+        """Compare with the readings of `before`, and record what the micro-batch has changed. Without such readings, do
+        nothing."""
         before, versions, self._before, self._versions = self._before, self._versions, None, None
         written = (
             name for (name, p), old in zip(self._trained.items(), versions or (), strict=False) if p._version != old
@@ -132,20 +147,21 @@ class StateWatch:
         self.overwritten |= {name for name, count in self._changes.items() if count >= usual}.difference(self._ways)
 
     def keeps_last(self) -> str:
-        """What the terminal says if the main worker `needs_last`."""
+        """Return the warning that the main worker keeps each step's last micro-batch, because it `needs_last`."""
         return f"it computes the last micro-batch of each step itself, since {self.reads_overwritten()}"
 
     def reads_overwritten(self) -> str:
-        """Why it does, as a clause about micro-batches."""
+        """Return the reason for `needs_last`, as a clause of a sentence about micro-batches."""
         return READS.format(self.reader, _listed(self.overwritten))
 
     def missed_last(self) -> str:
-        """The warning for a step that the main worker has not ended as it `needs_last`."""
+        """Return the warning for a step that has ended with another micro-batch although the main worker
+        `needs_last`."""
         return OVERWRITTEN.format(self.reader, _listed(self.overwritten))
 
     @torch.no_grad()
     def read(self) -> dict[str, float]:
-        """A number for each value that is watched, by its name."""
+        """Return a number for each watched value, by name. The number changes when the value does."""
         found = dict(self._of_model())
         for name, (thing, carried) in self._objects.items():
             found.update(_variables(vars(type(thing)).values()))
@@ -158,6 +174,7 @@ class StateWatch:
         return {name: float(number) for name, number in found.items()}
 
     def _of_model(self) -> Iterator[tuple[str, Tensor | float]]:
+        """Yield the name and a summary of each buffer, parameter, attribute and hook variable of the model."""
         metric = getattr(sys.modules.get("torchmetrics.metric"), "Metric", ())  # they have a warning of their own
         for prefix, module in self._model.named_modules():
             if isinstance(module, (nn.modules.batchnorm._BatchNorm, metric)):
@@ -179,11 +196,13 @@ class StateWatch:
 
 
 def _listed(names: Iterable[str]) -> str:
+    """Join the first few ``names`` for a warning."""
     return " and ".join(sorted(names)[:NAMED])
 
 
 def _variables(functions: Iterable[Any]) -> Iterator[tuple[str, Tensor | float]]:
-    """The `_numbers` that the script's own ones of these ``functions`` can reach by a name, or as attributes of ``self``."""
+    """Yield the `_numbers` that these ``functions`` can reach as global or closure variables, or as attributes of
+    ``self``. Functions of the `LIBRARIES` are skipped."""
     for wrapped in functions:
         function = getattr(wrapped, "func", wrapped)  # of a partial
         if not callable(function) or str(getattr(function, "__module__", "")).partition(".")[0] in LIBRARIES:
@@ -197,19 +216,23 @@ def _variables(functions: Iterable[Any]) -> Iterator[tuple[str, Tensor | float]]
 
 
 def _summary(buffer: Tensor) -> Tensor:
-    """A number that changes with a ``buffer``, also if its sum stays, as that of probabilities does."""
+    """Return a number that changes with a ``buffer``, even if its sum stays the same, as that of probabilities does."""
     total = buffer.sum(dtype=torch.float32)
     return total + torch.linalg.vector_norm(buffer).float() if buffer.is_floating_point() else total
 
 
 def _is_readable(tensor: Tensor) -> bool:
-    """Whether it is neither quantized nor offloaded."""
+    """Whether a ``tensor`` is an ordinary one that can be summed, and so neither quantized nor offloaded."""
     is_plain = type(tensor) in (Tensor, nn.Parameter) and tensor.layout is torch.strided and not tensor.is_meta
     return is_plain and tensor.itemsize > 1 and not tensor.is_complex()
 
 
 def _numbers(path: str, entries: Mapping[Any, Any], depth: int, form: str) -> Iterator[tuple[str, Tensor | float]]:
-    """A number for each of the ``entries`` that may be a count, a sum or a result, with its name in this ``form``."""
+    """Yield a name and a number for each of the ``entries`` that may be a count, a sum or a result. Timestamps are
+    skipped.
+
+    The name is the ``path`` followed by the key in this ``form``. Dictionaries are searched to this ``depth``.
+    """
     clocks = time.time(), time.perf_counter()
     for key, value in list(entries.items()):
         name = path + form.format(key)

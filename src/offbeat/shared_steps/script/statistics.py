@@ -65,8 +65,8 @@ class BatchNormMerger:
         self._traces |= {index: _unpacked(data) for index, data in packed.items()}
 
     def end(self, cuts: Sequence[Cut] = ()) -> None:
-        """Apply all traces to the statistics with which the step has begun. If they are of these ``cuts``, the parts of a
-        micro-batch make one trace together: their mean."""
+        """Apply all traces to the statistics with which the step has begun. If they are of these ``cuts``, the parts of
+        a micro-batch make one trace together: their mean."""
         if not self._traces:
             return
         states, traces = torch.split(self._start.clone(), self._sizes), dict[int, Tensor]()

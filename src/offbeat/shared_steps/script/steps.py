@@ -1,4 +1,5 @@
-"""`SharedSteps`: gives a script the loop of its role, and offers its steps to the host."""
+"""The entry point of shared steps for a replica: it offers the script's steps to the host, and picks the loop of its
+role."""
 
 from collections.abc import Iterator
 from typing import Any
@@ -48,16 +49,25 @@ NO_LONGER = (
 
 
 class SharedSteps:
-    """Lets the ``script`` of a ``worker`` lead, help or take whole steps. Only the main worker's ``wishes`` count.
+    """Lets a worker's script lead shared steps, help with them, or take whole steps, as the host decides.
 
-    The script's thread calls `begin_pass` before a pass for training. For each step it then chooses a loop: `job` while the
-    worker `is_to_help`, and else `own_step`. `run` gives the script that step, and `takes_step` and `after_step` are called
-    around its optimizer. The host fixes the way of the run when the main worker first offers its steps.
+    The host fixes the run's mode when the main worker first offers its steps. Only the script's thread calls this
+    object:
+
+    1. Before each training pass over the data, it calls `begin_pass`.
+    2. For each step it picks a loop: `job` while the worker `is_to_help`, and otherwise `own_step`.
+    3. `run` gives the script that loop's step.
+    4. It calls `takes_step` before the optimizer's step, and `after_step` after it.
+
+    Args:
+        worker: The worker's connection to its run.
+        script: The training script.
+        wishes: The user's options for shared steps. Only those of the main worker count.
     """
 
     def __init__(self, worker: Driver, script: Script, wishes: Rendezvous) -> None:
         self.is_enabled = False
-        """Whether the script expects `MicroBatches`."""
+        """Whether the script has called ``share_steps``, and so expects `MicroBatches`."""
         self.model = script.model
         self.settings = LoopSettings()
         self.state = StateWatch(script.model)
@@ -85,7 +95,8 @@ class SharedSteps:
             raise ValueError(NOT_EXACT.format("the run has a method without them"))
 
     def _lasting(self, given: SharingWishes) -> SharingWishes:
-        """The wishes that are ``given``, and for the rest those of the run's earlier launches."""
+        """Complete the ``given`` options with those of the run's earlier launches, and store the result with the
+        run."""
         worker = self._worker
         if not (self._is_main and isinstance(worker, ClockedWorker) and worker.can_share):
             return given
@@ -98,16 +109,22 @@ class SharedSteps:
     # what a script or its library says
 
     def enable(self, scaler: Any) -> None:
-        """See `Replica.share_steps`."""
+        """Record that the script shares its steps, with this ``GradScaler`` or None. This implements
+        `Replica.share_steps`."""
         if scaler is not None and not hasattr(scaler, "get_scale"):
             raise ValueError(f"share_steps: scaler = {type(scaler).__name__}: must be a torch.amp.GradScaler, or None")
         self.is_enabled = True
         self.settings.scaler = scaler if scaler is not None and scaler.is_enabled() else None
 
     def rule_out(self, obstacle: str, cure: str = FOR_WHOLE) -> None:
-        """Say that this worker cannot share its steps. The ``obstacle`` follows the word "since" on the terminal.
+        """Record that this worker cannot share its steps. In a run that is to share them, a helper then stands by.
 
-        In a run that is to share them, a helper then stands by, and the main worker raises `RunRefused`.
+        Args:
+            obstacle: The reason, as a clause that follows the word "since" on the terminal.
+            cure: A sentence that tells the user what to do.
+
+        Raises:
+            RunRefused: At the main worker of a run that is to share its steps.
         """
         if not self._obstacle:
             if self._is_exact:
@@ -117,31 +134,34 @@ class SharedSteps:
             self._declare()
 
     def spare_last(self) -> None:
-        """See `Harness.spare_last`."""
+        """Record that the main worker need not compute each step's last micro-batch itself."""
         self.settings.keeps_last = False
 
     def _lag_wish(self) -> Wish:
+        """Return whether helpers are to work ahead, given the user's options."""
         assert self._participant is not None
         return lag_wish(self._ahead, self._wish, self._participant.worker.method.most_bits)
 
     def expect_waits(self, in_any_step: bool) -> None:
-        """See `Harness.expect_waits`."""
+        """Record that the script may wait for other workers inside a step, so that a helper must rehearse: see
+        `Rehearsals`."""
         if self._participant is not None:
             self._participant.choose_job = Rehearsals(in_any_step).job
 
     def await_weights(self) -> None:
-        """See `Harness.await_weights`."""
+        """At a helper that has called ``step``, wait until its model has the weights from after the main worker's
+        step."""
         if self._helper is not None:
             self._helper.after_step.await_weights()
 
     # evaluations
 
     def divide_evaluation(self) -> DividedEvaluation | None:
-        """See `Harness.divide_evaluation`."""
+        """At the main worker, begin an evaluation that helpers take part in. Returns None if none can."""
         return None if self._leader is None or self._worker.left else self._leader.divide_evaluation()
 
     def help_evaluate(self) -> None:
-        """See `Harness.help_evaluate`."""
+        """At a helper, compute batches of the main worker's evaluation after a pass, until the main worker goes on."""
         if self._helper is not None:
             self._helper.linger()
 
@@ -153,7 +173,7 @@ class SharedSteps:
         return self._participant is not None and self._participant.uses_device_memory
 
     def spare_device(self, cause: str) -> None:
-        """See `Placement.leave`."""
+        """Keep the copies of the model in main memory instead of on the GPU. The user is told the ``cause``."""
         if self._participant is not None:
             self._participant.placement.leave(cause)
 
@@ -165,7 +185,7 @@ class SharedSteps:
         return self.is_enabled and self._participant is not None
 
     def begin_pass(self, micro_batches: int) -> None:
-        """Begin a pass for training, whose steps have ``micro_batches`` parts."""
+        """Begin a training pass over the data, whose steps each have this many ``micro_batches``."""
         participant = self._participant
         if participant is None and not self._obstacle and self._wish != "never":
             self._worker.note_shareable()
@@ -183,14 +203,16 @@ class SharedSteps:
         self._offered = 0 if self._obstacle else micro_batches
 
     def _agree_on_data(self) -> None:
-        """A run that has kept its data local goes on doing so. Its user may not want guests to read them."""
+        """Settle whether jobs may carry training data. A run that has once kept its data local goes on doing so, since
+        its user may not want guests to read them."""
         notes = self._script.notes
         if self._local_data:
             notes.write(SENDS_DATA, False)
         self._local_data = not notes.agree(SENDS_DATA, self._worker.terms.step == 0)
 
     def _declare(self) -> None:
-        """At the main worker, offer the steps to the host. Raises `RunRefused` if that needs them, and there is an obstacle."""
+        """At the main worker, offer the steps to the host, and create the `LeaderLoop` if the host accepts. Raises
+        `RunRefused` if the run needs shared steps and there is an obstacle."""
         worker, participant = self._worker, self._participant
         if participant is None or worker.left or not self._is_main:
             return
@@ -215,14 +237,15 @@ class SharedSteps:
         return self._participant is not None and self._participant.is_to_help
 
     def job(self, data: JobData) -> StepLoop:
-        """The loop for a helper's next job in the pass over these ``data``."""
+        """Return the loop for a helper's next job in the pass over these ``data``."""
         assert self._participant is not None
         if self._helper is None:
             self._helper = HelperLoop(self._participant, self._script, self.settings, self.state)
         return self._helper.job(data, self._offered)
 
     def own_step(self, own: OwnStep) -> StepLoop:
-        """The loop for a step that this worker has leased. It leads that step, or takes it whole."""
+        """Return the loop for a step that this worker has leased and loaded. It either leads that step, or computes all
+        of it."""
         worker, leader = self._worker, self._leader
         self._script.begin_step(worker.owns_run, None if leader is None else leader.dealer.auditor.sound_steps())
         if leader is None or worker.left:
@@ -237,7 +260,8 @@ class SharedSteps:
         return whole_step(own.micro_batches)
 
     def run(self, loop: StepLoop) -> Iterator[MicroBatches[Any]]:
-        """Yield the step of a ``loop``, if that has one. The loop ends when the script asks for the next step."""
+        """Yield the step of a ``loop`` to the script, if it has one. The loop is closed when the script asks for the
+        next step."""
         if (part := StepPart.first_of(loop)) is None:
             return
         self._part = part
@@ -252,7 +276,8 @@ class SharedSteps:
         return self._part is not None and self._part.is_shared
 
     def abandon_step(self, error: BaseException) -> None:
-        """Record that an ``error`` ends the script. Its traceback may keep the step open until the worker has left."""
+        """Give up the present step because an ``error`` ends the script. The error's traceback could otherwise keep the
+        step open until the worker has left."""
         if self._part is not None:
             self._part.abandon()
         if self._leader is not None and isinstance(error, Exception):
@@ -265,9 +290,15 @@ class SharedSteps:
     # around the optimizer
 
     def takes_step(self, scaler: Any = None, has_closure: bool = False) -> bool:
-        """Whether this worker is to take the step that its script asks for, with this ``scaler``. A helper is not.
+        """Check the optimizer step that the script asks for, and return whether this worker is to take it. A helper is
+        not.
 
-        Raises ``RuntimeError`` if the script would get a wrong gradient, or if an exact run cannot share the step.
+        Args:
+            scaler: The ``GradScaler`` that the script has passed for the step, if any.
+            has_closure: Whether it has passed a closure, which may still compute the micro-batches.
+
+        Raises:
+            RuntimeError: If the script would get a wrong gradient, or if an exact run cannot share the step.
         """
         self._check_step(scaler, has_closure)
         part, worker, participant = self._part, self._worker, self._participant
@@ -283,6 +314,7 @@ class SharedSteps:
         return worker.adds_to_model  # one that is called to help still hands this step in
 
     def _check_step(self, scaler: Any, has_closure: bool) -> None:
+        """Raise, refuse or warn if the way in which the script takes its step does not fit shared steps."""
         part = self._part
         if part is not None and scaler is not None and self.settings.scaler is None:
             raise RuntimeError(NO_SCALER)
@@ -303,7 +335,7 @@ class SharedSteps:
             self._script.warn("share steps", NO_EFFECT)
 
     def after_step(self) -> None:
-        """Let the loop of the present step go on. A step of the optimizer outside of such a loop has its weight delta too."""
+        """After the optimizer's step, let the present loop go on. A step outside of such a loop is published too."""
         part = self._part
         if part is not None and part.is_shared and part.has_ended:
             part.after_step()
@@ -311,7 +343,7 @@ class SharedSteps:
             self._leader.publish_if_due()
 
     def figures(self) -> dict[str, float]:
-        """Of the present step, for the trace."""
+        """Return the numbers that the trace records for the present step."""
         if self._leader is not None and self._is_step_shared:
             return self._leader.dealer.figures()
         is_offered = self._micro_batches > 1 or (self._micro_batches > 0 and self._participant is not None)

@@ -1,9 +1,8 @@
-"""The engines that a worker has in place of its method's loop while steps are shared.
+"""The engines that carry a worker's shared steps over its connection. They take the place of the method's own loop.
 
-engine.py       what both have in common
-leading.py      at the main worker: publishes weight deltas, and collects gradients
-helping.py      at a helper: follows the weight deltas, and sends gradients
-coder.py        the thread in which both make and read pieces
-placement.py    whether their copies of the model are on the GPU
-participant.py  gives a worker one of them, as the host tells it to
+participant.py  gives a worker the engine of the role that the host assigns
+leading.py      the main worker's engine: publishes weight deltas, and collects gradients
+helping.py      a helper's engine: follows the weight deltas, and sends gradients
+engine.py       their base class, and the thread in which both encode and decode
+placement.py    decides whether their copies of the model are on the GPU
 """

@@ -12,12 +12,14 @@ from ..pieces import Tensors
 
 
 class CodingThread:
-    """Does work for a model that is coded on these ``devices``, one at a time and in the order in which it is given.
+    """A background thread that encodes and decodes pieces on these ``devices``, one task at a time and in order.
 
-    Its thread has streams of its own, so that a piece does not queue behind the script's kernels. Three rules keep that safe:
+    The thread has streams of its own, so that a piece does not queue behind the script's kernels. Three rules keep that
+    safe:
 
-    1. Work that uses the script's tensors follows a `fence`.
-    2. Work has ended on the devices before it counts as done, and keeps its tensors until then. So the script needs no fence.
+    1. A task that uses the script's tensors first waits for a `fence`.
+    2. A task counts as done only when it has ended on the devices, and keeps its tensors until then. So the script
+       needs no fence.
     3. The thread uses only tensors that it `reaches`. For others there is `call`: MPS crashes if two threads use it.
     """
 
@@ -38,7 +40,8 @@ class CodingThread:
         return Fence(self._devices)
 
     def later(self, work: Callable[[], object], after: Fence | None = None) -> None:
-        """Have its thread do ``work``, on the devices ``after`` that fence. Any thread may call this, and none waits."""
+        """Have its thread do ``work``, on the devices ``after`` that fence. Any thread may call this, and none
+        waits."""
         self._submit(partial(self._run, work, after))
 
     def call[T](self, work: Callable[[], T]) -> T:

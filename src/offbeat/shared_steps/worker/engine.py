@@ -1,4 +1,5 @@
-"""`MirrorEngine`: what the engines of a main worker and of a helper have in common."""
+"""The base class of the main worker's and a helper's engines, and the thread in which they encode and decode pieces
+while the script computes."""
 
 import threading
 from collections.abc import Callable
@@ -21,8 +22,8 @@ from .placement import Placement
 
 
 class WorkerConnection(Protocol):
-    """All that an engine of shared steps knows of its `ClockedWorker`, which documents these members: the connection, the
-    lease book, and the steps that have not been sent. The method is not among them."""
+    """The members of a `ClockedWorker` that an engine of shared steps uses: its connection, its lease book, and the
+    steps that it has not sent yet. That class documents them. The method is not among them."""
 
     conduct: Conduct
     book: LeaseBook
@@ -49,10 +50,16 @@ class WorkerConnection(Protocol):
 
 
 class MirrorEngine(Engine):
-    """The base of both engines of shared steps. It has the run's model in a `Mirror`, from the host's ``x`` [d] on.
+    """The base class of both engines of shared steps. It keeps the run's model in a `Mirror`.
 
-    Steps stay with the worker until the engine sends them. The ``placement`` says on which devices the mirror is. An
-    engine lasts for one ``connection``, and `close` ends its `CodingThread`.
+    Steps stay with the worker until the engine sends them. An engine lasts for one connection, and `close` ends its
+    `CodingThread`.
+
+    Args:
+        connection: The worker that the engine serves.
+        packers: Encode and decode its messages.
+        placement: Says on which devices the mirror is kept.
+        x: The host's model [d], with which the mirror begins.
     """
 
     def __init__(self, connection: WorkerConnection, packers: PackerPair, placement: Placement, x: Tensor) -> None:
@@ -68,8 +75,8 @@ class MirrorEngine(Engine):
         self._coder = CodingThread(connection.conduct.system, placement.devices)
 
     def _choose_devices(self, gradients: ModelCopy) -> list[torch.device]:
-        """After a step or a job: where the mirror and the copy for the ``gradients`` are to be. The user learns why they
-        have left the GPU."""
+        """After a step or a job: where the mirror and the copy for the ``gradients`` are to be. The user learns why
+        they have left the GPU."""
         placement = self._placement
         placement.has_stepped = True
         if self.mirror.has_lacked_memory or gradients.has_lacked_memory:

@@ -1,10 +1,10 @@
-"""`HelperEngine`: the engine of a helper. It follows the main worker's weight deltas, and sends the gradients of its jobs.
+"""A helper's engine, which follows the main worker's weight deltas and sends the gradients of its jobs.
 
-Only its `CodingThread` touches the mirror. That takes a weight delta when it is complete, or when a job needs it: the host then
-has all of it. So a main worker that dies while it publishes leaves no half weight delta. After a job, it stops at the weight delta of
-that job's step, because the script may read the weights as they are then.
+Only its `CodingThread` touches the mirror. It applies a weight delta once that is complete, or once a job needs it,
+since the host then has all of it. So a main worker that dies while it publishes leaves no half-applied delta. After a
+job, the mirror stops at the weight delta of that job's step, because the script may read the weights as they are then.
 
-An early job gets an estimate of its weights, unless the true ones have come. The mirror never has that estimate.
+An early job gets an estimate of its weights, unless the true ones have arrived. The mirror never holds that estimate.
 """
 
 import math
@@ -34,14 +34,16 @@ TICK = 0.2
 STEP_PATIENCE = 120.0
 """Seconds for which a helper's script may wait for the weights after a step."""
 MOST_WEIGHT_DELTAS = 64
-"""A host has at most two weight deltas under way that a helper cannot take yet. With more than these, it does not follow the protocol."""
+"""A host has at most two weight deltas under way that a helper cannot take yet. With more than these, it does not
+follow the protocol."""
 KEPT_EXTENTS = 4
 """The jobs whose extents a helper remembers. It has two, and its host may hold two more."""
 
 
 @dataclass(eq=False)
 class RunningJob:
-    """A helper's job, from its first weights to its last piece. The script's thread and the coding thread share it."""
+    """The state of a helper's present job, from its first weights to its last piece. The script's thread and the coding
+    thread share it."""
 
     job: HelperJob
     weights: Tensors  # of the script
@@ -52,12 +54,14 @@ class RunningJob:
 
 
 class HelperEngine(MirrorEngine):
-    """A helper's engine. It begins at ``x`` [d], which is this ``version`` of the host's model, or with None none of
-    them.
+    """Receives weight deltas at a helper, writes the weights into its script's model, and sends its gradients.
 
-    The connection's thread calls `piece_size`, `take_piece` and `take_dealing`. Autograd's may call `extent_of` and
-    `send_early`, and the script's calls the rest. It writes the script's weights only from `begin` to `end` of a job, and in `follow_step`. It holds
-    nothing that the run needs, so it may end at any time.
+    The connection's thread calls `piece_size`, `take_piece` and `take_dealing`. Autograd's thread may call `extent_of`
+    and `send_early`, and the script's thread calls the rest. The engine writes the script's weights only between
+    `begin` and `end` of a job, and in `follow_step`. It holds nothing that the run needs, so it may end at any time.
+
+    ``version`` says which version of the host's model ``x`` [d] is, and is None if it is none of them. `MirrorEngine`
+    explains the other arguments.
     """
 
     def __init__(
@@ -75,7 +79,7 @@ class HelperEngine(MirrorEngine):
         )  # is set whenever a bucket was written, or a weight delta taken
         self._remainder = Remainder(packers.gradients, self.mirror.devices)
         self._weight_deltas: dict[int, list[BucketPiece]] = {}  # by version, as far as they have arrived
-        self._taking, self._taken = -1, 0  # a version, and how many buckets of its move the mirror has
+        self._taking, self._taken = -1, 0  # a version, and how many buckets of its delta the mirror has
         self._state: RunningJob | None = None
         self._last_version = math.inf  # that the mirror may take
         self._works_ahead = False  # whether it has had an early job
@@ -97,7 +101,7 @@ class HelperEngine(MirrorEngine):
         if self._state is not None:
             self._state.is_void = True
 
-    # moves
+    # weight deltas
 
     def piece_size(self, frame: f.WeightDeltaPiece | f.GradientPiece) -> int:
         is_due = (
@@ -123,8 +127,8 @@ class HelperEngine(MirrorEngine):
         self._advance()
 
     def _next_version(self, goal: int) -> int | None:
-        """That of the weight delta which the mirror takes next, if a job needs the version ``goal``. A dense one needs none before
-        it, so the host may have left an earlier one incomplete."""
+        """Return the version of the weight delta that the mirror applies next, if a job needs the version ``goal``. A
+        dense one needs no predecessor, so the host may have left an earlier one incomplete."""
         following = None if self.version is None else self.version + 1
         usable = []
         for version, pieces in self._weight_deltas.items():
@@ -155,7 +159,8 @@ class HelperEngine(MirrorEngine):
             self._progress.set()
 
     def _write(self, in_script: bool) -> None:
-        """Give the script the buckets that the mirror has of its job's version. ``in_script``: this is the script's thread."""
+        """Give the script the buckets that the mirror has of its job's version. ``in_script``: this is the script's
+        thread."""
         state = self._state
         version, buckets = (self._taking, self._taken) if self._taken else (self.version, len(self.buckets))
         if state is None or version is None or state.written == len(self.buckets):
@@ -195,7 +200,8 @@ class HelperEngine(MirrorEngine):
             raise lost
 
     def held(self) -> tuple[int, Tensor] | None:
-        """The version of the mirror after all weight deltas that have arrived, and its vector [d]; None: it is between two."""
+        """The version of the mirror after all weight deltas that have arrived, and its vector [d]; None: it is between
+        two."""
         self._coder.drain()
         return None if self.version is None or self._taken else (self.version, self.mirror.vector())
 
@@ -210,8 +216,8 @@ class HelperEngine(MirrorEngine):
     # a job
 
     def accept(self, job: HelperJob) -> HelperJob | None:
-        """An early ``job`` as it is to be computed: as an ordinary one if its true weights have come. None: it is out of
-        date, or the last weight delta is unknown."""
+        """An early ``job`` as it is to be computed: as an ordinary one if its true weights have come. None: it is out
+        of date, or the last weight delta is unknown."""
 
         def work() -> HelperJob | None:
             self._works_ahead = True
@@ -346,8 +352,8 @@ class HelperEngine(MirrorEngine):
         return True
 
     def follow_step(self, weights: Tensors) -> bool:
-        """Give the script's ``weights`` the numbers that the main worker has after its step. Returns False if these do not
-        come. A lost connection shows with the next request."""
+        """Give the script's ``weights`` the numbers that the main worker has after its step. Returns False if these do
+        not come. A lost connection shows with the next request."""
         connection = self._connection
         if connection.left or self._host.lost is not None:
             return False
@@ -370,7 +376,8 @@ class HelperEngine(MirrorEngine):
         return False
 
     def _await_step(self, seconds: float) -> bool:
-        """Wait up to these ``seconds`` for the weight delta of the last job's step. Returns whether the mirror has it."""
+        """Wait up to these ``seconds`` for the weight delta of the last job's step. Returns whether the mirror has
+        it."""
         self._progress.clear()
         if self._coder.call(self._has_stepped):
             return True

@@ -1,4 +1,5 @@
-"""`LeaderEngine`: the engine of a main worker that owns the run's model. It publishes weight deltas, and collects gradients."""
+"""The engine of a main worker that owns the run's model. It publishes weight deltas, and collects the helpers'
+gradients."""
 
 import math
 import threading
@@ -24,19 +25,23 @@ from .engine import MirrorEngine, WorkerConnection
 from .placement import Placement
 
 RESERVE = 3
-"""The steps for which a worker that leads has minibatches. So it need not wait for the answer to its last weight delta."""
+"""The steps for which a worker that leads has minibatches. So it need not wait for the answer to its last weight
+delta."""
 MOST_CLAIMS = 1024
 """The claims that may wait for their answers. Further ones get none, which only ends their jobs sooner."""
 
 
 class LeaderEngine(MirrorEngine):
-    """The main worker's engine. It begins at ``x`` [d], which is this ``version`` of the host's model. Its weight deltas have at
-    most the ``finest`` bits, until it leaves.
+    """Sends the main worker's weight deltas and jobs, and receives and sums its helpers' gradients.
 
-    The connection's thread calls `piece_size`, `take_piece` and `take_dealing`, and whoever holds the worker's lock calls
-    the rest. A further thread answers claims, so that they wait neither for the script nor for the coder. The worker's
-    steps reach the run only with `publish`. A helper's gradient is decoded in the background as it arrives, but changes
-    the script's gradients only in `end_step`. It never writes the script's weights.
+    The worker's steps reach the run only through `publish`. A helper's gradient is decoded in the background as it
+    arrives, but changes the script's gradients only in `end_step`. The engine never writes the script's weights.
+
+    The connection's thread calls `piece_size`, `take_piece` and `take_dealing`, and whoever holds the worker's lock
+    calls the rest. A further thread answers claims, so that they wait neither for the script nor for the coding thread.
+
+    ``version`` says which version of the host's model ``x`` [d] is. Weight deltas have at most the ``finest`` bits
+    until the worker leaves. `MirrorEngine` explains the other arguments.
     """
 
     owns_model = True
@@ -53,7 +58,7 @@ class LeaderEngine(MirrorEngine):
         super().__init__(connection, packers, placement, x)
         self.version = version
         self.bits: Bits | None = None
-        """Of the last weight delta; None before the first one."""
+        """The codec of the last weight delta; None before the first one."""
         self.published_at = self.now()
         self.last_piece = -math.inf
         """When a piece of a gradient has last arrived."""
@@ -93,8 +98,8 @@ class LeaderEngine(MirrorEngine):
         return None
 
     def hand_in(self) -> None:
-        """Give the host the exact weights. The last steps go first with a short weight delta, in case the worker is cut off.
-        It codes them in main memory, since a full device may be why it leaves."""
+        """Give the host the exact weights. The last steps go first with a short weight delta, in case the worker is cut
+        off. It codes them in main memory, since a full device may be why it leaves."""
         connection = self._connection
         self._move_to(self._placement.main_memory)
         if connection.unsent and self.bits not in (None, Bits.DENSE):
@@ -119,13 +124,13 @@ class LeaderEngine(MirrorEngine):
         self.mirror.move_to(devices)
         self._coder.later(partial(self._sum.move_to, devices))
 
-    # moves
+    # weight deltas
 
     def publish(
         self, bits: Bits, audience: Sequence[int] = (), weights: Tensors | None = None, is_last: bool = False
     ) -> None:
-        """Send the weight delta since the last one, and wait for no answer. The script's ``weights`` spare a look at the worker's
-        vector. No step follows one that ``is_last``. Nothing is sent if the worker has to join again."""
+        """Send the weight delta since the last one, and wait for no answer. The script's ``weights`` spare a look at
+        the worker's vector. No step follows one that ``is_last``. Nothing is sent if the worker has to join again."""
 
         def send() -> None:
             if not self.is_closed:
@@ -149,8 +154,8 @@ class LeaderEngine(MirrorEngine):
         self._send_weight_delta(frame, report, weights, is_last)
 
     def _send_weight_delta(self, frame: f.Publish, report: f.Progress, weights: Tensors, is_last: bool) -> None:
-        """Send each piece as soon as it is made. A weight delta that ``is_last`` is in no hurry, and each of its pieces waits for the
-        one before, since together they would be a further copy of the model."""
+        """Send each piece as soon as it is made. A weight delta that ``is_last`` is in no hurry, and each of its pieces
+        waits for the one before, since together they would be a further copy of the model."""
         host, packer = self._host, self._packers.weight_deltas
         self.version, self.bits = self.version + 1, frame.bits
         self._is_edited = self._is_confirmed = False
@@ -230,7 +235,7 @@ class LeaderEngine(MirrorEngine):
         return self._meters[helper].take()
 
     def grad_norm(self, helper: int) -> float:
-        """The Euclidean length of that gradient."""
+        """Return the Euclidean norm of the gradient that a ``helper`` has just completed."""
         return self._coder.call(partial(self._sum.grad_norm, helper))
 
     def end_step(self, gradients: Tensors, helpers: Collection[int]) -> None:

@@ -1,4 +1,4 @@
-"""`SharingParticipant`: gives a worker the engine of its role in shared steps."""
+"""Switches a worker to the engine of its role in shared steps, and asks the host for a helper's jobs."""
 
 import weakref
 from collections.abc import Callable
@@ -84,7 +84,8 @@ class SharingParticipant:
     # the main worker
 
     def lead(self) -> None:
-        """Take the engine `LeaderEngine`, if the host grants that. The steps of the present round go into its first weight delta."""
+        """Take the engine `LeaderEngine`, if the host grants that. The steps of the present round go into its first
+        weight delta."""
         worker = self.worker
 
         def ask() -> None:

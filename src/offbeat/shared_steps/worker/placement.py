@@ -1,8 +1,8 @@
-"""`Placement`: decides whether a worker's copies of the model are on its GPU, or in main memory.
+"""Decides whether the model-sized vectors of shared steps are kept on the worker's GPU or in main memory.
 
-Coding is faster on the GPU, but the script has the first claim to that memory. So the copies stay there only while the
-script's peak leaves room for them. They leave once it does not, or once any allocation has failed, and return
-only when other programs have freed as much memory as they take.
+Encoding is faster on the GPU, but the script has priority for that memory. So the copies stay there only while the
+script's peak leaves room for them. They leave once it does not, or once any allocation has failed, and return only when
+other programs have freed as much memory as they take.
 """
 
 from collections import Counter
@@ -17,8 +17,8 @@ from ..buckets import BucketLayout
 COPIES = 2
 """A `Mirror`, and a `Remainder` or a `GradientSum`."""
 MARGIN = 0.1
-"""The share of a device that must stay free beside large copies, for longer micro-batches and for fragments. Smaller copies
-need as much again as they take."""
+"""The share of a device that must stay free beside large copies, for longer micro-batches and for fragments. Smaller
+copies need as much again as they take."""
 BEFORE_PEAK = 0.05
 """The share of a device's free memory that the copies may take before the script's first step has shown its peak."""
 

@@ -1,4 +1,7 @@
-"""How workers and their host name the parts of a shared step. `shared_steps.host.roles` has the rules."""
+"""The values that the workers and the host exchange about shared steps: jobs, audits, cuts and measured times.
+
+`shared_steps` explains the terms, and `shared_steps.host` has the host's rules for them.
+"""
 
 from enum import Enum
 from typing import Annotated, Literal, NamedTuple
@@ -11,7 +14,8 @@ from .minibatches import Lease
 
 
 class Cut(NamedTuple):
-    """A part of a micro-batch, or all of it."""
+    """Selects some examples of a micro-batch, which are then called a part. Without ``rows``, it stands for the
+    whole."""
 
     micro_batch: Annotated[int, Meta(ge=0)]
     rows: list[Annotated[int, Meta(ge=0)]] = []  # noqa: RUF012  # the examples in the part; none: all of them
@@ -25,7 +29,7 @@ Sketches = dict[int, list[float]]
 
 
 class Audit(NamedTuple):
-    """Makes a helper's job a part of an audit."""
+    """The instructions that make a helper's job a part of an audit: see `shared_steps.audits`."""
 
     seed: Annotated[int, Meta(ge=0)]  # from which that of each micro-batch follows
     has_dropout: bool = True  # no seed gives the same masks to unlike devices, or to the parts of a micro-batch
@@ -35,7 +39,8 @@ class Audit(NamedTuple):
 
 
 class PassResult(NamedTuple):
-    """What a helper has got for one of the `Audit.cuts`, or for their whole, without dropout and with fixed batch norm."""
+    """A helper's result for one of the `Audit.cuts`, or for their whole. It is computed without dropout and with fixed
+    batch norm."""
 
     sketch: list[float]
     records: dict[str, list[float]]
@@ -43,7 +48,8 @@ class PassResult(NamedTuple):
 
 
 class AuditResult(NamedTuple):
-    """A worker's gradients in an `Audit`, and what may explain a difference from another's."""
+    """The sketches of a worker's gradients in an `Audit`, and the facts about that worker which may explain a
+    difference."""
 
     platform: str  # the devices, the dtypes of the parameters, and the version of torch
     is_random: bool  # whether torch has drawn random numbers
@@ -51,12 +57,13 @@ class AuditResult(NamedTuple):
     is_coarse: bool = False  # whether it may compute with less than float32
     threads: int = 1  # of its CPU, on which the order of sums depends
     frozen: list[int] = []  # noqa: RUF012  # the parameters that do not require a gradient
-    accumulated: float = 0.0  # the longest that its sum of gradients has been
+    accumulated: float = 0.0
+    """The largest norm that its accumulated gradient has had."""
     parts: list[PassResult] = []  # noqa: RUF012  # of the whole, and then of the `Audit.cuts`
 
 
 class JobExtent(NamedTuple):
-    """All micro-batches that a job has so far, in their order, and whether more may follow."""
+    """The indices of all micro-batches that a job has so far, in their order, and whether more may follow."""
 
     indices: list[Annotated[int, Meta(ge=0)]]
     is_open: bool = False
@@ -67,7 +74,8 @@ class JobExtent(NamedTuple):
 
 
 class WeightRead(Enum):
-    """Whether a helper's script has used its weights after a step, and so has waited for them. The values are for notices."""
+    """Whether a helper's script has used its weights after a step, and so has waited for them. The values are for
+    notices."""
 
     NONE = ""
     SEEN = "the script reads its weights after each step"
@@ -78,8 +86,8 @@ Seconds = Annotated[float, Meta(ge=0, le=1e9)]
 
 
 class Transit(NamedTuple):
-    """How the pieces of a message have crossed one link, as a `TransitMeter` at its receiver has seen it. Without ``bytes``,
-    nothing has crossed, and it says nothing about the link."""
+    """How long the pieces of a message took to cross one link, as measured by the receiver's `TransitMeter`. If
+    ``bytes`` is 0, nothing has crossed, and it says nothing about the link."""
 
     bytes: Annotated[float, Meta(ge=0, le=1e18)] = 0.0
     busy: Seconds = 0.0  # for which they have occupied it
@@ -87,8 +95,11 @@ class Transit(NamedTuple):
 
 
 class Timing(NamedTuple):
-    """What the engines have measured of a job, from the helper to the main worker. It comes over the wire, so its numbers
-    have bounds. All are durations, which need no common clock."""
+    """The measured times of a job, and which of its micro-batches have succeeded or failed.
+
+    The helper, the host and the main worker each fill in their part. All times are durations, which need no common
+    clock. The numbers have bounds because they come over the wire.
+    """
 
     computed: dict[int, Seconds]  # for each micro-batch that is in its gradient, by index
     waited: Seconds = 0.0  # by the helper, for its weight delta
@@ -105,8 +116,10 @@ class Timing(NamedTuple):
     has_failed_on_part: bool = False  # of a cut micro-batch, and not for lack of memory
     has_failed_after_part: bool = False  # on the next whole one: see `PartHistory.shows_carried_state`
     is_early: bool = False  # whether its gradient is of an estimate of the weights
-    gradient_error: Annotated[float, Meta(ge=0, le=1e9)] | None = None  # if the job has measured it: see `gaps`
-    answer_time: Seconds | None = None  # the longest of the claims that were answered since its last job: see `claims`
+    gradient_error: Annotated[float, Meta(ge=0, le=1e9)] | None = None
+    """The error of an early gradient, if the job has measured it: see `shared_steps.lag`."""
+    answer_time: Seconds | None = None
+    """The longest wait for the answer to a claim since the helper's last job: see `shared_steps.plan`."""
 
 
 MOST_PACKED = 1 << 24
@@ -123,7 +136,7 @@ Packed = Annotated[bytes, Meta(max_length=MOST_PACKED)]
 
 
 class Role(Enum):
-    """What a worker does with the training data."""
+    """A worker's role in the automatic mode: whether it takes whole steps, leads shared steps, or helps with them."""
 
     STEPS = 0  # it takes whole steps
     LEADS = 1  # it takes all steps, and gives out jobs
@@ -132,7 +145,8 @@ class Role(Enum):
 
 
 class Fingerprint(NamedTuple):
-    """Stands for some data when two machines compare theirs: see `runtime.worker.fingerprints`."""
+    """A short summary of some data, by which two machines check that they have the same: see
+    `runtime.worker.fingerprints`."""
 
     digest: Digest  # of what must be equal
     files: Digest | None  # of the files that the data name; None if there are none, or this machine lacks one
@@ -160,7 +174,8 @@ class InputProblem(NamedTuple):
 
 
 class HelperJob(NamedTuple):
-    """Some micro-batches of the main worker's present step, or of its next one. Or some calls of an evaluation."""
+    """A job as it is sent to a helper: some micro-batches of the main worker's present or next step, or some calls of
+    an evaluation."""
 
     number: Count  # which the helper's gradient repeats; 0: a rehearsal, whose gradient nobody needs
     lease: Lease  # of the step
@@ -186,7 +201,7 @@ class HelperJob(NamedTuple):
     measures: bool = (
         False  # whether its first micro-batch measures the gradient error, after which it has the true weights
     )
-    is_open: bool = False  # whether more micro-batches may follow the indices: see `shared_steps.claims`
+    is_open: bool = False  # whether more micro-batches may follow the indices: see `shared_steps.plan`
     cuts: list[Cut] = []  # noqa: RUF012  # all parts of the step if that is cut. The indices are then of these.
     serial: Count = 0  # among all jobs that the host has passed on, from 1 on
 
