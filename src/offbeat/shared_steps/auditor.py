@@ -15,8 +15,9 @@ from .plan import MAIN, WorkerSpeed
 from .times import RunningMedian
 
 BUDGET, LEAST_COST, MARGIN = 0.02, 0.1, 1.5
-"""Routine audits take at most this share of a run's time. One costs what helpers save in a step, at least `LEAST_COST`
-of it, and often slows the steps beside it too. So it is due when `MARGIN` times that is saved up."""
+"""Routine audits take at most the fraction `BUDGET` of a run's time. An audit costs what helpers save in a step, which
+counts as at least `LEAST_COST` of the step. It often slows the neighbouring steps too, so it is due only when `MARGIN`
+times its cost has been saved up."""
 MOST_PLACES = 8
 """The most micro-batches in an audit's job. Each costs the main worker two passes over its gradient."""
 PROOFS = 3
@@ -25,13 +26,14 @@ WITNESSES = 6
 """A helper's step is safe from being undone once that helper has passed this many later audits. One audit is only a
 sample, and misses a habit that shows only at some places in a step, or in some steps."""
 FIRST_PAUSE, LONGEST_PAUSE = 4, 256
-"""The steps until the next audit of a helper after `PROOFS` audits without a result."""
+"""The steps for which a helper is not audited, after `PROOFS` of its audits in a row have had no result."""
 GROSS = 2.0
 """A difference that does not recur still becomes a finding if it was more than this many times what rounding
 explains."""
 FAINT, ABSORBED = 1e-3, 1 / 16
-"""A gradient counts as at least `ABSORBED` of the step's sum, whose rounding it includes. Unless the run is exact, it
-also counts as `FAINT` of the longest one so far, since quantization swamps a vanishing one."""
+"""Lower bounds for the norm by which a distance is divided. That is at least `ABSORBED` times the norm of the step's
+accumulated gradient, whose rounding a sketch includes. Unless the run is exact, it is also at least `FAINT` times the
+largest norm so far, since quantization swamps a vanishing gradient."""
 OF_SCRIPT = {
     DifferenceCause.ORDER: (
         "the script's micro-batches depend on each other: a helper gets other gradients for them in another order",

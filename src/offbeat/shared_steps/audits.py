@@ -26,15 +26,17 @@ from ..core.tiles import Bits
 from ..runtime.protocol.accounts.jobs import AuditResult
 
 ROUNDING, REORDERED, COARSE = 1e-4, 0.01, 0.05
-"""The relative distance that rounding explains with exact weights: in float32 on alike CPUs, on such CPUs with other
-threads or another autocast, and if `AuditResult.is_coarse`. Only ``--exact`` holds a helper to the first."""
+"""The relative distances that rounding can explain if the helper has the exact weights. `ROUNDING` is for float32 on
+alike CPUs, and only ``--exact`` holds a helper to it. `REORDERED` allows other threads or another autocast on such
+CPUs. `COARSE` applies if `AuditResult.is_coarse`."""
 CODED, UNLIKE = 0.1, 0.25
-"""The same with quantized weights, and on another `AuditResult.platform`."""
+"""The distances that are allowed with quantized weights, and between different values of `AuditResult.platform`."""
 CODED_PARTS, COARSE_PARTS = 0.05, 0.15
-"""And for a helper with smaller micro-batches. ``benchmarks/audits.py`` measures what rounding explains."""
+"""The distances that are allowed for a helper with smaller micro-batches: with quantized weights, and with coarse
+arithmetic. ``benchmarks/audits.py`` measures what rounding explains."""
 REPEATS, CLOSER = 4, 1.2
-"""The preludes of one micro-batch in a thorough audit. With carried state, each is `CLOSER` times as near to the
-last."""
+"""A thorough audit computes one micro-batch `REPEATS` times. State is taken to be carried over if each repetition is at
+least `CLOSER` times nearer to the final result than the one before."""
 NOISY = 1 / 3
 """Noise explains a helper's distance from the main worker if its own results vary by at least this fraction of that."""
 

@@ -138,7 +138,7 @@ class PieceFormat:
         x = levels.view(-1, GROUP).mul_(steps[:, None]).view(-1)
         return (x if scales is None else x.mul_(scales)).split_with_sizes(self._numbers)[::2]
 
-    # The scales of a piece are kept by shape: those of the rows of all tiles that have it, and then those of their columns.
+    # The scales of a piece are kept by shape: those of the rows of all its tiles, and then those of their columns.
 
     def _matrices(self, x: Tensor) -> Iterator[tuple[TileFormat, Tensor]]:
         """For each shape that has scales, its tiles [n, rows, columns] in the padded numbers ``x``."""

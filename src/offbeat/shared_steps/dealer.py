@@ -535,7 +535,7 @@ class Dealer:
         steps, which helpers would follow too slowly with few bits.
         """
         self._planner.choose_coding(self.step)
-        # A small gradient error shows that the rounding of a coarse weight delta will not disturb a routine audit either.
+        # A small gradient error shows that the rounding of a coarse delta will not disturb a routine audit either.
         is_harmless = self.lag.guard.is_small and not any(each.audits.owed for each in self.helpers.values())
         if self.auditor.is_due(self.step, self.helpers.idle) and not is_harmless:
             return max(self.coding.weight_delta, Bits.EIGHT)

@@ -21,10 +21,10 @@ from typing import NamedTuple
 MAIN = 0
 """The number of the main worker, which runs the optimizer."""
 SEARCHED, STARTS = 12, 2
-"""Up to `SEARCHED` micro-batches, the best `STARTS` splits are improved by trying changes. With more, there is little
-to gain."""
+"""With up to `SEARCHED` micro-batches, a local search improves the best `STARTS` greedy splits. With more, there is
+little to gain."""
 FORWARD, BACKWARD = 1 / 3, 2 / 3
-"""The usual shares of a micro-batch's two passes."""
+"""The usual fractions of a micro-batch's time that its forward and its backward pass take."""
 URGENCY = 0.3
 """In `split_ahead`, the cost of a second by which the step gets longer, relative to a second in which all workers are
 idle. Without it, helpers would work up to the last moment, and each small delay would stall the main worker."""

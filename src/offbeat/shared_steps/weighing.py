@@ -12,7 +12,8 @@ from collections.abc import Mapping, Sequence
 from ..runtime.protocol.accounts.jobs import Cut, PassResult
 
 SUM, EXAMPLES = "sum", "examples"
-"""The rules that each micro-batch has. `Examples.counts` adds those for its tokens."""
+"""The two rules that apply to any micro-batch: a sum, and a mean over the examples. `Examples.counts` adds the means
+over tokens."""
 GRADIENT = ""
 """The name under which the gradient is listed among the script's records."""
 TIE = 1e-6

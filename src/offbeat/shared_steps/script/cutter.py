@@ -25,8 +25,8 @@ from .statistics import batch_norms
 CLEAR_GAIN, LEAST_GAIN = 1.1, 1.05
 """The factor by which cutting must promise to speed a step up: to begin, and to go on."""
 LEAST, LEAST_NORMED = 2, 16
-"""The fewest examples in a part, and in one that goes through batch norm. Code that squeezes a tensor fails on a single
-example, so a part has one only if the audited part had."""
+"""The fewest examples in a part, and the fewest if the model has batch norm. Code that squeezes a tensor fails on a
+single example, so a part has only one if an audited part had only one."""
 TIMED = 3
 """This many of the main worker's parts after a whole micro-batch are timed against it, to measure what cutting
 costs."""

@@ -63,9 +63,7 @@ class Destination(NamedTuple):
     sender's."""
 
     device: torch.device = torch.device("cpu")  # for tensors that were on a device
-    halves: tuple[torch.dtype, torch.dtype] | None = (
-        None  # the sender's 16-bit dtype and the receiver's, if they differ
-    )
+    halves: tuple[torch.dtype, torch.dtype] | None = None
     """The sender's 16-bit dtype and the receiver's, if they differ."""
     moves_all: bool = False  # whether tensors from main memory go to the device too
 

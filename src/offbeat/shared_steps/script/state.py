@@ -29,10 +29,10 @@ WATCHED = 8
 SAMPLED = 16
 """About this many elements of a frozen parameter are read."""
 DEPTH, LARGEST = 2, 256
-"""How deep dictionaries are searched, and the most entries that such a one, or a tensor among the attributes, may
-have."""
+"""How deeply nested dictionaries are searched, and the most entries that a dictionary or a tensor attribute may have to
+be read."""
 BUFFER, FROZEN, TRAINED = SAVED = "the buffer ", "the frozen parameter ", "the parameter "
-"""The beginnings of the names for which any change counts."""
+"""The prefixes of the names of values for which any change counts as advancing."""
 UNSAVED = "the unsaved buffer "
 """The prefix for buffers that are not saved. They count as advancing if they change each time, in either direction."""
 IDENTITY = "the tensor "

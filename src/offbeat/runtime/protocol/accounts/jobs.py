@@ -191,16 +191,15 @@ class HelperJob(NamedTuple):
     seed: Annotated[int, Meta(ge=0)] = 0  # of the step. That of the helper's random numbers follows from it.
     packed: Packed = b""  # all micro-batches of the step, unless the helper is to load them. The host sets it.
     is_from_cpu: bool = False  # whether the main worker has no device, so that none of their tensors is on one
-    half: Literal["float16", "bfloat16"] | None = (
-        None  # the 16-bit dtype of its model, if a helper may put its own for that
-    )
-    fingerprints: StepFingerprints = []  # noqa: RUF012  # of the main worker's micro-batches, if the helper is to load its own
+    half: Literal["float16", "bfloat16"] | None = None
+    """The 16-bit dtype of the main worker's model, if a helper may put its own in its place."""
+    fingerprints: StepFingerprints = []  # noqa: RUF012
+    """The fingerprints of the main worker's micro-batches, if the helper is to load its own."""
     is_seeded: bool = False  # whether both load them with the seed
     has_other_data: bool = False  # whether the main worker has found that out about the helper
     is_early: bool = False  # whether it is for the step after that of its version, and is computed at an estimate
-    measures: bool = (
-        False  # whether its first micro-batch measures the gradient error, after which it has the true weights
-    )
+    measures: bool = False
+    """Whether its first micro-batch measures the gradient error. The helper has the true weights after that."""
     is_open: bool = False  # whether more micro-batches may follow the indices: see `shared_steps.plan`
     cuts: list[Cut] = []  # noqa: RUF012  # all parts of the step if that is cut. The indices are then of these.
     serial: Count = 0  # among all jobs that the host has passed on, from 1 on
