@@ -9,9 +9,10 @@ from offbeat.runtime.protocol.accounts.jobs import WeightRead
 from offbeat.shared_steps import buckets
 from offbeat.shared_steps.auditor import AuditRecord
 from offbeat.shared_steps.helpers import FIRST_READING, RECENT_READ, Helper
-from offbeat.shared_steps.script import arrivals, backward, inputs
+from offbeat.shared_steps.script import arrivals, inputs
 from offbeat.shared_steps.script.after_step import RETRY, AfterStep
 from offbeat.shared_steps.script.awaited import AwaitedWeight
+from offbeat.shared_steps.script.backward import BackwardWatch
 from offbeat.shared_steps.worker import placement
 from tests.shared_steps.test_ahead import STEPS, Fleet
 from tests.shared_steps.test_dealer import with_helpers
@@ -172,7 +173,7 @@ def test_weights_are_held_again_ever_later_after_they_have_made_the_script_compi
 def early_sends(first_job):
     """For each of some jobs, whether its gradient has left during the backward pass. The first one is different."""
     weight, found = nn.Parameter(torch.ones(4)), []
-    watch = backward.BackwardWatch([weight], buckets.BucketLayout([(4,)], [torch.float32]))
+    watch = BackwardWatch([weight], buckets.BucketLayout([(4,)], [torch.float32]))
     for job in range(-1, 40):
         sent = []
         watch.begin(sent.append)
