@@ -38,7 +38,7 @@ from ..core.tiles import Bits
 from ..runtime.protocol.accounts.jobs import AuditResult, JobExtent, Timing
 from .auditor import Auditor
 from .codings import Coding
-from .helpers import Helper, HelperPool, OpenJob
+from .helpers import Helper, HelperPool
 from .lag import Lag
 from .measures import Measures
 from .open_step import Ends, OpenStep
@@ -48,12 +48,8 @@ from .review import RunReview
 from .safeguards import Brake, GradientScreen
 from .times import INSTANT, HelperTimes
 
-LEAST_PATIENCE = 0.05
-"""The seconds by which any job may be late, since a process may have to wait that long for a core."""
 FOLLOWS = 3
 """For this many steps after its last job, a helper still gets every weight delta."""
-UNHEARD, UNHEARD_SHARE = 2.0, 0.02
-"""Weight deltas that no helper needs are at least `UNHEARD` seconds apart, and take at most this share of the time."""
 
 
 class Compute(NamedTuple):
@@ -442,7 +438,11 @@ class Dealer:
             self._free = min(self._free, now)
             if arrived := [worker for worker, job in step.awaited.items() if job.has_arrived]:
                 return Add(arrived[0])
-            until, worker = min((self._deadline(job), worker) for worker, job in step.awaited.items())
+            # No job is overdue while the main worker still has work of its own.
+            until, worker = min(
+                (max(self._free, job.expected) + self.measures.patience(job), worker)
+                for worker, job in step.awaited.items()
+            )
             if now < until:
                 return Wait(until)
             step.take_back(worker)
@@ -462,18 +462,6 @@ class Dealer:
     def _outlook(self, now: float) -> StepOutlook:
         """Return the forecast of both open steps, as it looks ``now``."""
         return StepOutlook(self._present, self._following, self.measures, self.coding, now)
-
-    def _deadline(self, job: OpenJob) -> float:
-        """Return the time at which a ``job`` becomes overdue.
-
-        A job may be late by as long as the main worker would need for it, which at most doubles its cost. An early job
-        may also take twice as long on the link, since losing it would hold up the helper's next job too.
-        """
-        sizes = [*job.sizes.values(), *filter(None, [job.repeated])]
-        patience = max(self.measures.own_time(sizes), LEAST_PATIENCE)
-        if job.is_early:
-            patience += job.transfer
-        return max(self._free, job.expected) + patience
 
     @_atomic
     def end(self, now: float) -> None:
@@ -520,12 +508,6 @@ class Dealer:
         down = len(helpers) * max(measures.helpers[worker].down.seconds(size) for worker in helpers)
         lost = measures.own_time(self._present.uncut) if self._following and self._following.awaited else 0.0
         return max(down, measures.link.out.seconds(size)) + lost
-
-    def is_weight_delta_due(self, seconds: float) -> bool:
-        """Whether to publish a weight delta that no helper needs, only to keep the host's snapshots current. The last
-        one was published ``seconds`` ago."""
-        cost = self.measures.coding.usual() + self.measures.link.out.seconds(self.coding.weight_delta_bytes)
-        return seconds >= max(UNHEARD, cost / UNHEARD_SHARE)
 
     @_atomic
     def weight_delta_bits(self, steps: int) -> Bits:

@@ -32,6 +32,10 @@ EVIDENCE = 3
 """Jobs after which a helper's speed counts as known. The first ones compile and allocate."""
 TYPICAL = 4
 """How many of the last steps stand for those to come."""
+LEAST_PATIENCE = 0.05
+"""The seconds by which any job may be late, since a process may have to wait that long for a core."""
+UNHEARD, UNHEARD_SHARE = 2.0, 0.02
+"""Weight deltas that no helper needs are at least `UNHEARD` seconds apart, and take at most this share of the time."""
 
 
 class Measures:
@@ -145,6 +149,22 @@ class Measures:
     def own_time(self, sizes: Iterable[float]) -> float:
         """The seconds that the main worker needs for micro-batches of these ``sizes``."""
         return total_computing(self.speeds((), self._codings[0])[MAIN], [list(sizes)])
+
+    def patience(self, job: OpenJob) -> float:
+        """Return the seconds by which a ``job`` may be late before the main worker computes its micro-batches itself.
+
+        That is as long as the main worker would need for them, which at most doubles their cost. An early job may also
+        take twice as long on the link, since losing it would hold up the helper's next job too.
+        """
+        sizes = [*job.sizes.values(), *filter(None, [job.repeated])]
+        patience = max(self.own_time(sizes), LEAST_PATIENCE)
+        return patience + job.transfer if job.is_early else patience
+
+    def is_weight_delta_due(self, seconds: float, coding: Coding) -> bool:
+        """Whether it is cheap enough to publish a weight delta that no helper needs, only to keep the host's snapshots
+        current. The last one was published ``seconds`` ago, and the run has this ``coding``."""
+        cost = self.coding.usual() + self.link.out.seconds(coding.weight_delta_bytes)
+        return seconds >= max(UNHEARD, cost / UNHEARD_SHARE)
 
     def lone_times(self, sizes: Sequence[float], coding: Coding) -> dict[int, float]:
         """The seconds that each timed worker would need for micro-batches of these ``sizes``, if it had no messages."""

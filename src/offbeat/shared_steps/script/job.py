@@ -211,9 +211,8 @@ class JobWork:
     def passes(self) -> Iterator[JobPass]:
         """See `passes_of`."""
         trial = self._trial
-        for each in passes_of(
-            self._job, self._preludes, trial.cuts if trial else [], self._updated_course, self._claim
-        ):
+        tried = [] if trial is None else trial.cuts
+        for each in passes_of(self._job, self._preludes, tried, self._updated_course, self._claim):
             yield each if trial is None else trial.mark(each)
 
     def _claim(self, done: int) -> None:

@@ -477,17 +477,17 @@ class LeaderLoop:
     def publish_if_due(self) -> None:
         """After a step of the optimizer, act on new findings, and publish the weight delta if a helper or the host's
         snapshots need it."""
-        engine = self._participant.leading
+        dealer, engine = self.dealer, self._participant.leading
         if engine is None or not self._worker.unsent:
             return
         self.take_news()
         self._tell_findings()
-        audience = self.dealer.audience(self._script.expects_edit)
+        audience = dealer.audience(self._script.expects_edit)
         # An idle helper downloads the whole model when its pass is over. If that is exact, it is the run's result too.
-        has_idle_helper = len(audience) < len(self.dealer.helpers)
+        has_idle_helper = len(audience) < len(dealer.helpers)
         if has_idle_helper and self._script.is_at_end and not self._script.expects_edit:
             self._publish(engine, audience, Bits.DENSE, is_last=True)
-        elif audience or self.dealer.is_weight_delta_due(self._worker.now() - engine.published_at):
+        elif audience or dealer.measures.is_weight_delta_due(self._worker.now() - engine.published_at, dealer.coding):
             self._publish(engine, audience)
 
     def divide_evaluation(self) -> DividedEvaluation | None:
@@ -529,7 +529,7 @@ class LeaderLoop:
             )
 
 
-# These two are no methods, so that the objects which keep them do not keep the loop alive.
+# These two are plain functions, so that the objects which keep them do not keep the loop alive.
 
 
 def _publish(
