@@ -66,8 +66,8 @@ class HelperLoop:
         self.after_step = AfterStep(weights, script.optimizers, self._follow_step, partial(script.warn, "no state"))
 
     def job(self, data: JobData, count: int) -> StepLoop:
-        """Ask for a job and go through it. `script.micro_batches` explains what the generator yields. It ends without a step
-        if there is no further job, or if the helper gives the job back.
+        """Ask for a job and go through it. `script.micro_batches` explains what the generator yields. It ends without a
+        step if there is no further job, or if the helper gives the job back.
 
         Args:
             data: The data of the pass that the script is in.
