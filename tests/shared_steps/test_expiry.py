@@ -9,9 +9,10 @@ from offbeat.runtime.protocol.accounts.jobs import WeightRead
 from offbeat.shared_steps import buckets
 from offbeat.shared_steps.auditor import AuditRecord
 from offbeat.shared_steps.helpers import FIRST_READING, RECENT_READ, Helper
-from offbeat.shared_steps.script import arrivals, backward, inputs
+from offbeat.shared_steps.script import arrivals, inputs
 from offbeat.shared_steps.script.after_step import RETRY, AfterStep
 from offbeat.shared_steps.script.awaited import AwaitedWeight
+from offbeat.shared_steps.script.backward import BackwardWatch
 from offbeat.shared_steps.worker import placement
 from tests.shared_steps.test_ahead import STEPS, Fleet
 from tests.shared_steps.test_dealer import with_helpers
@@ -138,7 +139,7 @@ def test_a_helper_that_reads_now_and_then_gets_the_weights_before_their_edit(mon
     for step in range(RECENT_READ + 3):
         monkeypatch.setattr(type(dealer), "step", step)
         dealer.helpers[1].last_step = step
-        dealer.note_weights_read(1, SEEN if step == 1 else NONE)
+        dealer.helpers.note_read(1, SEEN if step == 1 else NONE, step)
         audiences.append(dealer.audience(expects_edit=True))
     assert audiences == [[], *[[1]] * RECENT_READ, [], []]
 
@@ -172,7 +173,7 @@ def test_weights_are_held_again_ever_later_after_they_have_made_the_script_compi
 def early_sends(first_job):
     """For each of some jobs, whether its gradient has left during the backward pass. The first one is different."""
     weight, found = nn.Parameter(torch.ones(4)), []
-    watch = backward.BackwardWatch([weight], buckets.BucketLayout([(4,)], [torch.float32]))
+    watch = BackwardWatch([weight], buckets.BucketLayout([(4,)], [torch.float32]))
     for job in range(-1, 40):
         sent = []
         watch.begin(sent.append)

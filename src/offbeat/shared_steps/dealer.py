@@ -1,19 +1,30 @@
-"""`Dealer`: the main worker's decisions during a shared step.
+"""The main worker's scheduler for a shared step: who computes which micro-batch, and how long to wait for a helper.
 
-An engine calls `Dealer.begin`, and carries out what `Dealer.next` returns until that is None. A job that is overdue, lost or
-bad goes back to the step's queue, and whatever arrives for it later is only timed. After the optimizer's step, the
-engine publishes the move for the `Dealer.audience`.
+The caller, here called the *engine*, is the main worker's loop or the simulator. It calls `Dealer.begin`, and then
+carries out each action that `Dealer.next` returns, until that is None:
 
-Micro-batches stay in that queue for as long as they can. Whenever the main worker needs one, or a helper sends a
-`Dealer.claim`, the dealer plans the rest of the step, and deals only what that worker needs now.
+    Deal, DealAhead, CloseJobs   send jobs to helpers, or tell them that their jobs are complete
+    Compute                      compute a micro-batch at the main worker
+    Add                          check a helper's gradient
+    Wait                         wait for helpers
 
-If the engine names the following step's micro-batches too, the dealer gives those out as *early* jobs. A helper begins such
-a job when it is done with its present one, at an estimate of the weights unless the true ones have come. Lockstep is the same
-without a following step.
+It then calls `Dealer.end`, lets the optimizer step, and publishes the weight delta to the `Dealer.audience`.
 
-If the engine cuts a step, the dealer gets its parts, and treats each as a micro-batch: see `cuts`.
+Micro-batches stay in the step's queue for as long as possible. Whenever the main worker needs one, or a helper asks for
+more with `Dealer.claim`, the dealer plans the rest of the step and deals only what that worker needs now. A job that is
+overdue, lost or bad goes back to the queue. Whatever arrives for it later is used only to measure times.
 
-A *shadow* is a job whose micro-batches the main worker computes too, so that nobody waits for it: a trial, or an audit.
+If the engine names the following step's micro-batches too, the dealer gives those out as *early* jobs. A helper begins
+such a job when it is done with its present one, at an estimate of the weights unless the true ones have arrived.
+Without a following step, the same code trains in lockstep.
+
+If the engine cuts a step, the dealer gets the parts, and treats each as a micro-batch: see `cuts`.
+
+A *duplicate* job has micro-batches that the main worker computes too, so nobody waits for it. It is either an audit, or
+a *trial*, which measures the speed of a helper that gets no other work.
+
+Two safeguards cover what no plan foresees: the `GradientScreen` rejects absurd gradients, and the `Brake` pauses all
+dealing while it makes the steps slower.
 """
 
 import math
@@ -24,71 +35,41 @@ from typing import Concatenate, NamedTuple
 
 from .._base.switches import Wish
 from ..core.tiles import Bits
-from ..runtime.protocol.accounts.jobs import Audit, AuditResult, JobExtent, Timing, WeightRead
+from ..runtime.protocol.accounts.jobs import AuditResult, JobExtent, Timing
 from .auditor import Auditor
-from .claims import portion
 from .codings import Coding
-from .helpers import Helper, OpenJob
+from .helpers import Helper, HelperPool
 from .lag import Lag
-from .measures import EVIDENCE, Measures
+from .measures import Measures
 from .open_step import Ends, OpenStep
-from .outlook import RestPlan, StepOutlook
-from .plan import MAIN, Shares, WorkerSpeed, seconds_ahead, split
+from .plan import MAIN, WorkerSpeed, seconds_ahead, split
+from .planner import REVIEWED, CloseJobs, Deal, DealAhead, JobPlanner, StepOutlook
 from .review import RunReview
 from .safeguards import Brake, GradientScreen
-from .times import INSTANT, HelperTimes, total_computing
+from .times import INSTANT, HelperTimes
 
-LEAST_PATIENCE = 0.05
-"""Seconds by which any job may be late, since a process may wait that long for its core."""
 FOLLOWS = 3
-"""Steps after its last job for which a helper still gets each move."""
-UNHEARD, UNHEARD_SHARE = 2.0, 0.02
-"""Moves that no helper needs are at least `UNHEARD` seconds apart, and take at most this share of the time."""
-REVIEWED = 4
-"""Once all helpers are known, the coding is chosen again, and the run is reviewed, after this many steps. Each
-time makes dozens of plans."""
-
-
-class Deal(NamedTuple):
-    """Tells the engine to give out jobs of the present step, each with its first micro-batches. It must publish the
-    model first, if that has changed, and pass each helper's answer to `Dealer.report`."""
-
-    jobs: dict[int, JobExtent]
-    are_shadows: bool = False
-    audits: dict[int, Audit] = {}  # noqa: RUF012  # for all of them or none. The main worker has its part too.
-
-
-class DealAhead(NamedTuple):
-    """Tells the engine to give out jobs of the following step, for the model that was published last. It comes at most once
-    in a step, and nothing is published for it."""
-
-    jobs: dict[int, JobExtent]
-    measurer: int | None  # see `HelperJob.measures`
-
-
-class CloseJobs(NamedTuple):
-    """Tells the engine to send helpers the final extents of their jobs in the present step, although they have not asked."""
-
-    jobs: dict[int, JobExtent]
+"""For this many steps after its last job, a helper still gets every weight delta."""
 
 
 class Compute(NamedTuple):
-    """Tells the engine to add the gradient of a micro-batch to the main worker's own. The dealer counts it, and takes its
-    time, at the next call of `Dealer.next`."""
+    """Tells the engine to compute a micro-batch at the main worker, and to accumulate its gradient. The dealer takes
+    the next call of `Dealer.next` as the end of that work."""
 
     micro_batch: int
 
 
 class Add(NamedTuple):
-    """Tells the engine that a helper's gradient is complete. The engine must ask `Dealer.accepts`, or call `Dealer.take_back`
-    or `Dealer.distrust`, and adds the gradient only if it is accepted."""
+    """Tells the engine that a helper's gradient has arrived completely. The engine must call one of
+    `Dealer.try_commit_gradient`, `Dealer.take_back` and `Dealer.distrust`, and adds the gradient only if the first
+    returns True."""
 
     helper: int
 
 
 class Wait(NamedTuple):
-    """Tells the engine to wait until a helper reports or leaves, but no longer than ``until``. It may return sooner without
-    harm. At that time, the overdue job goes back to the main worker."""
+    """Tells the engine to wait until a helper reports or leaves, but no longer than ``until``. Returning sooner does no
+    harm. At that time a job becomes overdue, and the main worker computes its micro-batches itself."""
 
     until: float
 
@@ -97,6 +78,8 @@ Action = Deal | DealAhead | CloseJobs | Compute | Add | Wait
 
 
 def _atomic[**P, T](method: Callable[Concatenate[Dealer, P], T]) -> Callable[Concatenate[Dealer, P], T]:
+    """Make a ``method`` of the dealer hold its lock."""
+
     @wraps(method)
     def locked(dealer: Dealer, /, *args: P.args, **kwargs: P.kwargs) -> T:
         with dealer._lock:
@@ -106,11 +89,17 @@ def _atomic[**P, T](method: Callable[Concatenate[Dealer, P], T]) -> Callable[Con
 
 
 class Dealer:
-    """Schedules the micro-batches of one main worker's steps, so that each counts exactly once, whatever the helpers do.
+    """Schedules the micro-batches of the main worker's steps, so that each counts exactly once, whatever the helpers
+    do.
 
-    It has no clock or thread. One thread calls it and passes the time, but another may call `claim` at any moment. No call
-    waits. Messages have one of these ``codings``. If sharing ``is_forced``, no notice suggests whole steps.
-    Helpers are audited if there is an ``auditor``. They work ``ahead`` as the user wishes: see `Lag`.
+    The dealer has no clock and no thread, and no call waits. One thread drives it and passes the time in seconds.
+    Another thread may call `claim` at any moment.
+
+    Args:
+        codings: The quantizations that messages may use, the finest first.
+        is_forced: Whether the user has asked for shared steps. If so, no notice suggests whole steps.
+        auditor: Decides when helpers are audited. Without one, they never are.
+        ahead: Whether the user wants helpers to work one step ahead: see `Lag`.
     """
 
     def __init__(
@@ -118,64 +107,66 @@ class Dealer:
     ) -> None:
         self.auditor = auditor or Auditor(names=())
         self.lag = Lag(ahead)
-        self.too_small: list[int] = []
-        """The helpers that have just got a `Capacity.limit`. The engine removes those of which it has told the user."""
-        self.may_deal = True
-        """If not, the main worker computes the micro-batches itself for the time being."""
-        self.last_piece = -math.inf
-        """When a piece of a gradient has last arrived. The engine keeps it up to date."""
-        self.helpers: dict[int, Helper] = {}
+        self.helpers = HelperPool()
         self.measures = Measures(codings)
         self.review = RunReview(self.helpers, self.measures, self.lag, self.auditor, is_forced)
-        self.coding = codings[0]
-        """That of the last move, and of the jobs that follow it."""
-        self._codings = codings
+        self._planner = JobPlanner(self.helpers, self.measures, self.auditor, self.lag, codings[0])
         self._lock = threading.RLock()
-        self._chosen = -math.inf  # the step at which that was chosen
         self._screen = GradientScreen()
         self._brake = Brake()
-        self._followers: set[int] = set()  # of the last move
-        self._coded = 0.0  # seconds since the last step
-        self._moves: list[int] = []  # the steps in each move since the last step
-        self._audited = 0  # the last step that an audit has held up
         self._present = OpenStep(0, (), Ends())
         self._following: OpenStep | None = None
-        self._reset(0.0)
+        self._may_deal = True  # see `allow_jobs`
+        self._last_piece = -math.inf  # see `note_piece`
+        self._too_small: list[int] = []  # see `take_too_small`
+        self._coded = 0.0  # the seconds spent on messages since the last step
+        self._published: list[int] = []  # for each weight delta since the last step, the number of steps in it
+        self._audited = 0  # the last step that an audit has slowed down
+        self._free = math.inf  # when the main worker finished its own share of the present step
+        self._last: tuple[Action | None, float] = None, 0.0  # the last action, and when it was returned
 
-    def _reset(self, now: float) -> None:
-        self._present.began = now
-        self._has_dealt_ahead = False
-        self._free = math.inf  # since when the main worker has done its own share
-        self._last: tuple[Action | None, float] = None, 0.0  # with its time
+    @property
+    def coding(self) -> Coding:
+        """The quantization of the latest weight delta. New jobs use it too."""
+        return self._planner.coding
 
     @property
     def step(self) -> int:
-        """The number of the present step, from 1 on."""
+        """The number of the present step. The dealer's first step has the number 1."""
         return self._present.number
 
     def sizes_of(self, index: int, micro_batch: int) -> tuple[float, float]:
-        """In the present step, the size of what has this ``index``, and that of the ``micro_batch`` of which it may be a part."""
+        """Return two sizes in the present step: that of the micro-batch or part with this ``index``, and that of the
+        script's whole ``micro_batch`` to which it belongs."""
         return self._present.sizes[index], self._present.uncut[micro_batch]
 
     def _open_step(self, number: int) -> OpenStep | None:
+        """Return the present or the following step if it has this ``number``, and otherwise None."""
         return next((each for each in (self._present, self._following) if each and each.number == number), None)
 
     # events
 
     @_atomic
     def join(self, worker: int, is_near: bool, parts: int = 1, has_other_data: bool = False) -> Helper:
-        """Add a helper, which computes each micro-batch in this many ``parts``."""
+        """Add a helper, in place of any earlier one with the same number, and return its record.
+
+        Args:
+            worker: The helper's number.
+            is_near: Whether it and the main worker are both on the host's machine.
+            parts: How many of its own, smaller micro-batches make one of the main worker's.
+            has_other_data: Whether its dataset is known to differ from the main worker's.
+        """
         self.leave(worker)
         self.helpers[worker] = Helper(is_near, self.auditor.admit(worker, parts), self.step)
         self.helpers[worker].has_other_data = has_other_data
         self.measures.helpers[worker] = HelperTimes()
         self._brake.pause.recover()
-        self._chosen = -math.inf
+        self._planner.forget_coding()
         return self.helpers[worker]
 
     @_atomic
     def leave(self, worker: int) -> None:
-        """Remove a helper. A gradient that it has completed still counts."""
+        """Remove a helper, and requeue its unfinished jobs. A gradient that has arrived completely still counts."""
         for step in filter(None, (self._present, self._following)):
             if worker in step.awaited and not step.awaited[worker].has_arrived:
                 step.take_back(worker)
@@ -187,14 +178,24 @@ class Dealer:
     def report(
         self, worker: int, step: int, timing: Timing | None, now: float, finding: AuditResult | None = None
     ) -> bool:
-        """Record that a helper's gradient for a ``step`` is complete ``now``, or with None that it will not be. Returns
-        whether that gradient is needed. Micro-batches that it lacks go back to the queue."""
+        """Record that a helper's job has ended. Micro-batches that its gradient lacks go back to the queue.
+
+        Args:
+            worker: The helper's number.
+            step: The number of the job's step.
+            timing: What the helper has computed, and how long that took. None if the job was dropped.
+            now: When the report arrived.
+            finding: The helper's result, if the job was an audit.
+
+        Returns:
+            True if the gradient is still needed, so that the engine must keep it for an `Add`.
+        """
         helper = self.helpers.get(worker)
         if helper is None or (job := helper.jobs.pop(step, None)) is None:
             return False
         owner = self._open_step(step)
-        if timing is not None:
-            self._note_sizes(worker, job, timing)
+        if timing is not None and self.measures.add_sizes(worker, job, timing, self._present):
+            self._too_small.append(worker)
         if finding is not None:
             self.auditor.add(worker, step, finding)
             self._audited = max(self._audited, self.step)
@@ -203,9 +204,12 @@ class Dealer:
             if owner is not None:
                 owner.take_back(worker)
             return False
-        self._note_times(worker, step, job, timing, now)
+        self.measures.add_job(worker, job, timing, now)
+        if job.is_sent and job.is_early and timing.gradient_error is not None:
+            self.lag.guard.add(step, timing.gradient_error)
+            self._present.gradient_error = timing.gradient_error
         if owner is None or worker not in owner.awaited:
-            helper.note_success(is_checked=False)  # it was a shadow, or only late, which its times show
+            helper.note_success(is_checked=False)  # it was a duplicate, or only late, which its times show
             return False
         owner.requeue(index for index in job.sizes if index not in timing.computed)
         job.sizes, job.has_arrived = {index: job.sizes[index] for index in timing.computed}, True
@@ -214,81 +218,74 @@ class Dealer:
 
     @_atomic
     def claim(self, worker: int, step: int, done: int, seconds: Mapping[int, float], now: float) -> JobExtent:
-        """Answer a helper that has ``done`` this many micro-batches of its job for a ``step``, and begins the next one
-        ``now``. The ``seconds`` are those of the ones that have counted."""
+        """Answer a helper that asks for more micro-batches of its step.
+
+        Args:
+            worker: The helper's number.
+            step: The number of the job's step.
+            done: How many micro-batches of the job it has finished.
+            seconds: The computing time of each finished one that counts, by index.
+            now: The present time, at which the helper is taken to begin its next micro-batch.
+
+        Returns:
+            All micro-batches that the job now has. There are none if the job is no longer awaited.
+        """
         owner = self._open_step(step)
         job = None if owner is None else owner.awaited.get(worker)
         if owner is None or job is None:
             return JobExtent([])
         if not job.is_open:
             return job.extent
-        self._note_computing(worker, job, seconds)
+        self.measures.add_computing(worker, job, seconds)
         job.note_claim(done, self.measures.speeds([worker], job.coding)[worker], now)
-        shares, speeds = self._plan_rest(owner, now)
-        self._deal_portion(owner, worker, shares.get(worker, []), speeds[worker])
+        self._planner.extend_job(worker, owner, self._outlook(now))
         return job.extent
 
-    def _note_computing(self, worker: int, job: OpenJob, seconds: Mapping[int, float]) -> None:
-        for index, size in job.sizes.items():
-            if index in seconds and index not in job.timed:
-                is_quiet = 0 < len(job.timed) < len(job.sizes) - 1  # the first and the last one hide its messages
-                job.timed.add(index)
-                self.measures.helpers[worker].compute.add(size, seconds[index], is_quiet)
+    def allow_jobs(self, is_allowed: bool) -> None:
+        """Allow or forbid new jobs. While they are forbidden, the main worker computes the micro-batches itself."""
+        self._may_deal = is_allowed
 
-    def note_weights_read(self, worker: int, read: WeightRead | None) -> None:
-        """Record a helper's `JobDone.read`."""
-        if read is not None and worker in self.helpers:
-            self.helpers[worker].note_read(read, self.step)
+    def note_piece(self, arrival: float) -> None:
+        """Record when the latest piece of a helper's gradient arrived. Decoding it slows the main worker down, so the
+        micro-batch that it was computing then does not show its speed alone."""
+        self._last_piece = arrival
 
-    @property
-    def habitual_read(self) -> WeightRead | None:
-        """How any helper's script reads the weights after each step at present; None if none does."""
-        return next(filter(None, (each.habitual_read(self.step) for each in self.helpers.values())), None)
-
-    def _note_times(self, worker: int, step: int, job: OpenJob, timing: Timing, now: float) -> None:
-        times, link = self.measures.helpers[worker], self.measures.link
-        if job.helper.rest.has_grown and job.is_sent:
-            times.forget()
-        self._note_computing(worker, job, timing.computed)
-        if not job.is_sent:
-            return
-        times.add(timing, None if job.is_early else now - job.began, job.coding, job.followers, job.senders)
-        link.out.add(job.coding.move_bytes, timing.main_out, 1)
-        link.back.add(job.coding.gradient_bytes, timing.main_in, job.senders)
-        if job.is_early and timing.gap is not None:
-            self.lag.guard.add(step, timing.gap)
-            self._present.gap = timing.gap
-
-    def _note_sizes(self, worker: int, job: OpenJob, timing: Timing) -> None:
-        capacity, sizes = self.measures.capacities[worker], job.sizes
-        capacity.add(sizes[index] for index in timing.computed if index in sizes)
-        failed = min((sizes[index] for index in timing.failed if index in sizes), default=None)
-        if timing.has_failed_on_part or timing.has_failed_after_part:
-            return
-        if failed is not None and capacity.fail(failed, self.step, min(self._present.sizes), timing.is_broken_off):
-            self.too_small.append(worker)
+    def take_too_small(self) -> list[int]:
+        """Return the helpers that have got a `Capacity.limit` since the last call, so that the user can be warned."""
+        workers, self._too_small = self._too_small, []
+        return workers
 
     @_atomic
     def take_back(self, worker: int) -> None:
-        """After `Add`, let the main worker compute a helper's micro-batches again."""
+        """After `Add`, drop a helper's gradient and requeue its micro-batches, without blaming the helper."""
         self._present.take_back(worker)
 
     @_atomic
     def distrust(self, worker: int) -> None:
-        """After `Add`, drop the gradient of a helper that computes another function. It then gets only trials."""
+        """After `Add`, drop the gradient of a helper that trains other parameters, and requeue its micro-batches. The
+        helper then gets only trials."""
         self.take_back(worker)
         if worker in self.helpers:
             self.helpers[worker].note_fault(is_grave=True)
 
     @_atomic
-    def accepts(self, worker: int, length: float, own_length: Callable[[], float]) -> bool:
-        """After `Add`, whether a gradient of this ``length`` counts. Otherwise the main worker computes it again, so a
-        false alarm only costs time. ``own_length`` returns that of its own gradient so far, and is rarely called."""
+    def try_commit_gradient(self, worker: int, grad_norm: float, own_norm: Callable[[], float]) -> bool:
+        """After `Add`, count a helper's gradient, or requeue its micro-batches if the norm is implausible or the helper
+        still has to pass an audit. So a false alarm only costs time.
+
+        Args:
+            worker: The helper's number.
+            grad_norm: The norm of its gradient, or NaN if that is unusable.
+            own_norm: Returns the norm of the main worker's gradient so far. That is costly, and rarely called.
+
+        Returns:
+            True if the caller must add the gradient.
+        """
         step = self._present
         job = step.awaited[worker]
         helper, count = job.helper, len(job.sizes)
         is_plausible, is_own_finite = self._screen.judge(
-            self.step, length / count, own_length if step.counted[MAIN] else None
+            self.step, grad_norm / count, own_norm if step.counted[MAIN] else None
         )
         if is_plausible:
             helper.note_success(is_checked=True)
@@ -309,21 +306,24 @@ class Dealer:
     # a step
 
     def wants_following(self) -> bool:
-        """Before `begin`, whether to name the micro-batches of the step after that one too."""
+        """Before `begin`, whether the engine should also load the step after that one, and pass it as ``following``."""
         is_wanted = self.lag.is_possible and self.lag.needs_jobs(self.step + 2)
         return is_wanted and bool(self.helpers) and not self._brake.pause.is_paused(self.step)
 
     def has_early_jobs(self, ends: Ends) -> bool:
-        """Before `begin` with these ``ends``, whether helpers have begun that step."""
+        """Before `begin`, whether helpers already have early jobs for that step, and these were planned for the same
+        ``ends``."""
         return self._following is not None and bool(self._following.awaited) and self._following.ends == ends
 
     def free_for_next_step(self) -> list[int]:
-        """Before `begin`, the helpers that can get a share of that step."""
-        is_held = self._brake.pause.is_paused(self.step) or self.auditor.is_due(self.step + 1, self._idle)
-        return [worker for worker in self._idle if self.helpers[worker].is_planned and self.may_deal and not is_held]
+        """Before `begin`, return the helpers that can get a share of that step."""
+        idle = self.helpers.idle
+        is_held = self._brake.pause.is_paused(self.step) or self.auditor.is_due(self.step + 1, idle)
+        return [worker for worker in idle if self.helpers[worker].is_planned and self._may_deal and not is_held]
 
     def seconds_uncut(self, sizes: Sequence[float], speeds: Mapping[int, WorkerSpeed]) -> float:
-        """Those of a step whose micro-batches have these ``sizes``, with all that happens between two steps."""
+        """Predict the seconds of a step whose micro-batches have these ``sizes`` and are not cut. That includes the
+        time between two steps."""
         seconds = split(dict(enumerate(sizes)), speeds).seconds + self.measures.between
         if not self.lag.is_on:
             return seconds
@@ -331,18 +331,18 @@ class Dealer:
 
     @property
     def early_helpers(self) -> list[int]:
-        """After `begin`, those whose early jobs for the step may count."""
+        """Right after `begin`, the helpers that have early jobs for this step whose gradients may count."""
         return list(self._present.awaited)
 
     @property
     def has_following(self) -> bool:
-        """Whether `begin` has named the following step's micro-batches."""
+        """Whether the last call of `begin` has named the micro-batches of the following step too."""
         return self._following is not None
 
     @_atomic
     def drop_early(self) -> None:
-        """Give up the early jobs, because something has changed that they have relied on. Call it before the step's first
-        action."""
+        """Requeue the micro-batches of all early jobs, because something that they relied on has changed. Call it
+        before the step's first action."""
         for step in filter(None, (self._present, self._following)):
             for worker in list(step.awaited):
                 step.take_back(worker)
@@ -358,9 +358,17 @@ class Dealer:
         following: Sequence[float] | None = None,
         uncut: Sequence[float] | None = None,
     ) -> None:
-        """Begin a step whose micro-batches have these ``sizes``, each above 0. They have taken ``loading`` seconds. They
-        must be those that the last call has named as ``following``, if it `has_early_jobs`. If they are parts, the
-        script's micro-batches have the sizes ``uncut``."""
+        """Begin the next step.
+
+        Args:
+            sizes: The size of each micro-batch, or of each part if the step is cut. All must be above 0. If the step
+                `has_early_jobs`, they must be those that the last call passed as ``following``.
+            now: The present time.
+            loading: The seconds that it took to load the micro-batches.
+            ends: Which micro-batches the main worker must compute itself.
+            following: The sizes in the step after this one, if helpers may begin that early.
+            uncut: The sizes of the script's whole micro-batches, if the step is cut.
+        """
         number, prepared, ended = self.step + 1, self._following, self._present.ended
         self._present = OpenStep(number, sizes, ends)
         if prepared is not None and self.has_early_jobs(ends):
@@ -376,35 +384,53 @@ class Dealer:
         measures.loading.append(loading)
         if ended <= now:
             measures.serial.append(max(0.0, now - ended - loading - self._coded))
-        self._reset(now)
+        self._present.began, self._free, self._last = now, math.inf, (None, 0.0)
 
     @property
     @_atomic
     def has_queued(self) -> bool:
         """Whether the main worker is sure to compute another micro-batch of this step."""
         step = self._present
-        return bool(self._kept(step) if step.open_jobs else step.queue)
+        return bool(self._planner.kept(step) if step.open_jobs else step.queue)
 
     @_atomic
     def next(self, now: float) -> Action | None:
-        """What the main worker does ``now`` that its last action is done; None: the gradient is complete."""
+        """Return the main worker's next action, or None if the step's gradient is complete. The call also says that the
+        last action has ended ``now``."""
         match self._last:
             case Compute(index), began:
-                has_move = bool(self._followers and not self._present.counted[MAIN])  # which the host passes on
-                is_quiet = self.last_piece < began and not has_move
+                # During the first micro-batch, the host may still be passing the weight delta on.
+                is_relaying = bool(self._planner.followers and not self._present.counted[MAIN])
+                is_quiet = self._last_piece < began and not is_relaying
                 self.measures.own.add(self._present.sizes[index], now - began, is_quiet)
                 self._present.own_seconds += max(now - began, INSTANT)
                 self._present.counted[MAIN] += 1
             case Deal() | DealAhead() | CloseJobs() | Add(), began:
                 self._coded += now - began
         self._present.own_began = None
-        action = self._audit(now) or self._deal(now) or self._deal_ahead(now) or self._try(now) or self._proceed(now)
+        action = self._deal(now) or self._proceed(now)
         if isinstance(action, Compute):
             self._present.own, self._present.own_began = action.micro_batch, now
         self._last = action, now
         return action
 
+    def _deal(self, now: float) -> Deal | DealAhead | None:
+        """Return the most urgent jobs that can be given out now, if any."""
+        planner, step, following = self._planner, self._present, self._following
+        if not self._may_deal or self._free < math.inf or self._brake.pause.is_paused(self.step - 1):
+            return None
+        if audit := planner.deal_audit(step, now):
+            self._audited = self.step + 1  # the next step gets no early jobs, or smaller ones
+            return audit
+        if deal := planner.deal_shares(step, now):
+            return deal
+        # A helper can estimate the next weights only from the weight delta of exactly one step.
+        if following is not None and self._published == [1] and (ahead := planner.deal_ahead(step, following, now)):
+            return ahead
+        return planner.deal_trial(step, now)
+
     def _proceed(self, now: float) -> Action | None:
+        """Choose the main worker's own next action. While it has nothing to compute, it takes overdue jobs back."""
         step = self._present
         while not step.queue:
             if not step.awaited:
@@ -412,13 +438,17 @@ class Dealer:
             self._free = min(self._free, now)
             if arrived := [worker for worker, job in step.awaited.items() if job.has_arrived]:
                 return Add(arrived[0])
-            until, worker = min((self._deadline(job), worker) for worker, job in step.awaited.items())
+            # No job is overdue while the main worker still has work of its own.
+            until, worker = min(
+                (max(self._free, job.expected) + self.measures.patience(job), worker)
+                for worker, job in step.awaited.items()
+            )
             if now < until:
                 return Wait(until)
             step.take_back(worker)
         if not step.open_jobs:
             return Compute(step.queue.pop(0))
-        shares, speeds = self._plan_rest(step, now)
+        shares, speeds = self._outlook(now).plan_rest(step, self._planner.kept(step))
         # A script may take its last micro-batch for the step's end, so none is to be left for it after that one.
         is_done = not shares[MAIN] or (step.ends.keeps_last and shares[MAIN] == [len(step.sizes) - 1])
         if not is_done:
@@ -429,22 +459,18 @@ class Dealer:
             job.is_open = False
         return CloseJobs({worker: job.extent for worker, job in jobs.items()})
 
-    def _deadline(self, job: OpenJob) -> float:
-        """A job may be late for as long as the main worker would need for it. That at most doubles what it costs. An early
-        job may also take twice as long on the link, since its loss would hold up the helper's next one too."""
-        sizes = [*job.sizes.values(), *filter(None, [job.repeated])]
-        patience = max(self.measures.own_time(sizes), LEAST_PATIENCE)
-        if job.is_early:
-            patience += job.transfer
-        return max(self._free, job.expected) + patience
+    def _outlook(self, now: float) -> StepOutlook:
+        """Return the forecast of both open steps, as it looks ``now``."""
+        return StepOutlook(self._present, self._following, self.measures, self.coding, now)
 
     @_atomic
     def end(self, now: float) -> None:
-        """Record that the main worker has the step's whole gradient ``now``."""
+        """Record that the main worker has the step's whole gradient ``now``, and measure what the helpers have
+        saved."""
         step, alone = self._present, self.measures.own_time(self._present.uncut)
         coded, self._coded, step.ended = self._coded + now - self._last[1], 0.0, now
         gain, step.own_seconds = alone - (self._last[1] - step.began) - coded, step.own_seconds + coded
-        self._moves.clear()
+        self._published.clear()
         self.auditor.note_help(step.dealt)
         if step.has_planned or self.step <= self._audited:
             seconds = now - step.began + self.measures.between
@@ -453,182 +479,18 @@ class Dealer:
             self.measures.coding.append(coded)
             self._brake.add(self.step, gain)
 
-    # dealing
-
-    @property
-    def _is_dealing(self) -> bool:
-        return self.may_deal and self._free == math.inf and not self._brake.pause.is_paused(self.step - 1)
-
-    def _deal(self, now: float) -> Deal | None:
-        """Share the queue with the helpers that are idle. One that joins or reports during a step gets a part of its
-        rest."""
-        step = self._present
-        if len(step.queue) < 2 or step.is_audited or not self._is_dealing:
-            return None
-        seen = step.considered | step.served
-        idle = [worker for worker in self._idle if self.helpers[worker].is_planned and worker not in seen]
-        if not idle:
-            return None
-        step.considered.update(idle)
-        self._choose_coding()
-        speeds = self.measures.speeds(idle, self.coding)
-        # The main worker is among those that start afresh, so it gets a micro-batch: `has_queued` may have promised that.
-        fresh = {worker: speed._replace(start=now - step.began) for worker, speed in speeds.items()}
-        shares, step.seconds = split(step.queued, self._outlook(now).busy_speeds(step) | fresh, self._kept(step))
-        jobs = {worker: shares[worker] for worker in idle if worker in shares}
-        # A late helper costs more than an early one saves. Its time varies, and shadows and idle followers use the link too.
-        others = len(self._followers - jobs.keys()) + len(self.helpers) - len(self._idle)
-        alone = fresh[MAIN].seconds([*step.queued.values()], 0)
-        risks = (speeds[w].deviation(step.sizes[job[-1]]) + others * speeds[w].down for w, job in jobs.items())
-        if not jobs or (not step.awaited and alone < step.seconds + min(risks)):
-            return None
-        step.reserved.add(shares[MAIN][0])
-        for worker, share in jobs.items():
-            self._add_job(step, worker, share, speeds[worker], jobs, now)
-        return Deal(_extents(step, jobs))
-
-    def _add_job(
-        self, step: OpenStep, worker: int, share: list[int], speed: WorkerSpeed, jobs: Shares, began: float
-    ) -> OpenJob:
-        """Begin one of the ``jobs`` of a ``step``, with a portion of this ``share``. Its helper's ``speed`` counts from
-        ``began`` on."""
-        job = step.awaited[worker] = self._new_job(step, worker, jobs, began)
-        step.dealt.add(worker)
-        if not self.measures.helpers[worker].jobs:  # without times, no claim could be planned
-            job.sizes = step.take(share)
-            return job
-        job.transfer = len(jobs) * speed.up
-        self._deal_portion(step, worker, share, speed)
-        job.expected = began + speed.seconds(list(job.sizes.values()), len(jobs))
-        job.helper.last_share = step.number
-        if not job.helper.faults:
-            job.helper.rest.recover()
-        job.helper.rest.pause(step.number)  # in case that the next plans leave it out
-        step.has_planned = True
-        return job
-
-    def _new_job(self, step: OpenStep, worker: int, jobs: Shares, began: float) -> OpenJob:
-        helper = self.helpers[worker]
-        job = OpenJob(helper, {}, self.coding, len(self._followers | jobs.keys()), len(jobs), began, began)
-        step.served.add(worker)
-        helper.jobs[step.number], helper.last_step = job, step.number
-        return job
-
-    def _deal_portion(self, step: OpenStep, worker: int, share: list[int], speed: WorkerSpeed) -> None:
-        """Give a helper the beginning of its planned ``share``, as far as a later claim would be too late for that."""
-        job, sizes = step.awaited[worker], [step.sizes[index] for index in share]
-        answer_time = self.measures.helpers[worker].answer_time
-        count, may_grow = portion(sizes, speed, answer_time, job.senders, step.ends.needs_notice)
-        job.grow(step.take(share[:count]), speed)
-        job.is_open = may_grow and len(step.queue) > len(self._kept(step))
-
-    def _outlook(self, now: float) -> StepOutlook:
-        return StepOutlook(self._present, self._following, self.measures, self.coding, now)
-
-    def _plan_rest(self, step: OpenStep, now: float) -> RestPlan:
-        return self._outlook(now).plan_rest(step, self._kept(step))
-
-    def _kept(self, step: OpenStep) -> set[int]:
-        return step.kept(len(self.helpers) + 1)
-
-    # shadows
-
-    @property
-    def _idle(self) -> list[int]:
-        return [worker for worker, helper in self.helpers.items() if not helper.jobs]
-
-    @property
-    def wants_audit(self) -> bool:
-        """Whether the next step without early jobs is to be audited."""
-        return self.auditor.is_due(self.step, self._idle)
-
-    def _audit(self, now: float) -> Deal | None:
-        """Audit the step if that is due, and no helper has had a part of it. For a newcomer, its second half will do."""
-        step = self._present
-        has_begun = len(step.queue) < min(len(step.sizes), max(2, len(step.sizes) / 2))
-        if has_begun or step.is_cut or step.served or not (self._is_dealing and self.wants_audit):
-            return None
-        # Helpers get the last micro-batch even if the main worker keeps that otherwise: it may depend on the others.
-        sizes = step.queued
-        if step.ends.first == "needed" and len(sizes) > 1:
-            sizes.pop(0, None)
-        if not (audits := self.auditor.order(self.step, sizes, self.measures.speeds(self._idle, self.coding))):
-            return None
-        step.is_audited, self._audited = True, self.step + 1  # which gets no early jobs, or smaller ones
-        deal = self._deal_shadows({worker: each.indices for worker, each in audits.items()}, now)
-        for worker, each in audits.items():
-            self.helpers[worker].jobs[self.step].is_sent = each.audit.sends_gradient
-        return deal._replace(audits={worker: each.audit for worker, each in audits.items()})
-
-    def _try(self, now: float) -> Deal | None:
-        """Begin a step with a trial that is due. On a busy link it would hold up the step's gradients, as would several."""
-        step = self._present
-        is_crowded = sum(job.transfer for job in step.awaited.values() if not job.is_early) > step.seconds / 10
-        if step.counted or is_crowded or step.served - step.awaited.keys() or not self._is_dealing:
-            return None
-        kept = self._kept(step) - step.reserved if len(step.sizes) > 1 else set()
-        size, index = min(((size, k) for k, size in enumerate(step.sizes) if k not in kept), default=(math.inf, 0))
-        for worker in self._idle:
-            helper, limit = self.helpers[worker], self.measures.capacities[worker].limit
-            is_fit = worker not in step.served and not helper.audits.owed and size < limit
-            if is_fit and helper.takes_trial(self.step, self.measures.helpers[worker].jobs + helper.faults >= EVIDENCE):
-                return self._deal_shadows({worker: [index]}, now)
-        return None
-
-    def _deal_shadows(self, jobs: Shares, now: float) -> Deal:
-        self._choose_coding()
-        step, speeds = self._present, self.measures.speeds(jobs, self.coding)
-        for worker, indices in jobs.items():
-            job = self._new_job(step, worker, jobs, now)
-            job.sizes = {index: step.sizes[index] for index in indices}
-            job.is_shadow, job.expected = True, now + total_computing(speeds[worker], [[*job.sizes.values()]])
-        return Deal({worker: JobExtent(indices) for worker, indices in jobs.items()}, are_shadows=True)
-
-    # dealing ahead
-
-    def _deal_ahead(self, now: float) -> DealAhead | None:
-        """Share the following step, once the present one is dealt. An estimate needs the move of exactly one step."""
-        step = self._following
-        if step is None or self._has_dealt_ahead or not self._is_dealing or self._moves != [1]:
-            return None
-        self._has_dealt_ahead = True
-        if self.wants_audit:
-            return None
-        self._choose_coding()
-        ready = {worker: helper for worker, helper in self.helpers.items() if self._is_ready(worker)}
-        outlook, lag = self._outlook(now), self.lag
-        wishes = lag.allows(step.number), lag.measures(step.number)
-        jobs, speeds, measurer = outlook.plan_ahead(ready, self._kept(step), *wishes)
-        begin = outlook.next_begin
-        for worker, indices in jobs.items():
-            job = self._add_job(step, worker, indices, speeds[worker], jobs, begin)
-            job.is_early = True
-            if worker == measurer:
-                job.repeated = step.sizes[indices[0]]
-                lag.guard.order(step.number)
-        return DealAhead(_extents(step, jobs), measurer) if jobs else None
-
-    def _is_ready(self, worker: int) -> bool:
-        """Whether a helper can have an early job. It may still be at a shadow, which ends about when its step does."""
-        helper = self.helpers[worker]
-        is_able = helper.is_planned and worker in self._followers
-        old = ((step, job) for step, job in helper.jobs.items() if step < self.step)
-        is_behind = any(step < self.step - 1 or not job.is_shadow for step, job in old)
-        return is_able and self.measures.helpers[worker].jobs > 0 and not is_behind
-
-    def _choose_coding(self) -> None:
-        if self.step >= self._chosen + (REVIEWED if self.measures.is_settled else 1):
-            are_near = all(helper.is_near for helper in self.helpers.values())
-            self.coding, self._chosen = self.measures.coding_for(list(self.helpers), are_near), self.step
-
     # after a step
 
     def audience(self, expects_edit: bool = False) -> list[int]:
-        """The helpers that should get the move of the step that has ended. If there are none, it need not be published.
+        """Return the helpers that should get the weight delta of the step that has just ended. If there are none, it
+        need not be published.
 
-        One that still has an old job is left out, so that no moves queue up for a slow link. If the script
-        ``expects_edit`` of its weights, the move waits for that, unless a helper's script may read them: it needs
-        them as they are before the edit, which it makes too.
+        A helper that is still busy with an old job is left out, so that no weight deltas queue up on a slow link.
+
+        Args:
+            expects_edit: Whether the script is likely to edit its weights before the next step. Publishing then waits
+                for that edit, unless a helper's script may read the weights. Such a script makes the same edit, and so
+                needs the weights from before it.
         """
         has_reader = any(helper.may_read(self.step) for helper in self.helpers.values())
         if expects_edit and not has_reader:
@@ -640,49 +502,52 @@ class Dealer:
         return [w for w in current if self.step < self.helpers[w].last_step + FOLLOWS]
 
     def seconds_to_send(self, size: float, helpers: Sequence[int]) -> float:
-        """What a further move of this ``size`` in bytes costs between two steps. It makes the early jobs void."""
+        """Predict the seconds that it costs to send these ``helpers`` an extra weight delta of ``size`` bytes between
+        two steps. That includes the loss of the early jobs, which it invalidates."""
         measures = self.measures
         down = len(helpers) * max(measures.helpers[worker].down.seconds(size) for worker in helpers)
         lost = measures.own_time(self._present.uncut) if self._following and self._following.awaited else 0.0
         return max(down, measures.link.out.seconds(size)) + lost
 
-    def is_move_due(self, seconds: float) -> bool:
-        """Whether to publish a move that only the host's snapshots need. The last one was ``seconds`` ago."""
-        cost = self.measures.coding.usual() + self.measures.link.out.seconds(self.coding.move_bytes)
-        return seconds >= max(UNHEARD, cost / UNHEARD_SHARE)
-
     @_atomic
-    def move_bits(self, steps: int) -> Bits:
-        """The codec for a move of this many ``steps``. Helpers would follow a long one too slowly with few bits."""
-        self._choose_coding()
-        # A small gap shows that the rounding of a coarse move will not disturb a routine audit either.
+    def weight_delta_bits(self, steps: int) -> Bits:
+        """Choose the codec for a weight delta that covers this many ``steps``.
+
+        It may be finer than the `coding`: before an audit, whose comparison rounding would disturb, and for several
+        steps, which helpers would follow too slowly with few bits.
+        """
+        self._planner.choose_coding(self.step)
+        # A small gradient error shows that the rounding of a coarse delta will not disturb a routine audit either.
         is_harmless = self.lag.guard.is_small and not any(each.audits.owed for each in self.helpers.values())
-        if self.wants_audit and not is_harmless:
-            return max(self.coding.move, Bits.EIGHT)
-        if steps > 1 and self.coding.move < Bits.EIGHT:
-            return Bits.FOUR if self.coding.move is Bits.TERNARY else Bits.EIGHT
-        return self.coding.move
+        if self.auditor.is_due(self.step, self.helpers.idle) and not is_harmless:
+            return max(self.coding.weight_delta, Bits.EIGHT)
+        if steps > 1 and self.coding.weight_delta < Bits.EIGHT:
+            return Bits.FOUR if self.coding.weight_delta is Bits.TERNARY else Bits.EIGHT
+        return self.coding.weight_delta
 
     @_atomic
-    def note_move(self, audience: Iterable[int], began: float, now: float, steps: int = 1) -> None:
-        """Record that the main worker has published the move of this many ``steps``, between two steps."""
-        self._moves.append(steps)
-        self._followers = set(audience)
+    def note_weight_delta(self, audience: Iterable[int], began: float, now: float, steps: int = 1) -> None:
+        """Record that the main worker, from ``began`` until ``now``, has published a weight delta of this many
+        ``steps`` to the helpers in the ``audience``."""
+        self._published.append(steps)
+        self._planner.note_followers(audience)
         self._coded += now - began
 
     @_atomic
     def figures(self) -> dict[str, float]:
-        """See `RunReview.figures`."""
+        """Return the numbers that the trace records for the present step. `RunReview.figures` lists them."""
         return self.review.figures(self._present, self.coding)
 
     @_atomic
     def notice(self, now: float, steps_left: float | None, lapse: str = "") -> str:
-        """What the terminal is to say of the run's speed and result; empty if there is no news. Call it before each step.
-        See `Evidence` for the ``lapse``."""
+        """Return a line for the terminal about the run's speed and result, or "" if there is no news. Call it before
+        each step.
+
+        Args:
+            now: The present time.
+            steps_left: How many steps the run still has, if that is known.
+            lapse: See `Evidence.lapse`.
+        """
         if self.measures.is_settled and self.step % REVIEWED:
             return ""
         return self.review.notice(self._present, self.coding, now, steps_left, lapse)
-
-
-def _extents(step: OpenStep, helpers: Iterable[int]) -> dict[int, JobExtent]:
-    return {worker: step.awaited[worker].extent for worker in helpers}

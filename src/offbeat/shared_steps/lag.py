@@ -1,11 +1,20 @@
-"""`Lag`: whether helpers work one step ahead. Without that, a run is in *lockstep*."""
+"""Decides whether helpers work one step ahead. If they do not, the run is in *lockstep*.
+
+A helper that works ahead begins the next step at an estimate of the weights, so it need not wait for the optimizer.
+`Lag` allows that while it is predicted to pay, and while the `GradientErrorGuard` finds that it changes the gradients
+little.
+
+The *gradient error* is the distance between the gradients at the estimated and at the true weights, for the same
+micro-batch and seed, relative to the true gradient's norm. One helper computes both, so its GPU, its rounding and its
+dropout do not count.
+"""
 
 from collections import deque
 from statistics import median
 
 from .._base.switches import Wish
 from .choice import Prospect
-from .gaps import GapGuard
+from .gaps import GradientErrorGuard
 from .plan import MAIN
 
 DEFAULT: Wish = "auto"
@@ -20,8 +29,8 @@ OPEN_STEPS = 12
 
 
 def lag_wish(ahead: Wish | None, share_steps: Wish, bits: float | None) -> Wish:
-    """What holds if a user has asked for ``ahead``. One who has forced ``share_steps`` or fixed the ``bits`` expects the model
-    of the script alone."""
+    """Return whether a run works ahead, given the user's options. ``ahead`` decides if it is set. Otherwise, a user who
+    has forced ``share_steps`` or fixed the ``bits`` expects the model of the script alone, and gets lockstep."""
     if ahead is not None:
         return ahead
     return "never" if share_steps == "always" or bits is not None else DEFAULT
@@ -36,23 +45,28 @@ def gain_ahead(prospect: Prospect) -> float:
     helpers = [speed for worker, speed in prospect.speeds.items() if worker != MAIN]
     if prospect.uncut and helpers:
         waiting = prospect.between + max(speed.delay + len(helpers) * (speed.down + speed.up) for speed in helpers)
-        rates = {worker: 1 / prospect.alone(worker) for worker in prospect.speeds}
-        ahead = max(ahead, lockstep - waiting * (1 - rates[MAIN] / sum(rates.values())))
+        throughputs = {worker: 1 / prospect.alone(worker) for worker in prospect.speeds}
+        ahead = max(ahead, lockstep - waiting * (1 - throughputs[MAIN] / sum(throughputs.values())))
     return lockstep / ahead
 
 
 class Lag:
-    """Tells the dealer which steps get early jobs, as a user's ``wish`` says. With "auto", helpers work ahead while that
-    clearly pays and the `guard` finds the gap small. With "always" the gap is only measured, and with "never" not even that."""
+    """Tells the dealer which steps get early jobs.
+
+    Args:
+        wish: The user's choice. With "auto", helpers work ahead while that clearly pays and the `guard` finds the
+            gradient error small. With "always" the error is only measured, and with "never" not even that.
+    """
 
     def __init__(self, wish: Wish) -> None:
         self.wish = wish
-        self.guard = GapGuard()
+        self.guard = GradientErrorGuard()
         self.pays = wish == "always"
         self.has_counted = False
-        """Whether any early gradient has."""
+        """Whether any early gradient has been added to a step so far."""
         self.obstacle = ""
-        """What in the script keeps helpers in lockstep at present, to follow the word "while"; empty if nothing does."""
+        """What in the script keeps helpers in lockstep at present, to follow the word "while"; empty if nothing
+        does."""
         self._paying_since = 0  # the step of the review that has first found so
         self._gains: deque[float] = deque(maxlen=REVIEWS)
 
@@ -87,5 +101,5 @@ class Lag:
         return self.allows(step) or self.measures(step)
 
     def measures(self, step: int) -> bool:
-        """Whether a helper is to measure the gap of a ``step``."""
+        """Whether a helper is to measure the gradient error of a ``step``."""
         return self.pays and self.guard.is_due(step)

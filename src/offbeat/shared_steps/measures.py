@@ -1,39 +1,53 @@
-"""`Measures`: the times of all workers as the main worker knows them, and what follows from them for the next steps."""
+"""Collects the measured times of all workers and links, and predicts the next steps from them."""
 
 from collections import defaultdict, deque
-from collections.abc import Callable, Collection, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from functools import partial
 
 from ..auto.outlook import FEWER, LARGER
 from ..core.tiles import Bits
+from ..runtime.protocol.accounts.jobs import Timing
 from .capacity import Capacity
 from .choice import Evidence, Prospect, SpeedLimit, limits, worst_of
 from .codings import Coding
+from .helpers import OpenJob
+from .open_step import OpenStep
 from .plan import MAIN, WorkerSpeed, split, timed
 from .times import INSTANT, ComputeTimes, HelperTimes, LinkTimes, MainLink, RunningMedian, total_computing
 
 NEARLY_FREE = 0.015
 """A finer coding is chosen if it lengthens a step by at most this fraction."""
 SHORT_MESSAGE, TINY_MESSAGE = 1 << 18, 1 << 13
-"""Bytes up to which a message is dense before its link is timed, and on any link: a few packets take only its latency."""
+"""Bytes up to which a message is dense before its link is timed, and on any link: a few packets take only its
+latency."""
 HEAVY = 20_000_000
 """The bytes of a dense message from which a codec may pay even on one machine, where it has at least 8 bits."""
 LIGHT_INPUTS, UNTIMED_INPUTS = 1 << 16, 1 << 20
 """Bytes up to which the micro-batches of a step travel on any link, and on one that is not timed yet."""
 INPUTS_SHARE = 0.03
 """Otherwise they travel if that takes at most this share of a step, and go on doing so up to twice as much."""
-PACKING_RATE = 3e8
-"""The bytes of them that are packed, passed on and unpacked in a second."""
+PACKED_PER_SECOND = 3e8
+"""How many bytes of micro-batches are packed, passed on and unpacked in a second."""
 EVIDENCE = 3
 """Jobs after which a helper's speed counts as known. The first ones compile and allocate."""
 TYPICAL = 4
 """How many of the last steps stand for those to come."""
+LEAST_PATIENCE = 0.05
+"""The seconds by which any job may be late, since a process may have to wait that long for a core."""
+UNHEARD, UNHEARD_SHARE = 2.0, 0.02
+"""Weight deltas that no helper needs are at least `UNHEARD` seconds apart, and take at most this share of the time."""
 
 
 class Measures:
-    """Collects the times of a run that can use these ``codings``, and predicts from them: each worker's speed, the finest
-    coding that costs no time, and the bottleneck. Only the `Dealer` and its engine add times. A prediction changes nothing,
-    and works from the first step on, since a helper that is not timed yet counts as fast as the main worker."""
+    """The main worker's measurements of a run, and its predictions from them: each worker's speed, the finest coding
+    that costs no time, and the bottleneck.
+
+    Only the `Dealer` and its engine add times. A prediction changes nothing. It works from the first step on, because a
+    helper that has not been timed yet counts as being as fast as the main worker.
+
+    Args:
+        codings: The quantizations that the run may use, the finest first.
+    """
 
     def __init__(self, codings: Sequence[Coding]) -> None:
         self.helpers: dict[int, HelperTimes] = {}
@@ -44,14 +58,14 @@ class Measures:
         self.is_cutting = False
         """Whether steps are usually cut at present."""
         self.micro_batches = 0
-        """Of a typical step."""
+        """The number of micro-batches in a typical step."""
         self._codings = codings
         self._uncut: deque[Sequence[float]] = deque(maxlen=TYPICAL)  # of the last steps, if those were cut
         self._steps: deque[Sequence[float]] = deque(maxlen=TYPICAL)
 
     def add_step(self, sizes: Sequence[float], uncut: Sequence[float] = ()) -> None:
-        """Add the ``sizes`` of a step's micro-batches, or of the parts of those that are ``uncut``. The short last step of an
-        epoch is not typical, nor is an uncut one among cut ones."""
+        """Add the ``sizes`` of a step's micro-batches, or of the parts of those that are ``uncut``. The short last step
+        of an epoch is not typical, nor is an uncut one among cut ones."""
         count = len(uncut or sizes)
         is_cut = len(sizes) > count
         if count < self.micro_batches or (self.is_cutting and not is_cut and self._steps):
@@ -63,6 +77,38 @@ class Measures:
         self._steps.append(sizes)
         if is_cut:
             self._uncut.append(uncut)
+
+    def add_computing(self, worker: int, job: OpenJob, seconds: Mapping[int, float]) -> None:
+        """Add the ``seconds`` that a helper has reported for micro-batches of its ``job``, each only once."""
+        for index, size in job.sizes.items():
+            if index in seconds and index not in job.timed:
+                is_quiet = 0 < len(job.timed) < len(job.sizes) - 1  # the first and the last one overlap with messages
+                job.timed.add(index)
+                self.helpers[worker].compute.add(size, seconds[index], is_quiet)
+
+    def add_job(self, worker: int, job: OpenJob, timing: Timing, now: float) -> None:
+        """Add the ``timing`` of a ``job`` that a helper has completed ``now``."""
+        times = self.helpers[worker]
+        if job.helper.rest.has_grown and job.is_sent:  # it has been idle for long, so its earlier times are out of date
+            times.forget()
+        self.add_computing(worker, job, timing.computed)
+        if job.is_sent:
+            times.add(timing, None if job.is_early else now - job.began, job.coding, job.followers, job.senders)
+            self.link.out.add(job.coding.weight_delta_bytes, timing.main_out, 1)
+            self.link.back.add(job.coding.gradient_bytes, timing.main_in, job.senders)
+
+    def add_sizes(self, worker: int, job: OpenJob, timing: Timing, present: OpenStep) -> bool:
+        """Record which sizes a helper has computed in a ``job``, and on which it has failed.
+
+        Returns:
+            True if the helper gets a `Capacity.limit` because of a failure.
+        """
+        capacity, sizes = self.capacities[worker], job.sizes
+        capacity.add(sizes[index] for index in timing.computed if index in sizes)
+        failed = min((sizes[index] for index in timing.failed if index in sizes), default=None)
+        if failed is None or timing.has_failed_on_part or timing.has_failed_after_part:
+            return False
+        return capacity.fail(failed, present.number, min(present.sizes), timing.is_broken_off)
 
     @property
     def between(self) -> float:
@@ -81,8 +127,15 @@ class Measures:
     def speeds(
         self, helpers: Iterable[int], coding: Coding, with_main_link: bool = True, is_linear: bool = False
     ) -> dict[int, WorkerSpeed]:
-        """Those of the main worker and these ``helpers``. One that is not timed yet is taken to be as fast. They have no floor
-        if ``is_linear``, or while steps are cut."""
+        """Return the speeds of the main worker and of these ``helpers``. One that is not timed yet gets the main
+        worker's.
+
+        Args:
+            helpers: The numbers of the helpers.
+            coding: The quantization of their messages.
+            with_main_link: Whether to count the link between the main worker and the host.
+            is_linear: Whether to fit the times without a `WorkerSpeed.floor`. That is always so while steps are cut.
+        """
         fitted = ComputeTimes.linear_speed if is_linear or self.is_cutting else ComputeTimes.speed
         own = fitted(self.own, WorkerSpeed(1.0))
         speeds, link = {MAIN: own}, self.link if with_main_link else None
@@ -96,6 +149,22 @@ class Measures:
     def own_time(self, sizes: Iterable[float]) -> float:
         """The seconds that the main worker needs for micro-batches of these ``sizes``."""
         return total_computing(self.speeds((), self._codings[0])[MAIN], [list(sizes)])
+
+    def patience(self, job: OpenJob) -> float:
+        """Return the seconds by which a ``job`` may be late before the main worker computes its micro-batches itself.
+
+        That is as long as the main worker would need for them, which at most doubles their cost. An early job may also
+        take twice as long on the link, since losing it would hold up the helper's next job too.
+        """
+        sizes = [*job.sizes.values(), *filter(None, [job.repeated])]
+        patience = max(self.own_time(sizes), LEAST_PATIENCE)
+        return patience + job.transfer if job.is_early else patience
+
+    def is_weight_delta_due(self, seconds: float, coding: Coding) -> bool:
+        """Whether it is cheap enough to publish a weight delta that no helper needs, only to keep the host's snapshots
+        current. The last one was published ``seconds`` ago, and the run has this ``coding``."""
+        cost = self.coding.usual() + self.link.out.seconds(coding.weight_delta_bytes)
+        return seconds >= max(UNHEARD, cost / UNHEARD_SHARE)
 
     def lone_times(self, sizes: Sequence[float], coding: Coding) -> dict[int, float]:
         """The seconds that each timed worker would need for micro-batches of these ``sizes``, if it had no messages."""
@@ -117,21 +186,22 @@ class Measures:
         times, count = self.helpers[helper], len(self.helpers)
         if size <= LIGHT_INPUTS or not (times.jobs and self.own.samples):
             return size <= UNTIMED_INPUTS
-        seconds = size / PACKING_RATE + self.link.out.seconds(size) + count * times.down.seconds(size)
+        seconds = size / PACKED_PER_SECOND + self.link.out.seconds(size) + count * times.down.seconds(size)
         step = self.own_time(self._steps[-1]) / (1 + count)
         return seconds <= (2 * INPUTS_SHARE if has_travelled else INPUTS_SHARE) * (step + self.loading.usual())
 
     def coding_for(self, helpers: Sequence[int], are_near: bool) -> Coding:
-        """The finest coding that the computations of these ``helpers`` hide. ``are_near``: all are on the host's machine."""
+        """The finest coding that the computations of these ``helpers`` hide. ``are_near``: all are on the host's
+        machine."""
         codings = self._codings[:1] if self._codings[0].gradient_bytes <= TINY_MESSAGE else self._codings
         if are_near and len(codings) > 1:
             is_heavy = codings[0].gradient_bytes >= HEAVY
-            codings = [coding for coding in codings if coding.move >= Bits.EIGHT] if is_heavy else codings[:1]
+            codings = [coding for coding in codings if coding.weight_delta >= Bits.EIGHT] if is_heavy else codings[:1]
         known = [worker for worker in helpers if self.helpers[worker].jobs]
         if len(codings) == 1 or not (known and self._steps):
             if codings[0].gradient_bytes <= SHORT_MESSAGE:
                 return codings[0]
-            return next((coding for coding in reversed(codings) if coding.move >= Bits.FOUR), codings[0])
+            return next((coding for coding in reversed(codings) if coding.weight_delta >= Bits.FOUR), codings[0])
 
         def seconds(speeds: dict[int, WorkerSpeed]) -> float:
             """Those of the splits. If times vary, a helper that seems to have time to spare may be the last one."""
@@ -155,7 +225,8 @@ class Measures:
         return codings[-1]
 
     def evidence(self, coding: Coding, without: Collection[int] = ()) -> Evidence | None:
-        """For the choice of a run that now has this ``coding``, ``without`` some helpers. None if no other is timed."""
+        """Return what is known about the speed of the run with this ``coding``, leaving out the helpers in ``without``.
+        None if no other helper has been timed."""
         helpers = [worker for worker in self.timed if worker not in without]
         if not (helpers and self._steps and self.own.samples):
             return None
@@ -189,12 +260,12 @@ class Measures:
                 sooner(lambda times: times.late.usual())._replace(loading=0.0),
             ),
             SpeedLimit(
-                f"the links of the helpers carry {_rate(slowest)}",
+                f"the links of the helpers carry {_bandwidth(slowest)}",
                 f"use faster links, or {FEWER}",
                 prospect.with_speeds(lambda w, s: s if w == MAIN else s._replace(down=0.0, up=with_main_link)),
             ),
             SpeedLimit(
-                f"the link from worker 0 to the host carries {_rate(max(link.seconds(1) for link in self.link))}",
+                f"the link from worker 0 to the host carries {_bandwidth(max(link.seconds(1) for link in self.link))}",
                 "run the host on the machine of worker 0",
                 prospect._replace(speeds=self.speeds(helpers, shortest, with_main_link=False)),
             ),
@@ -222,5 +293,5 @@ def _coding(times: HelperTimes) -> float:
     return times.coding.usual()
 
 
-def _rate(byte_seconds: float) -> str:
+def _bandwidth(byte_seconds: float) -> str:
     return f"{float(f'{8e-6 / max(byte_seconds, INSTANT):.2g}'):,g} Mbit/s"

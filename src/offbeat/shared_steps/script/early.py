@@ -7,7 +7,8 @@ from typing import Any, NamedTuple
 
 from ...runtime.protocol.accounts.jobs import HelperJob
 from ...runtime.protocol.accounts.minibatches import Lease
-from ..dealer import DealAhead, Dealer
+from ..dealer import Dealer
+from ..planner import DealAhead
 from ..worker.leading import LeaderEngine
 from .cutter import CutStep, Cutter
 from .inputs import JobInputs
@@ -25,7 +26,8 @@ class FollowingStep(NamedTuple):
 
 
 class JobBasis(NamedTuple):
-    """What early jobs rely on when their step begins."""
+    """The state that early jobs expect the main worker to have when their step begins. If it has another, they are
+    dropped."""
 
     engine: LeaderEngine
     version: int
@@ -64,7 +66,7 @@ class EarlyJobSender:
         if peek is None or dealer.lag.wish == "never":
             return None
         groups = (group for optimizer in script.optimizers for group in optimizer.param_groups)
-        dealer.lag.guard.note_rates([group["lr"] for group in groups if isinstance(group.get("lr"), float)])
+        dealer.lag.guard.note_lrs([group["lr"] for group in groups if isinstance(group.get("lr"), float)])
         dealer.lag.obstacle = self._obstacle()
         loaded = peek() if dealer.wants_following() else None
         if loaded is None:
@@ -73,26 +75,28 @@ class EarlyJobSender:
         packed = self._inputs.pack(following)
         if not packed:
             return None
-        cut = self._cutter.cut(following, is_following=True)
+        sizes = sizes_of(following)
+        cut = self._cutter.cut(following, sizes, is_following=True)
         self._following = FollowingStep(following, lease, packed, cut)
-        return sizes_of(following) if cut is None else cut.plan.sizes
+        return sizes if cut is None else cut.plan.sizes
 
     def _obstacle(self) -> str:
         if self._script.expects_edit:
             return "the script changes its weights between steps"
-        if (read := self._dealer.habitual_read) is not None:
+        if (read := self._dealer.helpers.habitual_read(self._dealer.step)) is not None:
             return read.value
         return "" if self._inputs.all_are_carried else "a helper loads its own micro-batches"
 
     def check(self, engine: LeaderEngine | None, scale: float | None) -> None:
-        """Drop the early jobs of the present step unless exactly one move has led to it, and nothing else has changed."""
+        """Drop the early jobs of the present step unless exactly one weight delta has led to it, and nothing else has
+        changed."""
         if self._dealer.early_helpers and (engine is None or self._basis != self._basis_at(engine, 0, scale)):
             self._dealer.drop_early()
         self._basis = None
 
-    def _basis_at(self, engine: LeaderEngine, moves: int, scale: float | None) -> JobBasis:
+    def _basis_at(self, engine: LeaderEngine, weight_deltas: int, scale: float | None) -> JobBasis:
         trained = [p.requires_grad for p in self._script.weights.tensors]
-        return JobBasis(engine, engine.version + moves, scale, trained)
+        return JobBasis(engine, engine.version + weight_deltas, scale, trained)
 
     def give_out(self, deal: DealAhead, present: HelperJob, engine: LeaderEngine) -> None:
         """Send the jobs of a ``deal``, which are like one of the ``present`` step."""

@@ -1,4 +1,7 @@
-"""`JobWork`: a helper's account of one job: which passes have counted, how long they took, and what the answer says."""
+"""Takes a helper through one job: which passes it makes, which of them count, how long they took, and what it reports.
+
+`JobWork` does that. `BackwardWatch` lets the gradient leave during the last backward pass.
+"""
 
 from collections.abc import Callable, Iterator
 from functools import partial
@@ -7,17 +10,18 @@ from typing import NamedTuple
 import torch
 from torch import Tensor
 
+from ...core.memory import is_out_of_memory
 from ...core.seeds import derive
 from ...runtime.protocol.accounts.jobs import Audit, Cut, HelperJob, JobExtent, PassResult, Timing
 from ...runtime.protocol.wire.frames import JobDone
 from ..claims import JobCourse
-from ..gaps import gap_between
+from ..gaps import gradient_error_between
 from ..times import INSTANT
 from ..worker.helping import HelperEngine
 from .arrivals import WeightArrivals
 from .backward import BackwardWatch
 from .interface import Script
-from .part import StepPart
+from .part import PartHistory, StepPart
 from .probe import AuditProbe, devices_in, frozen_in, is_steady, seed_streams
 from .slicing import GradientScale
 from .statistics import BatchNormMerger
@@ -27,7 +31,8 @@ Records = dict[str, list[Tensor | float]]
 
 
 class JobOverlap(NamedTuple):
-    """What lets a helper compute while its weights arrive, and while its gradient leaves, and what scales a part's."""
+    """The hooks on a helper's weights, which outlast a job. They let it compute while its weights arrive and while its
+    gradient leaves, and they scale the gradient of a part."""
 
     arrivals: WeightArrivals
     backward: BackwardWatch
@@ -35,8 +40,8 @@ class JobOverlap(NamedTuple):
 
 
 class JobPass(NamedTuple):
-    """A forward and a backward pass of a job, over a micro-batch or a part of one. A part is one of the `HelperJob.parts`
-    that a smaller card has loaded, or a `Cut`."""
+    """One forward and backward pass of a job, over a micro-batch or a part of one. A part is either a `Cut`, or one of
+    the `HelperJob.parts` that a helper with a smaller batch size has loaded."""
 
     micro_batch: int  # the main worker's index, which the job and its answer use
     own: int  # the index of the part among the helper's micro-batches
@@ -61,8 +66,12 @@ def passes_of(
     course: Callable[[], JobCourse],
     claim: Callable[[int], None],
 ) -> Iterator[JobPass]:
-    """Those of the ``preludes`` of a ``job``, those of the cuts that are ``tried``, and then those that count, for as long as
-    its latest ``course`` has more. ``claim`` gets the number of micro-batches that are done."""
+    """Yield the passes of a ``job``: first its ``preludes``, then the cuts that are ``tried``, and then the passes that
+    count.
+
+    The job may grow meanwhile, so ``course`` returns its latest state. ``claim`` asks for more micro-batches, and takes
+    the number of those that are done.
+    """
 
     def parts_of(index: int, follows: bool, place: int | None, has_more: bool, ends: bool) -> Iterator[JobPass]:
         cut = job.cuts[index] if job.cuts else Cut(index)
@@ -85,17 +94,69 @@ def passes_of(
         place += 1
 
 
+class CutTrial:
+    """The passes of an audit in which a helper computes a micro-batch both whole and in parts, and their results.
+
+    The main worker's `Cutter` learns from the `results` whether the parts add up to the whole.
+
+    Args:
+        cuts: The parts to compute, from `Audit.cuts`.
+        probe: Sketches the gradients, with dropout turned off and batch norm fixed.
+        is_steady: Whether the model has neither of the two. The job's own pass over the micro-batch then serves as the
+            whole, which saves a pass.
+    """
+
+    def __init__(self, cuts: list[Cut], probe: AuditProbe, is_steady: bool) -> None:
+        whole = Cut(cuts[0].micro_batch)
+        self.probe = probe
+        self.cuts = cuts if is_steady else [whole, *cuts]
+        """The passes that the trial adds to the job."""
+        self.results: list[PassResult] = []
+        """The result of the whole, and then those of the parts."""
+        self._borrowed = whole if is_steady else None
+
+    def mark(self, each: JobPass) -> JobPass:
+        """Return a pass of the job. If it serves as the whole, it gets a `Cut`, so that its records are kept apart."""
+        is_whole = each.counts and self._borrowed == Cut(each.micro_batch)
+        return each._replace(cut=self._borrowed) if is_whole else each
+
+    def end_pass(self, each: JobPass, has_backward: bool, part: StepPart, seconds: float) -> None:
+        """Add the result of one of the trial's own passes."""
+        assert each.cut is not None
+        self.probe.end(has_backward)
+        sketch = [number / each.cut.weight for number in self.probe.last_sketch]
+        self.results.append(PassResult(sketch, part.take_records_of(each.micro_batch), seconds))
+
+    def is_whole(self, each: JobPass) -> bool:
+        """Whether `mark` has chosen this pass of the job to serve as the whole."""
+        return self._borrowed is not None and each.cut == self._borrowed
+
+    def add_whole(self, result: PassResult) -> None:
+        """Add the ``result`` of the pass that `is_whole`."""
+        self.results.insert(0, result)
+
+
 class JobWork:
-    """Follows a ``script`` through the `passes` of a ``job``, whose step has ``count`` micro-batches at this helper.
+    """Follows a helper's script through the `passes` of one job, and sends the gradient and the report.
 
-    The weights start to arrive when it is made. ``scale`` is that of this worker's scaler, or 1. The script's thread calls
-    `begin_pass` and `end_pass` around each pass, and then `send_gradient`, or at any time `close`. Either way, ``answer``
-    gets exactly one `JobDone`, which names only micro-batches whose gradients were all sent.
+    The weights start to arrive when this object is made. The script's thread calls `begin_pass` and `end_pass` around
+    each pass, and then `send_gradient`. It may instead call `close` at any time. The job may grow meanwhile: see
+    `plan`.
 
-    The job may grow meanwhile: see `claims`, also for ``needs_notice``.
+    A job that measures the gradient error computes its first micro-batch twice, and sketches both gradients as an audit
+    does. The first of these passes has the estimated weights, and all later ones have the true weights.
 
-    A measurement of the gap has the job's first micro-batch as a prelude, and sketches it as an audit does. That pass has
-    the estimate of the weights, and all later ones have the true weights.
+    Args:
+        job: The job as the main worker has sent it.
+        count: The number of micro-batches in its step, as this helper has loaded them.
+        scale: The loss scale of this worker's ``GradScaler``, or 1.
+        engine: Receives the weights, and sends the claims and the gradient.
+        script: The training script.
+        statistics: Tracks what each micro-batch adds to batch norm's statistics.
+        overlap: The hooks on the weights.
+        history: Tracks which passes were over parts, from job to job.
+        answer: Gets exactly one `JobDone`, which names only micro-batches whose gradients were sent completely.
+        needs_notice: See `JobCourse`.
     """
 
     def __init__(
@@ -107,13 +168,12 @@ class JobWork:
         script: Script,
         statistics: BatchNormMerger,
         overlap: JobOverlap,
+        history: PartHistory,
         answer: Callable[[JobDone], None],
         needs_notice: bool = False,
     ) -> None:
         audit = Audit(job.seed, preludes=[job.indices[:1]]) if job.measures else job.audit
         self.is_closed = False
-        self.follows_part = False
-        """Whether the script's last complete pass has had a part, in this job or in an earlier one."""
         self._job = job
         self._preludes = [] if audit is None else [[k for k in each if k in job.indices] for each in audit.preludes]
         self._sends = audit is None or audit.sends_gradient
@@ -131,15 +191,10 @@ class JobWork:
         self._now = engine.now
         probe = partial(AuditProbe, model=script.model, flat=weights, scale=scale)
         self._probe = None if audit is None else probe(audit._replace(cuts=[]))
-        self._trial = probe(audit._replace(has_dropout=False)) if audit is not None and audit.cuts else None
-        self._cuts = [] if audit is None else audit.cuts  # of the trial's passes
-        self._tried: list[PassResult] = []
-        self._whole: Cut | None = None  # of those, if its pass in the job will do for the trial too
-        if self._cuts and is_steady(script.model):
-            self._whole = Cut(self._cuts[0].micro_batch)
-        elif self._cuts:
-            self._cuts = [Cut(self._cuts[0].micro_batch), *self._cuts]
-        self._is_on_part = False  # whether the present pass is cut
+        self._trial: CutTrial | None = None
+        if audit is not None and audit.cuts:
+            self._trial = CutTrial(audit.cuts, probe(audit._replace(has_dropout=False)), is_steady(script.model))
+        self._history = history
         self._factor = (job.scale or 1.0) / scale  # for its gradient
         self._present: int | None = None  # the micro-batch that the script has
         self._failed: list[int] = []
@@ -155,9 +210,10 @@ class JobWork:
 
     def passes(self) -> Iterator[JobPass]:
         """See `passes_of`."""
-        for each in passes_of(self._job, self._preludes, self._cuts, self._updated_course, self._claim):
-            is_whole = each.counts and self._whole == Cut(each.micro_batch)
-            yield each._replace(cut=self._whole) if is_whole else each
+        trial = self._trial
+        tried = [] if trial is None else trial.cuts
+        for each in passes_of(self._job, self._preludes, tried, self._updated_course, self._claim):
+            yield each if trial is None else trial.mark(each)
 
     def _claim(self, done: int) -> None:
         self._engine.claim(self._job, done, self._computed)
@@ -176,7 +232,8 @@ class JobWork:
         return {index: seconds for index, seconds in self._seconds.items() if index not in self._skipped}
 
     def expect_missed_hooks(self) -> None:
-        """Until its first pass, the script runs the code of steps that it has missed. An estimate will not do for that."""
+        """Until its first pass, the script runs the code of steps that it has missed. An estimate will not do for
+        that."""
         self._runs_missed_hooks = self._job.is_early
 
     def _await_weights(self, buckets: int) -> bool:
@@ -184,7 +241,7 @@ class JobWork:
             return self._engine.await_weights(buckets)
         self._runs_missed_hooks = False
         self._timing = self._timing._replace(is_early=False)
-        if self._job.measures:  # there is no gap without an estimate
+        if self._job.measures:  # there is no gradient error without an estimate
             self._probe = None
         return self._engine.replace_estimate()
 
@@ -193,7 +250,7 @@ class JobWork:
             self._weights.synchronize()
 
     def begin_pass(self, each: JobPass, records: Records) -> None:
-        self._is_on_part = each.cut is not None and bool(each.cut.rows)
+        self._history.begin_pass(each.cut)
         if each.cut is not None:
             self._scale.begin(each.cut.weight)
         self._runs_missed_hooks = False
@@ -206,7 +263,7 @@ class JobWork:
         self._backward.begin(partial(self._send_early, each.place or 0) if may_be_final else None)
         self._recorded = {name: len(numbers) for name, numbers in records.items()}
         began = self._now()
-        probe = self._trial if each.is_trial else self._probe
+        probe = self._trial.probe if self._trial is not None and each.is_trial else self._probe
         if probe is not None and each.is_first_part and not (self._job.measures and each.follows):
             probe.begin(each.micro_batch, is_first=not each.follows)
         self._began = self._now()
@@ -224,7 +281,8 @@ class JobWork:
         self._unsent = []
 
     def end_pass(self, each: JobPass, part: StepPart) -> None:
-        self._present, records, self.follows_part = None, part.records, self._is_on_part
+        self._present, records = None, part.records
+        self._history.end_pass()
         self._scale.end()
         has_backward = self._backward.end()  # None: it has broken off
         self._weights.synchronize()
@@ -235,17 +293,15 @@ class JobWork:
         if not has_backward:
             self._failed.append(each.micro_batch)
             self._is_sound &= self._job.parts == 1  # the other parts cannot be taken out of the gradient
-        if self._trial is not None and each.is_trial and each.cut is not None:
-            self._trial.end(bool(has_backward))
-            sketch = [number / each.cut.weight for number in self._trial.last_sketch]
-            self._tried.append(PassResult(sketch, part.take_records_of(each.micro_batch), seconds))
+        if self._trial is not None and each.is_trial:
+            self._trial.end_pass(each, bool(has_backward), part, seconds)
         elif self._probe is not None and each.is_last_part:
             # A script may set its gradients itself.
             sets_gradients = has_backward is False and not self._has_had_backward and self._weights.has_gradients()
             self._probe.end(has_backward or sets_gradients)
-            if self._whole is not None and each.cut == self._whole:
+            if self._trial is not None and self._trial.is_whole(each):
                 sketch = self._probe.last_sketch if has_backward else []
-                self._tried.insert(0, PassResult(sketch, part.take_records_of(each.micro_batch), seconds))
+                self._trial.add_whole(PassResult(sketch, part.take_records_of(each.micro_batch), seconds))
         if each.ends_prelude:  # nothing stays of it but the probe's sketches
             self._weights.zero_grad(set_to_none=not self._weights.keeps_gradients)
             records.clear()
@@ -268,7 +324,8 @@ class JobWork:
             self._timing = self._timing._replace(waited=self._timing.waited + seconds)
 
     def _time_pass(self, ended: float, is_first: bool) -> float:
-        """The seconds for which the present pass has computed. The shares of them that a transfer can hide are recorded."""
+        """The seconds for which the present pass has computed. The shares of them that a transfer can hide are
+        recorded."""
         arrivals = self._arrivals
         seconds = max(INSTANT, ended - self._began - (arrivals.waited - self._waited))
 
@@ -309,24 +366,33 @@ class JobWork:
         )
         absent = [k for k, p in enumerate(weights.tensors) if p.grad is None]
         traces = {index: trace for index, trace in self._statistics.packed().items() if index in computed}
-        finding = None if self._probe is None else self._probe.finding()._replace(parts=self._tried)
+        tried = [] if self._trial is None else self._trial.results
+        finding = None if self._probe is None else self._probe.finding()._replace(parts=tried)
         if finding is not None and self._job.measures:
             sketches = [sketch for run in finding.runs for sketch in run.values()]
-            timing = timing._replace(gap=gap_between(*sketches) if len(sketches) == 2 else None)
+            timing = timing._replace(gradient_error=gradient_error_between(*sketches) if len(sketches) == 2 else None)
             finding = None
         self._end(JobDone(self._job.number, timing, absent, counted, traces, frozen_in(weights), finding))
 
     def _counted(self, name: str, numbers: list[Tensor | float]) -> list[float]:
-        """The ``numbers`` that were recorded as ``name``, without those of micro-batches that the main worker will repeat."""
+        """The ``numbers`` that were recorded as ``name``, without those of micro-batches that the main worker will
+        repeat."""
         skipped = {k for places in self._skipped.values() for k in places.get(name, ())}
         return [float(number) for k, number in enumerate(numbers) if k not in skipped]
 
-    def give_up(self, lacks_memory: bool) -> bool:
-        """`close` after an error that the script has caught, unless neither a lack of memory nor a part explains that."""
-        if not (lacks_memory or self._is_on_part or self.follows_part):
+    def give_up(self, error: Exception) -> bool:
+        """Give the job up after an ``error`` that the script has caught, if a lack of memory or a part may explain it.
+
+        Returns:
+            True if the script may go on. Otherwise the job is unchanged, and the script must raise the error.
+        """
+        history, lacks_memory = self._history, isinstance(error, RuntimeError) and is_out_of_memory(error)
+        if not (lacks_memory or history.is_on_part or history.follows_part):
             return False
-        if not lacks_memory:
-            self._blame_part()
+        self._timing = self._timing._replace(
+            has_failed_on_part=history.is_on_part and not lacks_memory,
+            has_failed_after_part=history.shows_carried_state(error),
+        )
         if self._present is not None:
             self._failed.append(self._present)
         self._present = None
@@ -334,16 +400,12 @@ class JobWork:
         self._weights.zero_grad(set_to_none=not self._weights.keeps_gradients)
         return True
 
-    def _blame_part(self) -> None:
-        is_after = self.follows_part and not self._is_on_part
-        self._timing = self._timing._replace(has_failed_on_part=self._is_on_part, has_failed_after_part=is_after)
-
     def close(self) -> None:
         """Give the job up, unless it has ended."""
         failed = self._failed if self._present is None else [*self._failed, self._present]
         is_broken_off = self._present is not None
         if is_broken_off and self._job.audit is not None:  # a pass that counts may have been left for any reason
-            self._blame_part()
+            self._timing = self._timing._replace(has_failed_on_part=self._history.is_on_part)
         timing = self._timing._replace(computed={}, failed=tuple(failed), is_broken_off=is_broken_off)
         self._end(JobDone(self._job.number, timing))
 
@@ -352,8 +414,10 @@ class JobWork:
             return
         self.is_closed = True
         self._runs_missed_hooks = False
-        for probe in filter(None, (self._probe, self._trial)):
-            probe.close()
+        if self._probe is not None:
+            self._probe.close()
+        if self._trial is not None:
+            self._trial.probe.close()
         self._scale.end()
         self._backward.end()
         self._arrivals.end()

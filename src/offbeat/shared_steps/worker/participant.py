@@ -1,4 +1,4 @@
-"""`SharingParticipant`: gives a worker the engine of its role in shared steps."""
+"""Switches a worker to the engine of its role in shared steps, and asks the host for a helper's jobs."""
 
 import weakref
 from collections.abc import Callable
@@ -69,7 +69,7 @@ class SharingParticipant:
     @property
     def devices(self) -> list[torch.device]:
         """Where each bucket is coded if there is room."""
-        return devices_of(self.packers.moves, self.packers.buckets.tensors(self.worker.remote.model.read()))
+        return devices_of(self.packers.weight_deltas, self.packers.buckets.tensors(self.worker.remote.model.read()))
 
     @cached_property
     def placement(self) -> Placement:
@@ -84,7 +84,8 @@ class SharingParticipant:
     # the main worker
 
     def lead(self) -> None:
-        """Take the engine `LeaderEngine`, if the host grants that. The steps of the present round go into its first move."""
+        """Take the engine `LeaderEngine`, if the host grants that. The steps of the present round go into its first
+        weight delta."""
         worker = self.worker
 
         def ask() -> None:
@@ -98,7 +99,7 @@ class SharingParticipant:
             if version != held[0]:  # others have handed in their last steps
                 worker.node.state = worker.method.arrived(worker.node.state, reply)
             self.placement.has_stepped |= worker.node.step > worker.terms.step
-            finest = self.codings[0].move
+            finest = self.codings[0].weight_delta
             worker.detach(partial(LeaderEngine, self._connection, self.packers, self.placement, x, version, finest))
 
         worker.after_reply(ask)
@@ -135,6 +136,7 @@ class SharingParticipant:
         if evaluated or report.warnings:
             self.worker.host.send(f.Progress(used=evaluated, warnings=report.warnings))
         engine = self.helping or self._become_helper()
+        engine.send_held()
         engine.go_on()
         while True:
             answer = self._early_answer(opening) if until is None else None
@@ -199,9 +201,9 @@ class SharingParticipant:
         worker.move_to(engine.mirror.vector())
         worker.begin_gradient()
 
-    def end_job(self, engine: HelperEngine, done: f.JobDone) -> None:
+    def end_job(self, engine: HelperEngine, done: f.JobDone, holds: bool) -> None:
         """`HelperEngine.end`, after which the worker is between two steps."""
-        engine.end(done)
+        engine.end(done, holds)
         if not engine.is_closed:
             self.worker.conduct.after_step(self.worker)
 
